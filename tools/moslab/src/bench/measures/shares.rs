@@ -58,8 +58,8 @@ const JOBS: [(&str, &str, &str); 11] = [
     ("sqlite3 on disk", "python3", "exec python3 database.py"),
     ("a server and its client", "python3", "exec python3 server.py"),
 ];
-/// Steps of work.sh in one run of it, in a full run and with `--short`. It takes a second or two of CPU time, and 10 ms.
-const STEPS: (usize, usize) = (1_500_000, 10_000);
+/// Steps of one turn, in a full run and with `--short`. They take some 0.5 s of CPU time, and 10 ms.
+const STEPS: (usize, usize) = (600_000, 10_000);
 
 /// Measures all jobs, one at a time.
 pub fn measure(session: &Session<'_>) -> Result<Measure> {
