@@ -66,9 +66,8 @@ fn sockets() {
                       c = socket.create_connection(l.getsockname()); l.close()";
     let found = refusals(with_child, Rules::Homed);
     assert!(found.iter().any(|text| text.contains("established TCP connection to 127.0.0.1:")), "{found:?}");
-    refused(
+    goes_along(
         "import socket, os; s = socket.socket(socket.AF_UNIX); s.bind('\\0migckpt-test-%d' % os.getpid())",
-        "Unix stream socket named @migckpt-test-",
     );
     refused("import socket; s = socket.socket(16, socket.SOCK_RAW, 0); s.bind((0, 0))", "a netlink socket");
     // A pair goes along, and what was one. An end that somebody else has does not.

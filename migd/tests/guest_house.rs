@@ -263,7 +263,7 @@ fn a_process_lives_in_its_house_as_at_home() {
     assert_eq!(fs::read_to_string(here.path()).expect("read"), "from afar");
     expect(&mut victim, "sys.ps.fileno()>2 and sys.ps.read()==open('/etc/hostname').read()", "True");
     expect(&mut victim, "open('/dev/zero','rb').read(3)+open('/dev/null','rb').read()", "b'\\x00\\x00\\x00'");
-    expect(&mut victim, "os.path.exists('/dev/ptmx')", "False");
+    expect(&mut victim, "os.path.exists('/dev/ptmx'), os.path.exists('/dev/kmsg')", "(True, False)");
     expect(
         &mut victim,
         "sorted(p for p in os.listdir('/proc') if p.isdigit())",

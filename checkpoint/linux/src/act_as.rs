@@ -1,13 +1,12 @@
-//! Acts for a moment as another process: with its PID, its ids, or in another root.
+//! Acts for a moment as another process: with its PID and its ids.
 //!
-//! The kernel records which process makes a connection (`SO_PEERCRED`, unix(7)), and resolves names in the root of that
-//! process. So a child does the work and ends. It shares the table of descriptors, and what it has opened stays open
+//! The kernel records which process makes a connection (`SO_PEERCRED`, unix(7)).
+//! So a child does the work and ends. It shares the table of descriptors, and what it has opened stays open
 //! here.
 
 use super::fork::{Side, exit_now, fork};
 use super::wait;
 use nix::errno::Errno;
-use std::path::Path;
 
 /// The process to act as.
 #[derive(Debug, Clone, Default)]
@@ -16,8 +15,6 @@ pub struct As<'a> {
     pub pid: Option<i32>,
     /// Effective and real user and group, and supplementary groups.
     pub ids: Option<(u32, u32, &'a [u32])>,
-    /// Root directory of the child.
-    pub root: Option<&'a Path>,
 }
 
 /// Runs `work` in a child that shares the descriptors of this process, and returns its result. `work` must not keep
@@ -70,10 +67,6 @@ pub fn act_many(
 }
 
 fn become_other(who: &As<'_>) -> Result<(), Errno> {
-    if let Some(root) = who.root {
-        nix::unistd::chroot(root)?;
-        nix::unistd::chdir("/")?;
-    }
     let Some((uid, gid, groups)) = who.ids else { return Ok(()) };
     /// `SECBIT_NO_SETUID_FIXUP` (linux/securebits.h): the capabilities stay when the user changes.
     const KEEP: libc::c_ulong = 1 << 2;

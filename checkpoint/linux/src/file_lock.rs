@@ -27,6 +27,15 @@ pub fn get_range(file: BorrowedFd<'_>, range: &mut [u8; RANGE_BYTES]) -> Result<
 /// Whether nobody has the file open for writing, or mapped so. `file` has to be open for reading only. A lease tells
 /// (`F_SETLEASE`, fcntl(2)), which is given back at once.
 pub fn nobody_writes(file: BorrowedFd<'_>) -> bool {
+    gets_lease(file, libc::F_RDLCK)
+}
+
+/// Whether this is the only open file description of its file, those of mappings included.
+pub fn nobody_else_has(file: BorrowedFd<'_>) -> bool {
+    gets_lease(file, libc::F_WRLCK)
+}
+
+fn gets_lease(file: BorrowedFd<'_>, kind: i32) -> bool {
     let set = |command: i32, value: i32| {
         // SAFETY: plain numbers.
         Errno::result(unsafe { libc::fcntl(file.as_raw_fd(), command, value) })
@@ -34,7 +43,7 @@ pub fn nobody_writes(file: BorrowedFd<'_>) -> bool {
     // An open for writing in between waits until the lease is given back, and the kernel sends a signal, which is ignored
     // by default.
     let has_signal = set(F_SETSIG, libc::SIGWINCH).is_ok();
-    let has_lease = has_signal && set(libc::F_SETLEASE, libc::F_RDLCK).is_ok();
+    let has_lease = has_signal && set(libc::F_SETLEASE, kind).is_ok();
     let is_back = has_lease && set(libc::F_SETLEASE, libc::F_UNLCK).is_ok();
     has_signal && set(F_SETSIG, 0).is_ok() && is_back
 }

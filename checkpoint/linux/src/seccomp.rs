@@ -122,6 +122,26 @@ pub fn answer(listener: BorrowedFd<'_>, id: u64, answer: Answer) -> Result<(), E
     Errno::result(unsafe { libc::ioctl(listener.as_raw_fd(), IOCTL_SEND, &raw const response) }).map(drop)
 }
 
+/// Ends a waiting call with a new descriptor of `file` as its result (`SECCOMP_IOCTL_NOTIF_ADDFD`). After an error such
+/// as `EMFILE`, the call still waits.
+pub fn answer_with_file(
+    listener: BorrowedFd<'_>,
+    id: u64,
+    file: BorrowedFd<'_>,
+    cloexec: bool,
+) -> Result<(), Errno> {
+    const IOCTL_ADDFD: libc::c_ulong = 0x4018_2103;
+    let request = libc::seccomp_notif_addfd {
+        id,
+        flags: libc::SECCOMP_ADDFD_FLAG_SEND as u32,
+        srcfd: file.as_raw_fd() as u32,
+        newfd: 0,
+        newfd_flags: if cloexec { libc::O_CLOEXEC as u32 } else { 0 },
+    };
+    // SAFETY: the request reads a `struct seccomp_notif_addfd`, which outlives the call.
+    Errno::result(unsafe { libc::ioctl(listener.as_raw_fd(), IOCTL_ADDFD, &raw const request) }).map(drop)
+}
+
 /// Whether a call still waits. Only then does memory that was read before belong to this call.
 pub fn is_waiting(listener: BorrowedFd<'_>, id: u64) -> bool {
     // SAFETY: the request reads a 64-bit number, which outlives the call.

@@ -3,6 +3,8 @@
 
 use super::fd::own;
 use nix::errno::Errno;
+use nix::sched::{CloneFlags, unshare};
+use nix::unistd::{chroot, fchdir};
 use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
@@ -229,6 +231,38 @@ pub fn attach_filter(socket: BorrowedFd<'_>, code: &[u8]) -> Result<(), Errno> {
         )
     };
     Errno::result(got).map(drop)
+}
+
+/// Binds a Unix socket as a process with this root and working directory would. A thread of its own does that, with the
+/// caller's ids and umask.
+pub fn bind_within(
+    socket: BorrowedFd<'_>,
+    name: &[u8],
+    root: BorrowedFd<'_>,
+    directory: BorrowedFd<'_>,
+) -> Result<(), Errno> {
+    let inside = || {
+        unshare(CloneFlags::CLONE_FS)?;
+        fchdir(root)?;
+        chroot(".")?;
+        fchdir(directory)?;
+        bind(socket, name)
+    };
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, inside).map_err(|_| Errno::EAGAIN)?;
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
+/// The file to which a Unix socket is bound (`O_PATH`), whatever has become of its name. Needs CAP_NET_ADMIN.
+pub fn file(socket: BorrowedFd<'_>) -> Result<OwnedFd, Errno> {
+    /// linux/un.h.
+    const SIOCUNIXFILE: libc::c_ulong = 0x89e0;
+    if number(socket, libc::SOL_SOCKET, libc::SO_DOMAIN)? != libc::AF_UNIX {
+        return Err(Errno::ENOENT);
+    }
+    // SAFETY: for a Unix socket, the request takes no argument and returns a new descriptor.
+    Errno::result(unsafe { libc::ioctl(socket.as_raw_fd(), SIOCUNIXFILE) }).map(own)
 }
 
 #[cfg(test)]

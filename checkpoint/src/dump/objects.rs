@@ -203,15 +203,16 @@ fn shared_by_several(images: &[ProcessImage]) -> BTreeSet<u64> {
     users.into_iter().filter(|&(_, users)| users > 1).map(|(id, _)| id).chain(private).collect()
 }
 
-/// Deleted files that processes write through memory. On another node, a file that stays at home cannot be written in
-/// that way.
+/// Files without any name that processes write through memory. Nobody else can open them, so they go along as memory.
 fn written_through_memory(pids: &[i32], images: &[ProcessImage]) -> Result<BTreeSet<ObjectKey>, DumpError> {
     let mut keys = BTreeSet::new();
     for (image, &pid) in images.iter().zip(pids) {
         for vma in image.mm.vmas.iter().filter(|vma| writes_to_deleted(vma)) {
             let opened = open(pid, format!("map_files/{:x}-{:x}", vma.start, vma.end))?;
             let meta = opened.metadata().map_err(|source| failed(pid, source))?;
-            keys.insert((meta.dev(), meta.ino()));
+            if meta.nlink() == 0 {
+                keys.insert((meta.dev(), meta.ino()));
+            }
         }
     }
     Ok(keys)

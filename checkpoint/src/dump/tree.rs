@@ -137,7 +137,7 @@ impl FrozenTree {
         let mut images = self.read_each(&family, true)?;
         self.read_reports(&mut images)?;
         terminals::read(&family, &mut images)?;
-        let mut flight = sockets::read(&family, &mut images, self.others)?;
+        let mut flight = sockets::read(&family, &mut images, self.others, Rules::Standalone)?;
         flight.settle(&family);
         share_files(&family, &mut images, &mut flight);
         for (image, &pid) in images.iter_mut().zip(family.iter()) {

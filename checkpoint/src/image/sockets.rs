@@ -52,10 +52,29 @@ pub struct SocketImage {
 pub struct SocketFile {
     /// The name does not lead to the socket: it was removed, or stands for another file.
     pub hidden: bool,
-    /// The directory that a relative name is relative to.
+    /// The directory that a relative name is relative to. Between nodes: the file's [number](SocketFile::number).
     pub directory: Vec<u8>,
     /// `st_mode`, `st_uid`, `st_gid`.
     pub mode: (u32, u32, u32),
+}
+
+impl SocketFile {
+    /// The file of a socket that moves between nodes. The file stays at home, so no restore makes its name.
+    pub fn at_home(number: u32) -> SocketFile {
+        SocketFile { hidden: true, directory: number.to_le_bytes().to_vec(), mode: (0, 0, 0) }
+    }
+
+    /// The number of a file that stays at home ([`crate::inspect::sockets::file_number`]).
+    pub fn number(&self) -> Option<u32> {
+        self.directory.as_slice().try_into().ok().map(u32::from_le_bytes)
+    }
+}
+
+impl SocketImage {
+    /// Whether others can connect or send to the socket, now or later, if it has an address.
+    pub fn can_be_called(&self) -> bool {
+        self.peer == Peer::None || self.kind == libc::SOCK_DGRAM
+    }
 }
 
 /// The other end of a connection.

@@ -36,7 +36,8 @@ pub fn blockers(pid: i32, family: &Family, vmas: &[Vma], blockers: &mut Vec<Bloc
     }
 }
 
-fn used_outside(pid: i32, family: &Family, vma: &Vma, file: &MappedFile) -> Option<String> {
+/// The use that a process outside the family makes of a mapped file, in words.
+pub(super) fn used_outside(pid: i32, family: &Family, vma: &Vma, file: &MappedFile) -> Option<String> {
     if let Some(other) = family.files_mapped_outside().get(&(file.dev, file.ino)) {
         return Some(format!("process {other} maps as well"));
     }

@@ -94,5 +94,6 @@ fn kind(file: &OpenFile) -> &'static str {
 
 /// A process outside the family that has the file open. It would not see what the family writes to a copy.
 pub(super) fn holder_outside(family: &Family, id: (u64, u64)) -> Option<i32> {
-    family.open_outside().get(&id).and_then(|open| open.first()).map(|&(pid, _)| pid)
+    // This program may still know the file from serving it to a host.
+    family.open_outside().get(&id)?.iter().map(|&(pid, _)| pid).find(|&pid| pid != std::process::id() as i32)
 }

@@ -132,7 +132,11 @@ fn why_not_deleted(pid: i32, family: &Family, vma: &Vma) -> Option<Blocker> {
             let other = nameless::holder_outside(family, (meta.dev(), meta.ino()))?;
             format!("a deleted file, mapped shared, which process {other} has open as well")
         }
-        _ => "a deleted file, mapped shared and writable, which has another name".into(),
+        // The file has another name, as each semaphore of sem_open(3) has, and stays at home.
+        _ => {
+            let use_of_it = super::mapped_files::used_outside(pid, family, vma, file)?;
+            format!("a file mapped shared and writable, which {use_of_it}")
+        }
     };
     let name = String::from_utf8_lossy(&file.path);
     let what = format!("mapping {:x}-{:x} of {name}: {why}", vma.start, vma.end);

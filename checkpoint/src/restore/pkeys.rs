@@ -36,7 +36,7 @@ fn is_allocated(mm: &MmImage, key: u8) -> bool {
 }
 
 /// Whether the CPU has protection keys, and the kernel has enabled them (CPUID leaf 7, OSPKE).
-fn are_here(cpu: &CpuImage) -> bool {
+pub fn are_here(cpu: &CpuImage) -> bool {
     cpu.register(7, 0, 2) >> 4 & 1 == 1
 }
 

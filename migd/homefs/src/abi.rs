@@ -139,6 +139,8 @@ pub mod fattr {
 
 /// `fuse_notify_code`: an open file's readiness may have changed.
 pub const NOTIFY_POLL: i32 = 1;
+/// `FUSE_NOTIFY_INVAL_INODE`: pages of a file are to be read again. The body has node, offset and length.
+pub const NOTIFY_INVAL_INODE: i32 = 2;
 /// `fuse_notify_code`: the kernel is to ask again for a name.
 pub const NOTIFY_INVAL_ENTRY: i32 = 3;
 /// Time-out of a name that a host's kernel may remember until something changes in its folder, s. It only bounds what a

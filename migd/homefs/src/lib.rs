@@ -46,7 +46,8 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use std::io;
 
 pub use home::{
-    HandleKind, HomeView, OF_NODE, directory_path, inode_path, named_path, removed_path, token_path,
+    HandleKind, HomeView, OF_NODE, StandIns, directory_path, inode_path, named_path, removed_path,
+    socket_root, token_path,
 };
 pub use host::{Hold, HostHooks, HostView, InterruptReply, device_of};
 pub use linux::fuse_device::handle_of;

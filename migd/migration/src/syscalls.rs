@@ -29,6 +29,7 @@
 //! memory, as another thread may write there. At worst, a thread that was to be allowed becomes a process of
 //! the same house.
 
+mod descriptors;
 mod device;
 mod file_system;
 mod filter;
@@ -39,6 +40,7 @@ mod network;
 mod policy;
 mod program;
 mod settings;
+mod unix_sockets;
 mod vfork;
 mod watches;
 
@@ -47,8 +49,10 @@ pub use locks::LockRequest;
 pub use network::{AddressRequest, Endpoint};
 pub use watches::WatchRequest;
 
-use super::messages::session::{IdentityQuestion, Reply};
+use super::messages::session::{IdentityQuestion, Question, Reply};
 use crate::priority;
+use checkpoint::image::cpu::CpuImage;
+use checkpoint::restore::has_protection_keys;
 use checkpoint::tracee::{Tracee, TraceeError};
 use linux::fd::pidfd_open;
 use linux::proc::status::Status;
@@ -86,20 +90,12 @@ pub trait SupervisorHooks: Send + Sync {
     fn lock(&self, _handle: u64, _request: &LockRequest) -> io::Result<Reply> {
         Err(io::ErrorKind::Unsupported.into())
     }
-    /// Takes an address of home's loopback device, or looks who is there. An error: home cannot be asked now, and will be
-    /// again.
-    fn address(&self, _request: &AddressRequest) -> io::Result<Reply> {
+    /// Asks home any other question. An error: home cannot be asked now, and will be again.
+    fn ask(&self, _question: Question) -> io::Result<Reply> {
         Err(io::ErrorKind::Unsupported.into())
     }
-    /// Changes what an inotify of home's watches. An error: home cannot be asked now, and will be again.
-    fn watch(&self, _handle: u64, _request: &WatchRequest) -> io::Result<Reply> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
-    /// Describes the file system of a file of home's, given by its handle: the bytes of a `struct statfs`. An error: home
-    /// cannot be asked now, and will be again.
-    fn file_system(&self, _place: u64) -> io::Result<Reply> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
+    /// A guest maps a file of home's, whose pages are to be written back from here on.
+    fn has_mapped(&self) {}
     /// Home is to make deputies for all processes that were born here.
     fn wants_deputies(&self) {}
     /// Whether this is the PID of a guest of the same house: calls that concern such a guest are made here.
@@ -141,6 +137,29 @@ enum Outcome {
     Nothing,
     /// The call was answered already.
     Answered,
+}
+
+impl Outcome {
+    /// The kernel here makes the call, or gives the right error.
+    const NATIVE: Outcome = Outcome::Answer(Answer::Continue);
+
+    /// The call ends with home's result.
+    fn of(reply: io::Result<Reply>) -> Outcome {
+        match reply {
+            Ok(reply) if reply.result < 0 => Outcome::Answer(Answer::Error(errno_of(reply.result))),
+            Ok(reply) => Outcome::Answer(Answer::Value(reply.result)),
+            Err(_) => Outcome::Again,
+        }
+    }
+
+    /// The call is made here if home's result is `wanted`, and otherwise at home.
+    fn native_if(reply: io::Result<Reply>, wanted: i64, reason: impl Into<String>) -> Outcome {
+        match reply {
+            Ok(reply) if reply.result == wanted => Outcome::NATIVE,
+            Ok(_) => Outcome::Retreat(reason.into()),
+            Err(_) => Outcome::Again,
+        }
+    }
 }
 
 /// A call that is held.
@@ -325,7 +344,7 @@ impl Shared {
             What::Ids => {
                 let outcome = match changes_ids(&call) {
                     true => Outcome::Retreat(reason(rule)),
-                    false => Outcome::Answer(Answer::Continue),
+                    false => Outcome::NATIVE,
                 };
                 self.settle(call, outcome);
             }
@@ -336,7 +355,7 @@ impl Shared {
                 // setpgid(2) may also name a child, as shells with job control do.
                 let is_child = call.nr == libc::SYS_setpgid && !is_own && self.is_born_here(wanted);
                 let outcome = match is_child {
-                    true => Outcome::Answer(Answer::Continue),
+                    true => Outcome::NATIVE,
                     false => self.own(&call, rule, is_own),
                 };
                 self.settle(call, outcome);
@@ -348,7 +367,7 @@ impl Shared {
             What::Settings => {
                 let is_right = || self.hooks.is_native(call.tid) || settings::is_allowed_alike(&call);
                 let outcome = match settings::is_own(&call) && is_right() {
-                    true => Outcome::Answer(Answer::Continue),
+                    true => Outcome::NATIVE,
                     false => Outcome::Retreat(reason(rule)),
                 };
                 self.settle(call, outcome);
@@ -361,7 +380,7 @@ impl Shared {
                     _ => self.hooks.is_relative(wanted),
                 };
                 match is_here {
-                    true => self.settle(call, Outcome::Answer(Answer::Continue)),
+                    true => self.settle(call, Outcome::NATIVE),
                     // Home knows whether there is such a process at all.
                     false if wanted > 0 => self.ask(call, rule.what),
                     false => self.settle(call, Outcome::Retreat(reason(rule))),
@@ -369,18 +388,25 @@ impl Shared {
             }
             // Its parent is here, or the process that has taken it when its parent had ended.
             What::ParentPid if self.hooks.is_native(call.tid) => {
-                self.settle(call, Outcome::Answer(Answer::Continue));
+                self.settle(call, Outcome::NATIVE);
             }
             What::Exec if program::gives_none(&call) && self.hooks.may_execute(call.tid) => {
-                self.settle(call, Outcome::Answer(Answer::Continue));
+                self.settle(call, Outcome::NATIVE);
             }
             What::Ioctl if device::asks_plain_file(&call, self.hooks.closes_quietly()) => {
-                self.settle(call, Outcome::Answer(Answer::Continue));
+                self.settle(call, Outcome::NATIVE);
             }
             What::Network if network::has_no_receiver(&call) => {
-                self.settle(call, Outcome::Answer(Answer::Continue));
+                self.settle(call, Outcome::NATIVE);
             }
-            What::ParentPid
+            What::Map | What::Splice if !descriptors::concerns_home(&call) => {
+                self.settle(call, Outcome::NATIVE)
+            }
+            What::Map
+            | What::Splice
+            | What::NewWatcher
+            | What::ProtectionKey
+            | What::ParentPid
             | What::ProcessGroup
             | What::Session
             | What::Network
@@ -388,8 +414,7 @@ impl Shared {
             | What::FileSystem
             | What::Ioctl
             | What::Exec
-            | What::Lock
-            | What::Connect => self.ask(call, rule.what),
+            | What::Lock => self.ask(call, rule.what),
         }
     }
 
@@ -432,7 +457,7 @@ impl Shared {
             _ => None,
         };
         if leader.is_some_and(|leader| self.is_born_here(leader)) {
-            return Outcome::Answer(Answer::Continue);
+            return Outcome::NATIVE;
         }
         // A guest that home knows may lead a group here that has another number at home. Other groups have no leader here.
         let pid = match leader {
@@ -444,7 +469,7 @@ impl Shared {
             What::ParentPid => IdentityQuestion::ParentPid,
             What::Relative => {
                 return match self.hooks.identity(IdentityQuestion::ProcessGroup(call.args[0] as i32)) {
-                    Ok(value) if errno_of(value) == Errno::ESRCH => Outcome::Answer(Answer::Continue),
+                    Ok(value) if errno_of(value) == Errno::ESRCH => Outcome::NATIVE,
                     Ok(_) => Outcome::Retreat(policy::rule(call.nr).map_or("kill".into(), reason)),
                     Err(_) => Outcome::Again,
                 };
@@ -464,46 +489,36 @@ impl Shared {
                 return Outcome::Retreat("a program that gives other rights".into());
             }
             What::Exec if !self.hooks.may_execute(call.tid) => return Outcome::Again,
-            What::Exec => return Outcome::Answer(Answer::Continue),
-            What::Connect | What::Network => return self.on_socket(call, what),
+            What::Exec => return Outcome::NATIVE,
             What::FileSystem => return file_system::describe(call, &*self.hooks),
-            _ => {
-                let waits = || seccomp::is_waiting(self.listener.as_fd(), call.id);
-                return match pidfd_open(process_of(call.tid)) {
-                    Ok(pidfd) if what == What::Lock => {
-                        let name = policy::rule(call.nr).map_or("lock", |rule| rule.name);
-                        locks::lock(call, name, pidfd.as_fd(), &*self.hooks, waits, &self.askers)
-                    }
-                    Ok(pidfd) if what == What::Watch => {
-                        let name = policy::rule(call.nr).map_or("inotify", |rule| rule.name);
-                        watches::decide(call, name, pidfd.as_fd(), &*self.hooks)
-                    }
-                    Ok(pidfd) => device::request(call, pidfd.as_fd(), &*self.hooks, waits),
-                    Err(Errno::EMFILE | Errno::ENFILE) => Outcome::Again,
-                    // The process has just ended.
-                    Err(_) => Outcome::Nothing,
-                };
+            What::NewWatcher => return watches::make(call, self.listener.as_fd(), &*self.hooks),
+            What::ProtectionKey if !has_protection_keys(CpuImage::here()) => return Outcome::NATIVE,
+            What::ProtectionKey => {
+                return Outcome::native_if(self.hooks.ask(Question::HasProtectionKeys), 1, "pkey_alloc");
             }
+            _ => return self.on_descriptor(call, what),
         };
-        match self.hooks.identity(question) {
-            Ok(value) if value < 0 => Outcome::Answer(Answer::Error(errno_of(value))),
-            Ok(value) => Outcome::Answer(Answer::Value(value)),
-            Err(_) => Outcome::Again,
-        }
+        Outcome::of(self.hooks.identity(question).map(Reply::number))
     }
 
-    fn on_socket(&self, call: &Call, what: What) -> Outcome {
-        let name = policy::rule(call.nr).map_or("socket", |rule| rule.name);
-        let decided = match pidfd_open(process_of(call.tid)) {
-            Ok(pidfd) => network::decide(call, name, pidfd.as_fd(), &*self.hooks),
+    /// Decides about a call by the open file that it names.
+    fn on_descriptor(&self, call: &Call, what: What) -> Outcome {
+        let pidfd = match pidfd_open(process_of(call.tid)) {
+            Ok(pidfd) => pidfd,
             Err(Errno::EMFILE | Errno::ENFILE) => return Outcome::Again,
             // The process has just ended.
             Err(_) => return Outcome::Nothing,
         };
-        match decided {
-            Some(outcome) => outcome,
-            None if what == What::Connect && program::is_missing(call) => Outcome::Answer(Answer::Continue),
-            None => Outcome::Retreat(name.into()),
+        let (name, guest, hooks) =
+            (policy::rule(call.nr).map_or("a call", |rule| rule.name), pidfd.as_fd(), &*self.hooks);
+        let waits = || seccomp::is_waiting(self.listener.as_fd(), call.id);
+        match what {
+            What::Network => network::decide(call, name, guest, hooks),
+            What::Map => descriptors::map(call, guest, hooks),
+            What::Splice => descriptors::splice(call, name, guest),
+            What::Lock => locks::lock(call, name, guest, hooks, waits, &self.askers),
+            What::Watch => watches::decide(call, name, guest, hooks),
+            _ => device::request(call, guest, hooks, waits),
         }
     }
 
@@ -513,7 +528,7 @@ impl Shared {
         match memory::read(call.tid, call.args[0], &mut flags).map(|()| u64::from_le_bytes(flags)) {
             Ok(flags) if flags & libc::CLONE_THREAD as u64 == 0 => self.fork(flags, call.nr, rule),
             // If the flags cannot be read, the kernel gives the error.
-            _ => Outcome::Answer(Answer::Continue),
+            _ => Outcome::NATIVE,
         }
     }
 
@@ -521,7 +536,7 @@ impl Shared {
     fn fork(&self, flags: u64, nr: i64, rule: &Rule) -> Outcome {
         let has_flags = ![libc::SYS_fork, libc::SYS_vfork].contains(&nr);
         match !has_flags || policy::makes_plain_child(flags) {
-            true if self.hooks.has_all_memory() => Outcome::Answer(Answer::Continue),
+            true if self.hooks.has_all_memory() => Outcome::NATIVE,
             true => Outcome::Again,
             false => Outcome::Retreat(format!("a special {}", rule.name)),
         }
@@ -530,7 +545,7 @@ impl Shared {
     /// Decides about a change that a process makes to itself, or to another one that was born here.
     fn own(&self, call: &Call, rule: &Rule, is_own: bool) -> Outcome {
         match is_own && self.hooks.is_native(call.tid) {
-            true => Outcome::Answer(Answer::Continue),
+            true => Outcome::NATIVE,
             false => Outcome::Retreat(reason(rule)),
         }
     }
@@ -542,7 +557,7 @@ impl Shared {
         };
         let wanted = call.args.get(usize::from(arg)).copied().unwrap_or(0) as i32;
         if names_thread && has_thread(process_of(call.tid), wanted) {
-            return Outcome::Answer(Answer::Continue);
+            return Outcome::NATIVE;
         }
         Outcome::Retreat(format!("{} of another process", rule.name))
     }
@@ -637,6 +652,13 @@ fn process_of(tid: i32) -> i32 {
     Status::read(tid).ok().and_then(|status| status.decimal("Tgid")).map_or(tid, |pid| pid as i32)
 }
 
+/// The effective user and group of a thread.
+fn person_of(tid: i32) -> (u32, u32) {
+    let status = Status::read(tid).ok();
+    let effective = |key| status.as_ref().and_then(|status| status.numbers(key).get(1).copied());
+    (effective("Uid").unwrap_or(u32::MAX), effective("Gid").unwrap_or(u32::MAX))
+}
+
 /// Whether a process has a thread with this TID, as it is numbered inside.
 fn has_thread(pid: i32, inside: i32) -> bool {
     let Ok(tids) = linux::proc::tids(pid) else { return false };
@@ -652,8 +674,5 @@ fn errno_of(result: i64) -> Errno {
 }
 
 fn reason(rule: &Rule) -> String {
-    match rule.when {
-        When::SharedWritable => "mmap of a shared, writable file".into(),
-        _ => rule.name.into(),
-    }
+    rule.name.into()
 }

@@ -1,32 +1,11 @@
 //! Tests jobs whose processes talk to each other through the loopback device, watch files and each other, and change their
 //! own settings.
 
+use crate::steps::{WAIT, await_step, go_on, lab};
 use std::fs;
 use std::time::Duration;
-use systest::lab::{Lab, wait_for};
+use systest::lab::wait_for;
 use systest::require_labs;
-
-fn lab() -> Lab {
-    let lab = Lab::up_with(3, &["--cpus-per-node", "0"]);
-    lab.sh("node1", "mosctl policy set balance=off && mkdir -m 777 /srv/jobs").ok();
-    lab
-}
-
-/// Has `wait(name)` in Python, which waits for [`go_on`].
-const WAIT: &str = r#"
-import os, socket, sys, time
-def wait(name):
-    open("/srv/jobs/" + name, "w").close()
-    while not os.path.exists("/srv/jobs/" + name + ".on"): time.sleep(0.01)
-"#;
-
-fn await_step(lab: &Lab, name: &str) {
-    wait_for(name, || lab.srv("node1", &format!("jobs/{name}")).exists().then_some(()));
-}
-
-fn go_on(lab: &Lab, name: &str) {
-    fs::write(lab.srv("node1", &format!("jobs/{name}.on")), b"").expect("written");
-}
 
 /// A server and its clients: made at home and on a host, over IPv4 and IPv6, with connections that are open all the while,
 /// and with datagrams that wait.

@@ -119,7 +119,9 @@ fn mapped_files_that_are_renamed_removed_and_cut_at_home() {
     lab.migrate("names", "node2");
     say(&lab, "away");
     wait_for("what it writes away", || exists(&lab, "written").then_some(()));
-    let change = "mv renamed other && echo stranger > renamed && rm removed && truncate -s 4096 cut";
+    // truncate(1) would open the file, and so bring the job home.
+    let change =
+        "mv renamed other && echo stranger > renamed && rm removed && perl -e 'truncate q(cut), 4096'";
     lab.sh("node1", &format!("cd /srv/jobs && {change}")).ok();
     say(&lab, "changed");
     wait_for("what it writes then", || exists(&lab, "done").then_some(()));

@@ -11,6 +11,7 @@ mod queue;
 use super::DumpError;
 use crate::image::sockets::{Ids, Listening, MAX_SOCKETS, Message, Peer, SocketFile, SocketImage};
 use crate::image::{FdImage, FileKind, FilesImage, OpenFile, ProcessImage};
+use crate::inspect::Rules;
 use crate::inspect::family::Family;
 use crate::inspect::{files, pipes, sockets as inventory};
 use inventory::{Others, Sockets, Why};
@@ -102,7 +103,12 @@ struct Known {
 
 /// Reads the sockets of all processes into the first image. A socket that cannot be carried becomes
 /// [`FileKind::Unsupported`], with the reason.
-pub fn read(pids: &[i32], images: &mut [ProcessImage], others: Others) -> Result<InFlight, DumpError> {
+pub fn read(
+    pids: &[i32],
+    images: &mut [ProcessImage],
+    others: Others,
+    rules: Rules,
+) -> Result<InFlight, DumpError> {
     let mut flight = InFlight::default();
     let mut known = take_all(pids, images)?;
     if known.is_empty() {
@@ -129,7 +135,7 @@ pub fn read(pids: &[i32], images: &mut [ProcessImage], others: Others) -> Result
         let Some(diag) = sockets.unix(ino) else { continue };
         let one = &known[&ino];
         let before = flight.files.files.len();
-        match read_one(one, diag, &sockets, &mut flight) {
+        match read_one(one, diag, &sockets, &mut flight, rules) {
             Ok((image, moved)) => {
                 found.insert(ino, image);
                 renamed.extend(moved.map(|path| (ino, path)));
@@ -261,6 +267,7 @@ fn read_one(
     diag: &UnixSocket,
     sockets: &Sockets,
     flight: &mut InFlight,
+    rules: Rules,
 ) -> Result<(SocketImage, Option<Vec<u8>>), Unreadable> {
     let copy = one.copy.as_fd();
     let (ino, kind) = (u64::from(diag.ino), i32::from(diag.kind));
@@ -283,7 +290,10 @@ fn read_one(
     for peeked in queue.messages {
         messages.push(message(peeked, flight)?);
     }
-    let (file, renamed) = file_of(one.pid, &name, diag)?;
+    let (file, renamed) = match rules {
+        Rules::Standalone => file_of(one.pid, &name, diag)?,
+        Rules::Homed => (inventory::file_number(copy).map(SocketFile::at_home), None),
+    };
     let image = SocketImage {
         ino,
         family: libc::AF_UNIX,

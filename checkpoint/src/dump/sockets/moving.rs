@@ -1,11 +1,12 @@
 //! Sockets of processes that move between nodes ([`FileKind::MovingSocket`]).
 //!
-//! A socket goes along if nobody else can reach it, or if home can stand in for it: pairs of Unix sockets, and TCP and UDP
+//! A socket goes along if nobody else can reach it, or if home can stand in for it: Unix sockets, and TCP and UDP
 //! sockets of the loopback device. All other sockets stay what they are.
 
 use super::{DumpError, Others, connecting};
 use crate::image::sockets::{Peer, SocketImage};
 use crate::image::{FileKind, ProcessImage};
+use crate::inspect::Rules;
 use crate::inspect::sockets::internet::{events, is_of_loopback};
 use linux::fd::{pidfd_getfd, pidfd_open};
 use linux::{proc, socket};
@@ -32,7 +33,7 @@ pub fn read(pids: &[i32], images: &mut [ProcessImage]) -> Result<(), DumpError> 
     std::thread::scope(|scope| {
         let look = || {
             setns(&network, CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into()))?;
-            super::read(pids, &mut read, Others::Refuse).map(drop)
+            super::read(pids, &mut read, Others::Refuse, Rules::Homed).map(drop)
         };
         scope.spawn(look).join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })?;
@@ -117,12 +118,6 @@ fn goes_along(socket: &SocketImage) -> bool {
             && is_of_loopback(&socket.name)
             && is_of_loopback(&socket.peer_name);
     }
-    socket.name.len() <= 2
-        && socket.listening.is_none()
-        && socket.queue.iter().all(|message| message.descriptors.is_empty())
-        && match &socket.peer {
-            Peer::None | Peer::Socket(_) => true,
-            Peer::Gone { name, reset } => name.len() <= 2 && !reset,
-            _ => false,
-        }
+    socket.queue.iter().all(|message| message.descriptors.is_empty())
+        && !matches!(socket.peer, Peer::Server { .. })
 }

@@ -191,10 +191,9 @@ impl Sockets {
         })
     }
 
-    /// Whether a socket can go along between nodes: an end of a pair that nobody else has, or was one until the other
-    /// end was closed, or a socket of the loopback device.
+    /// Whether a socket can go along between nodes: a Unix socket that is connected with no other process, or a socket of
+    /// the loopback device.
     fn goes_along(&self, ino: u64, ours: &BTreeSet<u64>) -> bool {
-        let is_plain = |socket: &&UnixSocket| socket.name.is_empty() && !listens(socket);
         let Some(socket) = self.unix(ino) else {
             let Ok(internet) = self.internet() else { return false };
             let is_of_loopback = |socket: &InetSocket| {
@@ -203,16 +202,7 @@ impl Sockets {
             // A socket without an address is not listed.
             return internet.get(ino).is_none_or(is_of_loopback);
         };
-        if !is_plain(&socket) {
-            return false;
-        }
-        match socket.peer {
-            None => true,
-            Some(0) => self.waits_at(ino).is_none(),
-            Some(peer) => {
-                ours.contains(&peer.into()) && self.unix(peer.into()).as_ref().is_some_and(is_plain)
-            }
-        }
+        socket.peer.is_none_or(|peer| peer == 0 || ours.contains(&peer.into()))
     }
 
     /// An address of another process' datagram socket, by which this client can be connected to it again.
@@ -342,6 +332,14 @@ pub fn blockers(tables: &[(i32, &FilesImage)], family: &[i32], rules: Rules) -> 
         }));
     }
     out
+}
+
+/// The number by which all nodes know the file of a Unix socket. A host sees the lower half of home's inode numbers. The
+/// socket's name keeps files of different file systems apart.
+pub fn file_number(copy: BorrowedFd<'_>) -> Option<u32> {
+    let file = socket::file(copy).ok()?;
+    let found = linux::statx::statx_fd(file.as_fd(), libc::AT_STATX_DONT_SYNC).ok()?;
+    Some(crc32c::crc32c(address::path(&socket::name(copy).ok()?)?) ^ found.stx_ino as u32)
 }
 
 /// Whether a socket is one of IPv4 or IPv6.

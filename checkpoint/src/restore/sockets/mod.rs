@@ -19,6 +19,7 @@ use crate::image::{ConnectionsSupplement, FileKind, FilesImage, ProcessImage};
 use linux::act_as::{As, act_many};
 use linux::in_person::Person;
 use linux::socket_address as address;
+use moving::{Reserved, Site};
 use nix::errno::Errno;
 use std::cell::{Cell, OnceCell};
 use std::collections::BTreeMap;
@@ -44,11 +45,9 @@ pub struct Sockets<'a> {
     names: Traces,
     /// TCP sockets that were kept open.
     held: Option<Held>,
-    /// The processes that have made the sockets live, so that nobody can act under their PIDs. `SO_PEERCRED` then tells
-    /// the right user and group, and the PID of this program.
-    makers_live: bool,
-    /// Sockets that have held the addresses of the processes.
-    reserved: Option<&'a dyn moving::Reserved>,
+    /// The node to which the processes move; `None`: an image is restored. Processes that move live, so nobody can act
+    /// under their PIDs. `SO_PEERCRED` then tells the right user and group, and the PID of this program.
+    site: Option<Site<'a>>,
 }
 
 /// A directory with a root for each name that nobody is to find. Dropped, it is removed.
@@ -84,21 +83,8 @@ impl<'a> Sockets<'a> {
             [] => None,
             key => Held::ask(key).map_err(|errno| RestoreError::file("asking for its connections", errno))?,
         };
-        let (makers_live, reserved) = (false, None);
-        let mut sockets = Sockets {
-            images,
-            more,
-            by_ino,
-            made,
-            files,
-            gone,
-            owners,
-            hidden,
-            names,
-            held,
-            makers_live,
-            reserved,
-        };
+        let mut sockets =
+            Sockets { images, more, by_ino, made, files, gone, owners, hidden, names, held, site: None };
         sockets.check()?;
         unix::connect_all(&mut sockets)?;
         internet::make_all(&mut sockets)?;
@@ -108,6 +94,14 @@ impl<'a> Sockets<'a> {
     /// The socket with this inode number.
     pub fn get(&self, ino: u64) -> Option<BorrowedFd<'_>> {
         self.by_ino.get(&ino).and_then(|place| self.made.get(place)).map(AsFd::as_fd)
+    }
+
+    /// Sockets that have held the addresses of processes that come home.
+    fn reserved(&self) -> Option<&'a dyn Reserved> {
+        match self.site? {
+            Site::Home(reserved) => Some(reserved),
+            Site::Host(_) => None,
+        }
     }
 
     /// An address that leads to the socket at this place, which has a name.
@@ -223,18 +217,18 @@ impl<'a> Sockets<'a> {
         work: impl Fn() -> Result<Vec<[i32; 2]>, Errno> + Sync,
     ) -> Result<Vec<[i32; 2]>, RestoreError> {
         let Some(ids) = ids else { return work().map_err(|errno| failed(image, what, errno)) };
-        if ids.pid <= 0 {
+        if ids.pid <= 0 && self.site.is_none() {
             return Err(RestoreError::Unfit(
                 "a socket was connected by a process of another PID namespace".into(),
             ));
         }
         let groups = [ids.gid];
-        if self.makers_live {
+        if self.site.is_some() {
             let done = Person { uid: ids.uid, gid: ids.gid }.act(&work);
             let done = done.map_err(|source| RestoreError::File { what: what.into(), source })?;
             return done.map_err(|errno| failed(image, what, errno));
         }
-        let who = As { pid: Some(ids.pid), ids: Some((ids.uid, ids.gid, &groups)), root: None };
+        let who = As { pid: Some(ids.pid), ids: Some((ids.uid, ids.gid, &groups)) };
         match shell::act_under(ids.pid, || act_many(&who, &work)) {
             Err(Errno::EEXIST) => Err(shell::taken(ids.pid)),
             other => other.map_err(|errno| failed(image, what, errno)),

@@ -16,6 +16,15 @@ pub trait Reserved {
     fn take(&self, image: &SocketImage) -> Option<OwnedFd>;
 }
 
+/// The node on which sockets are made, with the source of those whose addresses are taken already.
+#[derive(Clone, Copy)]
+pub enum Site<'a> {
+    /// Home, where sockets have held the addresses. Clients of other programs may wait at them.
+    Home(&'a dyn Reserved),
+    /// A host, where Unix sockets are bound to their files at home.
+    Host(&'a dyn Reserved),
+}
+
 /// The sockets of an image, filled with what was in them, by their inode numbers.
 #[derive(Default)]
 pub struct MovingSockets(BTreeMap<u64, OwnedFd>);
@@ -24,7 +33,7 @@ impl MovingSockets {
     /// Makes the sockets that the tables of a family tell of.
     pub fn make<'a>(
         mut tables: impl Iterator<Item = &'a FilesImage>,
-        reserved: Option<&dyn Reserved>,
+        site: Site<'_>,
     ) -> Result<MovingSockets, RestoreError> {
         let Some(images) = tables.next().map(|files| &files.sockets).filter(|images| !images.is_empty())
         else {
@@ -42,8 +51,7 @@ impl MovingSockets {
             hidden: OnceCell::new(),
             names: Traces::default(),
             held: None,
-            makers_live: true,
-            reserved,
+            site: Some(site),
         };
         sockets.check()?;
         unix::connect_all(&mut sockets)?;

@@ -1,7 +1,8 @@
 //! Makes Unix sockets: pairs, names, listeners, connections (unix(7)).
 
+use super::moving::Site;
 use super::{HiddenRoot, Sockets, failed, label};
-use crate::image::sockets::{Ids, Peer, SocketFile, SocketImage};
+use crate::image::sockets::{Ids, Peer, SocketImage};
 use crate::restore::RestoreError;
 use crate::restore::traces::Trace;
 use linux::act_as::{As, MOST, act};
@@ -9,6 +10,7 @@ use linux::fd::own;
 use linux::{sock_diag, socket, socket_address as address};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::stat::Mode;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -161,8 +163,18 @@ fn make_pairs(sockets: &mut Sockets<'_>, ids: Option<Ids>, pairs: &[Pair]) -> Re
 /// Makes a socket that stands alone until it connects, with its name, and listening if it did.
 fn alone(sockets: &mut Sockets<'_>, place: usize) -> Result<(), RestoreError> {
     let image = &sockets.images[place];
-    let made = new_one(image)?;
-    give_name(sockets, made.as_fd(), place)?;
+    let named = sockets.site.and_then(|(Site::Home(source) | Site::Host(source))| source.take(image));
+    let made = match named {
+        Some(made) => {
+            sockets.files.extend(socket::file(made.as_fd()).map(|file| (place, file)));
+            made
+        }
+        None => {
+            let made = new_one(image)?;
+            give_name(sockets, made.as_fd(), place)?;
+            made
+        }
+    };
     if image.listening.is_some() {
         listen(sockets, made.as_fd(), image, LONG_BACKLOG, image.peer_ids)?;
     }
@@ -196,9 +208,7 @@ fn of_gone(sockets: &mut Sockets<'_>, place: usize) -> Result<(), RestoreError> 
     let image = &sockets.images[place];
     let Peer::Gone { name, .. } = &image.peer else { return Ok(()) };
     let client = duplicate(sockets, place)?;
-    let file =
-        address::path(name).map(|_| SocketFile { hidden: true, directory: Vec::new(), mode: (0, 0, 0) });
-    let server = SocketImage { name: name.clone(), file, peer_ids: None, ..image.clone() };
+    let server = SocketImage { name: name.clone(), file: None, peer_ids: None, ..image.clone() };
     let end = connect(sockets, client.as_fd(), image, &server)?;
     sockets.gone.insert(place, end);
     Ok(())
@@ -215,20 +225,17 @@ fn connect(
         other.listening.is_some() && other.name == server.name && other.kind == server.kind
     };
     let known = sockets.images.iter().position(|other| listens(&other)).and_then(|place| {
-        let made = sockets.made.get(&place)?;
+        let made = sockets.made.get(&place).filter(|made| is_ours_alone(sockets, place, made.as_fd()))?;
         Some((made.try_clone().ok()?, &sockets.images[place], sockets.address_of(place)))
     });
     let (listener, listener_image, to, _file) = match known {
         Some((made, image, to)) => (made, image.clone(), to, None),
         None => {
-            // The listener was closed. This one serves this connection alone.
-            let image = SocketImage {
-                file: server.file.clone().map(|file| SocketFile { hidden: true, ..file }),
-                ..server.clone()
-            };
+            // This listener serves this connection alone.
+            let image = server.clone();
             let made = new_one(&image)?;
-            let file = bind(sockets, made.as_fd(), &image)?;
-            let to = file.as_ref().map_or(image.name.clone(), |file| address::of_file(file.as_fd()));
+            let (to, file) = stand_in(sockets, made.as_fd(), &image.name)
+                .map_err(|errno| failed(&image, "binding it", errno))?;
             (made, image, to, file)
         }
     };
@@ -242,6 +249,13 @@ fn connect(
         listen(sockets, listener.as_fd(), &listener_image, LONG_BACKLOG, listener_image.peer_ids)?;
     }
     Ok(accepted)
+}
+
+/// Whether the next client that a listener accepts is one that this program has connected. At home, other programs call
+/// too. A path can be had a second time, in a hidden root, but an abstract name cannot.
+fn is_ours_alone(sockets: &Sockets<'_>, place: usize, listener: BorrowedFd<'_>) -> bool {
+    let nobody_waits = || poll(&mut [PollFd::new(listener, PollFlags::POLLIN)], PollTimeout::ZERO) == Ok(0);
+    sockets.reserved().is_none() || !sockets.files.contains_key(&place) && nobody_waits()
 }
 
 /// connect(2) by the process with these ids.
@@ -319,7 +333,12 @@ pub fn stand_in(
     name: &[u8],
 ) -> Result<(Vec<u8>, Option<OwnedFd>), Errno> {
     let Some(path) = address::path(name) else {
-        return socket::bind(made, name).map(|()| (name.to_vec(), None));
+        match socket::bind(made, name) {
+            // A job must be able to come home. The kernel chooses another name (unix(7), "Autobind feature").
+            Err(Errno::EADDRINUSE) if sockets.reserved().is_some() => socket::bind(made, &name[..2])?,
+            bound => bound?,
+        }
+        return Ok((socket::name(made)?, None));
     };
     let file = bind_hidden(sockets, made, name, path)
         .map_err(|error| Errno::from_raw(error.raw_os_error().unwrap_or(libc::EIO)))?;
@@ -334,7 +353,10 @@ fn bind_hidden(
     path: &[u8],
 ) -> std::io::Result<OwnedFd> {
     if sockets.hidden.get().is_none() {
-        let template = std::env::temp_dir().join("migckpt-names-XXXXXX");
+        // On a host, all other folders are home's.
+        let is_away = matches!(sockets.site, Some(Site::Host(_)));
+        let folder = if is_away { "/dev".into() } else { std::env::temp_dir() };
+        let template = folder.join("migckpt-names-XXXXXX");
         let path = nix::unistd::mkdtemp(&template)?;
         let _ = sockets.hidden.set(HiddenRoot { path, names: Cell::new(0) });
     }
@@ -346,7 +368,10 @@ fn bind_hidden(
     let within: PathBuf = parts.filter(|part| matches!(part, Component::Normal(_))).collect();
     let at = root.join(within);
     fs::create_dir_all(at.parent().unwrap_or(&root))?;
-    act(&As { root: Some(&root), ..As::default() }, || socket::bind(made, name).map(|()| [0; 2]))?;
+    let root = open_place(&root)?;
+    socket::bind_within(made, name, root.as_fd(), root.as_fd())?;
+    // Clients connect as their own users, through a descriptor. The folder above keeps everybody else out.
+    fs::set_permissions(&at, fs::Permissions::from_mode(0o777))?;
     Ok(open_place(&at)?)
 }
 
@@ -375,7 +400,7 @@ pub fn settle(sockets: &Sockets<'_>) -> Result<(), RestoreError> {
         for ino in &listening.waiting {
             let client = sockets.by_ino[ino];
             let Some(made) = sockets.made.get(&client) else { continue };
-            let ids = sockets.owners.get(ino).copied();
+            let ids = sockets.owners.get(ino).copied().or(image.peer_ids);
             connect_to(sockets, made.as_fd(), &sockets.images[client], &sockets.address_of(place), ids)?;
         }
         listen(sockets, made.as_fd(), image, listening.backlog, image.peer_ids)?;

@@ -7,6 +7,7 @@ use std::sync::{Arc, PoisonError};
 use nix::errno::Errno;
 
 use super::leases::Ticket;
+use super::sockets;
 use super::thread::{Thread, Wait, Work};
 use super::{Brings, Call, Connection, Done, Shared, attributes, directories, files, names, places, streams};
 use crate::abi::{Answer, IN_HEADER, InHeader, Reader, SAME, bare_reply, op};
@@ -165,6 +166,7 @@ fn run_as_let_in(call: &mut Call<'_>, body: Body) -> Answer<Done> {
 fn run(call: &mut Call<'_>, body: Body) -> Answer<Done> {
     let r = body.reader();
     match call.header.opcode {
+        _ if sockets::is_made_up(call.header.nodeid) => sockets::answer(call),
         op::OPEN => return files::open(call, body),
         op::READ => return files::read(call, body),
         op::READ_UNLESS => return files::read_unless(call, body),

@@ -19,7 +19,7 @@ use super::exec::Body as Request;
 use super::handles::{Handle, HandleKind, Kind, Position, STREAM_FLAGS};
 use super::nodes::{Body, Node};
 use super::unchanged::will_tell;
-use super::{Brings, Call, Done, Shared, attributes, names, streams};
+use super::{Brings, Call, Done, Shared, attributes, mapped, names, streams};
 use crate::abi::{
     Answer, MAX_WRITE, NOTIFY_NAME, OWNED, READ_LOCKOWNER, Reader, Reply, WHOLE, WITH_FILE, WRITE_CACHE,
     fopen, op,
@@ -96,15 +96,6 @@ fn still_holds(call: &Call<'_>, node: &Node, file: BorrowedFd<'_>) -> bool {
     find().is_ok_and(|found| node.seen.still_holds(call.connection.id, &found, tells))
 }
 
-/// Whether guests write the file through memory ([`super::HomeView::add_mapped`]).
-fn is_mapped(shared: &Shared, file: BorrowedFd<'_>) -> bool {
-    let mapped = || shared.mapped.lock().unwrap_or_else(PoisonError::into_inner);
-    if mapped().is_empty() {
-        return false;
-    }
-    shared.devices.find(file).is_ok_and(|found| mapped().contains(&found.device.inode(found.st.stx_ino)))
-}
-
 /// `FOPEN_*` for a handle of the deputy that is opened to be mapped, or not.
 fn flags_of_open(shared: &Shared, handle: &Handle, maps: bool) -> u32 {
     match maps {
@@ -114,7 +105,7 @@ fn flags_of_open(shared: &Shared, handle: &Handle, maps: bool) -> u32 {
             let flags = fcntl(&handle.file, FcntlArg::F_GETFL).map_or(OFlag::O_RDWR, OFlag::from_bits_retain);
             handle.open_flags & !(fopen::DIRECT_IO | fopen::NOFLUSH) | noflush(flags, None)
         }
-        false if is_mapped(shared, handle.file.as_fd()) => handle.open_flags | fopen::DIRECT_IO,
+        false if shared.is_mapped(handle.file.as_fd()) => handle.open_flags | fopen::DIRECT_IO,
         false => handle.open_flags,
     }
 }
@@ -126,6 +117,9 @@ pub(super) fn open(call: &mut Call<'_>, body: Request) -> Answer<Done> {
         && intent.node == node.id
     {
         let handle = call.shared.handles.open(call.connection.id, intent.handle)?;
+        if intent.maps {
+            call.shared.note_mapped(&handle);
+        }
         let flags = flags_of_open(call.shared, &handle, intent.maps);
         put_open_with(call, &handle, flags);
         return Ok(Done::Reply);
@@ -149,7 +143,7 @@ pub(super) fn open(call: &mut Call<'_>, body: Request) -> Answer<Done> {
     }
     call.assume();
     let file = call.shared.reopen(node.fd()?, wanted(flags))?;
-    let cached = node.device.is_some_and(|d| d.cached) && !is_mapped(call.shared, file.as_fd());
+    let cached = node.device.is_some_and(|d| d.cached) && !call.shared.is_mapped(file.as_fd());
     let keep = if cached && still_holds(call, &node, file.as_fd()) { fopen::KEEP_CACHE } else { 0 };
     let handle = call
         .shared
@@ -424,6 +418,9 @@ pub(super) fn write(call: &mut Call<'_>, mut body: Request) -> Answer<Done> {
             }
         }
     };
+    if !from_cache {
+        mapped::written(call, &handle, offset as u64, put as u64);
+    }
     call.thread.reply.u32(put as u32);
     let device = call.shared.nodes.get(call.header.nodeid).ok().and_then(|node| node.device);
     call.thread.reply.u32(u32::from(!from_cache && may_change_ahead(device, &handle, flags)));

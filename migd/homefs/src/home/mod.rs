@@ -6,6 +6,7 @@
 //! | `names` | lookup, create, link, rename, unlink … |
 //! | `attributes` | getattr, setattr, statx, statfs, access, extended attributes |
 //! | `files`, `directories`, `streams` | open files of the three kinds |
+//! | `mapped`, `sockets` | files that guests write through memory, and files of their sockets |
 //! | `places`, `moved` | paths of directories that guests hold, and their renames |
 //! | `nodes`, `fd_cache`, `handles`, `devices` | the tables |
 //! | `unchanged` | whether a host's cached pages of a file are still valid |
@@ -28,23 +29,25 @@ mod handles;
 mod identity;
 mod leases;
 mod listings;
+mod mapped;
 mod moved;
 mod names;
 mod nodes;
 mod places;
 mod poller;
+mod sockets;
 mod streams;
 mod terminal;
 mod thread;
 mod unchanged;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
 use linux::thread_kick;
 use nix::fcntl::OFlag;
@@ -58,6 +61,7 @@ use self::identity::Identity;
 use self::moved::Moves;
 use self::nodes::Nodes;
 use self::poller::Poller;
+pub use self::sockets::{StandIns, socket_root};
 use self::thread::{Pool, Thread, Wait};
 use super::Wire;
 use super::abi::{Answer, InHeader, Reader, fopen, op};
@@ -177,8 +181,8 @@ struct Shared {
     listings: listings::Listings,
     /// Number of words to hosts by which guests could learn of a change.
     said: AtomicU64,
-    /// Inode numbers, as hosts are told them, of files that guests have mapped for writing ([`HomeView::add_mapped`]).
-    mapped: Mutex<HashSet<u64>>,
+    mapped: Mutex<mapped::Mapped>,
+    stand_ins: OnceLock<Arc<dyn StandIns>>,
 }
 
 /// A handle that a thread has looked up and is about to open.
@@ -247,6 +251,7 @@ impl HomeView {
             listings: listings::Listings::default(),
             said: AtomicU64::new(0),
             mapped: Mutex::default(),
+            stand_ins: OnceLock::new(),
         });
         let view = Arc::new(HomeView { shared: Arc::clone(&shared) });
         std::thread::Builder::new()
@@ -347,19 +352,9 @@ impl HomeView {
         Ok(handle)
     }
 
-    /// Hands over a file that the guest writes through memory, and gives the path by which it is to be opened for that.
-    ///
-    /// Descriptors of the file are opened without a cache from then on. With a cache, the host's kernel may drop a page
-    /// during a write(2), because somebody asks for the file's attributes. It can then read the page again before the
-    /// write has come home, and keeps the old contents (`fuse_perform_write`, fs/fuse/file.c). A read(2) would notice
-    /// by the file's time; a mapping never would.
-    pub fn add_mapped(&self, file: OwnedFd) -> io::Result<PathBuf> {
-        let found = self.shared.devices.find(file.as_fd())?;
-        let handle = self.shared.hand_over(file, HandleKind::Regular { shared_position: false })?;
-        let mut mapped = self.shared.mapped.lock().unwrap_or_else(PoisonError::into_inner);
-        mapped.insert(found.device.inode(found.st.stx_ino));
-        let directory = PathBuf::from("/").join(&self.shared.token_name);
-        Ok(directory.join(format!("{}{handle}", names::FOR_MAPPING)))
+    /// Sets the sockets that stand in for those of the guests. Only the first call counts.
+    pub fn set_stand_ins(&self, stand_ins: Arc<dyn StandIns>) {
+        let _ = self.shared.stand_ins.set(stand_ins);
     }
 
     /// The path of a handle in the guest's file system.

@@ -19,7 +19,7 @@ use super::handles::{Handle, HandleKind, Kind};
 use super::nodes::{Body, Key, Node, NodeFd};
 use super::places::{Goal, Known};
 use super::unchanged::Seen;
-use super::{Call, Connection, Intent, Shared, files, number, places};
+use super::{Call, Connection, Intent, Shared, files, number, places, sockets};
 use crate::abi::{Answer, InHeader, OWNED, ROOT_ID, Reader, Reply, TOKEN_DIR_ID, op};
 
 /// A name as system calls want it.
@@ -170,6 +170,9 @@ pub(super) fn named_handle(shared: &Shared, name: &[u8]) -> Answer<Arc<Handle>> 
 fn lookup_handle(call: &mut Call<'_>, name: &[u8]) -> Answer<()> {
     note_named(call, name)?;
     call.thread.assume_self();
+    if let Some(root) = sockets::root_named(name) {
+        return sockets::put_folder(call, root);
+    }
     let handle = match Goal::named(name) {
         Some((goal, up)) => match (places::put_link(call, goal, up), goal) {
             (Err(Errno::ENOTDIR), Goal::Node(id)) => return enter_node(call, id),
@@ -393,11 +396,13 @@ pub(super) fn mknod(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
         _ => return Err(Errno::EINVAL),
     };
     call.assume();
-    call.thread.umask(umask);
+    // bind(2) takes no mode.
+    call.thread.umask(umask | !mode);
     let permissions = Mode::from_bits_truncate(mode & 0o7777);
     let flag = SFlag::from_bits_truncate(kind);
     make(call, &parent, &name, |folder| {
-        nix::sys::stat::mknodat(folder, name.as_c_str(), flag, permissions, rdev)
+        let bound = if kind == libc::S_IFSOCK { sockets::bind(call, &name) } else { None };
+        bound.unwrap_or_else(|| nix::sys::stat::mknodat(folder, name.as_c_str(), flag, permissions, rdev))
     })?;
     if !matches!(kind, libc::S_IFIFO | libc::S_IFCHR) {
         return enter_name(call, &parent, &name);

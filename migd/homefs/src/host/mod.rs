@@ -188,6 +188,8 @@ pub struct HostView {
     removals: Removals,
     /// Some files are written when they are closed.
     writes_at_close: AtomicBool,
+    /// See [`HostView::without_disk`].
+    spares_disk: AtomicBool,
     /// Number of files that this view has closed by itself.
     closes: AtomicU64,
     /// Every request is refused.
@@ -248,6 +250,7 @@ impl HostView {
             listings: Listings::default(),
             removals: Removals::default(),
             writes_at_close: AtomicBool::new(false),
+            spares_disk: AtomicBool::new(false),
             closes: AtomicU64::new(0),
             refusing: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
@@ -278,6 +281,14 @@ impl HostView {
     /// Whether home hears nothing when a copy of a guest's descriptor is closed.
     pub fn closes_quietly(&self) -> bool {
         !self.writes_at_close.load(Ordering::Acquire)
+    }
+
+    /// Runs `sync`, which writes pages of frozen guests back. They have to reach home, but not its disk.
+    pub fn without_disk<T>(&self, sync: impl FnOnce() -> T) -> T {
+        self.spares_disk.store(true, Ordering::Release);
+        let done = sync();
+        self.spares_disk.store(false, Ordering::Release);
+        done
     }
 
     /// Has directories that are renamed at home renamed here too, in the mount that is the root `root` of a process

@@ -26,8 +26,13 @@ impl HostView {
         if header.unique == 0 {
             self.fresh.hear();
             return match header.error {
-                // Only wake-ups go to the kernel. The other FUSE notifications would let home write this host's memory
-                // of files, which nothing needs.
+                // Few notifications go to the kernel. Others would let home write this host's memory of files.
+                abi::NOTIFY_INVAL_INODE if body.len() == 24 => {
+                    // The kernel may wait for a page that comes behind this frame.
+                    let (view, frame) = (self.weak.upgrade(), frame.to_vec());
+                    let tell = move || view.map(|view| view.write(&frame));
+                    std::thread::Builder::new().name("drop-pages".into()).spawn(tell).map(drop)
+                }
                 abi::NOTIFY_POLL if body.len() == 8 => self.write(frame),
                 abi::NOTIFY_LOOK => {
                     self.names.look_soon(body, &self.weak, &self.wire);

@@ -48,6 +48,9 @@ impl HostView {
             {
                 self.write(&abi::bare_reply(header.unique, 0)).and_then(|()| self.close_at_home(late))
             }
+            op::FSYNC if self.spares_disk.load(Ordering::Acquire) => {
+                self.write(&abi::bare_reply(header.unique, 0))
+            }
             op::INTERRUPT => return self.interrupt(&header, frame, body),
             op::FORGET | op::BATCH_FORGET => self.forget(&header, body),
             op::GETXATTR if writes::asks_for_rights(&header, body, || self.owned.has(header.nodeid)) => {

@@ -1,23 +1,26 @@
-//! Addresses of home's loopback device that a job uses while it is away.
+//! Addresses of home's loopback device, and names of Unix sockets, that a job uses while it is away.
 //!
 //! For each of them a socket stands in at home. So no other program takes the address, and a client finds somebody who
 //! listens. The client brings the job home, where this very socket becomes the program's own, with the client in its
 //! queue.
 
+mod files;
+
 use super::{Home, Place};
 use crate::messages::session::Reply;
 use crate::syscalls::{AddressRequest, Endpoint};
-use checkpoint::image::sockets::{Peer, SocketImage};
+use checkpoint::image::sockets::SocketImage;
 use checkpoint::image::{FileKind, ProcessImage};
+use checkpoint::inspect::sockets::file_number;
 use checkpoint::inspect::sockets::internet::serves;
 use checkpoint::restore::Reserved;
 use linux::fd::{pidfd_getfd, pidfd_open};
+use linux::in_person::Person;
 use linux::{socket, socket_address as address};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{MsgFlags, recv};
 use nix::sys::stat::fstat;
-use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -30,7 +33,16 @@ const RETREAT_AGAIN: Duration = Duration::from_secs(5);
 const MAX_HELD: usize = 4096;
 
 /// Kind of the socket, its family, and its address.
-type Key = (i32, i32, SocketAddr);
+type Key = (i32, i32, Address);
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Address {
+    Internet(SocketAddr),
+    /// An abstract name, with its first NUL.
+    Abstract(Vec<u8>),
+    /// The file with this number ([`file_number`]).
+    File(u32),
+}
 
 /// A socket that stands in for one of a job.
 struct StandIn {
@@ -46,17 +58,71 @@ struct StandIn {
 pub(super) struct Addresses {
     held: Mutex<BTreeMap<Key, Vec<StandIn>>>,
     /// When a client was last seen.
-    called: Cell<Option<Instant>>,
+    called: Mutex<Option<Instant>>,
+    /// Sockets that are to be bound to files, by the threads of guests that are about to make these.
+    expected: Mutex<BTreeMap<u32, files::Expected>>,
 }
 
-fn key(kind: i32, name: &[u8]) -> Option<Key> {
-    let family = i32::from(u16::from_ne_bytes(name.get(..2)?.try_into().ok()?));
-    Some((kind, family, address::read(name)?))
+/// The key of a socket; `None`: it has no address.
+fn key(kind: i32, name: &[u8], file: Option<u32>) -> Option<Key> {
+    let family = family_of(name)?;
+    let at = match (family, name.get(2)?) {
+        (libc::AF_UNIX, 0) => Address::Abstract(name[2..].to_vec()),
+        (libc::AF_UNIX, _) => Address::File(file?),
+        _ => Address::Internet(address::read(name).filter(|at| at.port() != 0)?),
+    };
+    Some((kind, family, at))
+}
+
+fn key_of(image: &SocketImage) -> Option<Key> {
+    key(image.kind, &image.name, image.file.as_ref().and_then(|file| file.number()))
+}
+
+fn family_of(name: &[u8]) -> Option<i32> {
+    Some(u16::from_ne_bytes(*name.first_chunk()?).into())
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The number of datagrams or clients that wait at a socket.
+fn waiting(image: &SocketImage) -> usize {
+    image.queue.len() + image.listening.as_ref().map_or(0, |listening| listening.waiting.len())
 }
 
 impl Addresses {
+    /// Gives all addresses up.
+    pub fn clear(&self) {
+        self.held().clear();
+        lock(&self.expected).clear();
+        *lock(&self.called) = None;
+    }
+
+    /// Makes a socket that is to stand in for one of `user`. `ENOBUFS`: the job has too many.
+    fn make(&self, endpoint: &Endpoint, user: u32) -> Result<OwnedFd, Errno> {
+        if self.held().len() >= MAX_HELD {
+            return Err(Errno::ENOBUFS);
+        }
+        let family = family_of(&endpoint.name)
+            .filter(|family| matches!(*family, libc::AF_UNIX | libc::AF_INET | libc::AF_INET6));
+        let made = socket::make(family.ok_or(Errno::EINVAL)?, endpoint.kind, endpoint.protocol)?;
+        nix::unistd::fchown(&made, Some(nix::unistd::Uid::from_raw(user)), None)?;
+        for &(level, name, value) in &endpoint.sharing {
+            socket::set_option(made.as_fd(), level, name, &value.to_ne_bytes())?;
+        }
+        Ok(made)
+    }
+
+    /// Holds a socket that was just bound, and returns its address.
+    fn add_bound(&self, kind: i32, made: OwnedFd) -> Result<Vec<u8>, Errno> {
+        let name = socket::name(made.as_fd())?;
+        self.add(key(kind, &name, file_number(made.as_fd())).ok_or(Errno::EINVAL)?, made, 0);
+        Ok(name)
+    }
+
     fn held(&self) -> MutexGuard<'_, BTreeMap<Key, Vec<StandIn>>> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.held)
     }
 
     fn add(&self, key: Key, socket: OwnedFd, stale: usize) {
@@ -68,80 +134,83 @@ impl Addresses {
         self.held().values().flatten().map(|stand_in| Arc::clone(&stand_in.socket)).collect()
     }
 
-    /// Answers a question about an address. `owner`: the job's user at home, as a host may say anything.
-    pub fn answer(&self, request: &AddressRequest, owner: u32) -> Reply {
-        let done = match request {
-            AddressRequest::Hold(endpoint) => self.hold(endpoint, owner).map(|name| (0, name)),
+    /// Answers a question about an address. `person` checks the ids that the host names.
+    pub fn answer(
+        &self,
+        request: &AddressRequest,
+        person: impl Fn((u32, u32)) -> Result<Person, Errno>,
+    ) -> Result<Reply, Errno> {
+        Ok(match request {
+            AddressRequest::Hold(endpoint) => {
+                Reply { result: 0, bytes: self.hold(endpoint, person(endpoint.person)?.uid)? }
+            }
             AddressRequest::Listen(endpoint, backlog) => {
-                self.listen(endpoint, *backlog).map(|()| (0, Vec::new()))
+                // Clients of a Unix socket see who listens (`SO_PEERCRED`).
+                person(endpoint.person)?
+                    .act(|| self.listen(endpoint, *backlog))
+                    .map_err(|_| Errno::ENOMEM)??;
+                Reply::number(0)
             }
-            AddressRequest::List => all().map(|all| (0, all)),
-            AddressRequest::IsServed(endpoint) => {
-                self.is_served(endpoint).map(|is| (i64::from(is), Vec::new()))
-            }
-        };
-        let (result, bytes) = done.unwrap_or_else(|errno| (-i64::from(errno as i32), Vec::new()));
-        Reply { result, bytes }
+            AddressRequest::List => Reply { result: 0, bytes: all()? },
+            AddressRequest::IsServed(endpoint) => Reply::number(self.is_served(endpoint)?),
+        })
     }
 
-    fn hold(&self, endpoint: &Endpoint, owner: u32) -> Result<Vec<u8>, Errno> {
-        let user = if owner == 0 { endpoint.user } else { owner };
-        let wanted = key(endpoint.kind, &endpoint.name).ok_or(Errno::EINVAL)?;
-        if wanted.2.port() != 0 && self.held().contains_key(&wanted) {
+    fn hold(&self, endpoint: &Endpoint, user: u32) -> Result<Vec<u8>, Errno> {
+        if family_of(&endpoint.name) == Some(libc::AF_UNIX) && address::path(&endpoint.name).is_some() {
+            return Err(Errno::EINVAL);
+        }
+        match key(endpoint.kind, &endpoint.name, None) {
             // The kernel there knows whether another socket of the job still has the address.
-            return Ok(endpoint.name.clone());
+            Some(wanted) if self.held().contains_key(&wanted) => return Ok(endpoint.name.clone()),
+            Some((.., Address::Internet(at))) if at.port() < first_free_port() && user != 0 => {
+                return Err(Errno::EACCES);
+            }
+            _ => {}
         }
-        if self.held().len() >= MAX_HELD {
-            return Err(Errno::ENOBUFS);
-        }
-        if wanted.2.port() != 0 && wanted.2.port() < first_free_port() && user != 0 {
-            return Err(Errno::EACCES);
-        }
-        let made = socket::make(wanted.1, endpoint.kind, endpoint.protocol)?;
-        nix::unistd::fchown(&made, Some(nix::unistd::Uid::from_raw(user)), None)?;
-        for &(level, name, value) in &endpoint.sharing {
-            socket::set_option(made.as_fd(), level, name, &value.to_ne_bytes())?;
-        }
+        let made = self.make(endpoint, user)?;
         socket::bind(made.as_fd(), &endpoint.name)?;
-        let name = socket::name(made.as_fd())?;
-        self.add(key(endpoint.kind, &name).ok_or(Errno::EINVAL)?, made, 0);
-        Ok(name)
+        self.add_bound(endpoint.kind, made)
     }
 
     fn listen(&self, endpoint: &Endpoint, backlog: i32) -> Result<(), Errno> {
-        let key = key(endpoint.kind, &endpoint.name).ok_or(Errno::EINVAL)?;
-        let held = self.held();
-        let stand_in = held.get(&key).and_then(|all| all.first()).ok_or(Errno::EADDRINUSE)?;
-        socket::listen(stand_in.socket.as_fd(), u32::try_from(backlog).unwrap_or(u32::MAX))
+        let key = key(endpoint.kind, &endpoint.name, endpoint.file).ok_or(Errno::EINVAL)?;
+        match self.held().get(&key).and_then(|all| all.first()) {
+            Some(stand_in) => {
+                socket::listen(stand_in.socket.as_fd(), u32::try_from(backlog).unwrap_or(u32::MAX))
+            }
+            // The file was removed, so nobody can call.
+            None if endpoint.file.is_some() => Ok(()),
+            None => Err(Errno::EADDRINUSE),
+        }
     }
 
     /// Whether another program is at the address.
     fn is_served(&self, endpoint: &Endpoint) -> Result<bool, Errno> {
-        let at = address::read(&endpoint.name).ok_or(Errno::EINVAL)?;
         let ours: BTreeSet<u64> =
             self.sockets().iter().filter_map(|held| Some(fstat(&**held).ok()?.st_ino)).collect();
-        serves(endpoint.kind, at, &ours)
+        match key(endpoint.kind, &endpoint.name, None) {
+            Some((.., Address::Internet(at))) => serves(endpoint.kind, at, &ours),
+            Some(ref key @ (.., Address::Abstract(ref name))) if !self.held().contains_key(key) => {
+                Ok(linux::sock_diag::unix_sockets()?.iter().any(|other| other.name == *name))
+            }
+            _ => Ok(false),
+        }
     }
 
     /// Has the sockets of processes that are about to leave stand in for them.
     pub fn keep(&self, images: &[ProcessImage]) {
         let Some(root) = images.first() else { return };
-        let has_address = |socket: &&SocketImage| {
-            let is_bound = address::read(&socket.name).is_some_and(|own| own.port() != 0);
-            socket.family != libc::AF_UNIX
-                && is_bound
-                && (socket.peer == Peer::None || socket.kind == libc::SOCK_DGRAM)
-        };
-        for socket in root.files.sockets.iter().filter(has_address) {
+        for socket in root.files.sockets.iter().filter(|socket| socket.can_be_called()) {
+            let Some(key) = key_of(socket) else { continue };
             let holder = images.iter().find_map(|image| {
                 let file = image.files.files.iter().position(|file| file.stat.1 == socket.ino)?;
                 let fd = image.files.fds.iter().find(|fd| fd.file as usize == file)?;
                 Some((image.pid, fd.fd))
             });
             let copy = holder.and_then(|(pid, fd)| pidfd_getfd(pidfd_open(pid).ok()?.as_fd(), fd).ok());
-            if let (Some(copy), Some(key)) = (copy, key(socket.kind, &socket.name)) {
-                let clients = socket.listening.as_ref().map_or(0, |listening| listening.waiting.len());
-                self.add(key, copy, clients + socket.queue.len());
+            if let Some(copy) = copy {
+                self.add(key, copy, waiting(socket));
             }
         }
     }
@@ -178,7 +247,7 @@ impl Addresses {
 
     /// Sockets at which a client may call. None for a while after one has.
     pub fn doors(&self) -> Vec<Arc<OwnedFd>> {
-        if self.called.get().is_some_and(|called| called.elapsed() < RETREAT_AGAIN) {
+        if lock(&self.called).is_some_and(|called| called.elapsed() < RETREAT_AGAIN) {
             return Vec::new();
         }
         // poll(2) never waits for a TCP socket that neither listens nor is connected.
@@ -191,7 +260,7 @@ impl Addresses {
     }
 
     /// The address at which a client has called since the last one.
-    fn caller(&self) -> Option<SocketAddr> {
+    fn caller(&self) -> Option<String> {
         self.discard_stale();
         let doors = self.doors();
         let mut asked: Vec<PollFd<'_>> =
@@ -202,8 +271,9 @@ impl Addresses {
         let has_called =
             |one: &PollFd<'_>| one.revents().is_some_and(|found| found.contains(PollFlags::POLLIN));
         let at = asked.iter().position(has_called)?;
-        self.called.set(Some(Instant::now()));
-        address::read(&socket::name(doors[at].as_fd()).ok()?)
+        *lock(&self.called) = Some(Instant::now());
+        let name = socket::name(doors[at].as_fd()).ok()?;
+        Some(address::read(&name).map_or_else(|| address::unix_label(&name), |at| at.to_string()))
     }
 }
 
@@ -211,9 +281,18 @@ impl Reserved for Addresses {
     fn take(&self, image: &SocketImage) -> Option<OwnedFd> {
         self.discard_stale();
         let mut held = self.held();
-        let all = held.get_mut(&key(image.kind, &image.name)?)?;
-        let stand_in = all.iter_mut().find(|stand_in| stand_in.given.is_none())?;
-        stand_in.given = Some(image.queue.len());
+        let (key, is_unix) = (key_of(image)?, image.family == libc::AF_UNIX);
+        if is_unix && !image.can_be_called() {
+            // A client gets its name anew: a stand-in that was connected could not serve in a second attempt.
+            held.remove(&key);
+            return None;
+        }
+        let stand_in = held.get_mut(&key)?.iter_mut().find(|stand_in| stand_in.given.is_none())?;
+        stand_in.given = Some(if is_unix { waiting(image) } else { image.queue.len() });
+        if is_unix && image.kind == libc::SOCK_DGRAM {
+            // The socket may still be connected with its old peer.
+            socket::connect(stand_in.socket.as_fd(), &(libc::AF_UNSPEC as u16).to_ne_bytes()).ok()?;
+        }
         stand_in.socket.try_clone().ok()
     }
 }
@@ -222,7 +301,7 @@ impl Home {
     /// Brings the job home if a program here calls one of its sockets.
     pub(super) fn attend_addresses(&mut self) {
         if !matches!(self.place, Place::Away(_)) {
-            self.addresses = Addresses::default();
+            self.stand_down();
         } else if let Some(at) = self.addresses.caller() {
             self.retreat(format!("somebody calls at its address {at}"));
         }
@@ -262,32 +341,38 @@ mod tests {
     fn endpoint(port: u16) -> Endpoint {
         let name =
             address::write(libc::AF_INET, SocketAddr::from(([127, 0, 0, 1], port))).expect("an address");
-        Endpoint { kind: libc::SOCK_STREAM, protocol: libc::IPPROTO_TCP, name, sharing: Vec::new(), user: 0 }
+        Endpoint {
+            kind: libc::SOCK_STREAM,
+            protocol: libc::IPPROTO_TCP,
+            name,
+            sharing: Vec::new(),
+            file: None,
+            person: (0, 0),
+        }
+    }
+
+    impl Addresses {
+        fn ask(&self, request: &AddressRequest) -> Reply {
+            let (uid, gid) = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
+            self.answer(request, |_| Ok(Person { uid, gid })).unwrap_or_else(Reply::refused)
+        }
     }
 
     #[test]
     fn an_address_is_held_until_a_client_calls() {
         let addresses = Addresses::default();
-        let reply = addresses.answer(&AddressRequest::Hold(endpoint(0)), 0);
+        let reply = addresses.ask(&AddressRequest::Hold(endpoint(0)));
         assert_eq!(reply.result, 0);
         let at = address::read(&reply.bytes).expect("an address");
         let taken = TcpListener::bind(at).expect_err("it is taken");
         assert_eq!(taken.kind(), std::io::ErrorKind::AddrInUse);
-        assert_eq!(
-            addresses.answer(&AddressRequest::Hold(endpoint(at.port())), 0).result,
-            0,
-            "the job's own"
-        );
+        assert_eq!(addresses.ask(&AddressRequest::Hold(endpoint(at.port()))).result, 0, "the job's own");
         assert!(addresses.doors().is_empty(), "nobody can call yet, and poll(2) would not wait");
-        assert_eq!(addresses.answer(&AddressRequest::Listen(endpoint(at.port()), 5), 0).result, 0);
-        assert_eq!(
-            addresses.answer(&AddressRequest::IsServed(endpoint(at.port())), 0).result,
-            0,
-            "not by others"
-        );
+        assert_eq!(addresses.ask(&AddressRequest::Listen(endpoint(at.port()), 5)).result, 0);
+        assert_eq!(addresses.ask(&AddressRequest::IsServed(endpoint(at.port()))).result, 0, "not by others");
         assert_eq!(addresses.caller(), None);
         let _client = TcpStream::connect(at).expect("somebody listens");
-        assert_eq!((addresses.caller(), addresses.caller()), (Some(at), None));
+        assert_eq!((addresses.caller(), addresses.caller()), (Some(at.to_string()), None));
     }
 
     #[test]
@@ -295,10 +380,10 @@ mod tests {
         let other = TcpListener::bind("127.0.0.1:0").expect("binds");
         let port = other.local_addr().expect("an address").port();
         let addresses = Addresses::default();
-        assert_eq!(addresses.answer(&AddressRequest::IsServed(endpoint(port)), 0).result, 1);
-        let taken = addresses.answer(&AddressRequest::Hold(endpoint(port)), 0);
+        assert_eq!(addresses.ask(&AddressRequest::IsServed(endpoint(port))).result, 1);
+        let taken = addresses.ask(&AddressRequest::Hold(endpoint(port)));
         assert_eq!(taken.result, -i64::from(libc::EADDRINUSE));
         drop(other);
-        assert_eq!(addresses.answer(&AddressRequest::IsServed(endpoint(port)), 0).result, 0);
+        assert_eq!(addresses.ask(&AddressRequest::IsServed(endpoint(port))).result, 0);
     }
 }

@@ -18,6 +18,7 @@ use std::fs;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
+use std::sync::Arc;
 
 /// The open files that a deputy still holds for its guest.
 #[derive(Debug, Default)]
@@ -128,7 +129,7 @@ impl Home {
                 carried.fds.extend(fds.into_iter().map(|fd| (fd, handle)));
                 file.kind = FileKind::Foreign { handle };
             }
-            carry_mapped(&view, image, &mut mapped)?;
+            carry_mapped(self, &view, image, &mut mapped)?;
             all.push(carried);
         }
         Ok(all)
@@ -141,10 +142,15 @@ type Mapped = BTreeMap<(u64, u64, bool), Vec<u8>>;
 
 /// Has a mapped file opened by a handle if its name is gone, or if it is written through memory: such writes
 /// must reach this very file, whatever becomes of its name meanwhile.
-fn carry_mapped(view: &HomeView, image: &mut ProcessImage, known: &mut Mapped) -> Result<(), MoveError> {
+fn carry_mapped(
+    home: &Home,
+    view: &Arc<HomeView>,
+    image: &mut ProcessImage,
+    known: &mut Mapped,
+) -> Result<(), MoveError> {
     let pid = image.pid;
     for vma in &mut image.mm.vmas {
-        let writes = named_and_written(vma).is_some();
+        let writes = named_and_written(vma).is_some() || inspect::objects::writes_to_deleted(vma);
         let (start, end) = (vma.start, vma.end);
         let Backing::File(file) = &mut vma.backing else { continue };
         if !file.deleted && !writes {
@@ -162,6 +168,9 @@ fn carry_mapped(view: &HomeView, image: &mut ProcessImage, known: &mut Mapped) -
                         "the mapped file {name} cannot be opened for the guest: {error}"
                     ))
                 })?;
+                if writes && let Err(error) = home.guard_mapped(view, opened.as_fd()) {
+                    tracing::warn!(pid, %error, "others can open a mapped file unseen while the job is away");
+                }
                 let path = view.add_mapped(OwnedFd::from(opened)).map_err(MoveError::failed)?;
                 let path = path.into_os_string().into_vec();
                 known.insert(key, path.clone());

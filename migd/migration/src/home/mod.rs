@@ -14,6 +14,7 @@ mod directories;
 mod limit;
 mod listen;
 mod locks;
+mod mapped_files;
 mod move_home;
 mod move_out;
 mod move_over;
@@ -23,6 +24,7 @@ mod order;
 mod peer;
 mod pull;
 mod push;
+mod questions;
 pub mod record;
 mod retained_memory;
 mod run;
@@ -94,6 +96,8 @@ pub(super) enum Event {
     /// No host has this handle open any more.
     Closed(u64),
     Order(HomeOrder),
+    /// A program at home waits until the job is here, for this reason.
+    Wanted(String),
     /// A message from the host with this connection number.
     Message(u64, ToHome),
     /// The link to the host with this connection number is gone.
@@ -201,7 +205,8 @@ pub(super) struct Home {
     /// The deputy's parent, while the process is away. The pidfd becomes readable when the parent ends.
     parent: Option<(i32, Option<OwnedFd>)>,
     /// Addresses that the job uses while it is away.
-    addresses: Addresses,
+    addresses: Arc<Addresses>,
+    mapped_files: mapped_files::MappedFiles,
 }
 
 /// Runs the home shepherd until its work is done.
@@ -244,7 +249,8 @@ pub fn main(args: HomeArgs) -> anyhow::Result<()> {
         called_off,
         names: None,
         parent: None,
-        addresses: Addresses::default(),
+        addresses: Arc::default(),
+        mapped_files: Default::default(),
     };
     home.run()?;
     home.control.flush();
@@ -328,6 +334,8 @@ impl Home {
             }
             Event::Order(HomeOrder::LetGo) => {}
             Event::Closed(handle) => self.handle_closed(handle),
+            Event::Wanted(reason) if matches!(self.place, Place::Away(_)) => self.retreat(reason),
+            Event::Wanted(_) => {}
             Event::Message(connection, message) => return self.serve(connection, message),
             Event::Lost(connection, _) if self.was_at(connection) => {
                 self.forget_visited();
@@ -346,6 +354,12 @@ impl Home {
         if let Some(view) = &self.view {
             view.disconnect(host.view_connection);
         }
+    }
+
+    /// Stops standing in for the job, whose processes run here or have ended.
+    fn stand_down(&mut self) {
+        self.addresses.clear();
+        self.mapped_files = Default::default();
     }
 
     fn gone(&mut self, how: Fate, detail: &str) {

@@ -22,7 +22,6 @@ use api::move_options::{Manner, PostCopy};
 use checkpoint::deputy::{self, Deputy, SigInfo, births};
 use checkpoint::image::stream::StreamReader;
 use checkpoint::image::{FileKind, OpenFile, ProcessImage, ThreadImage};
-use checkpoint::inspect::mapped_files::named_and_written;
 use checkpoint::restore::MovingSockets;
 use checkpoint::restore::objects::Objects;
 use checkpoint::restore::pipes::Pipes;
@@ -214,8 +213,9 @@ impl Phases for Homewards {
             return vec![HomeEvent::TargetFailed];
         }
         preflight::await_clock(self.seen_ns, || preflight::clocks_of_ns(home.args.pid).0);
-        // From here on, the processes decide what becomes of their addresses.
-        home.addresses = addresses::Addresses::default();
+        home.stand_down();
+        // A file that a process closes must be closed: a program that was just written could not be run otherwise.
+        home.view.iter().for_each(|view| view.release_but(home.terminal));
         // Children are released first, so that a parent that waits for one finds it at work.
         for Frozen { tracee, .. } in std::mem::take(&mut self.frozen).into_iter().rev() {
             self.released.insert(0, tracee.pid());
@@ -436,7 +436,8 @@ impl Homewards {
                 tracee.syscall(0, libc::SYS_close, [fd as u64, 0, 0, 0, 0, 0])?;
             }
         }
-        let sockets = MovingSockets::make(tables(), Some(&home.addresses)).map_err(MoveError::failed)?;
+        let sockets = MovingSockets::make(tables(), restore::Site::Home(&*home.addresses))
+            .map_err(MoveError::failed)?;
         let objects = Objects::receive_with(stream, &mut |image| self.objects.give(image));
         let objects = objects.map_err(MoveError::failed)?;
         let mut next = Some(0);
@@ -450,11 +451,9 @@ impl Homewards {
                 images[..who].iter().find(|parent| parent.pid == image.ppid).map(|parent| parent.pid);
             frozen.prefill = self.memory.take(image.pid);
             // Memory that comes late is registered with another userfaultfd, so writes to it cannot be
-            // tracked. And when a process that writes files through memory has left the host, nobody there
-            // may write to them in its place.
-            let writes = image.mm.vmas.iter().any(|vma| named_and_written(vma).is_some());
+            // tracked.
             let is_whole = !self.pull.has(image.pid);
-            if self.memory.arms && is_whole && !writes && image.zombies.is_empty() {
+            if self.memory.arms && is_whole && image.zombies.is_empty() {
                 self.tracking = frozen.prefill.as_ref().and_then(Prefill::tracking);
             }
             let late = (&mut self.pull, &self.memory.pages);

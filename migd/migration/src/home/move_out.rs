@@ -127,6 +127,7 @@ impl Home {
         let view = HomeView::new(OwnedFd::from(root), groups, token)
             .map_err(|error| failed("its files could not be made ready to be served", error))?;
         view.set_deputy(pid).map_err(|error| failed("its identity could not be read", error))?;
+        view.set_stand_ins(self.addresses.clone());
         let closed = self.sender.clone();
         view.set_on_closed(move |handle| {
             closed.push(Event::Closed(handle));

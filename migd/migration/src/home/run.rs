@@ -5,7 +5,6 @@
 //! [`super::move_over`]. [`Home::run_move`] feeds events to home's state machine of [`crate::commit`], which decides
 //! what follows from each.
 
-use super::addresses::Addresses;
 use super::listen::Heard;
 use super::peer::Host;
 use super::record::{self, Record};
@@ -184,8 +183,7 @@ impl Home {
                     HomeAction::ToTarget(Order::Abort) => phases.abort_target(self),
                     HomeAction::ToSource(Order::Abort) => {
                         if matches!(self.place, Place::Home) {
-                            // The processes run on here, and decide what becomes of their addresses.
-                            self.addresses = Addresses::default();
+                            self.stand_down();
                         }
                         phases.abort_source(self);
                     }

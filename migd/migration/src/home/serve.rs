@@ -1,23 +1,19 @@
 //! Serves a running guest: its questions, its reports, and the deputy's signals.
 
 use super::peer::Host;
-use super::{Event, Home, Member, Place, locks, notice, watches};
+use super::{Event, Home, Member, Place, notice};
 use crate::messages::control::{Fate, HomeEvent, HomeOrder};
-use crate::messages::session::{IdentityQuestion, Question, Reply, ToHome, ToHost};
+use crate::messages::session::{ToHome, ToHost};
 use crate::sandbox::HouseEvent;
-use crate::syscalls::LockRequest;
-use crate::{preflight, terminal};
 use api::move_options::Manner;
 use checkpoint::deputy::{Deputy, End, SigInfo, signal_number};
 use checkpoint::image::ProcessImage;
-use nix::errno::Errno;
 use std::collections::BTreeSet;
-use std::os::fd::AsFd;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// The time limit of a way home that this shepherd has ordered itself.
-const RETREAT_LIMIT: Duration = Duration::from_secs(300);
+pub(super) const RETREAT_LIMIT: Duration = Duration::from_secs(300);
 
 impl Home {
     /// Handles a message outside a move; `true`: the shepherd's work is done.
@@ -139,63 +135,6 @@ impl Home {
         self.gone(Fate::Lost, detail);
     }
 
-    /// Answers a guest's question.
-    pub(super) fn answer(&mut self, connection: u64, pid: i32, id: u64, question: Question) {
-        let known = matches!(&self.place, Place::Away(away) if away.family.contains(&pid));
-        // During a move there is no subtree here to compare the PID with. An answer about a PID that is not
-        // the job's tells nothing that ps does not.
-        let reply = match question {
-            _ if matches!(self.place, Place::Away(_)) && !known => {
-                Reply { result: -i64::from(libc::ESRCH), bytes: Vec::new() }
-            }
-            Question::Identity(question) => Reply { result: identity(pid, question), bytes: Vec::new() },
-            Question::Terminal { handle, request, value, bytes } => {
-                let file = self.view.as_ref().and_then(|view| view.handle_file(handle));
-                match file {
-                    Some(file) => terminal::answer(file.as_fd(), pid, request, value, &bytes),
-                    None => Reply { result: -i64::from(libc::EBADF), bytes: Vec::new() },
-                }
-            }
-            Question::FileSystem(place) => {
-                let file = self.view.as_ref().and_then(|view| view.handle_file(place));
-                let found =
-                    file.ok_or(Errno::EBADF).and_then(|file| linux::file_system::describe(file.as_fd()));
-                found.map_or_else(refused, |found| Reply { result: 0, bytes: found.to_vec() })
-            }
-            Question::Watch { handle, request } => {
-                watches::answer(self.view.as_deref(), handle, &request, self.args.pid)
-            }
-            Question::Address(request) => {
-                let owner = preflight::owner(self.args.pid).unwrap_or(u32::MAX);
-                self.addresses.answer(&request, owner)
-            }
-            Question::Lock { handle, request } => {
-                let file = self.view.as_ref().and_then(|view| view.handle_file(handle));
-                match (file, request) {
-                    (None, _) => Reply { result: -i64::from(libc::EBADF), bytes: Vec::new() },
-                    (Some(file), LockRequest::Own(owner, fd, command, range)) => match &mut self.place {
-                        _ if !self.view.as_ref().is_some_and(|view| view.shared_with_deputy(handle)) => {
-                            Reply { result: -i64::from(libc::EBADF), bytes: Vec::new() }
-                        }
-                        Place::Away(away) => away.lock(owner, (fd, handle, file.as_fd()), command, &range),
-                        Place::Home | Place::Gone => locks::later(),
-                    },
-                    (Some(file), request) => locks::answer(file.as_fd(), &request),
-                }
-            }
-        };
-        if let Some(host) = self.host_of(connection) {
-            host.answer(id, reply);
-        }
-    }
-
-    fn host_of(&self, connection: u64) -> Option<&Host> {
-        match &self.place {
-            Place::Away(away) if away.host.number == connection => Some(&away.host),
-            _ => None,
-        }
-    }
-
     /// Closes the deputies' descriptors of a file that the guests have closed for good.
     pub(super) fn handle_closed(&mut self, handle: u64) {
         let Place::Away(away) = &mut self.place else { return };
@@ -293,22 +232,4 @@ pub(super) fn is_echo(info: &SigInfo, family: &BTreeSet<i32>) -> bool {
     let word = |at: usize| i32::from_le_bytes(info[at..at + 4].try_into().expect("four bytes"));
     // siginfo_t: si_signo, si_errno, si_code, padding, si_pid. A code of the kernel's is positive.
     signal_number(info) == libc::SIGCHLD && word(8) > 0 && family.contains(&word(16))
-}
-
-fn refused(errno: Errno) -> Reply {
-    Reply { result: -i64::from(errno as i32), bytes: Vec::new() }
-}
-
-fn identity(pid: i32, question: IdentityQuestion) -> i64 {
-    match question {
-        IdentityQuestion::ParentPid => preflight::parent(pid).map_or(0, i64::from),
-        IdentityQuestion::ProcessGroup(0) => preflight::process_group(pid).map_or(0, i64::from),
-        IdentityQuestion::Session(0) => preflight::session(pid).map_or(0, i64::from),
-        IdentityQuestion::ProcessGroup(other) => {
-            preflight::process_group(other).map_or(-i64::from(libc::ESRCH), i64::from)
-        }
-        IdentityQuestion::Session(other) => {
-            preflight::session(other).map_or(-i64::from(libc::ESRCH), i64::from)
-        }
-    }
 }

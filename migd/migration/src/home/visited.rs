@@ -35,9 +35,6 @@ impl Home {
             // The process has ended already.
             Err(_) => host.link.close(),
         }
-        if let Some(view) = &self.view {
-            view.release_but(self.terminal);
-        }
     }
 
     /// The host that retains the process' memory, if the process is to go there and can go as it came.

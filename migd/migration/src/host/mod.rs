@@ -114,6 +114,8 @@ struct Wiring {
     leaving: AtomicBool,
     /// The other processes of the house.
     staff: Mutex<natives::Staff>,
+    /// A guest has mapped a file of home's here, in order to write it.
+    has_mapped: AtomicBool,
     /// Some guests still miss a part of their memory.
     lacks_memory: AtomicBool,
     /// Threads that wait for an answer of home's, by the question's number.
@@ -313,6 +315,8 @@ struct Host {
     /// Home cannot be reached any more.
     is_cut: bool,
     last_stat: Instant,
+    /// When a guest last got a signal from its terminal's keyboard.
+    last_key: std::cell::Cell<Option<Instant>>,
 }
 
 /// The main loop's next step after an event.
@@ -348,6 +352,7 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
         guests: Mutex::default(),
         staff: Mutex::default(),
         lacks_memory: AtomicBool::new(false),
+        has_mapped: AtomicBool::new(false),
         leaving: AtomicBool::new(false),
         questions: Mutex::default(),
     });
@@ -394,6 +399,7 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
         why: String::new(),
         is_cut: false,
         last_stat: Instant::now(),
+        last_key: None.into(),
     };
     let detail = host.run()?;
     host.control.send(&HostEvent::Gone { detail });
@@ -573,6 +579,9 @@ impl Host {
     fn attend_house(&mut self) -> anyhow::Result<Option<String>> {
         for _ in 0..64 {
             let Some(house) = &mut self.house else { return Ok(None) };
+            if self.wiring.has_mapped.swap(false, Ordering::AcqRel) {
+                house.write_back()?;
+            }
             match house.next_event()? {
                 None => return Ok(None),
                 Some(HouseEvent::Ended { pid, status }) => self.ended(pid, status),

@@ -13,6 +13,7 @@ use crate::sandbox::{GuestHouse, HouseEvent, Kin};
 use crate::target::arrivals::Told;
 use anyhow::{Context, bail};
 use checkpoint::image::{MmImage, Vma};
+use checkpoint::inspect::mapped_files::named_and_written;
 use checkpoint::restore::memory_holder::Keeper;
 use checkpoint::restore::prefill::{self, Prefill};
 use checkpoint::tracee::Tracee;
@@ -46,7 +47,16 @@ impl Host {
         // The pages are armed anew when the guest comes again.
         self.leaving = None;
         let tree = self.standing.take().context("it does not stand here")?;
-        for tracee in tree.into_tracees() {
+        for mut tracee in tree.into_tracees() {
+            // The end of a process marks its robust futexes (`exit_robust_list`, kernel/futex), which must not show in files.
+            for vma in self.mm.vmas.iter().filter(|vma| named_and_written(vma).is_some()) {
+                tracee.must(
+                    0,
+                    "unmapping a file",
+                    libc::SYS_munmap,
+                    [vma.start, vma.end - vma.start, 0, 0, 0, 0],
+                )?;
+            }
             tracee.end().context("ending it here")?;
         }
         self.await_gone(inside)?;

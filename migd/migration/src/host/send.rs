@@ -266,10 +266,15 @@ struct FromHost<'a> {
     epoch: u64,
 }
 
+impl FromHost<'_> {
+    fn view(&self) -> Result<&Arc<homefs::HostView>, MoveError> {
+        self.host.wiring.view.get().ok_or(MoveError::Failed("home's files are not served".into()))
+    }
+}
+
 impl SourceNode for FromHost<'_> {
     fn tell_directories(&self, tree: &FrozenTree) -> Result<(), MoveError> {
-        let view = self.host.wiring.view.get();
-        let view = view.ok_or(MoveError::Failed("home's files are not served".into()))?;
+        let view = self.view()?;
         // The directory itself is told, whatever has become of its name.
         let mut guests = self.host.guests.iter().filter(|guest| tree.pids().contains(&guest.pid));
         let told = guests.try_for_each(|guest| view.tell_directory(guest.inside, guest.pid));
@@ -284,7 +289,7 @@ impl SourceNode for FromHost<'_> {
             self.host.name_mapped(tracee.pid(), image).map_err(MoveError::failed)?;
             self.host.name_relations(tracee.pid(), image);
         }
-        tree.write_back(images).map_err(MoveError::failed)
+        self.view()?.without_disk(|| tree.write_back(images)).map_err(MoveError::failed)
     }
 
     fn name_files(&mut self, images: &mut [ProcessImage], objects: &mut [Object]) -> Result<(), MoveError> {

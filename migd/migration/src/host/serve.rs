@@ -4,7 +4,7 @@ use super::{Host, Wiring, lock};
 use crate::messages::session::{IdentityQuestion, Question, Reply, ToHome};
 use crate::preflight::Usage;
 use crate::sandbox::HouseEvent;
-use crate::syscalls::{AddressRequest, LockRequest, SupervisorHooks, WatchRequest};
+use crate::syscalls::{LockRequest, SupervisorHooks};
 use checkpoint::deputy::{self, SigInfo};
 use checkpoint::image::codec;
 use checkpoint::tracee::{Tracee, TraceeError, restart};
@@ -30,6 +30,7 @@ impl Host {
             tracee.install_stub(&[])?;
             let thread = tid.and_then(|tid| crate::preflight::index_inside(&tracee, tid));
             deputy::requeue_signal(&mut tracee, thread, &info)?;
+            self.pass_key(guest, &info);
             tracee.thaw()
         };
         self.wiring.freezing.store(true, Ordering::Release);
@@ -152,7 +153,9 @@ impl Hooks {
         let known = guests.contains_key(&self.pid).then_some(self.pid);
         known.or_else(|| guests.keys().copied().min()).unwrap_or(self.pid)
     }
+}
 
+impl SupervisorHooks for Hooks {
     fn ask(&self, question: Question) -> io::Result<Reply> {
         static SERIAL: AtomicU64 = AtomicU64::new(1);
         let id = SERIAL.fetch_add(1, Ordering::Relaxed);
@@ -165,9 +168,7 @@ impl Hooks {
         lock(&self.wiring.questions).remove(&id);
         reply
     }
-}
 
-impl SupervisorHooks for Hooks {
     fn identity(&self, question: IdentityQuestion) -> io::Result<i64> {
         self.ask(Question::Identity(question)).map(|reply| reply.result)
     }
@@ -184,16 +185,8 @@ impl SupervisorHooks for Hooks {
         self.ask(Question::Lock { handle, request: request.clone() })
     }
 
-    fn address(&self, request: &AddressRequest) -> io::Result<Reply> {
-        self.ask(Question::Address(request.clone()))
-    }
-
-    fn watch(&self, handle: u64, request: &WatchRequest) -> io::Result<Reply> {
-        self.ask(Question::Watch { handle, request: request.clone() })
-    }
-
-    fn file_system(&self, place: u64) -> io::Result<Reply> {
-        self.ask(Question::FileSystem(place))
+    fn has_mapped(&self) {
+        self.wiring.has_mapped.store(true, Ordering::Release);
     }
 
     fn wants_deputies(&self) {

@@ -24,7 +24,7 @@ use api::move_options::Manner;
 use serde::{Deserialize, Serialize};
 
 /// Version of these messages; both shepherds must have the same.
-pub const VERSION: u32 = 21;
+pub const VERSION: u32 = 22;
 
 /// A message from the home shepherd to a host shepherd.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -275,15 +275,39 @@ pub enum Question {
     },
     /// The file system of a file of home's, given by its handle.
     FileSystem(u64),
-    /// A change of what an inotify watches.
+    /// A new inotify, or a change of what one watches.
     Watch {
-        /// Handle of the inotify.
-        handle: u64,
-        /// The change.
+        /// The request.
         request: WatchRequest,
+        /// The guest's user and group.
+        person: (u32, u32),
     },
-    /// An address of home's loopback device.
+    /// An address of home's loopback device, or the name of a Unix socket.
     Address(AddressRequest),
+    /// A thread is about to bind a Unix socket to a path.
+    Bind {
+        /// The thread, as the requests of the home view number it.
+        thread: u32,
+        /// Handle of the directory at which the path begins.
+        directory: u64,
+        /// The socket.
+        endpoint: crate::syscalls::Endpoint,
+    },
+    /// Whether the file with this handle is that of a socket of the job: 1, or 0.
+    IsOwnSocket(u64),
+    /// Whether the file of this handle may be written through memory on the host: 1, or 0.
+    MayMap(u64),
+    /// The capacity of a pipe.
+    PipeSize {
+        /// Handle in the home view.
+        handle: u64,
+        /// The capacity that is to be set first, bytes.
+        wanted: Option<i32>,
+        /// The guest's user and group.
+        person: (u32, u32),
+    },
+    /// Whether home's CPU has protection keys (pkeys(7)): 1, or 0.
+    HasProtectionKeys,
 }
 
 /// A question about the identity of a process.
@@ -304,4 +328,16 @@ pub struct Reply {
     pub result: i64,
     /// The bytes to be written where the argument points.
     pub bytes: Vec<u8>,
+}
+
+impl Reply {
+    /// An answer that is a number only.
+    pub fn number(result: impl Into<i64>) -> Reply {
+        Reply { result: result.into(), bytes: Vec::new() }
+    }
+
+    /// The answer of a call that fails.
+    pub fn refused(errno: nix::errno::Errno) -> Reply {
+        Reply::number(-(errno as i32))
+    }
 }

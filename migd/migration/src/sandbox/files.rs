@@ -6,17 +6,20 @@
 use super::protocol::{Member, Setup};
 use anyhow::{Context, Result, bail};
 use checkpoint::image::objects::ObjectKey;
+use checkpoint::image::sockets::SocketImage;
 use checkpoint::image::{FileKind, FilesImage, OpenFile};
-use checkpoint::restore::MovingSockets;
 use checkpoint::restore::make_local;
 use checkpoint::restore::pipes::Pipes;
+use checkpoint::restore::{MovingSockets, Reserved, Site};
 use homefs;
 use linux::close_range::{close_range, place};
-use linux::fd;
+use linux::{fd, socket, socket_address};
+use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl, open};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::stat::Mode;
 use nix::unistd::{Whence, lseek};
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs;
@@ -73,7 +76,7 @@ pub fn open_shared(members: &[Member], sources: Sources<'_>, base: i32) -> Resul
     let mut given = Given { of: vec![BTreeMap::new(); members.len()], own: Vec::new() };
     let mut known: BTreeMap<u32, i32> = BTreeMap::new();
     // The two ends of a pipe, or of a pair of sockets, have something in common as well.
-    let mut streams = Streams::make(members.iter().map(|member| &member.files))?;
+    let mut streams = Streams::make(members.iter().map(|member| &member.files), sources.setup)?;
     for (who, member) in members.iter().enumerate() {
         for (index, file) in member.files.files.iter().enumerate() {
             let is_stream = is_stream(file);
@@ -106,9 +109,37 @@ fn is_stream(file: &OpenFile) -> bool {
     matches!(file.kind, FileKind::Pipe { .. } | FileKind::MovingSocket)
 }
 
+/// Binds Unix sockets to the files that they have at home.
+struct SocketFiles<'a> {
+    setup: &'a Setup,
+    failure: Cell<Result<(), Errno>>,
+}
+
+impl Reserved for SocketFiles<'_> {
+    fn take(&self, image: &SocketImage) -> Option<OwnedFd> {
+        let number = image.file.as_ref()?.number()?;
+        let root = homefs::socket_root(&self.setup.token, number, socket_address::path(&image.name)?);
+        let bind = || {
+            let root = open(&root, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
+            let made = socket::make(libc::AF_UNIX, image.kind, 0)?;
+            socket::bind_within(made.as_fd(), &image.name, root.as_fd(), root.as_fd()).map(|()| made)
+        };
+        match bind() {
+            Ok(made) => return Some(made),
+            // Home has no such file: nobody can call the socket.
+            Err(Errno::ENXIO) => {}
+            Err(errno) => self.failure.set(Err(errno)),
+        }
+        None
+    }
+}
+
 impl Streams {
-    fn make<'a>(tables: impl Iterator<Item = &'a FilesImage> + Clone) -> Result<Streams> {
-        let sockets = MovingSockets::make(tables.clone(), None).context("making the sockets")?;
+    fn make<'a>(tables: impl Iterator<Item = &'a FilesImage> + Clone, setup: &Setup) -> Result<Streams> {
+        let files = SocketFiles { setup, failure: Cell::new(Ok(())) };
+        let sockets =
+            MovingSockets::make(tables.clone(), Site::Host(&files)).context("making the sockets")?;
+        files.failure.get().context("binding a socket to its file")?;
         Ok(Streams { pipes: Pipes::make(tables).context("making the pipes")?, sockets })
     }
 
@@ -160,7 +191,7 @@ pub fn open_all(files: &FilesImage, setup: &Setup, objects: &Objects) -> Result<
     let objects = objects.iter().map(|(key, file)| (*key, file.as_raw_fd())).collect();
     let with_names = have_names([files]);
     let sources = Sources { setup, objects: &objects, with_names };
-    let mut streams = Streams::make(std::iter::once(files))?;
+    let mut streams = Streams::make(std::iter::once(files), setup)?;
     let others: Vec<usize> = to_open(files).filter(|&index| !is_stream(&files.files[index])).collect();
     let mut others = open_many(files, &others, sources)?.into_iter();
     let open = |index: usize| match is_stream(&files.files[index]) {

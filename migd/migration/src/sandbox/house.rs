@@ -65,6 +65,7 @@ pub struct GuestHouse {
     known: Vec<(i32, i32)>,
     waiting: VecDeque<HouseEvent>,
     gone: bool,
+    writes_back: bool,
     /// PIDs of the guests' ancestors in the house, outermost first.
     ancestors: Vec<i32>,
     groups: Vec<i32>,
@@ -94,6 +95,7 @@ impl GuestHouse {
             known: Vec::new(),
             waiting: VecDeque::new(),
             gone: false,
+            writes_back: false,
             ancestors: Vec::new(),
             groups: Vec::new(),
             traced: Vec::new(),
@@ -249,6 +251,9 @@ impl GuestHouse {
 
     /// Begins to write back mapped files: the guests are built and write into some, which home is to see soon.
     pub fn write_back(&mut self) -> Result<(), HouseError> {
+        if std::mem::replace(&mut self.writes_back, true) {
+            return Ok(());
+        }
         self.command(&Command::WriteBack)
     }
 

@@ -5,7 +5,7 @@
 //! FUSE requests as that namespace does (`fuse_conn_init`, fs/fuse/inode.c), and the shepherd has to know
 //! them. The rest is done by the house's PID 1, as `/proc` belongs to its PID namespace.
 //!
-//! A guest has no `/dev/ptmx`, and only the few devices that are the same everywhere.
+//! A guest has the few devices that are the same everywhere, its terminal, and home's `/dev/ptmx`.
 
 use super::protocol::Setup;
 use anyhow::{Context, Result, bail};
@@ -138,6 +138,14 @@ fn bind_from_home(stage: &Stage, setup: &Setup) -> Result<()> {
     if shm.is_dir() {
         fs::create_dir(dev.join("shm")).context("cannot make /dev/shm")?;
         bind(&shm, &dev.join("shm"))?;
+    }
+    // A pseudo-terminal is made at home, where the first request to it takes the guest. In containers, the name is a link.
+    let is_there = |path: &PathBuf| fs::symlink_metadata(path).is_ok_and(|found| !found.is_symlink());
+    if let Some(ptmx) =
+        ["dev/ptmx", "dev/pts/ptmx"].map(|name| stage.root.join(name)).into_iter().find(is_there)
+    {
+        File::create(dev.join("ptmx")).context("cannot make /dev/ptmx")?;
+        bind(&ptmx, &dev.join("ptmx"))?;
     }
     match &setup.terminal {
         Some((path, handle)) => bind_terminal(stage, path, &setup.handle_path(*handle)),

@@ -27,15 +27,15 @@ pub fn request(
         Ok(file) => file,
         // This process has reached its own limit of open files.
         Err(Errno::EMFILE | Errno::ENFILE) => return Outcome::Again,
-        Err(_) => return Outcome::Answer(Answer::Continue),
+        Err(_) => return Outcome::NATIVE,
     };
     let Ok(handle) = homefs::handle_of(file.as_fd()) else {
         // The file is not home's, but was made here: the kernel knows the answer.
-        return Outcome::Answer(Answer::Continue);
+        return Outcome::NATIVE;
     };
     match (request & 0xff00 == TERMINAL, is_stream(&file)) {
         // For a plain file, the kernel answers what there is to answer (FIONREAD), and otherwise ENOTTY.
-        (true, false) => Outcome::Answer(Answer::Continue),
+        (true, false) => Outcome::NATIVE,
         (true, true) => match argument(request) {
             Some(argument) => ask(call, handle, argument, hooks, waits),
             None => Outcome::Retreat(format!("the terminal request {request:#x}")),
@@ -62,7 +62,7 @@ pub fn asks_plain_file(call: &Call, closes_quietly: bool) -> bool {
 }
 
 /// Whether a file of home's is a pipe or a terminal. These have no position.
-fn is_stream(file: &OwnedFd) -> bool {
+pub fn is_stream(file: &OwnedFd) -> bool {
     lseek(file, 0, Whence::SeekCur) == Err(Errno::ESPIPE)
 }
 

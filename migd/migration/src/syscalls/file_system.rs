@@ -2,15 +2,14 @@
 //! whose files others change unseen: `tail -F` gives such a file up.
 
 use super::{Outcome, SupervisorHooks, memory, process_of, program};
-use linux::apart;
+use crate::messages::session::Question;
 use linux::seccomp::{Answer, Call};
-use std::os::fd::AsFd;
 
 /// Has home answer for a file of its own. The kernel here answers for all others, and gives the errors.
 pub fn describe(call: &Call, hooks: &dyn SupervisorHooks) -> Outcome {
-    let native = Outcome::Answer(Answer::Continue);
+    let native = Outcome::NATIVE;
     let Some(place) = place_of(call) else { return native };
-    let Ok(reply) = hooks.file_system(place) else { return Outcome::Again };
+    let Ok(reply) = hooks.ask(Question::FileSystem(place)) else { return Outcome::Again };
     if reply.result < 0 || memory::write(call.tid, call.args[1], &reply.bytes).is_err() {
         return native;
     }
@@ -24,8 +23,5 @@ fn place_of(call: &Call) -> Option<u64> {
         return homefs::host::place_of(process_of(tid), call.args[0] as i32).ok()?;
     }
     let path = program::path_at(tid, None, call.args[0])?;
-    apart::ask(move || {
-        let file = program::in_house(tid, &path, true).ok()?;
-        program::is_homes(tid, file.as_fd()).then(|| homefs::host::place_of_file(file.as_fd()).ok())?
-    })
+    program::place_of(tid, &path, true).ok()?
 }

@@ -3,14 +3,14 @@
 //!
 //! Home never waits for a lock, as it has other guests to answer. It is asked again and again for a guest that waits.
 
+use super::descriptors;
 use super::{Outcome, SupervisorHooks, errno_of, memory, process_of};
-use linux::fd::pidfd_getfd;
 use linux::file_lock::RANGE_BYTES;
 use linux::proc::status::Status;
 use linux::seccomp::{Answer, Call};
 use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::BorrowedFd;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -73,16 +73,12 @@ pub fn lock(
     let (request, waits) = match requested(call) {
         Some(Ok(requested)) => requested,
         Some(Err(errno)) => return Outcome::Answer(Answer::Error(errno)),
-        None => return Outcome::Retreat(name.into()),
+        None => return descriptors::control(call, name, guest, hooks),
     };
-    let handle = match pidfd_getfd(guest, call.args[0] as i32) {
-        Ok(file) => homefs::handle_of(file.as_fd()),
-        // This process has reached its own limit of open files.
-        Err(Errno::EMFILE | Errno::ENFILE) => return Outcome::Again,
-        Err(_) => return Outcome::Answer(Answer::Continue),
+    let handle = match descriptors::handle_of(guest, call.args[0]) {
+        Ok(handle) => handle,
+        Err(outcome) => return outcome,
     };
-    // The kernel here has the locks of other files.
-    let Ok(handle) = handle else { return Outcome::Answer(Answer::Continue) };
     let (begun, mut pause) = (Instant::now(), FIRST_PAUSE);
     loop {
         if !is_waiting() {

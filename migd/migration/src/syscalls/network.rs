@@ -4,10 +4,10 @@
 //! in vain (`home/addresses.rs`). What concerns others is done at home: a connection to another machine, or to a program of
 //! home's.
 
-use super::{Outcome, SupervisorHooks, errno_of, memory, process_of};
+use super::{Outcome, SupervisorHooks, errno_of, memory, person_of, process_of, unix_sockets};
+use crate::messages::session::Question;
 use checkpoint::inspect::sockets::internet::{is_loopback, serves};
 use linux::fd::pidfd_getfd;
-use linux::proc::status::Status;
 use linux::seccomp::{Answer, Call};
 use linux::{loopback, socket, socket_address as address};
 use nix::errno::Errno;
@@ -46,8 +46,10 @@ pub struct Endpoint {
     pub name: Vec<u8>,
     /// Values of the options that decide whether the address can be taken: level, name, value.
     pub sharing: Vec<(i32, i32, i32)>,
-    /// The user who takes the address.
-    pub user: u32,
+    /// The number of a Unix socket's file, once it has one.
+    pub file: Option<u32>,
+    /// The user and group who take the address.
+    pub person: (u32, u32),
 }
 
 /// A question to home about an address of its loopback device.
@@ -69,7 +71,7 @@ pub fn has_no_receiver(call: &Call) -> bool {
 }
 
 /// The address in the arguments of a call that sends or connects: where it is, and its length.
-fn receiver(call: &Call) -> Result<Option<(u64, usize)>, Errno> {
+pub fn receiver(call: &Call) -> Result<Option<(u64, usize)>, Errno> {
     /// `struct msghdr`, and `struct mmsghdr` around it.
     const HEADER: usize = 56;
     const HEADER_AND_LENGTH: u64 = 64;
@@ -87,62 +89,66 @@ fn receiver(call: &Call) -> Result<Option<(u64, usize)>, Errno> {
             let mut found = headers.map(|index| of_header(call.args[1] + index * HEADER_AND_LENGTH));
             found.find(|one| !matches!(one, Ok(None))).unwrap_or(Ok(None))
         }
-        libc::SYS_sendto => Ok(Some((call.args[4], call.args[5] as usize)).filter(|&(at, _)| at != 0)),
-        _ => Ok(Some((call.args[1], call.args[2] as usize))),
+        libc::SYS_sendto => Ok(Some((call.args[4], call.args[5] as u32 as usize)).filter(|&(at, _)| at != 0)),
+        _ => Ok(Some((call.args[1], call.args[2] as u32 as usize))),
     }
 }
 
-/// Decides about a call on a socket. `None`: the socket is none of IPv4 or IPv6.
-pub fn decide(
-    call: &Call,
-    name: &str,
-    guest: BorrowedFd<'_>,
-    hooks: &dyn SupervisorHooks,
-) -> Option<Outcome> {
+/// Decides about a call on a socket.
+pub fn decide(call: &Call, name: &str, guest: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) -> Outcome {
     if call.nr == libc::SYS_socket {
-        return Some(made(call, name, hooks));
+        return made(call, name, hooks);
     }
     let copy = match pidfd_getfd(guest, call.args[0] as i32) {
         Ok(copy) => copy,
-        Err(Errno::EMFILE | Errno::ENFILE) => return Some(Outcome::Again),
+        Err(Errno::EMFILE | Errno::ENFILE) => return Outcome::Again,
         // The kernel gives the right error.
-        Err(_) => return Some(Outcome::Answer(Answer::Continue)),
+        Err(_) => return Outcome::NATIVE,
     };
     let number = |name| socket::number(copy.as_fd(), libc::SOL_SOCKET, name);
     let (family, kind, protocol) =
         match (number(libc::SO_DOMAIN), number(libc::SO_TYPE), number(libc::SO_PROTOCOL)) {
             (Ok(family), Ok(kind), Ok(protocol)) => (family, kind, protocol),
-            _ => return Some(Outcome::Answer(Answer::Continue)),
+            _ => return Outcome::NATIVE,
         };
-    if family == libc::AF_NETLINK {
-        return Some(to_kernel(call, name));
-    }
-    if !matches!(family, libc::AF_INET | libc::AF_INET6) {
-        return None;
+    match family {
+        libc::AF_INET | libc::AF_INET6 => {}
+        libc::AF_NETLINK => return to_kernel(call, name),
+        libc::AF_UNIX => {
+            return unix_sockets::decide(call, name, copy.as_fd(), kind, hooks).unwrap_or(Outcome::NATIVE);
+        }
+        _ => return Outcome::Retreat(name.into()),
     }
     let of = |name: Vec<u8>| {
         let sharing = SHARING.iter().filter_map(|&(level, name)| {
             Some((level, name, socket::number(copy.as_fd(), level, name).ok()?))
         });
-        let user = Status::read(call.tid).ok().and_then(|status| status.numbers("Uid").get(1).copied());
-        Endpoint { kind, protocol, name, sharing: sharing.collect(), user: user.unwrap_or(u32::MAX) }
+        Endpoint { kind, protocol, name, sharing: sharing.collect(), file: None, person: person_of(call.tid) }
     };
     let outcome = match call.nr {
         libc::SYS_listen => listen(call, &copy, &of, hooks),
-        libc::SYS_bind => at(call, (call.args[1], call.args[2] as usize)).map(|wanted| match wanted {
+        libc::SYS_bind => at(call, (call.args[1], call.args[2] as u32 as usize)).map(|wanted| match wanted {
             Some(wanted) if is_loopback(wanted.ip()) => bind(&copy, family, wanted, &of, hooks),
             Some(_) => Outcome::Retreat(format!("{name} to an address of this machine")),
-            None => Outcome::Answer(Answer::Continue),
+            None => Outcome::NATIVE,
         }),
         _ => receiver(call).and_then(|receiver| {
-            let Some(receiver) = receiver else { return Ok(Outcome::Answer(Answer::Continue)) };
+            let Some(receiver) = receiver else { return Ok(Outcome::NATIVE) };
             Ok(match at(call, receiver)? {
-                None => Outcome::Answer(Answer::Continue),
+                None => Outcome::NATIVE,
                 Some(to) => reach(call, name, (family, to), &of, hooks),
             })
         }),
     };
-    Some(outcome.unwrap_or(Outcome::Answer(Answer::Continue)))
+    outcome.unwrap_or(Outcome::NATIVE)
+}
+
+/// The outcome of a bind(2) that home has refused.
+pub fn refusal(result: i64) -> Outcome {
+    match errno_of(result) {
+        Errno::ENOBUFS => Outcome::Retreat("bind of more addresses than home holds for a job".into()),
+        errno => Outcome::Answer(Answer::Error(errno)),
+    }
 }
 
 /// A socket can be made here if it can go along.
@@ -157,7 +163,7 @@ fn made(call: &Call, name: &str, hooks: &dyn SupervisorHooks) -> Outcome {
             (kind, protocol),
             (libc::SOCK_STREAM, 0 | libc::IPPROTO_TCP) | (libc::SOCK_DGRAM, 0 | libc::IPPROTO_UDP)
         );
-    if is_carried { Outcome::Answer(Answer::Continue) } else { Outcome::Retreat(name.into()) }
+    if is_carried { Outcome::NATIVE } else { Outcome::Retreat(name.into()) }
 }
 
 /// Gives the house home's addresses, of which the guest is about to ask: getaddrinfo(3) leaves out kinds of addresses that
@@ -170,9 +176,9 @@ fn know_home(tid: i32, hooks: &dyn SupervisorHooks) -> Outcome {
     let Ok(network) = std::fs::read_link(&path) else { return Outcome::Nothing };
     let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
     if known.as_ref().is_some_and(|(of, since)| *of == network && since.elapsed() < LASTS) {
-        return Outcome::Answer(Answer::Continue);
+        return Outcome::NATIVE;
     }
-    let Ok(reply) = hooks.address(&AddressRequest::List) else { return Outcome::Again };
+    let Ok(reply) = hooks.ask(Question::Address(AddressRequest::List)) else { return Outcome::Again };
     let (addresses, _) = reply.bytes.as_chunks::<16>();
     let add = || {
         setns(File::open(&path)?, CloneFlags::CLONE_NEWNET)?;
@@ -185,7 +191,7 @@ fn know_home(tid: i32, hooks: &dyn SupervisorHooks) -> Outcome {
         tracing::warn!(%error, "a guest does not see all addresses of its home");
     }
     *known = Some((network, Instant::now()));
-    Outcome::Answer(Answer::Continue)
+    Outcome::NATIVE
 }
 
 /// A question to the kernel is answered here. Whoever subscribes to changes wants those of home.
@@ -195,7 +201,7 @@ fn to_kernel(call: &Call, name: &str) -> Outcome {
     let mut groups = [0; 4];
     let asks = call.nr != libc::SYS_bind
         || memory::read(call.tid, call.args[1] + GROUPS_AT, &mut groups).is_ok() && groups == [0; 4];
-    if asks { Outcome::Answer(Answer::Continue) } else { Outcome::Retreat(name.into()) }
+    if asks { Outcome::NATIVE } else { Outcome::Retreat(name.into()) }
 }
 
 /// The address in the guest's memory. `None`: it is no address of IPv4 or IPv6.
@@ -215,12 +221,14 @@ fn bind(
     of: &dyn Fn(Vec<u8>) -> Endpoint,
     hooks: &dyn SupervisorHooks,
 ) -> Outcome {
-    let Some(name) = address::write(family, wanted) else { return Outcome::Answer(Answer::Continue) };
+    let Some(name) = address::write(family, wanted) else { return Outcome::NATIVE };
     let mut last = Errno::EADDRINUSE;
     for _ in 0..TRIES {
-        let Ok(reply) = hooks.address(&AddressRequest::Hold(of(name.clone()))) else { return Outcome::Again };
+        let Ok(reply) = hooks.ask(Question::Address(AddressRequest::Hold(of(name.clone())))) else {
+            return Outcome::Again;
+        };
         if reply.result < 0 {
-            return Outcome::Answer(Answer::Error(errno_of(reply.result)));
+            return refusal(reply.result);
         }
         match socket::bind(copy.as_fd(), &reply.bytes) {
             Ok(()) => return Outcome::Answer(Answer::Value(0)),
@@ -247,7 +255,8 @@ fn listen(
             other => return Ok(other),
         }
     }
-    let Ok(reply) = hooks.address(&AddressRequest::Listen(of(name), call.args[1] as i32)) else {
+    let Ok(reply) = hooks.ask(Question::Address(AddressRequest::Listen(of(name), call.args[1] as i32)))
+    else {
         return Ok(Outcome::Again);
     };
     Ok(Outcome::Answer(match reply.result {
@@ -268,10 +277,10 @@ fn reach(
     let Some(bytes) = address::write(family, to).filter(|_| is_loopback(to.ip())) else { return elsewhere() };
     let there = of(bytes);
     if is_served_here(call.tid, there.kind, to) {
-        return Outcome::Answer(Answer::Continue);
+        return Outcome::NATIVE;
     }
-    match hooks.address(&AddressRequest::IsServed(there)) {
-        Ok(reply) if reply.result == 0 => Outcome::Answer(Answer::Continue),
+    match hooks.ask(Question::Address(AddressRequest::IsServed(there))) {
+        Ok(reply) if reply.result == 0 => Outcome::NATIVE,
         Ok(_) => elsewhere(),
         Err(_) => Outcome::Again,
     }

@@ -55,9 +55,14 @@ pub enum What {
     Retreat,
     /// fork(2) and its like: native if [`makes_plain_child`], and if all of the memory is here.
     Fork,
-    /// connect(2): native if a guest is there, or if nobody can be; see [`super::network`] and
-    /// [`super::program::is_missing`].
-    Connect,
+    /// A shared and writable mapping of a file: see [`super::descriptors::map`].
+    Map,
+    /// splice(2) and its like: see [`super::descriptors::splice`].
+    Splice,
+    /// pkey_alloc(2): native if the process can come home with a protection key.
+    ProtectionKey,
+    /// inotify_init(2): see [`super::watches`].
+    NewWatcher,
     /// A call on a socket: see [`super::network`].
     Network,
     /// A change of what an inotify watches: see [`super::watches`].
@@ -224,8 +229,8 @@ macro_rules! rules {
 }
 
 use What::{
-    Clone3, Connect, Exec, FileSystem, Fork, Ids, Ioctl, Lock, Network, Own, OwnSelf, OwnThread, ParentPid,
-    ProcessGroup, Relative, Retreat, Session, Settings, Watch,
+    Clone3, Exec, FileSystem, Fork, Ids, Ioctl, Lock, Map, Network, NewWatcher, Own, OwnSelf, OwnThread,
+    ParentPid, ProcessGroup, ProtectionKey, Relative, Retreat, Session, Settings, Splice, Watch,
 };
 use When::{
     Always, Device, DeviceRequest, HasAddress, In, Prlimit, Process, SharedWritable, SocketOption, UnlessIs,
@@ -238,20 +243,20 @@ impl Rule {
     pub fn never_waits_here(&self) -> bool {
         !matches!(
             self.what,
-            What::Ioctl | What::Exec | What::Connect | What::Network | What::Settings | What::FileSystem
+            What::Ioctl | What::Exec | What::Splice | What::Network | What::Settings | What::FileSystem
         )
     }
 }
 
 /// All rules, by rising number.
 pub const RULES: &[Rule] = rules! {
-    "mmap" libc::SYS_mmap, SharedWritable, Retreat;
+    "mmap" libc::SYS_mmap, SharedWritable, Map;
     "ioctl" libc::SYS_ioctl, DeviceRequest, Ioctl;
     "shmget" libc::SYS_shmget, Always, Retreat;
     "shmat" libc::SYS_shmat, Always, Retreat;
     "shmctl" libc::SYS_shmctl, Always, Retreat;
     "socket" libc::SYS_socket, UnlessIs(0, libc::AF_UNIX as u32), Network;
-    "connect" libc::SYS_connect, Always, Connect;
+    "connect" libc::SYS_connect, Always, Network;
     "sendto" libc::SYS_sendto, HasAddress(4), Network;
     "sendmsg" libc::SYS_sendmsg, Always, Network;
     "bind" libc::SYS_bind, Always, Network;
@@ -343,19 +348,19 @@ pub const RULES: &[Rule] = rules! {
     "keyctl" libc::SYS_keyctl, Always, Retreat;
     "ioprio_set" libc::SYS_ioprio_set, Always, Settings;
     "ioprio_get" libc::SYS_ioprio_get, UnlessOwnProcess(1), OwnThread(1);
-    "inotify_init" libc::SYS_inotify_init, Always, Retreat;
+    "inotify_init" libc::SYS_inotify_init, Always, NewWatcher;
     "inotify_add_watch" libc::SYS_inotify_add_watch, Always, Watch;
     "inotify_rm_watch" libc::SYS_inotify_rm_watch, Always, Watch;
     "migrate_pages" libc::SYS_migrate_pages, UnlessSelfOrZero(0), OwnThread(0);
     "mknodat" libc::SYS_mknodat, Device(2), Retreat;
     "unshare" libc::SYS_unshare, Always, Retreat;
     "get_robust_list" libc::SYS_get_robust_list, UnlessSelfOrZero(0), OwnThread(0);
-    "splice" libc::SYS_splice, Always, Retreat;
-    "tee" libc::SYS_tee, Always, Retreat;
-    "vmsplice" libc::SYS_vmsplice, Always, Retreat;
+    "splice" libc::SYS_splice, Always, Splice;
+    "tee" libc::SYS_tee, Always, Splice;
+    "vmsplice" libc::SYS_vmsplice, Always, Splice;
     "move_pages" libc::SYS_move_pages, UnlessSelfOrZero(0), OwnThread(0);
     "fallocate" libc::SYS_fallocate, In(1, FALLOCATE), Retreat;
-    "inotify_init1" libc::SYS_inotify_init1, Always, Retreat;
+    "inotify_init1" libc::SYS_inotify_init1, Always, NewWatcher;
     "rt_tgsigqueueinfo" libc::SYS_rt_tgsigqueueinfo, UnlessSelf(0), Relative;
     "perf_event_open" libc::SYS_perf_event_open, Always, Retreat;
     "fanotify_init" libc::SYS_fanotify_init, Always, Retreat;
@@ -377,8 +382,7 @@ pub const RULES: &[Rule] = rules! {
     "bpf" libc::SYS_bpf, Always, Retreat;
     "execveat" libc::SYS_execveat, Always, Exec;
     "userfaultfd" libc::SYS_userfaultfd, Always, Retreat;
-    "pkey_alloc" libc::SYS_pkey_alloc, Always, Retreat;
-    "pkey_free" libc::SYS_pkey_free, Always, Retreat;
+    "pkey_alloc" libc::SYS_pkey_alloc, Always, ProtectionKey;
     "io_uring_setup" libc::SYS_io_uring_setup, Always, Retreat;
     "open_tree" libc::SYS_open_tree, Always, Retreat;
     "move_mount" libc::SYS_move_mount, Always, Retreat;

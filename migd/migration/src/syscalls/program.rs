@@ -57,27 +57,15 @@ pub fn gives_none(call: &Call) -> bool {
     look().unwrap_or(false)
 }
 
-/// Whether the Unix socket to which the call connects has a name that leads nowhere. Programs look for daemons in this way
-/// that few machines have, such as nscd at each look at the names of users.
-pub fn is_missing(call: &Call) -> bool {
-    /// `struct sockaddr_un`: the family, and the path.
-    const PATH_AT: usize = 2;
-    let length = (call.args[2] as usize).min(PATH_AT + 108);
-    let mut address = vec![0; length];
-    if length <= PATH_AT || memory::read(call.tid, call.args[1], &mut address).is_err() {
-        return false;
-    }
-    let path = address[PATH_AT..].split(|&byte| byte == 0).next().unwrap_or_default();
-    if address[..PATH_AT] != (libc::AF_UNIX as u16).to_ne_bytes() || path.first() != Some(&b'/') {
-        return false;
-    }
-    // `/dev` and `/proc` are the host's own.
-    if path.starts_with(b"/dev") || path.starts_with(b"/proc") {
-        return false;
-    }
-    let path = PathBuf::from(OsStr::from_bytes(path));
-    let tid = call.tid;
-    apart::ask(move || in_house(tid, &path, true)).is_err_and(|errno| errno == Errno::ENOENT)
+/// Home's handle of a file in the house of a thread. `None`: the file is not home's.
+pub fn place_of(tid: i32, path: &Path, follows: bool) -> Result<Option<u64>, Errno> {
+    apart::ask(|| {
+        let file = in_house(tid, path, follows)?;
+        if !is_homes(tid, file.as_fd()) {
+            return Ok(None);
+        }
+        homefs::host::place_of_file(file.as_fd()).map(Some).map_err(|_| Errno::EIO)
+    })
 }
 
 /// The path of the program, from the root of the house.
@@ -157,12 +145,12 @@ fn known_capabilities(found: &libc::statx) -> Option<bool> {
 }
 
 /// Finds a file in the house of a thread, as a place only. `follows`: a link at the end of the path is followed.
-pub fn in_house(tid: i32, path: &Path, follows: bool) -> Result<OwnedFd, Errno> {
+fn in_house(tid: i32, path: &Path, follows: bool) -> Result<OwnedFd, Errno> {
     find(tid, path, if follows { OFlag::empty() } else { OFlag::O_NOFOLLOW }, ResolveFlag::empty())
 }
 
 /// Whether a file of a house is one of home's.
-pub fn is_homes(tid: i32, file: BorrowedFd<'_>) -> bool {
+fn is_homes(tid: i32, file: BorrowedFd<'_>) -> bool {
     // This thread may have descriptors of its own, which `/proc/self` does not show.
     let device = |path: String| file_identity::of(Path::new(&path)).map(|found| found.dev).ok();
     let ours = device(format!("/proc/thread-self/fd/{}", file.as_raw_fd()));

@@ -1,71 +1,81 @@
-//! Watches of an inotify(7) that a guest has brought along. The inotify itself stays at home, where all changes of home's
-//! files happen, whoever makes them. The guest reads its events like those of a pipe.
+//! The inotifies of guests (inotify(7)). Each one is at home, where all changes of home's files happen, whoever makes
+//! them. The guest reads its events like those of a pipe.
 
-use super::{Outcome, SupervisorHooks, errno_of, program};
+use super::{Outcome, SupervisorHooks, descriptors, person_of, program};
+use crate::messages::session::Question;
 use linux::apart;
-use linux::fd::pidfd_getfd;
-use linux::proc::status::Status;
-use linux::seccomp::{Answer, Call};
+use linux::fd::{pidfd_getfd, pidfd_open};
+use linux::seccomp::{self, Answer, Call};
 use nix::errno::Errno;
+use nix::fcntl::{OFlag, open};
+use nix::sys::stat::Mode;
 use serde::{Deserialize, Serialize};
-use std::os::fd::{AsFd, BorrowedFd};
-use std::path::Path;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
-/// A change of what an inotify watches.
+/// A request about an inotify.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WatchRequest {
+    /// inotify_init(2). The answer has the path of the new handle.
+    Make,
     /// inotify_add_watch(2).
     Add {
+        /// Handle of the inotify.
+        handle: u64,
         /// Handle of the file.
         place: u64,
         /// The events.
         mask: u32,
-        /// User and group in whose name the file is watched.
-        person: (u32, u32),
     },
-    /// inotify_rm_watch(2) of this watch descriptor.
-    Remove(i32),
+    /// inotify_rm_watch(2).
+    Remove {
+        /// Handle of the inotify.
+        handle: u64,
+        /// The watch descriptor.
+        wd: i32,
+    },
 }
 
-/// Decides about a call. The kernel here has the inotifies that are not home's.
-pub fn decide(call: &Call, name: &str, guest: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) -> Outcome {
-    let handle = match pidfd_getfd(guest, call.args[0] as i32) {
-        Ok(file) => homefs::handle_of(file.as_fd()),
-        Err(Errno::EMFILE | Errno::ENFILE) => return Outcome::Again,
-        Err(_) => return Outcome::Answer(Answer::Continue),
+/// Has home make an inotify, and ends the call with a descriptor of it.
+pub fn make(call: &Call, listener: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) -> Outcome {
+    let flags = if call.nr == libc::SYS_inotify_init1 { call.args[0] as i32 } else { 0 };
+    if flags & !(libc::IN_NONBLOCK | libc::IN_CLOEXEC) != 0 {
+        return Outcome::Answer(Answer::Error(Errno::EINVAL));
+    }
+    let path = match hooks.ask(Question::Watch { request: WatchRequest::Make, person: person_of(call.tid) }) {
+        Ok(reply) if reply.result == 0 => {
+            [format!("/proc/{}/root", call.tid).into_bytes(), reply.bytes].concat()
+        }
+        refused => return Outcome::of(refused),
     };
-    let Ok(handle) = handle else { return Outcome::Answer(Answer::Continue) };
+    let given = apart::ask(|| {
+        let listener = pidfd_getfd(pidfd_open(std::process::id() as i32)?.as_fd(), listener.as_raw_fd())?;
+        let file = open(path.as_slice(), OFlag::from_bits_retain(flags) | OFlag::O_CLOEXEC, Mode::empty())?;
+        seccomp::answer_with_file(listener.as_fd(), call.id, file.as_fd(), flags & libc::IN_CLOEXEC != 0)
+    });
+    match given {
+        Ok(()) => Outcome::Answered,
+        Err(errno) => Outcome::Answer(Answer::Error(errno)),
+    }
+}
+
+/// Decides about a change of what an inotify watches.
+pub fn decide(call: &Call, name: &str, guest: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) -> Outcome {
+    let handle = match descriptors::handle_of(guest, call.args[0]) {
+        Ok(handle) => handle,
+        Err(outcome) => return outcome,
+    };
     let request = if call.nr == libc::SYS_inotify_rm_watch {
-        WatchRequest::Remove(call.args[1] as i32)
+        WatchRequest::Remove { handle, wd: call.args[1] as i32 }
     } else {
         let mask = call.args[2] as u32;
         let Some(path) = program::path_at(call.tid, None, call.args[1]) else {
             return Outcome::Answer(Answer::Error(Errno::EFAULT));
         };
-        let follows = mask & libc::IN_DONT_FOLLOW == 0;
-        let tid = call.tid;
-        let place = match apart::ask(move || place_of(tid, &path, follows)) {
-            Ok(Some(place)) => place,
+        match program::place_of(call.tid, &path, mask & libc::IN_DONT_FOLLOW == 0) {
+            Ok(Some(place)) => WatchRequest::Add { handle, place, mask },
             Ok(None) => return Outcome::Retreat(format!("{name} of a file that is not home's")),
             Err(errno) => return Outcome::Answer(Answer::Error(errno)),
-        };
-        let status = Status::read(call.tid).ok();
-        let effective = |key| status.as_ref().and_then(|status| status.numbers(key).get(1).copied());
-        let person = (effective("Uid").unwrap_or(u32::MAX), effective("Gid").unwrap_or(u32::MAX));
-        WatchRequest::Add { place, mask, person }
+        }
     };
-    match hooks.watch(handle, &request) {
-        Ok(reply) if reply.result < 0 => Outcome::Answer(Answer::Error(errno_of(reply.result))),
-        Ok(reply) => Outcome::Answer(Answer::Value(reply.result)),
-        Err(_) => Outcome::Again,
-    }
-}
-
-/// Home's handle of a file in the house. `None`: the file is not home's.
-fn place_of(tid: i32, path: &Path, follows: bool) -> Result<Option<u64>, Errno> {
-    let file = program::in_house(tid, path, follows)?;
-    if !program::is_homes(tid, file.as_fd()) {
-        return Ok(None);
-    }
-    homefs::host::place_of_file(file.as_fd()).map(Some).map_err(|_| Errno::EIO)
+    Outcome::of(hooks.ask(Question::Watch { request, person: person_of(call.tid) }))
 }

@@ -175,7 +175,7 @@ fn is_bound(image: &SocketImage) -> bool {
 
 /// Makes a socket that has its address, or takes the one that has held the address.
 fn bound(sockets: &Sockets<'_>, image: &SocketImage, plan: &Plan) -> Result<OwnedFd, RestoreError> {
-    if let Some(reserved) = sockets.reserved.and_then(|reserved| reserved.take(image)) {
+    if let Some(reserved) = sockets.reserved().and_then(|reserved| reserved.take(image)) {
         return Ok(reserved);
     }
     let made = new_one(image)?;

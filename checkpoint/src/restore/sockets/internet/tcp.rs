@@ -39,7 +39,7 @@ pub fn make_all(sockets: &mut Sockets<'_>, plan: &Plan) -> Result<(), RestoreErr
     }
     let mut temporary = Vec::new();
     for (place, image) in all().filter(|(_, image)| matches!(image.peer, Peer::Gone { .. })) {
-        let (made, other) = match sockets.reserved {
+        let (made, other) = match sockets.reserved() {
             Some(_) => repaired::of_gone(image, place)?,
             None => of_gone(sockets, &mut temporary, image)?,
         };
@@ -55,7 +55,7 @@ pub fn make_all(sockets: &mut Sockets<'_>, plan: &Plan) -> Result<(), RestoreErr
         let Peer::Socket(peer) = image.peer else { continue };
         let other = sockets.by_ino[&peer];
         if !sockets.made.contains_key(&place) {
-            let (made, made_other) = match sockets.reserved {
+            let (made, made_other) = match sockets.reserved() {
                 // Clients of other programs may wait where one of the two has listened.
                 Some(_) => repaired::pair(image, &images[other])?,
                 None => pair(sockets, &mut temporary, image, &images[other])?,

@@ -1,0 +1,84 @@
+//! Files of Unix sockets.
+//!
+//! A kernel finds a socket by the inode of its file. Each file therefore has two sockets: the guest's own on the host, and
+//! one that stands in for it at home ([`StandIns`]).
+//!
+//! bind(2) always makes a new file, but the socket of a guest that arrives has its file already. The host binds such a
+//! socket in a made-up root ([`socket_root`]). Every name in it is a folder, down to the depth of the socket's path, and the
+//! file that is "made" there is the old one.
+
+use std::ffi::{CStr, OsStr};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path, PathBuf};
+
+use nix::errno::Errno;
+
+use super::{Call, names, token_name};
+use crate::abi::{Answer, ROOT_ID, op};
+
+/// Bit of the node of a made-up folder. Below it are the number of the socket's file, and 8 bits of depth that is left.
+const MADE_UP: u64 = 1 << 61;
+/// Prefix of a name in the directory of handles: the node of a made-up root follows.
+const PREFIX: &str = "socket";
+
+/// The sockets that stand in at home for those of the guests.
+pub trait StandIns: Send + Sync {
+    /// Makes the file `name` by binding a socket, under the ids and the umask of the calling thread. `None`: the guest's
+    /// thread binds no socket of this name.
+    fn bind(&self, thread: u32, name: &[u8], root: BorrowedFd<'_>) -> Option<Result<(), Errno>>;
+    /// The file with this number (`O_PATH`).
+    fn file(&self, number: u32) -> Option<OwnedFd>;
+}
+
+/// The root, in the guest's file system, in which a socket that is bound to `path` gets the file with this number.
+pub fn socket_root(token: &[u8; 16], number: u32, path: &[u8]) -> PathBuf {
+    let parts = Path::new(OsStr::from_bytes(path)).components();
+    let folders = parts.filter(|part| matches!(part, Component::Normal(_))).skip(1).count();
+    let node = MADE_UP | u64::from(number) << 8 | folders as u64;
+    Path::new("/").join(token_name(token)).join(format!("{PREFIX}{node}"))
+}
+
+/// Whether a node is a made-up folder.
+pub(super) fn is_made_up(node: u64) -> bool {
+    node >> 40 == MADE_UP >> 40
+}
+
+/// The made-up root that has this name in the directory of handles.
+pub(super) fn root_named(name: &[u8]) -> Option<u64> {
+    std::str::from_utf8(name).ok()?.strip_prefix(PREFIX)?.parse().ok().filter(|&node| is_made_up(node))
+}
+
+/// Writes the entry of a made-up folder.
+pub(super) fn put_folder(call: &mut Call<'_>, node: u64) -> Answer<()> {
+    names::put_token_dir_attr(call, |out| {
+        out.u64(node);
+        out.bytes(&[0; 32]); // generation and time-outs
+    })
+}
+
+/// Answers a request about a made-up folder.
+pub(super) fn answer(call: &mut Call<'_>) -> Answer<()> {
+    let node = call.header.nodeid;
+    call.thread.assume_self();
+    match call.header.opcode {
+        _ if call.header.uid != 0 => Err(Errno::EACCES),
+        op::ACCESS => Ok(()),
+        op::LOOKUP if node & 0xff != 0 => put_folder(call, node - 1),
+        op::MKNOD => {
+            let file = call.shared.stand_ins.get().and_then(|all| all.file((node >> 8) as u32));
+            let file = file.ok_or(Errno::ENXIO)?;
+            let found = call.shared.devices.find(file.as_fd())?;
+            let id = names::enter(call.shared, call.connection, file, 0, &found)?;
+            names::put_entry(&mut call.thread.reply, id, &found);
+            Ok(())
+        }
+        _ => Err(Errno::ENOENT),
+    }
+}
+
+/// Makes the file of a socket that a guest binds. `None`: the guest only makes a file (mknod(2)).
+pub(super) fn bind(call: &Call<'_>, name: &CStr) -> Option<Answer<()>> {
+    let root = call.shared.nodes.get(ROOT_ID).ok()?;
+    call.shared.stand_ins.get()?.bind(call.header.pid, name.to_bytes(), root.fd().ok()?.as_fd())
+}

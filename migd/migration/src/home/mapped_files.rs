@@ -1,0 +1,159 @@
+//! Keeps other writers away from files that a job writes through memory while it is away.
+//!
+//! The job's pages are in its host's memory, so it would not see what others write, and would overwrite it. A program that
+//! opens such a file for writing therefore waits until the job is home (fanotify(7), `FAN_OPEN_PERM`). Readers do not wait.
+//! If the shepherd dies, the kernel lets everybody in.
+
+use super::serve::RETREAT_LIMIT;
+use super::{Event, Home, Place};
+use crate::inbox::Sender;
+use checkpoint::inspect::family::Family;
+use homefs::HomeView;
+use linux::proc::status::Status;
+use nix::errno::Errno;
+use nix::fcntl::AT_FDCWD;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::fanotify::{
+    EventFFlags, Fanotify, FanotifyEvent, FanotifyResponse, InitFlags, MarkFlags, MaskFlags, Response,
+};
+use std::cell::RefCell;
+use std::io::{self, PipeReader, PipeWriter};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+/// Time after which a way home that did not happen is asked for again.
+const RETREAT_AGAIN: Duration = Duration::from_secs(5);
+/// How often writers that wait are looked at, ms.
+const LOOK_EVERY_MS: u16 = 250;
+
+/// The guard of a job's mapped files, from the first such file on. Dropping it lets everybody in.
+#[derive(Default)]
+pub(super) struct MappedFiles(RefCell<Option<(Weak<Fanotify>, PipeWriter)>>);
+
+impl Home {
+    /// Has others wait who open this file for writing.
+    pub(super) fn guard_mapped(&self, view: &Arc<HomeView>, file: BorrowedFd<'_>) -> io::Result<()> {
+        let mut guard = self.mapped_files.0.borrow_mut();
+        if guard.is_none() {
+            *guard = Some(Guard::start(Arc::downgrade(view), self.sender.clone())?);
+        }
+        let opens = guard.as_ref().and_then(|(opens, _)| opens.upgrade()).ok_or(Errno::EIO)?;
+        Ok(opens.mark(
+            MarkFlags::FAN_MARK_ADD,
+            MaskFlags::FAN_OPEN_PERM,
+            AT_FDCWD,
+            Some(link(file).as_str()),
+        )?)
+    }
+
+    /// Whether a guest may map the file of this handle in order to write it. The file is guarded from then on.
+    pub(super) fn may_map(&self, handle: u64) -> bool {
+        let (Some(view), Place::Away(away)) = (&self.view, &self.place) else { return false };
+        let Some(file) = view.handle_file(handle) else { return false };
+        let is_unused = || {
+            let Ok(found) = nix::sys::stat::fstat(&file) else { return false };
+            let family = Family::of(away.pids());
+            // `maps` names other devices than stat(2) on overlays and subvolumes.
+            !family.files_written_outside().contains_key(&(found.st_dev, found.st_ino))
+                && family.files_mapped_outside().keys().all(|&(device, inode)| {
+                    inode != found.st_ino || device != found.st_dev && libc::major(found.st_dev) != 0
+                })
+        };
+        // The guard comes first, so that nobody gets in after the look.
+        view.maps(handle)
+            && self.guard_mapped(view, file.as_fd()).is_ok()
+            && (view.is_only_open(handle) || is_unused())
+    }
+}
+
+fn link(file: BorrowedFd<'_>) -> String {
+    format!("/proc/self/fd/{}", file.as_raw_fd())
+}
+
+/// The thread that answers the kernel. The shepherd's main thread cannot: it opens such files itself.
+struct Guard {
+    opens: Arc<Fanotify>,
+    view: Weak<HomeView>,
+    home: Sender<Event>,
+    /// Writers that wait, and since when.
+    waiting: Vec<(FanotifyEvent, Instant)>,
+    asked: Option<Instant>,
+}
+
+impl Guard {
+    /// Starts the thread, which ends when the pipe is closed.
+    fn start(view: Weak<HomeView>, home: Sender<Event>) -> io::Result<(Weak<Fanotify>, PipeWriter)> {
+        let flags = InitFlags::FAN_CLASS_CONTENT
+            | InitFlags::FAN_CLOEXEC
+            | InitFlags::FAN_NONBLOCK
+            | InitFlags::FAN_REPORT_TID
+            | InitFlags::FAN_UNLIMITED_QUEUE
+            | InitFlags::FAN_UNLIMITED_MARKS;
+        let opens = Arc::new(Fanotify::init(flags, EventFFlags::O_RDONLY | EventFFlags::O_CLOEXEC)?);
+        let (ended, end) = io::pipe()?;
+        let ours = Arc::downgrade(&opens);
+        let guard = Guard { opens, view, home, waiting: Vec::new(), asked: None };
+        std::thread::Builder::new().name("mapped-files".into()).spawn(move || guard.run(&ended))?;
+        Ok((ours, end))
+    }
+
+    fn run(mut self, ended: &PipeReader) {
+        loop {
+            let mut ready = [ended.as_fd(), self.opens.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
+            let limit = if self.waiting.is_empty() { PollTimeout::NONE } else { LOOK_EVERY_MS.into() };
+            if poll(&mut ready, limit).is_ok() && ready[0].any() == Some(true) {
+                return;
+            }
+            for open in self.opens.read_events().unwrap_or_default() {
+                match is_other_writer(open.pid()) {
+                    true => self.waiting.push((open, Instant::now())),
+                    false => self.answer(&open, Response::FAN_ALLOW),
+                }
+            }
+            self.attend_waiting();
+        }
+    }
+
+    fn attend_waiting(&mut self) {
+        for (open, since) in std::mem::take(&mut self.waiting) {
+            let Some(file) = open.fd() else { continue };
+            let name = || std::fs::read_link(link(file)).unwrap_or_default();
+            if !self.view.upgrade().is_some_and(|view| view.is_mapped(file)) {
+                self.answer(&open, Response::FAN_ALLOW);
+            } else if since.elapsed() > RETREAT_LIMIT {
+                tracing::warn!(file = ?name(), "a writer is refused: a job that has the file mapped does not come home");
+                self.answer(&open, Response::FAN_DENY);
+            } else {
+                if self.asked.is_none_or(|asked| asked.elapsed() >= RETREAT_AGAIN) {
+                    self.asked = Some(Instant::now());
+                    let reason = format!("another process opens its mapped file {}", name().display());
+                    self.home.push(Event::Wanted(reason));
+                }
+                self.waiting.push((open, since));
+            }
+        }
+    }
+
+    fn answer(&self, open: &FanotifyEvent, response: Response) {
+        // The thread that waited may have been killed.
+        let _ = open.fd().map(|file| self.opens.write_response(FanotifyResponse::new(file, response)));
+    }
+}
+
+/// Whether a thread that opens a file may write it, and belongs neither to this shepherd nor to one of its deputies. A
+/// thread outside of the node's PID namespace is unknown here, as it is to the search for blockers.
+fn is_other_writer(tid: i32) -> bool {
+    let Ok(status) = Status::read(tid) else { return false };
+    if ["Tgid", "TracerPid"].iter().any(|key| status.decimal(key) == Some(std::process::id().into())) {
+        return false;
+    }
+    let writes = |flags: u64| flags as i32 & (libc::O_ACCMODE | libc::O_TRUNC) != libc::O_RDONLY;
+    // The event has no flags.
+    match linux::proc::call_of(tid) {
+        Some((libc::SYS_open, args)) => writes(args[1]),
+        Some((libc::SYS_openat | libc::SYS_open_by_handle_at, args)) => writes(args[2]),
+        Some((libc::SYS_execve | libc::SYS_execveat, _)) => false,
+        _ => true,
+    }
+}

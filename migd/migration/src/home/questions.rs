@@ -1,0 +1,90 @@
+//! Answers the questions of guests ([`Question`]).
+
+use super::{Home, Place, locks, watches};
+use crate::messages::session::{IdentityQuestion, Question, Reply};
+use crate::syscalls::LockRequest;
+use crate::{preflight, terminal};
+use checkpoint::image::cpu::CpuImage;
+use checkpoint::restore::has_protection_keys;
+use linux::in_person::Person;
+use linux::proc::status::Status;
+use nix::errno::Errno;
+use nix::fcntl::{FcntlArg, fcntl};
+use std::os::fd::AsFd;
+
+impl Home {
+    /// Answers a guest's question. Guests that are being frozen get no answer: they make their calls again.
+    pub(super) fn answer(&mut self, connection: u64, pid: i32, id: u64, question: Question) {
+        let Place::Away(away) = &self.place else { return };
+        let (host, is_known) = (away.host.clone(), away.family.contains(&pid));
+        if host.number == connection {
+            let reply = if is_known { self.reply(pid, question) } else { Err(Errno::ESRCH) };
+            host.answer(id, reply.unwrap_or_else(Reply::refused));
+        }
+    }
+
+    fn reply(&mut self, pid: i32, question: Question) -> Result<Reply, Errno> {
+        let view = self.view.clone().ok_or(Errno::EBADF)?;
+        let file = |handle| view.handle_file(handle).ok_or(Errno::EBADF);
+        Ok(match question {
+            Question::Identity(question) => Reply::number(identity(pid, question)?),
+            Question::Terminal { handle, request, value, bytes } => {
+                terminal::answer(file(handle)?.as_fd(), pid, request, value, &bytes)
+            }
+            Question::FileSystem(place) => {
+                Reply { result: 0, bytes: linux::file_system::describe(file(place)?.as_fd())?.to_vec() }
+            }
+            Question::Watch { request, person } => {
+                watches::answer(&view, &request, in_the_name_of(pid, person)?)?
+            }
+            Question::Bind { thread, directory, endpoint } => {
+                let user = in_the_name_of(pid, endpoint.person)?.uid;
+                self.addresses.expect(thread, file(directory)?, endpoint, user)?;
+                Reply::number(0)
+            }
+            Question::IsOwnSocket(place) => Reply::number(self.addresses.has_file(&file(place)?)),
+            Question::Address(request) => {
+                self.addresses.answer(&request, |said| in_the_name_of(pid, said))?
+            }
+            Question::Lock { handle, request: LockRequest::Own(owner, fd, command, range) } => {
+                let file = file(handle)?;
+                match &mut self.place {
+                    Place::Away(away) if view.shared_with_deputy(handle) => {
+                        away.lock(owner, (fd, handle, file.as_fd()), command, &range)
+                    }
+                    _ => return Err(Errno::EBADF),
+                }
+            }
+            Question::Lock { handle, request } => locks::answer(file(handle)?.as_fd(), &request),
+            Question::MayMap(handle) => Reply::number(self.may_map(handle)),
+            Question::PipeSize { handle, wanted, person } => {
+                let file = file(handle)?;
+                let ask = || fcntl(&file, wanted.map_or(FcntlArg::F_GETPIPE_SZ, FcntlArg::F_SETPIPE_SZ));
+                Reply::number(in_the_name_of(pid, person)?.act(ask).map_err(|_| Errno::ENOMEM)??)
+            }
+            Question::HasProtectionKeys => Reply::number(has_protection_keys(CpuImage::here())),
+        })
+    }
+}
+
+/// The user and group for whom something is done. Only a job of the superuser can have other ones than its deputy: a host
+/// may say anything.
+fn in_the_name_of(deputy: i32, said: (u32, u32)) -> Result<Person, Errno> {
+    let status = Status::read(deputy).map_err(|_| Errno::EACCES)?;
+    let effective = |key| status.numbers(key).get(1).copied().ok_or(Errno::EACCES);
+    let (uid, gid) = match effective("Uid")? {
+        0 => said,
+        uid => (uid, effective("Gid")?),
+    };
+    Ok(Person { uid, gid })
+}
+
+fn identity(pid: i32, question: IdentityQuestion) -> Result<i32, Errno> {
+    match question {
+        IdentityQuestion::ParentPid => Ok(preflight::parent(pid).unwrap_or(0)),
+        IdentityQuestion::ProcessGroup(0) => Ok(preflight::process_group(pid).unwrap_or(0)),
+        IdentityQuestion::Session(0) => Ok(preflight::session(pid).unwrap_or(0)),
+        IdentityQuestion::ProcessGroup(other) => preflight::process_group(other).ok_or(Errno::ESRCH),
+        IdentityQuestion::Session(other) => preflight::session(other).ok_or(Errno::ESRCH),
+    }
+}

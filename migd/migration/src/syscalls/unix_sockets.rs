@@ -1,0 +1,104 @@
+//! Names of Unix sockets (unix(7)). Guests that talk to each other do so through this kernel, while home stands in for each
+//! name that they take (`home/addresses.rs`). A call to the socket of another program is made at home.
+
+use super::network::{AddressRequest, Endpoint, receiver, refusal};
+use super::{Outcome, SupervisorHooks, memory, person_of, program};
+use crate::messages::session::Question;
+use checkpoint::inspect::sockets::file_number;
+use linux::seccomp::{Answer, Call};
+use linux::{socket, socket_address as address};
+use nix::errno::Errno;
+use std::ffi::OsStr;
+use std::os::fd::BorrowedFd;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+/// Decides about a call on a socket of this kind. An error: the arguments are wrong, which the kernel will tell.
+pub fn decide(
+    call: &Call,
+    what: &str,
+    copy: BorrowedFd<'_>,
+    kind: i32,
+    hooks: &dyn SupervisorHooks,
+) -> Result<Outcome, Errno> {
+    let of = |name, file| Endpoint {
+        kind,
+        protocol: 0,
+        name,
+        file,
+        sharing: Vec::new(),
+        person: person_of(call.tid),
+    };
+    if call.nr == libc::SYS_listen {
+        let request = AddressRequest::Listen(of(socket::name(copy)?, file_number(copy)), call.args[1] as i32);
+        return Ok(Outcome::native_if(hooks.ask(Question::Address(request)), 0, what));
+    }
+    let endpoint = of(name_in(call)?, None);
+    let reason = format!("{what} to {}", address::unix_label(&endpoint.name));
+    let path = address::path(&endpoint.name).map(|path| PathBuf::from(OsStr::from_bytes(path)));
+    let binds = call.nr == libc::SYS_bind;
+    if binds && socket::name(copy)?.len() > 2 {
+        return Err(Errno::EINVAL);
+    }
+    // A move would take the end of a pair that has a name for that of a server.
+    if binds && socket::peer_name(copy).is_ok() {
+        return Ok(Outcome::Retreat(reason));
+    }
+    let Some(path) = path else {
+        return Ok(match binds {
+            true => bind_abstract(copy, endpoint, hooks),
+            false => Outcome::native_if(
+                hooks.ask(Question::Address(AddressRequest::IsServed(endpoint))),
+                0,
+                reason,
+            ),
+        });
+    };
+    let start = match path.is_absolute() {
+        true => PathBuf::from("/"),
+        false => std::fs::read_link(format!("/proc/{}/cwd", call.tid)).map_err(|_| Errno::ESRCH)?,
+    };
+    let path = start.join(path);
+    if is_of_host(&path) {
+        return Ok(Outcome::Retreat(reason));
+    }
+    Ok(match program::place_of(call.tid, if binds { &start } else { &path }, true) {
+        Ok(Some(directory)) if binds => Outcome::native_if(
+            hooks.ask(Question::Bind { thread: call.tid as u32, directory, endpoint }),
+            0,
+            reason,
+        ),
+        Ok(Some(place)) => Outcome::native_if(hooks.ask(Question::IsOwnSocket(place)), 1, reason),
+        // Programs look in this way for daemons that few machines have, such as nscd.
+        Err(Errno::ENOENT) if !binds => Outcome::NATIVE,
+        _ => Outcome::Retreat(reason),
+    })
+}
+
+/// The address in the arguments of a call.
+fn name_in(call: &Call) -> Result<Vec<u8>, Errno> {
+    let (at, length) = receiver(call)?
+        .filter(|&(_, length)| length <= size_of::<libc::sockaddr_un>())
+        .ok_or(Errno::EINVAL)?;
+    let mut name = vec![0; length];
+    memory::read(call.tid, at, &mut name)?;
+    if name.starts_with(&(libc::AF_UNIX as u16).to_ne_bytes()) { Ok(name) } else { Err(Errno::EINVAL) }
+}
+
+/// Whether a path leads elsewhere here than at home.
+fn is_of_host(path: &Path) -> bool {
+    path.starts_with("/proc") || path.starts_with("/dev") && !path.starts_with("/dev/shm")
+}
+
+/// Takes a name at home, and then here. Home chooses the name if the guest has left that to the kernel.
+fn bind_abstract(copy: BorrowedFd<'_>, endpoint: Endpoint, hooks: &dyn SupervisorHooks) -> Outcome {
+    let is_chosen = endpoint.name.len() > 2;
+    match hooks.ask(Question::Address(AddressRequest::Hold(endpoint))) {
+        Ok(reply) if reply.result < 0 => refusal(reply.result),
+        Ok(_) if is_chosen => Outcome::NATIVE,
+        Ok(reply) => Outcome::Answer(
+            socket::bind(copy, &reply.bytes).map_or_else(Answer::Error, |()| Answer::Value(0)),
+        ),
+        Err(_) => Outcome::Again,
+    }
+}

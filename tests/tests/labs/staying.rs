@@ -1,0 +1,103 @@
+//! Tests what scripts, builds and pools do on their host without coming home: files mapped shared, pipes, inotify.
+
+use crate::steps::{expect_at, go_on, lab, start, tour};
+use systest::require_labs;
+
+/// Semaphores and shared memory are files in `/dev/shm`, with and without a name. A manager has a Unix socket.
+const POOLS: &str = r#"
+import multiprocessing, sqlite3
+from multiprocessing.shared_memory import SharedMemory
+def count(job):
+    name, numbers, lock = job; memory = SharedMemory(name)
+    with lock: memory.buf[0] += 1; numbers.append(memory.buf[0])
+if __name__ == "__main__":
+    wait("0")
+    memory, manager = SharedMemory(create=True, size=5000), multiprocessing.Manager()
+    pools = [multiprocessing.get_context(way).Pool(2) for way in ("fork", "spawn", "forkserver")]
+    numbers, lock = manager.list(), manager.Lock()
+    base = sqlite3.connect("base"); base.executescript("pragma journal_mode=wal; create table t (n)")
+    for step in range(1, 6):
+        for pool in pools: pool.map(count, [(memory.name, numbers, lock)] * 4)
+        base.execute("insert into t values (?)", (step,)); base.commit()
+        if step < 5: wait(str(step))
+    print(list(numbers) == list(range(1, 61)), memory.buf[0], *base.execute("select sum(n) from t").fetchone())
+    memory.unlink()
+"#;
+
+#[test]
+fn pools_managers_and_databases_begin_away_and_go_along() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, POOLS);
+    tour(&lab, &["node2", "node3", "node1", "node2", "node1"]);
+    assert_eq!(running.end().ok(), "True 60 15\n");
+}
+
+const MAPS: &str = r#"
+import mmap
+def mapped(name):
+    with open(name, "a+b") as file: file.truncate(4096)
+    with open(name, "r+b") as file: return mmap.mmap(file.fileno(), 4096)
+wait("0")
+memory = mapped("counter"); mapped("past").close()
+for step in "made", "brought": memory[0] += 1; wait(step); wait(step + "-changed"); print(memory[0])
+wait("again"); theirs = mapped("theirs"); wait("shares")
+"#;
+
+#[test]
+fn a_second_writer_of_a_mapped_file_brings_the_job_home_first() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, MAPS);
+    tour(&lab, &["node2"]);
+    let add = r#"import mmap; file = open("/srv/jobs/counter", "r+b"); mmap.mmap(file.fileno(), 1)[0] += 10"#;
+    for step in ["made", "brought"] {
+        expect_at(&lab, step, "node2");
+        lab.sh("node1", "cd /srv/jobs && cat counter >/dev/null && echo >> past").ok();
+        expect_at(&lab, step, "node2");
+        lab.sh("node1", &format!("python3 -c '{add}'")).ok();
+        go_on(&lab, step);
+        expect_at(&lab, &format!("{step}-changed"), "node1");
+        lab.migrate("away", "node2");
+        go_on(&lab, &format!("{step}-changed"));
+    }
+    // Here the other writer is the first.
+    lab.sh(
+        "node1",
+        "cd /srv/jobs; umask 0; exec 3>theirs; touch again.on; until [ -e shares ]; do sleep 0.1; done",
+    )
+    .ok();
+    expect_at(&lab, "shares", "node1");
+    go_on(&lab, "shares");
+    assert_eq!(running.end().ok(), "11\n22\n");
+}
+
+const PIPES: &str = r#"
+import ctypes, fcntl, mmap, subprocess
+libc = ctypes.CDLL(None); old = os.pipe(); os.mkdir("watched")
+wait("0")
+new, other = os.pipe(), os.pipe()
+for pipe in old, new: fcntl.fcntl(pipe[1], fcntl.F_SETPIPE_SZ, 1 << 17)
+os.write(new[1], b"spliced"); os.splice(new[0], other[1], 7)
+sealed = os.memfd_create("sealed", os.MFD_ALLOW_SEALING); os.truncate(sealed, 4096)
+memory = mmap.mmap(sealed, 4096); memory[0] = 7; fcntl.fcntl(sealed, fcntl.F_ADD_SEALS, fcntl.F_SEAL_GROW)
+watcher = libc.inotify_init1(os.O_CLOEXEC); libc.inotify_add_watch(watcher, b"watched", 0x100)
+def made(name): os.mkdir("watched/" + name); return os.read(watcher, 99)[16:].strip(b"\0").decode()
+first, key = made("away"), libc.pkey_alloc(0, 0)
+subprocess.run("echo 'int main() { return 0; }' | gcc -fuse-ld=gold -xc - && ./a.out", shell=True, check=True)
+wait("1"); wait("2")
+print([fcntl.fcntl(pipe[0], fcntl.F_GETPIPE_SZ) for pipe in (old, new)], os.read(other[0], 9))
+print(memory[0], fcntl.fcntl(sealed, fcntl.F_GET_SEALS), first, made("home"), os.get_inheritable(watcher))
+assert key < 0 or libc.pkey_free(key) == 0
+wait("3")
+master, slave = os.openpty(); os.write(slave, b"terminal"); print(os.read(master, 9))
+"#;
+
+#[test]
+fn pipes_seals_watchers_and_terminals_are_made_away() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, PIPES);
+    tour(&lab, &["node2", "node3", "node1", "node2"]);
+    assert_eq!(running.end().ok(), "[131072, 131072] b'spliced'\n7 4 away home False\nb'terminal'\n");
+}

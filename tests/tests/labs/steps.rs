@@ -1,0 +1,57 @@
+//! Python programs that wait at named steps, where a test looks at them and moves them.
+
+use std::fs;
+use systest::lab::{Lab, Running, wait_for};
+
+/// Three nodes without a balancer, and the folder `/srv/jobs`.
+pub fn lab() -> Lab {
+    let lab = Lab::up_with(3, &["--cpus-per-node", "0"]);
+    lab.sh("node1", "mosctl policy set balance=off && mkdir -m 777 /srv/jobs").ok();
+    lab
+}
+
+/// Has `wait(name)` in Python, which waits for [`go_on`].
+pub const WAIT: &str = r#"
+import os, socket, sys, time
+def wait(name):
+    open("/srv/jobs/" + name, "w").close()
+    while not os.path.exists("/srv/jobs/" + name + ".on"): time.sleep(0.01)
+"#;
+
+pub fn await_step(lab: &Lab, name: &str) {
+    wait_for(name, || lab.srv("node1", &format!("jobs/{name}")).exists().then_some(()));
+}
+
+pub fn go_on(lab: &Lab, name: &str) {
+    fs::write(lab.srv("node1", &format!("jobs/{name}.on")), b"").expect("written");
+}
+
+/// Starts a program as the job `away` of an ordinary user.
+pub fn start(lab: &Lab, program: &str) -> Running {
+    fs::write(lab.srv("node1", "jobs/job.py"), format!("{WAIT}{program}")).expect("written");
+    let user = lab.user();
+    let as_user = format!("setpriv --reuid {user} --regid $(id -g {user}) --clear-groups");
+    let running =
+        lab.start("node1", &format!("cd /srv/jobs && {as_user} mosrun -J away /usr/bin/python3 job.py"));
+    lab.await_job("node1", "away");
+    running
+}
+
+/// Waits for a step, at which the job has to be on this node.
+#[track_caller]
+pub fn expect_at(lab: &Lab, name: &str, node: &str) {
+    await_step(lab, name);
+    let job = lab.job("node1", "away").expect("it runs");
+    assert_eq!(job["node"], node, "at step {name}: {}", lab.verb("logs", &["node1"]).stdout);
+}
+
+/// Moves the job at its steps `0`, `1` and so on to these nodes. Between the steps it has to stay where it is.
+pub fn tour(lab: &Lab, nodes: &[&str]) {
+    let mut at = "node1";
+    for (step, to) in nodes.iter().enumerate() {
+        expect_at(lab, &step.to_string(), at);
+        lab.migrate("away", to);
+        go_on(lab, &step.to_string());
+        at = to;
+    }
+}
