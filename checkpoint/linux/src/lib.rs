@@ -23,6 +23,7 @@ pub mod kcmp;
 pub mod kernel;
 pub mod loopback;
 pub mod mapping;
+pub mod next_pid;
 pub mod pagemap_scan;
 mod parallel;
 pub mod pipe;

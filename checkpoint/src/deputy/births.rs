@@ -17,10 +17,9 @@ pub fn bear(parent: &mut Tracee, pid: i32, exit_signal: i32) -> Result<Tracee, R
         made => return Ok(made?),
     }
     for _ in 0..TID_TRIES {
-        if std::fs::write("/proc/sys/kernel/ns_last_pid", (pid - 1).to_string()).is_err() {
-            break;
-        }
-        let made = parent.make_child(0, Offspring { pid: 0, flags: 0, exit_signal })?;
+        let make = || parent.make_child(0, Offspring { pid: 0, flags: 0, exit_signal });
+        let Ok(made) = linux::next_pid::with(pid, make) else { break };
+        let made = made?;
         if made.pid() == pid {
             return Ok(made);
         }

@@ -30,11 +30,8 @@ pub fn reconcile_threads(tracee: &mut Tracee, wanted: &[i32]) -> Result<(), Trac
 
 fn steer(tracee: &mut Tracee, tid: i32) -> Result<(), TraceeError> {
     for _ in 0..TID_TRIES {
-        let previous = (tid - 1).to_string();
-        if std::fs::write("/proc/sys/kernel/ns_last_pid", previous).is_err() {
-            break;
-        }
-        let i = tracee.add_thread(tid, false)?;
+        let Ok(made) = linux::next_pid::with(tid, || tracee.add_thread(tid, false)) else { break };
+        let i = made?;
         if tracee.tid(i) == tid {
             return Ok(());
         }

@@ -9,6 +9,7 @@
 //! Only the leader waits for signals: with several threads waiting, real-time signals came out of
 //! order. What is sent to another thread alone is collected by [`Deputy::thread_signals`].
 
+mod appearance;
 pub mod births;
 mod home_coming;
 mod park;
@@ -16,6 +17,7 @@ mod taken;
 
 pub use crate::tracee::fds::{install_fds, pass_fds, pass_one, set_cloexec};
 pub use crate::tracee::siginfo::{SigInfo, requeue_signal, signal_number};
+pub use appearance::Appearance;
 pub use home_coming::{
     drain_pending, drop_thread_signals, reap_ended_children, reconcile_threads, take_slot,
 };
@@ -288,14 +290,22 @@ impl Deputy {
 
     /// Closes descriptors that the guest has closed. At home, somebody may wait for the close of that end.
     pub fn close_fds(&mut self, fds: &[i32]) -> Result<(), TraceeError> {
-        if self.stopped || fds.is_empty() {
-            // A stopped process runs no calls. The home-coming closes the descriptors as well.
+        // The home-coming closes the descriptors of a stopped process.
+        self.make_calls(fds.iter().map(|&fd| (libc::SYS_close, [fd as u64, 0, 0, 0, 0, 0])).collect(), &[])
+    }
+
+    /// Makes calls whose results do not matter, with these bytes in the scratch area. A stopped process makes none.
+    fn make_calls(
+        &mut self,
+        calls: Vec<(libc::c_long, [u64; 6])>,
+        scratch: &[u8],
+    ) -> Result<(), TraceeError> {
+        if self.stopped || calls.is_empty() {
             return Ok(());
         }
         self.interrupted()?;
-        for &fd in fds {
-            self.inject(libc::SYS_close, [fd as u64, 0, 0, 0, 0, 0])?;
-        }
+        self.write(stub::SCRATCH, scratch)?;
+        calls.into_iter().try_for_each(|(nr, args)| self.inject(nr, args).map(drop))?;
         self.enter_park_loop()?;
         self.go(0)
     }
@@ -342,12 +352,13 @@ impl Deputy {
 
     fn inject(&mut self, nr: libc::c_long, args: [u64; 6]) -> Result<i64, TraceeError> {
         let mut regs = self.regs_at(stub::CODE_SYSCALL)?;
-        let [a, b, c, d, _, _] = args;
+        let [a, b, c, d, e, _] = args;
         regs.set_rax(nr as u64);
         regs.set_rdi(a);
         regs.set_rsi(b);
         regs.set_rdx(c);
         regs.set_r10(d);
+        regs.set_r8(e);
         self.set_regs(&regs)?;
         let mut entered = false;
         for _ in 0..64 {

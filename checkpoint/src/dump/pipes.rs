@@ -11,8 +11,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::os::fd::{AsFd, OwnedFd};
 
 /// Reads the contents of the internal pipe `id`, of which the process has an end. If any process of its family can
-/// read from the pipe, this one must be able to. Only an image that stands alone needs the contents: for a guest, the
-/// pipe stays at home.
+/// read from the pipe, this one must be able to.
 pub(super) fn read_pipe(pid: i32, files: &FilesImage, id: (u64, u64)) -> Result<PipeImage, DumpError> {
     let failed = |errno: Errno| DumpError::Proc { what: "a pipe", pid, source: errno.into() };
     let of_pipe = |file: &OpenFile| identity(file) == id && matches!(file.kind, FileKind::Pipe { .. });

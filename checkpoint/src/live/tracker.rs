@@ -1,5 +1,6 @@
 //! Tracks the dirty pages of a running process, round by round.
 
+mod digests;
 mod noted;
 mod pass;
 mod shared;
@@ -114,6 +115,7 @@ pub struct Tracker {
     told: Vec<Place>,
     /// Ranges in mappings of files where the target may have private pages of the process.
     copies: Ranges,
+    digests: digests::Digests,
     /// The text of `maps` when the process was frozen.
     at_freeze: Option<Vec<u8>>,
     /// The parent whose pages the next round need not give again.
@@ -152,6 +154,7 @@ impl Tracker {
             anew: false,
             unsettled,
             distrust: false,
+            digests: Default::default(),
             told,
             copies,
             at_freeze,
@@ -276,7 +279,7 @@ impl Tracker {
             }
             self.unsettled.clear();
             self.told.clear();
-            self.copies = Ranges::default();
+            (self.copies, self.digests) = Default::default();
             (self.anew, self.distrust) = (true, true);
         }
         Err(LiveError::Restless { pid: self.pid })
@@ -338,6 +341,7 @@ impl Tracker {
             replaced,
             fences,
             copies,
+            digests: &mut self.digests,
             later,
             parent,
             armed,

@@ -5,6 +5,7 @@ use super::table::lift;
 use crate::image::{FileKind, FilesImage, OpenFile, PipeImage};
 use crate::inspect::pipes::identity;
 use linux::pipe;
+use linux::proc::status::Owner;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl, open};
 use nix::sys::stat::{Mode, fstat, lstat};
@@ -31,19 +32,29 @@ struct Made {
 }
 
 impl Pipes {
-    /// Makes the pipes that the tables of a family have the contents of.
-    pub fn make<'a>(tables: impl Iterator<Item = &'a FilesImage> + Clone) -> Result<Pipes, RestoreError> {
+    /// Makes the pipes that the tables of a family have the contents of. Each table comes with the user of its process,
+    /// who gets the pipes: only their owner can open them as `/dev/stdout` or `/dev/fd/N`.
+    pub fn make<'a>(
+        tables: impl Iterator<Item = (&'a FilesImage, Owner)> + Clone,
+    ) -> Result<Pipes, RestoreError> {
         let mut made = BTreeMap::new();
-        for pipe in tables.clone().flat_map(|files| &files.pipes) {
+        for (pipe, owner) in
+            tables.clone().flat_map(|(files, owner)| files.pipes.iter().map(move |pipe| (pipe, owner)))
+        {
             let ends: Vec<&OpenFile> = tables
                 .clone()
-                .flat_map(|files| files.files.iter().chain(&files.in_flight))
+                .flat_map(|(files, _)| files.files.iter().chain(&files.in_flight))
                 .filter(|file| matches!(file.kind, FileKind::Pipe { .. }) && identity(file) == pipe.id)
                 .collect();
             let named = ends.iter().find(|file| file.link.first() == Some(&b'/'));
             let fresh = match named {
                 Some(file) => Made { ends: open_fifo(file, pipe, &ends)?, fresh: [false; 2] },
-                None => Made { ends: make_pipe()?, fresh: [true; 2] },
+                None => {
+                    let ends = make_pipe()?;
+                    // An ordinary user cannot give the pipe away, and does not need to.
+                    let _ = std::os::unix::fs::fchown(&ends[0], Some(owner.0), Some(owner.1));
+                    Made { ends, fresh: [true; 2] }
+                }
             };
             fill(&fresh.ends[1], pipe)?;
             made.insert(pipe.id, fresh);

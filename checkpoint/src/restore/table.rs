@@ -158,7 +158,10 @@ pub fn make_shared(
     objects: &Objects,
 ) -> Result<SharedFiles, RestoreError> {
     let terminals = Terminals::make(images)?;
-    let (sockets, pipes) = (Sockets::make(images)?, Pipes::make(images.iter().map(|image| &image.files))?);
+    let (sockets, pipes) = (
+        Sockets::make(images)?,
+        Pipes::make(images.iter().map(|image| (&image.files, image.creds.owner())))?,
+    );
     let mut makers = Makers { sockets, terminals: &terminals, pipes, objects, base };
     let mut given = vec![BTreeMap::new(); images.len()];
     let mut known: BTreeMap<u32, i32> = BTreeMap::new();

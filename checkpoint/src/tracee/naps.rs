@@ -3,7 +3,7 @@
 //! sched_yield(2) is no such pause: on a busy CPU, a thread that yields waits for a whole slice of the others. The
 //! scheduler pays even a short sleep back with an early turn.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Number of looks without a pause. The other task runs on another CPU, and needs no longer than these.
 const EAGER: u32 = 30;
@@ -13,9 +13,12 @@ const SHORT: u32 = 100;
 const SHORT_PAUSE: Duration = Duration::from_micros(20);
 const LONG_PAUSE: Duration = Duration::from_micros(50);
 
-/// The number of looks in vain.
+/// Later pauses grow with the wait, as the task waits itself then: for home's files, or for a CPU that each look takes.
+const LONGEST_PAUSE: Duration = Duration::from_millis(1);
+
+/// The number of looks in vain, and when the long pauses began.
 #[derive(Debug, Default)]
-pub struct Naps(u32);
+pub struct Naps(u32, Option<Instant>);
 
 impl Naps {
     /// Whether the next look comes without a pause.
@@ -29,7 +32,9 @@ impl Naps {
         match self.0 {
             0..=EAGER => std::hint::spin_loop(),
             _ if self.0 <= EAGER + SHORT => exactly(SHORT_PAUSE),
-            _ => std::thread::sleep(LONG_PAUSE),
+            _ => std::thread::sleep(
+                (self.1.get_or_insert_with(Instant::now).elapsed() / 16).clamp(LONG_PAUSE, LONGEST_PAUSE),
+            ),
         }
     }
 }
@@ -55,7 +60,7 @@ mod tests {
     #[test]
     fn a_pause_lets_others_run() {
         let switches = || getrusage(UsageWho::RUSAGE_THREAD).expect("usage").voluntary_context_switches();
-        let mut naps = Naps(EAGER);
+        let mut naps = Naps(EAGER, None);
         let before = switches();
         (0..50).for_each(|_| naps.nap());
         // Now and then a pause is over before it has begun, when this thread was away while its timer was set.

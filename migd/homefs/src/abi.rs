@@ -26,10 +26,11 @@ pub const ENTRY: usize = 40 + ATTR;
 /// Length of `struct fuse_open_out`.
 pub const OPENED: usize = 16;
 
-/// Length of the answer to a request that opens a file.
+/// Length of the kernel's part of an answer [`WITH_FILE`].
 pub fn opened_len(opcode: u32) -> usize {
     match opcode {
         op::CREATE | op::TMPFILE => ENTRY + OPENED,
+        op::LOOKUP => ENTRY,
         _ => OPENED,
     }
 }
@@ -107,6 +108,12 @@ pub mod op {
     pub const OPEN_HANDLES: u32 = 0x4d49_0000;
     /// Private to migd: handles that the host has opened with the answers to [`OPEN_HANDLES`]. There is no answer.
     pub const OPENED_HANDLES: u32 = 0x4d4a_0000;
+    /// Private to migd: a LOOKUP or an OPEN of a guest that walks through a folder. Before the answer, home tells of the next
+    /// files there ([`super::NOTIFY_NEIGHBOURS`]). The body has the position in the folder (u64), the number of files (u32),
+    /// and the guest's whole request.
+    pub const WITH_NEIGHBOURS: u32 = 0x4d4b_0000;
+    /// Private to migd: closes files and folders that were only read (u64 each). There is no answer.
+    pub const CLOSE_ALL: u32 = 0x4d4c_0000;
 }
 
 /// Bits of `fuse_open_out.open_flags`.
@@ -146,8 +153,8 @@ pub const NOTIFY_INVAL_ENTRY: i32 = 3;
 /// Time-out of a name that a host's kernel may remember until something changes in its folder, s. It only bounds what a
 /// mistake could do.
 pub const NAME_SECONDS: u64 = 599;
-/// Private to migd: home opens a file for reading. The body has the file's handle (u64), its size (u64) and its path at
-/// home.
+/// Private to migd: home opens a file for reading. The body has the file's handle (u64), its size (u64), its hash (32
+/// bytes; zeros: unknown) and its path at home.
 pub const NOTIFY_NAME: i32 = 0x4d47;
 /// Private to migd: a directory that guests hold was renamed or removed. The host's kernel is to look up the path that
 /// is the body.
@@ -161,13 +168,18 @@ pub const NOTIFY_LISTED: i32 = 0x4d4a;
 /// Private to migd: others have changed names in these folders (their nodes, u64 each), or the rights to look them up. This
 /// has the meaning of [`NOTIFY_CHANGED`] too.
 pub const NOTIFY_NAMES: i32 = 0x4d4b;
+/// Private to migd: the answers that a guest would get about further files of a folder (`home/neighbours.rs`).
+pub const NOTIFY_NEIGHBOURS: i32 = 0x4d4c;
+/// Length of `struct fuse_statx`.
+pub const STATX: usize = 256;
 /// Bit in the number of a reply: the answer may be used again until something changes in the folder whose node (u64)
 /// follows the body, also that of an error. The kernel's numbers do not have the bit.
 pub const LEASED: u64 = 1 << 61;
 /// Bit in the number of a reply to a request that opens a file: the answer is followed by the file's `struct fuse_attr`, the numbers
-/// of [`HomeStat`](crate::home_stat::HomeStat), and the contents if [`WHOLE`] is set.
+/// of [`HomeStat`](crate::home_stat::HomeStat), and the contents if [`WHOLE`] is set. The answer to a LOOKUP is
+/// followed by what `put_stat` in `home/attributes.rs` writes.
 pub const WITH_FILE: u64 = 1 << 59;
-/// Bit in the number of a reply [`WITH_FILE`]: the whole contents of the file follow.
+/// Bit in the number of a reply [`WITH_FILE`]: the whole contents of the file follow. Of a READDIR: the list ends here.
 pub const WHOLE: u64 = 1 << 58;
 /// Bit in the number of a reply to a GETATTR: the answer is right until home's next word.
 pub const FRESH: u64 = 1 << 57;

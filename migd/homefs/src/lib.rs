@@ -38,6 +38,7 @@
 #![forbid(unsafe_code)]
 
 pub mod abi;
+mod digests;
 pub mod home;
 mod home_stat;
 pub mod host;
@@ -45,6 +46,7 @@ pub mod host;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use std::io;
 
+pub use digests::keep_digests_in;
 pub use home::{
     HandleKind, HomeView, OF_NODE, StandIns, directory_path, inode_path, named_path, removed_path,
     socket_root, token_path,

@@ -41,6 +41,11 @@ fn replace<T: Serialize>(path: &Path, value: &T, for_good: bool) -> io::Result<(
     }
 }
 
+/// The folder with the hashes of this node's programs, beside the folder of a shepherd's control socket.
+pub fn digests(control: &Path) -> std::path::PathBuf {
+    control.parent().unwrap_or(control).with_file_name("digests")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

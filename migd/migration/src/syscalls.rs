@@ -102,6 +102,10 @@ pub trait SupervisorHooks: Send + Sync {
     fn is_relative(&self, _pid: i32) -> bool {
         false
     }
+    /// Whether a process group of the house stands for one that has another number at home.
+    fn is_stand_in(&self, _group: i32) -> bool {
+        false
+    }
     /// The PID on this node of a guest, by its number in the house.
     fn pid_here(&self, _pid: i32) -> Option<i32> {
         None
@@ -447,7 +451,8 @@ impl Shared {
 
     /// Whether a process was born here, by its number in the house. All members of a group that it leads are here.
     fn is_born_here(&self, inside: i32) -> bool {
-        self.hooks.pid_here(inside).is_some_and(|pid| self.hooks.is_native(pid))
+        !self.hooks.is_stand_in(inside)
+            && self.hooks.pid_here(inside).is_some_and(|pid| self.hooks.is_native(pid))
     }
 
     fn answer_of_home(&self, call: &Call, what: What) -> Outcome {
@@ -544,7 +549,10 @@ impl Shared {
 
     /// Decides about a change that a process makes to itself, or to another one that was born here.
     fn own(&self, call: &Call, rule: &Rule, is_own: bool) -> Outcome {
-        match is_own && self.hooks.is_native(call.tid) {
+        // A process that leads a group only here could not leave it.
+        let own = Status::read(process_of(call.tid)).ok().and_then(|status| status.inner_id());
+        match is_own && self.hooks.is_native(call.tid) && own.is_some_and(|own| !self.hooks.is_stand_in(own))
+        {
             true => Outcome::NATIVE,
             false => Outcome::Retreat(reason(rule)),
         }
@@ -649,6 +657,10 @@ fn changes_ids(call: &Call) -> bool {
 
 /// The process of a thread.
 fn process_of(tid: i32) -> i32 {
+    // Only the first thread of a process has a pidfd, which is ten times quicker to get than its status.
+    if pidfd_open(tid).is_ok() {
+        return tid;
+    }
     Status::read(tid).ok().and_then(|status| status.decimal("Tgid")).map_or(tid, |pid| pid as i32)
 }
 

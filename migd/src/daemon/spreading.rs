@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// How often new processes are looked at.
-const EVERY: Duration = Duration::from_millis(10);
+const EVERY: Duration = Duration::from_millis(20);
 /// CPU time after which a program is placed, ms. A move costs about as much.
 const SHOWS_MS: u64 = 50;
 

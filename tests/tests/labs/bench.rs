@@ -8,8 +8,9 @@ use std::process::Stdio;
 use systest::lab::{Ran, moslab, unique_name, wait_for};
 use systest::require_labs;
 
-const MEASURES: [&str; 11] = [
-    "freeze", "total", "heaps", "revisit", "slowdown", "cpu", "memory", "start", "link", "balancer", "shares",
+const MEASURES: [&str; 14] = [
+    "freeze", "total", "heaps", "revisit", "slowdown", "cpu", "memory", "start", "families", "files", "link",
+    "balancer", "shares", "spread",
 ];
 
 #[test]

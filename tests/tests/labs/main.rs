@@ -27,6 +27,7 @@ mod readme;
 mod refusals;
 mod revisits;
 mod rounds;
+mod seen_at_home;
 mod shared_memory;
 mod soak;
 mod spreading;

@@ -9,12 +9,17 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use systest::lab::Lab;
+use systest::lab::{Lab, wait_for};
 use systest::require_labs;
 
 /// The programs, which all run at once on node 1. Each reads the files of [`inputs`], and prints one result. `JOB` stands
 /// where a command does not begin with the job.
-const PROGRAMS: [(&str, &str); 16] = [
+const PROGRAMS: [(&str, &str); 18] = [
+    ("managers", "python3 /srv/managers.py"),
+    (
+        "walker",
+        "sh -c 'for i in 1 2 3; do tar c -C /usr/include linux | md5sum; grep -rc ioctl /usr/include/linux; done' | sha256sum",
+    ),
     ("xz", "xz -9 -T1 -c /srv/text | sha256sum"),
     ("xz-threads", "xz -4 -T3 --block-size=1MiB -c /srv/text | sha256sum"),
     ("gzip", "gzip -9 -c /srv/text | sha256sum"),
@@ -46,6 +51,10 @@ const PROGRAMS: [(&str, &str); 16] = [
     ("terminal", "script -qec 'JOB bash /srv/jobcontrol.sh /srv/tmp/work' /dev/null < /dev/null"),
 ];
 
+const NODES: [&str; 3] = ["node1", "node2", "node3"];
+/// Prints what the daemon holds, to be compared between a short run and a long one.
+const DAEMON: &str = "cd /proc/$(pgrep -ox migd); echo $(ls fd | wc -l) descriptors, $(grep RssAnon status)";
+
 fn number(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
@@ -69,6 +78,7 @@ fn inputs(lab: &Lab, random: &mut SmallRng) {
         ("spawn.py", include_str!("../../programs/spawn.py")),
         ("files.py", include_str!("../../programs/files.py")),
         ("chain.py", include_str!("../../programs/chain.py")),
+        ("managers.py", include_str!("../../programs/managers.py")),
         ("web.py", include_str!("../../programs/web.py")),
         ("jobcontrol.sh", include_str!("../../programs/jobcontrol.sh")),
     ] {
@@ -80,6 +90,11 @@ fn inputs(lab: &Lab, random: &mut SmallRng) {
 fn as_job(name: &str, command: &str) -> String {
     let job = format!("mosrun -J {name}");
     if command.contains("JOB ") { command.replace("JOB", &job) } else { format!("{job} {command}") }
+}
+
+/// The processes and mounts of a node. Its fork server starts with the first move, and stays.
+fn traces(lab: &Lab, node: &str) -> String {
+    lab.sh(node, "ps -eo args >/tmp/all; grep -v fork-server /tmp/all; cut -d' ' -f2 /proc/mounts").ok()
 }
 
 /// The reason in a refusal, without numbers and the name of the job.
@@ -95,10 +110,15 @@ fn programs_that_never_rest_stay_what_they_are() {
     let mut random = SmallRng::seed_from_u64(seed);
     let lab = Lab::up_with(3, &["--cpus-per-node", "0"]);
     inputs(&lab, &mut random);
+    // `SOAK_ONLY=make,web` gives these programs all the moves.
+    let is_wanted =
+        |name: &str| std::env::var("SOAK_ONLY").map_or(true, |only| only.split(',').any(|one| one == name));
+    let programs: Vec<_> = PROGRAMS.into_iter().filter(|(name, _)| is_wanted(name)).collect();
     let expected: Vec<String> =
-        PROGRAMS.iter().map(|(_, command)| lab.sh("node1", &command.replace("JOB ", "")).ok()).collect();
+        programs.iter().map(|(_, command)| lab.sh("node1", &command.replace("JOB ", "")).ok()).collect();
+    let before = NODES.map(|node| traces(&lab, node));
     for round in 0..rounds {
-        let mut running: Vec<_> = PROGRAMS
+        let mut running: Vec<_> = programs
             .iter()
             .map(|(name, command)| (*name, lab.start("node1", &as_job(name, command))))
             .collect();
@@ -126,8 +146,8 @@ fn programs_that_never_rest_stay_what_they_are() {
         }
         assert!(moves > 5, "only {moves} moves");
     }
-    for node in ["node1", "node2", "node3"] {
-        let left = lab.sh(node, "ps -eo args | grep '[m]igd shepherd'").stdout;
-        eprint!("{left}");
+    for (node, before) in NODES.into_iter().zip(before) {
+        wait_for(&format!("{node} to have only:\n{before}"), || (traces(&lab, node) == before).then_some(()));
+        eprint!("{node}: {}", lab.sh(node, DAEMON).ok());
     }
 }

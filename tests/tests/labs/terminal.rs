@@ -104,3 +104,23 @@ fn keys_typed_reach_the_job() {
         terminal.expect("ready> ");
     });
 }
+
+/// bash goes on with its script unless the program that it waits for has died of the signal too.
+#[test]
+fn ctrl_c_reaches_programs_that_have_just_begun() {
+    require_labs!();
+    in_both_places(|lab, terminal, to| {
+        let job = if to.is_some() { "young-away" } else { "young-home" };
+        start(
+            lab,
+            terminal,
+            job,
+            "bash -c 'read; perl -e \"print qq(beg), qq(un\\n); sleep 1000\"; sleep 1000'",
+            to,
+        );
+        terminal.press("\r");
+        terminal.expect("begun");
+        terminal.press(INTERRUPT);
+        terminal.expect("ready> ");
+    });
+}

@@ -103,6 +103,17 @@ impl Scanner {
         Ok(all)
     }
 
+    /// Existing pages of a frozen process that were not written since they were armed.
+    pub fn unwritten(&self, part: Part) -> Result<Vec<Region>, Errno> {
+        let question = self.there(part).and(IS_WRITTEN, REGISTERED);
+        all(
+            &self.pagemap,
+            part.start,
+            part.end,
+            &Question { inverted: question.inverted | IS_WRITTEN, ..question },
+        )
+    }
+
     /// Ranges of pages that are not in memory. [`Scanner::written_or_absent`] has written ones besides.
     pub fn absent(&mut self, start: u64, end: u64) -> Result<Vec<Region>, Errno> {
         let question = Question {

@@ -138,7 +138,7 @@ pub fn call_of(tid: i32) -> Option<(libc::c_long, [u64; 6])> {
     const AT_ONCE: usize = 50;
     const PAUSE: Duration = Duration::from_micros(100);
     for look in 0..LOOKS {
-        let text = String::from_utf8(read(tid, "syscall").ok()?).ok()?;
+        let text = call_text(tid)?;
         if !text.starts_with("running") {
             let mut words = text.split_ascii_whitespace();
             let number = words.next()?.parse().ok()?;
@@ -154,4 +154,22 @@ pub fn call_of(tid: i32) -> Option<(libc::c_long, [u64; 6])> {
         }
     }
     None
+}
+
+/// The text of `/proc/TID/syscall`. A file server asks about the same thread for each of its requests, so the last file
+/// stays open. That file answers `ESRCH` once its thread has ended, whoever has the number by then.
+fn call_text(tid: i32) -> Option<String> {
+    use std::os::unix::fs::FileExt;
+    thread_local! {
+        static LAST: std::cell::Cell<Option<(i32, fs::File)>> = const { std::cell::Cell::new(None) };
+    }
+    let read = |file: fs::File| {
+        let mut text = vec![0; 256];
+        let length = file.read_at(&mut text, 0).ok()?;
+        text.truncate(length);
+        LAST.set(Some((tid, file)));
+        String::from_utf8(text).ok()
+    };
+    let known = LAST.take().filter(|(last, _)| *last == tid).and_then(|(_, file)| read(file));
+    known.or_else(|| read(fs::File::open(format!("/proc/{tid}/syscall")).ok()?))
 }

@@ -21,6 +21,16 @@ pub struct CredsImage {
     pub no_new_privs: bool,
 }
 
+/// The user and the group of a file.
+pub type Owner = (u32, u32);
+
+impl CredsImage {
+    /// The owner of files that the task makes.
+    pub fn owner(&self) -> Owner {
+        (self.uids[3], self.gids[3])
+    }
+}
+
 /// The text of a `status` file.
 pub struct Status(String);
 

@@ -1,7 +1,9 @@
 //! One pass over all mappings of a process: finds dirty pages, and pages that are gone.
 
+use super::digests::Digests;
 use super::{Look, MAX_UNSETTLED, PAGE, Round, TOP, WINDOW, Watch};
 use crate::image::{Backing, Vma};
+use crate::live::Contents;
 use crate::live::common_pages::Parent;
 use crate::live::deferred_pages::Later;
 use crate::live::mapping_kind::{Kind, Untracked, can_come_late};
@@ -34,6 +36,7 @@ pub struct Pass<'a, F> {
     pub fences: Vec<(u64, u64)>,
     /// Ranges in mappings of files ([`Kind::Own`]) where the target may have private pages of the process.
     pub copies: &'a mut Ranges,
+    pub digests: &'a mut Digests,
     /// Pages that post-copy sends later.
     pub later: Option<&'a mut Later>,
     /// The parent whose pages are not given again.
@@ -92,6 +95,7 @@ impl<E: From<LiveError>, F: FnMut(Change<'_>) -> Result<(), E>> Pass<'_, F> {
 
     fn gone(&mut self, addr: u64, end: u64) -> Result<(), E> {
         self.round.gone_ranges += 1;
+        self.digests.forget(addr, end);
         (self.each)(Change::Gone { addr, len: end - addr })
     }
 
@@ -105,10 +109,8 @@ impl<E: From<LiveError>, F: FnMut(Change<'_>) -> Result<(), E>> Pass<'_, F> {
             // Huge pages are looked at as a whole.
             return self.windows(vma.start, vma.end, own, !replaced.is_empty());
         }
-        // All pages of a writable mapping count as dirty, as a thread may have been frozen between the two page faults
-        // of one write. The first fault makes a dropped page anew, with the contents of the file and armed like the
-        // page before (`set_pte_range` in mm/memory.c). Only the second fault marks it as written.
-        if own && self.look == Look::Last && vma.prot & libc::PROT_WRITE as u32 != 0 {
+        let has_digests = own && vma.prot & libc::PROT_WRITE as u32 != 0;
+        if has_digests && self.digests.cover(vma.start, vma.end) {
             return self.windows(vma.start, vma.end, own, true);
         }
         let mut at = vma.start;
@@ -119,7 +121,31 @@ impl<E: From<LiveError>, F: FnMut(Change<'_>) -> Result<(), E>> Pass<'_, F> {
             self.windows(start, end, own, true)?;
             at = end;
         }
-        if at < vma.end { self.windows(at, vma.end, own, false) } else { Ok(()) }
+        if at < vma.end {
+            self.windows(at, vma.end, own, false)?;
+        }
+        if has_digests && self.look == Look::Last { self.give_differing(vma) } else { Ok(()) }
+    }
+
+    /// Gives the private pages of a frozen process that have changed although they are armed ([`Digests`]).
+    fn give_differing(&mut self, vma: &Vma) -> Result<(), E> {
+        let mut at = vma.start;
+        while at < vma.end {
+            let found = self.watch.table.present(Part { start: at, end: vma.end, own: true });
+            let (found, until) = found.map_err(|errno| self.failed("PAGEMAP_SCAN", at, errno))?;
+            let Pass { pid, watch, digests, round, each, .. } = self;
+            let mut page = |page: Page<'_>| match page {
+                Page::Data(addr, bytes) => digests.differing(addr, &bytes).try_for_each(|(addr, page)| {
+                    round.data_pages += 1;
+                    each(Change::Data { addr, bytes: Contents::Part(page) })
+                }),
+                Page::Unread(addr, errno) => Err(LiveError::Unreadable { addr, pid: *pid, errno }.into()),
+            };
+            found.iter().try_for_each(|region| watch.reader.add(region.start, region.end, &mut page))?;
+            watch.reader.flush(&mut page)?;
+            at = until;
+        }
+        Ok(())
     }
 
     /// Looks at a range, one window at a time, and registers it first if it is new. If `replaced`, all its pages count
@@ -465,7 +491,7 @@ impl<E: From<LiveError>, F: FnMut(Change<'_>) -> Result<(), E>> Pass<'_, F> {
         let Some(parent) = &self.parent else { return Ok(None) };
         let mut rest = Vec::new();
         for region in dirty {
-            if region.categories & IS_PFNZERO != 0 {
+            if region.categories & IS_PFNZERO != 0 || self.digests.covers(region.start, region.end) {
                 rest.push(*region);
                 continue;
             }
@@ -484,10 +510,11 @@ impl<E: From<LiveError>, F: FnMut(Change<'_>) -> Result<(), E>> Pass<'_, F> {
     fn read(&mut self, dirty: &[Region]) -> Result<(), Failure<E>> {
         let rest = self.give_common(dirty).map_err(Failure::Each)?;
         let dirty = rest.as_deref().unwrap_or(dirty);
-        let Pass { pid, look, watch, unsettled, round, each, .. } = self;
+        let Pass { pid, look, watch, unsettled, digests, round, each, .. } = self;
         let mut page = |page: Page<'_>| match page {
             Page::Data(addr, bytes) => {
                 round.data_pages += bytes.len() as u64 / PAGE;
+                digests.note(addr, &bytes);
                 each(Change::Data { addr, bytes })
             }
             Page::Unread(addr, errno) if *look == Look::Last => {

@@ -1,5 +1,6 @@
 //! Dirty pages of shared anonymous memory, as far as the page table of one process tells ([`crate::live::SharedMemory`]).
 
+use super::table::Table;
 use super::{PAGE, Tracker};
 use crate::image::{Backing, Vma};
 use crate::ranges::{Ranges, without};
@@ -57,6 +58,15 @@ impl Tracker {
     ) -> bool {
         let mut found: Vec<(u64, u64)> = Vec::new();
         let looked = mapping.addresses(data).try_for_each(|(start, end)| {
+            if only_looks && let Table::Armed { scanner, .. } = &self.watch.table {
+                // One walk through the page table finds written and missing pages alike.
+                let clean = scanner.unwritten(Part { start, end, own: false })?;
+                found.extend(without(
+                    (start, end),
+                    &clean.iter().map(|one| (one.start, one.end)).collect::<Vec<_>>(),
+                ));
+                return Ok(());
+            }
             if !only_looks {
                 // A process gets a page into its page table when it reads it.
                 for (from, to) in self.missing(start, end)? {

@@ -114,6 +114,13 @@ pub(super) fn statx(call: &mut Call<'_>, r: Reader<'_>) -> Answer<()> {
     Ok(())
 }
 
+/// Writes all that a host needs to answer stat(2) and statx(2) of a folder or a regular file.
+pub(super) fn put_stat(out: &mut Reply, found: &Found) {
+    put_attr(out, found, Shown::Plain);
+    put_statx(out, found, false);
+    found.home_stat().put(out);
+}
+
 /// Writes `struct fuse_statx` (the layout of `struct statx`).
 fn put_statx(out: &mut Reply, found: &Found, stream: bool) {
     let st = &found.st;

@@ -16,10 +16,12 @@ use super::names::enter_name;
 use super::nodes::{Body, Node};
 use super::places::Goal;
 use super::{Call, places};
-use crate::abi::{Answer, ENTRY, MAX_WRITE, Reader};
+use crate::abi::{Answer, ENTRY, MAX_WRITE, Reader, WHOLE};
 
 /// Length of `struct linux_dirent64` before the name.
 const LINUX_DIRENT: usize = 19;
+/// Length of the longest one with its name. A batch that leaves room for it is most likely the last.
+const LONGEST_DIRENT: usize = 280;
 /// Length of `struct fuse_dirent` before the name.
 const FUSE_DIRENT: usize = 24;
 /// Most bytes of entries that home's kernel is asked for at once.
@@ -82,7 +84,11 @@ pub(super) fn read(call: &mut Call<'_>, mut r: Reader<'_>, plus: bool) -> Answer
     let ask = limit.clamp(512, BATCH);
     let result = loop {
         let got = match dirents::read(handle.file.as_fd(), &mut batch[..ask]) {
-            Ok(0) => break Ok(()),
+            Ok(0) => {
+                // The host need not ask for the end of the list.
+                call.brings.marks |= WHOLE;
+                break Ok(());
+            }
             Ok(got) => got,
             Err(error) => break Err(Errno::from_raw(error.raw_os_error().unwrap_or(libc::EIO))),
         };
@@ -93,7 +99,7 @@ pub(super) fn read(call: &mut Call<'_>, mut r: Reader<'_>, plus: bool) -> Answer
             // is.
             break nix::unistd::lseek(handle.file.as_fd(), position, Whence::SeekSet).map(drop);
         }
-        if limit - call.thread.reply.body_len().min(limit) < BATCH {
+        if got + LONGEST_DIRENT > ask && limit - call.thread.reply.body_len().min(limit) < BATCH {
             break Ok(());
         }
     };

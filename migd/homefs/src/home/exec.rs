@@ -7,13 +7,33 @@ use std::sync::{Arc, PoisonError};
 use nix::errno::Errno;
 
 use super::leases::Ticket;
+use super::neighbours::{self, Wish};
 use super::sockets;
 use super::thread::{Thread, Wait, Work};
 use super::{Brings, Call, Connection, Done, Shared, attributes, directories, files, names, places, streams};
 use crate::abi::{Answer, IN_HEADER, InHeader, Reader, SAME, bare_reply, op};
 
+/// Gives a worker the request that is wrapped in an [`op::WITH_NEIGHBOURS`].
+pub(super) fn submit_wrapped(
+    shared: &Arc<Shared>,
+    connection: Arc<Connection>,
+    folder: u64,
+    mut r: Reader<'_>,
+) -> Answer<()> {
+    let wish = Wish { folder, position: r.offset()?, count: r.u32()? as usize };
+    let (header, _) = InHeader::parse(r.0).ok_or(Errno::EINVAL)?;
+    submit(shared, connection, header, r.0, Some(wish));
+    Ok(())
+}
+
 /// Gives a request to a worker.
-pub(super) fn submit(shared: &Arc<Shared>, connection: Arc<Connection>, header: InHeader, frame: &[u8]) {
+pub(super) fn submit(
+    shared: &Arc<Shared>,
+    connection: Arc<Connection>,
+    header: InHeader,
+    frame: &[u8],
+    wish: Option<Wish>,
+) {
     // The wait is registered here, where frames come in order: an interruption follows its request, and comes only
     // once.
     let wait = streams::may_wait(shared, &header, &frame[IN_HEADER..]).then(|| {
@@ -24,7 +44,15 @@ pub(super) fn submit(shared: &Arc<Shared>, connection: Arc<Connection>, header: 
     });
     let frame = frame.to_vec();
     let (all, to) = (Arc::clone(shared), Arc::clone(&connection));
-    let work: Work = Box::new(move |thread| answer(&all, &to, header, frame, wait, thread));
+    let work: Work = Box::new(move |thread| {
+        if let Some(wish) = wish {
+            let (shared, connection, brings) = (&all, &to, Brings::default());
+            let mut call = Call { shared, connection, thread, header, wait: None, is_opened: false, brings };
+            // Without its neighbours, the host asks for each file by itself.
+            let _ = neighbours::tell(&mut call, wish, &frame[IN_HEADER..]);
+        }
+        answer(&all, &to, header, frame, wait, thread)
+    });
     if shared.workers.run(work).is_err() {
         forget_wait(shared, &connection, &header);
         connection.send(&bare_reply(header.unique, -(Errno::EIO as i32)));

@@ -24,6 +24,7 @@ use crate::abi::{
     Answer, MAX_WRITE, NOTIFY_NAME, OWNED, READ_LOCKOWNER, Reader, Reply, WHOLE, WITH_FILE, WRITE_CACHE,
     fopen, op,
 };
+use crate::digests::Version;
 
 /// Smallest file that hosts are told of, bytes. A smaller one comes with a single request.
 const WORTH_NAMING: i64 = 32 << 10;
@@ -160,6 +161,38 @@ pub(super) fn open(call: &mut Call<'_>, body: Request) -> Answer<Done> {
     Ok(Done::Reply)
 }
 
+/// Opens and reads a small file that the guest has not asked for yet, if any change of it would show. The host's pages of
+/// the file are not judged here ([`still_holds`]), as its kernel may never hear of this open.
+pub(super) fn open_ahead(
+    call: &mut Call<'_>,
+    node: &Node,
+    found: &Found,
+    flags: u32,
+) -> Option<(Arc<Handle>, Vec<u8>)> {
+    let (wanted, size) = (wanted(flags), found.st.stx_size as usize);
+    let only_reads = !wanted.intersects(OFlag::O_ACCMODE | OFlag::O_TRUNC) && flags & FMODE_EXEC == 0;
+    if !only_reads || node.kind != libc::S_IFREG || size > SMALL || !found.device.tells_changes {
+        return None;
+    }
+    // O_NONBLOCK: somebody may have a lease of the kernel's on the file.
+    let file = call.shared.reopen(node.fd().ok()?, wanted | OFlag::O_NONBLOCK).ok()?;
+    call.thread.assume_self();
+    if !will_tell(file.as_fd(), found) || call.shared.is_mapped(file.as_fd()) {
+        return None;
+    }
+    // One byte more would show that the file has grown.
+    let mut contents = vec![0; size + 1];
+    fcntl(&file, FcntlArg::F_SETFL(OFlag::O_NOATIME)).ok()?;
+    nix::sys::uio::pread(&file, &mut contents, 0).ok().filter(|&got| got == size)?;
+    fcntl(&file, FcntlArg::F_SETFL(wanted)).ok()?;
+    contents.truncate(size);
+    let handle = call
+        .shared
+        .handles
+        .add(Some(call.connection.id), |id| new_handle(id, file, true, wanted, node.device));
+    Some((handle.ok()?, contents))
+}
+
 /// Writes what the guest asks for next: the file's attributes, and its contents if it is small and the host `lacks` them.
 fn put_file(call: &mut Call<'_>, handle: &Handle, lacks: bool) {
     let mut brings = Brings { marks: WITH_FILE, said: call.shared.said.load(Ordering::SeqCst), knows: None };
@@ -180,7 +213,7 @@ fn put_file(call: &mut Call<'_>, handle: &Handle, lacks: bool) {
 
 /// Tells the host which file is opened, since the host may have the same file ([`crate::host`]). The notice goes out
 /// before the answer, and so before anything is read.
-fn name_to_host(call: &Call<'_>, handle: &Handle) {
+fn name_to_host(call: &mut Call<'_>, handle: &Handle) {
     let size = nix::sys::stat::fstat(&handle.file).map_or(0, |found| found.st_size);
     if size < WORTH_NAMING {
         return;
@@ -191,6 +224,12 @@ fn name_to_host(call: &Call<'_>, handle: &Handle) {
         notice.clear();
         notice.u64(handle.id);
         notice.u64(size as u64);
+        let digest = Version::of(handle.file.as_fd()).and_then(|version| {
+            // A file system that lets one user in has this thread become that user.
+            nix::unistd::geteuid().is_root().then(|| call.thread.assume_self())?;
+            version.digest(handle.file.as_fd())
+        });
+        notice.bytes(&digest.map_or([0; 32], Into::into));
         notice.bytes(path.as_bytes());
         call.connection.send(notice.finish_notification(NOTIFY_NAME));
     }

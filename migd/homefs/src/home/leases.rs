@@ -20,6 +20,7 @@ use linux::{inotify, xattr};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
+use super::attributes::put_stat;
 use super::devices::{Shown, put_attr};
 use super::nodes::{Body, Node};
 use super::thread::Thread;
@@ -86,6 +87,21 @@ impl State {
         self.changed.insert(folder, Instant::now());
     }
 
+    /// Notes the folder in which a file or folder was found.
+    fn found_in(&mut self, child: u64, folder: u64) {
+        if self.above.len() >= MOST_FILES {
+            self.above.retain(|child, _| self.watches.contains_key(child));
+        }
+        if let Some(watch) = self.watches.get(&folder) {
+            self.above.insert(child, (folder, *watch));
+        }
+    }
+
+    /// Whether all processes of the job may look names up in a folder, if one of them may.
+    fn lets_in(&self, shared: &Shared, folder: u64) -> bool {
+        !self.guarded.contains(&folder) || shared.identity.is_one()
+    }
+
     /// Notes that answers about any folder may have become wrong.
     fn all_changed(&mut self) {
         self.last += 1;
@@ -111,6 +127,28 @@ pub struct Ticket {
     is_about_pages: bool,
 }
 
+/// The lease of a folder. No change is told as long as this lives, so answers that are sent meanwhile come before it.
+pub struct FolderLease<'a> {
+    state: MutexGuard<'a, State>,
+    ticket: Ticket,
+    /// The host's kernel may remember the names.
+    pub lets_in: bool,
+}
+
+impl FolderLease<'_> {
+    /// Has a file in the folder share the lease. `false`: either has changed since the ticket was made.
+    pub fn extend_to(&mut self, child: u64) -> bool {
+        let FolderLease { state, ticket, .. } = self;
+        let holds =
+            |folder| state.watches.contains_key(&folder) && state.is_right(&Ticket { folder, ..*ticket });
+        let is_right = holds(ticket.folder) && holds(child);
+        if is_right {
+            state.found_in(child, ticket.folder);
+        }
+        is_right
+    }
+}
+
 /// The watched folders.
 #[derive(Default)]
 pub struct Leases {
@@ -127,7 +165,7 @@ impl Leases {
     pub fn begin(&self, shared: &Arc<Shared>, header: &InHeader, body: &[u8]) -> Option<Ticket> {
         let first = Reader(body).u32().unwrap_or(0);
         let may = match header.opcode {
-            op::LOOKUP | op::GETATTR | op::READLINK | op::GETXATTR | op::OPENDIR => true,
+            op::LOOKUP | op::GETATTR | op::STATX | op::READLINK | op::GETXATTR | op::OPENDIR => true,
             // Home follows guests into directories.
             op::ACCESS => first as i32 != libc::X_OK,
             op::OPEN => first as i32 & (libc::O_ACCMODE | libc::O_TRUNC) == libc::O_RDONLY,
@@ -149,7 +187,54 @@ impl Leases {
             _ => return None,
         };
         let ticket = Ticket { folder: folder.id, last: state.last, is_about_pages };
+        self.make_room(shared, &mut state);
         watch(self.events(shared)?, &mut state, &folder).then_some(ticket)
+    }
+
+    /// Watches a folder or a regular file, before answers about it are made. `None`: they are not to be used again.
+    pub fn ticket(&self, shared: &Arc<Shared>, node: &Node) -> Option<Ticket> {
+        let mut state = self.lock();
+        self.make_room(shared, &mut state);
+        let ticket = Ticket { folder: node.id, last: state.last, is_about_pages: false };
+        (matches!(node.kind, libc::S_IFDIR | libc::S_IFREG) && watch(self.events(shared)?, &mut state, node))
+            .then_some(ticket)
+    }
+
+    /// Tells what has changed, before answers about many files of a folder are sent.
+    pub fn of_folder(&self, shared: &Shared, ticket: Ticket) -> FolderLease<'_> {
+        let mut state = self.lock();
+        shared.said.fetch_add(1, Ordering::SeqCst);
+        shared.listings.tell(shared);
+        self.take_changes(shared, &mut state);
+        FolderLease { lets_in: state.lets_in(shared, ticket.folder), state, ticket }
+    }
+
+    /// Ends the oldest eighth of the watches if the job has all that it may have. A walk through a large tree would otherwise
+    /// leave none for later.
+    fn make_room(&self, shared: &Shared, state: &mut State) {
+        if state.watches.len() >= most() {
+            // Watch descriptors rise.
+            let mut all: Vec<(i32, u64)> =
+                state.folders.iter().map(|(watch, node)| (*watch, *node)).collect();
+            all.sort_unstable();
+            self.end(shared, state, all.iter().take(all.len().div_ceil(8)).map(|(_, node)| *node).collect());
+        }
+    }
+
+    /// Appends the attributes of what a LOOKUP has found, which a program mostly asks for next. `false`: it is not watched.
+    fn append_stat(&self, shared: &Shared, state: &mut State, reply: &mut Reply) -> bool {
+        let (Some(Some(events)), Ok(node)) =
+            (self.events.get(), Reader(reply.body()).u64().and_then(|child| shared.nodes.get(child)))
+        else {
+            return false;
+        };
+        let is_watched = matches!(node.kind, libc::S_IFDIR | libc::S_IFREG) && watch(events, state, &node);
+        is_watched
+            && node
+                .fd()
+                .and_then(|fd| shared.devices.find(fd.as_fd()))
+                .map(|found| put_stat(reply, &found))
+                .is_ok()
     }
 
     /// The instance of inotify(7). The first call makes it, with a thread that tells of changes when no answer does.
@@ -194,7 +279,8 @@ impl Leases {
         if is_late && brings.marks & WITH_FILE != 0 {
             thread.reply.truncate_body(opened_len(header.opcode));
         }
-        let unique = header.unique | brings.marks & if is_late { OWNED } else { !0 };
+        let is_timeless = !is_late || header.opcode == op::READDIR;
+        let mut unique = header.unique | brings.marks & if is_timeless { !0 } else { OWNED };
         shared.listings.tell(shared);
         self.take_changes(shared, &mut state);
         if error == 0
@@ -210,7 +296,7 @@ impl Leases {
         if let Some(ticket) = ticket
             && header.opcode == op::LOOKUP
         {
-            let lets_in = !state.guarded.contains(&ticket.folder) || shared.identity.is_one();
+            let lets_in = state.lets_in(shared, ticket.folder);
             if lets_in && error == -libc::ENOENT {
                 // The host's kernel may remember that nothing has this name: an entry without a node says so.
                 thread.reply.clear();
@@ -229,9 +315,13 @@ impl Leases {
             // The host's kernel keeps the list of names that it reads now.
             thread.reply.put_u64_at(FLAGS_AT, u64::from(fopen::CACHE_DIR));
         }
+        let has_found = ticket.is_some() && header.opcode == op::LOOKUP && error == 0;
         let ticket = ticket.filter(|ticket| {
             self.may_mark((shared, connection), &mut state, header, error, thread.reply.body(), ticket)
         });
+        if has_found && self.append_stat(shared, &mut state, &mut thread.reply) {
+            unique |= WITH_FILE;
+        }
         connection.send(match ticket {
             Some(ticket) => thread.reply.finish_leased(unique, error, ticket.folder),
             None => thread.reply.finish(unique, error),
@@ -310,12 +400,7 @@ impl Leases {
         if !is_known || node.is_stream() || node.view != 0 && node.kind == libc::S_IFDIR {
             return false;
         }
-        if state.above.len() >= MOST_FILES {
-            state.above.clear();
-        }
-        if let Some(watch) = state.watches.get(&ticket.folder) {
-            state.above.insert(child, (ticket.folder, *watch));
-        }
+        state.found_in(child, ticket.folder);
         true
     }
 
@@ -344,16 +429,19 @@ impl Leases {
         if all {
             return self.forget_all(shared, state);
         }
-        if changed.is_empty() {
-            return;
-        }
+        changed.iter().for_each(|folder| state.leave_alone(*folder));
+        self.end(shared, state, changed);
+    }
+
+    /// Ends the watches of these folders and files, and all answers that rest on them.
+    fn end(&self, shared: &Shared, state: &mut State, mut changed: HashSet<u64>) {
+        let (Some(Some(events)), false) = (self.events.get(), changed.is_empty()) else { return };
         for folder in changed.clone() {
             if let Some(watch) = state.watches.remove(&folder) {
                 state.folders.remove(&watch);
                 // The watch may have gone with its folder.
                 let _ = inotify::remove(events.as_fd(), watch);
             }
-            state.leave_alone(folder);
             // Answers about names in the folder above have the folder's own times.
             changed.extend(state.above.get(&folder).map(|(above, _)| above));
         }

@@ -11,6 +11,7 @@
 //! | `nodes`, `fd_cache`, `handles`, `devices` | the tables |
 //! | `unchanged` | whether a host's cached pages of a file are still valid |
 //! | `leases` | answers that a host may use again |
+//! | `neighbours` | answers that a host gets before it asks |
 //! | `listings` | folders of which a host knows all names |
 //! | `thread`, `identity` | worker threads, and the user that each acts for |
 //! | `poller`, `terminal` | readiness and job control of streams |
@@ -32,6 +33,7 @@ mod listings;
 mod mapped;
 mod moved;
 mod names;
+mod neighbours;
 mod nodes;
 mod places;
 mod poller;
@@ -63,6 +65,7 @@ use self::nodes::Nodes;
 use self::poller::Poller;
 pub use self::sockets::{StandIns, socket_root};
 use self::thread::{Pool, Thread, Wait};
+pub(crate) use self::unchanged::shows_changes;
 use super::Wire;
 use super::abi::{Answer, InHeader, Reader, fopen, op};
 
@@ -312,7 +315,18 @@ impl HomeView {
             op::RELEASE | op::RELEASEDIR if self.shared.closes_at_once(body) => {
                 exec::do_now(&self.shared, &connection, header, frame);
             }
-            _ => exec::submit(&self.shared, connection, header, frame),
+            op::CLOSE_ALL => {
+                let handles = body.as_chunks().0.iter().map(|handle| u64::from_le_bytes(*handle));
+                for handle in handles {
+                    self.shared.moves.close(handle);
+                    self.shared.handles.release(connection.id, handle);
+                }
+            }
+            // A frame without a request in it gets no answer.
+            op::WITH_NEIGHBOURS => {
+                _ = exec::submit_wrapped(&self.shared, connection, header.nodeid, Reader(body))
+            }
+            _ => exec::submit(&self.shared, connection, header, frame, None),
         }
     }
 

@@ -111,6 +111,11 @@ pub(super) fn put_entry(out: &mut Reply, id: u64, found: &Found) {
     put_entry_as(out, id, found, if stream { Shown::StreamEntry } else { Shown::Plain }, 0);
 }
 
+/// Writes `struct fuse_entry_out` of a folder or a regular file, whose name the host may remember for `seconds`.
+pub(super) fn put_plain_entry(out: &mut Reply, id: u64, found: &Found, seconds: u64) {
+    put_entry_as(out, id, found, Shown::Plain, seconds);
+}
+
 /// Writes `struct fuse_entry_out`. The host may remember the name for `seconds`.
 fn put_entry_as(out: &mut Reply, id: u64, found: &Found, shown: Shown, seconds: u64) {
     out.u64(id);

@@ -195,12 +195,15 @@ pub(super) fn write(
         body.skip(written);
     }
     go_on(call, move |call| {
-        let result = patiently(call, &handle, Wants::Output, |call| {
-            let n = try_write(call.shared, &handle, body.bytes())?;
-            body.skip(n);
-            written += n;
-            if body.bytes().is_empty() { Ok(()) } else { Err(Errno::EAGAIN) }
-        });
+        let mut result = Ok(());
+        while result.is_ok() && !body.bytes().is_empty() {
+            result = patiently(call, &handle, Wants::Output, |call| {
+                let n = try_write(call.shared, &handle, body.bytes())?;
+                body.skip(n);
+                written += n;
+                if n > 0 { Ok(()) } else { Err(Errno::EAGAIN) }
+            });
+        }
         // An error after some bytes is left to the next call, as in a native write.
         match result {
             Err(errno) if written == 0 => return Err(errno),

@@ -49,6 +49,11 @@ pub fn will_tell(file: BorrowedFd<'_>, found: &Found) -> bool {
         && (changed < settled_before() || found.device.tells_at_once && nobody_writes(file))
 }
 
+/// [`will_tell`] for a file that no view serves.
+pub(crate) fn shows_changes(file: BorrowedFd<'_>) -> bool {
+    super::devices::Devices::default().find(file).is_ok_and(|found| will_tell(file, &found))
+}
+
 /// Time after which dirty pages are written back, s; `None`: it is not known, or they are never written back by
 /// themselves.
 fn written_back_after() -> Option<i64> {

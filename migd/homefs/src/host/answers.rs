@@ -3,16 +3,16 @@
 //! The kernel remembers no attributes, and asks for them each time. So this host knows when a program calls stat(2), for
 //! example. Home is asked only once.
 
-use std::collections::{HashMap, HashSet};
+use foldhash::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::closed::CONFIRMED;
-use crate::abi::{InHeader, OUT_HEADER, Reader, op, put_header};
+use crate::abi::{ATTR, InHeader, OUT_HEADER, Reader, STATX, op, put_header};
 use crate::home_stat;
 
 /// Most answers that are kept. Beyond them, all are dropped.
-const MOST: usize = 65_536;
+const MOST: usize = 1 << 17;
 
 /// Body of a question by which the kernel asks for a file's attributes for itself.
 const KERNELS: [u8; 1] = [1];
@@ -34,12 +34,22 @@ impl Question {
         let body = match opcode {
             // The kernel names one of the files that it has open, which does not matter.
             op::GETATTR if !home_stat::is_asked(opcode, body) => &KERNELS,
-            op::GETATTR | op::LOOKUP | op::READLINK | op::GETXATTR | op::ACCESS | op::OPEN | op::OPENDIR => {
-                body
-            }
+            // Home tells all attributes, whichever are asked for.
+            op::GETATTR | op::STATX if home_stat::is_asked(opcode, body) => &[][..],
+            op::LOOKUP | op::READLINK | op::GETXATTR | op::ACCESS | op::OPEN | op::OPENDIR => body,
             _ => return None,
         };
         Some(Question { opcode, nodeid, uid, gid, body: body.to_vec() })
+    }
+
+    /// Makes this user's question for a name in a folder.
+    pub fn of_name(&self, folder: u64, name: &[u8]) -> Question {
+        Question { opcode: op::LOOKUP, nodeid: folder, body: [name, b"\0"].concat(), ..*self }
+    }
+
+    /// Repeats the question for another file.
+    pub fn of_node(&self, nodeid: u64) -> Question {
+        Question { nodeid, ..self.clone() }
     }
 
     /// The name that a LOOKUP asks for.
@@ -102,6 +112,8 @@ struct Known {
     folder: u64,
     /// The time at which the answer ends in any case.
     until: Option<Instant>,
+    /// Home has counted a look-up of the node that the kernel has not made yet.
+    is_unasked: bool,
 }
 
 #[derive(Default)]
@@ -112,6 +124,10 @@ struct State {
     of_node: HashMap<u64, HashSet<Question>>,
     /// How often the kernel has found a node without home's knowing.
     found: HashMap<u64, u64>,
+    /// Nodes of which home is to forget one look-up, as their answers came unasked and were never used.
+    unused: Vec<u64>,
+    /// Some guest asks for times of birth (statx(2)).
+    wants_births: bool,
 }
 
 /// The answers that are known.
@@ -126,35 +142,67 @@ impl Answers {
     /// Keeps an answer, which is right until something changes in `folder`.
     pub fn keep(&self, question: Question, folder: u64, error: i32, body: &[u8]) {
         let mut state = self.lock();
-        if state.known.len() >= MOST {
-            state.forget_all();
-        }
-        let finds = error == 0 && question.opcode == op::LOOKUP;
-        // 0: nothing has this name.
-        let found = Reader(body).u64().ok().filter(|node| finds && *node != 0);
-        let mut reply = vec![0; OUT_HEADER];
-        reply.extend_from_slice(body);
-        state.discard(&question);
-        for node in [question.nodeid].into_iter().chain(found) {
-            state.of_node.entry(node).or_default().insert(question.clone());
-        }
-        state.in_folder.entry(folder).or_default().insert(question.clone());
-        let until = question.lasts().map(|lasts| Instant::now() + lasts);
-        state.known.insert(question, Known { reply, error, found, folder, until });
+        state.wants_births |= question.is(op::STATX);
+        state.keep(question, folder, error, &[body], false);
     }
 
-    /// The answer to a question, as the reply to the request `unique`, if the one who asks `may` have it.
-    pub fn find(&self, question: &Question, unique: u64, may: impl FnOnce() -> bool) -> Option<Vec<u8>> {
+    /// Keeps the answer to a LOOKUP that no guest has made.
+    pub fn keep_unasked(&self, question: Question, entry: &[u8]) {
+        let folder = question.nodeid;
+        self.lock().keep(question, folder, 0, &[entry], true);
+    }
+
+    /// Keeps attributes that have come with the answer to another question, until the file changes (`put_stat` in
+    /// `home/attributes.rs`). `judge_pages`: the kernel may judge its pages of the file by them.
+    pub fn keep_stat(&self, asked: &Question, node: u64, told: &[u8], judge_pages: bool) {
+        let Some((both, numbers)) = told.split_at_checked(ATTR + STATX) else { return };
+        let (attributes, extended) = both.split_at(ATTR);
+        let question = |opcode, body: &[u8]| Question { opcode, nodeid: node, body: body.to_vec(), ..*asked };
+        let mut state = self.lock();
+        // Each reply begins with its time-outs.
+        state.keep(question(op::GETATTR, &[]), node, 0, &[&[0; 16], attributes, numbers], false);
+        if state.wants_births {
+            state.keep(question(op::STATX, &[]), node, 0, &[&[0; 32], extended, numbers], false);
+        }
+        if judge_pages {
+            state.keep(question(op::GETATTR, &KERNELS), node, 0, &[&[0; 16], attributes], false);
+        }
+    }
+
+    /// A watched folder in which a regular file was found.
+    pub fn folder_of(&self, file: u64) -> Option<u64> {
+        self.lock()
+            .of_node
+            .get(&file)?
+            .iter()
+            .find(|question| question.is(op::LOOKUP))
+            .map(|question| question.nodeid)
+    }
+
+    /// Takes the nodes of which home is to forget one look-up each.
+    pub fn take_unused(&self) -> Vec<u64> {
+        std::mem::take(&mut self.lock().unused)
+    }
+
+    /// The answer to a question, as the reply to the request `unique`, if the one who asks `may` have it. With it
+    /// comes whether this is the first use of an answer that came unasked.
+    pub fn find(
+        &self,
+        question: &Question,
+        unique: u64,
+        may: impl FnOnce() -> bool,
+    ) -> Option<(Vec<u8>, bool)> {
         let mut state = self.lock();
         let State { known, found, .. } = &mut *state;
-        let is_right = |known: &&Known| known.until.is_none_or(|until| Instant::now() < until);
-        let answer = known.get(question).filter(is_right).filter(|_| may())?;
-        if let Some(node) = answer.found {
+        let is_right = |known: &&mut Known| known.until.is_none_or(|until| Instant::now() < until);
+        let answer = known.get_mut(question).filter(is_right).filter(|_| may())?;
+        let was_unasked = std::mem::take(&mut answer.is_unasked);
+        if let Some(node) = answer.found.filter(|_| !was_unasked) {
             *found.entry(node).or_default() += 1;
         }
         let mut reply = answer.reply.clone();
         put_header(&mut reply, unique, answer.error);
-        Some(reply)
+        Some((reply, was_unasked))
     }
 
     /// Whether the answer to a question is known.
@@ -193,8 +241,27 @@ impl Answers {
 }
 
 impl State {
+    fn keep(&mut self, question: Question, folder: u64, error: i32, body: &[&[u8]], is_unasked: bool) {
+        if self.known.len() >= MOST {
+            self.forget_all();
+        }
+        let mut reply = vec![0; OUT_HEADER];
+        body.iter().for_each(|part| reply.extend_from_slice(part));
+        let finds = error == 0 && question.opcode == op::LOOKUP;
+        // 0: nothing has this name.
+        let found = Reader(&reply[OUT_HEADER..]).u64().ok().filter(|node| finds && *node != 0);
+        self.discard(&question);
+        for node in [question.nodeid].into_iter().chain(found) {
+            self.of_node.entry(node).or_default().insert(question.clone());
+        }
+        self.in_folder.entry(folder).or_default().insert(question.clone());
+        let until = question.lasts().map(|lasts| Instant::now() + lasts);
+        self.known.insert(question, Known { reply, error, found, folder, until, is_unasked });
+    }
+
     fn discard(&mut self, question: &Question) {
         let Some(known) = self.known.remove(question) else { return };
+        self.unused.extend(known.found.filter(|_| known.is_unasked));
         remove(&mut self.in_folder, known.folder, question);
         for node in [question.nodeid].into_iter().chain(known.found) {
             remove(&mut self.of_node, node, question);
@@ -202,7 +269,8 @@ impl State {
     }
 
     fn forget_all(&mut self) {
-        self.known.clear();
+        self.unused
+            .extend(self.known.drain().filter_map(|(_, known)| known.found.filter(|_| known.is_unasked)));
         self.in_folder.clear();
         self.of_node.clear();
     }
@@ -233,12 +301,12 @@ mod tests {
         answers.keep(question(1, b"a\0"), 1, 0, &7u64.to_le_bytes());
         answers.keep(question(1, b"b\0"), 1, -libc::ENOENT, &[]);
         answers.keep(question(7, b"c\0"), 7, -libc::ENOENT, &[]);
-        let reply = find(&question(1, b"a\0"), 99).expect("known");
+        let (reply, _) = find(&question(1, b"a\0"), 99).expect("known");
         assert_eq!(
             (reply.len(), &reply[8..16], &reply[16..]),
             (24, &99u64.to_le_bytes()[..], &7u64.to_le_bytes()[..])
         );
-        assert_eq!(find(&question(1, b"b\0"), 5).map(|reply| reply.len()), Some(16));
+        assert_eq!(find(&question(1, b"b\0"), 5).map(|(reply, _)| reply.len()), Some(16));
         answers.changed(&1u64.to_le_bytes());
         assert!(find(&question(1, b"a\0"), 5).is_none());
         assert!(find(&question(7, b"c\0"), 5).is_some());

@@ -82,7 +82,9 @@ impl Fresh {
         match header.opcode {
             op::GETATTR | op::READ => {}
             op::LOOKUP | op::OPEN | op::OPENDIR | op::READDIR | op::RELEASE | op::RELEASEDIR => return None,
-            op::ACCESS | op::READLINK | op::GETXATTR | op::LISTXATTR | op::STATFS | op::FLUSH => return None,
+            op::ACCESS | op::READLINK | op::GETXATTR | op::LISTXATTR | op::STATFS | op::STATX | op::FLUSH => {
+                return None;
+            }
             _ => {
                 self.clear();
                 return None;
@@ -102,15 +104,19 @@ impl Fresh {
                 reply.extend_from_slice(&file.numbers);
             }
         } else {
-            let mut r = Reader(body);
-            let (_handle, offset, size) = (r.u64().ok()?, r.u64().ok()?, r.u32().ok()?);
-            let contents = file.contents.as_ref()?;
-            let from = usize::try_from(offset).ok()?.min(contents.len());
-            reply.extend_from_slice(&contents[from..][..(size as usize).min(contents.len() - from)]);
+            reply.extend_from_slice(part(file.contents.as_ref()?, body)?);
         }
         abi::put_header(&mut reply, header.unique, 0);
         Some(reply)
     }
+}
+
+/// The part of a file's contents that a READ asks for (`struct fuse_read_in`).
+pub fn part<'a>(contents: &'a [u8], read: &[u8]) -> Option<&'a [u8]> {
+    let mut r = Reader(read);
+    let (_handle, offset, size) = (r.u64().ok()?, r.u64().ok()?, r.u32().ok()?);
+    let rest = contents.get(usize::try_from(offset).ok()?..).unwrap_or_default();
+    Some(&rest[..rest.len().min(size as usize)])
 }
 
 #[cfg(test)]

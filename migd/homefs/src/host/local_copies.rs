@@ -4,12 +4,17 @@
 //! this host has a file of that name, it answers a READ from it, once home has confirmed by a hash of just these bytes
 //! that its own file has the same. So a guest never sees anything but what home has at that moment, and bytes that both
 //! nodes have do not go over the link.
+//!
+//! Home is not asked at all if both whole files have one hash ([`crate::digests`]). That lasts as long as the kernel could
+//! keep its pages of the file, and the local copy does not change.
 
 use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
+use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -17,6 +22,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use nix::sys::statfs::{self, FsType};
 
 use crate::abi::{Answer, MAX_WRITE, OUT_HEADER, Reader};
+use crate::digests::Version;
 
 /// Most local copies that are open: each has a descriptor.
 const MOST: usize = 512;
@@ -38,11 +44,18 @@ pub struct Twins {
 struct Named {
     path: PathBuf,
     size: u64,
+    /// The hash of home's whole file; zeros: unknown.
+    digest: [u8; 32],
     twin: Arc<Twin>,
 }
 
 /// A file here that may be the same as one at home.
+#[derive(Default)]
 struct Twin {
+    /// The state in which the file here has the hash of home's.
+    same: OnceLock<Version>,
+    /// The node of home's file, as long as that is unchanged; otherwise 0.
+    leased: AtomicU64,
     /// The open file. Unset: it is not open yet, or cannot be opened.
     file: OnceLock<File>,
     misses: AtomicU32,
@@ -52,8 +65,8 @@ struct Twin {
 pub struct Own {
     /// Room for the reply's header, and then the bytes.
     pub reply: Vec<u8>,
-    /// BLAKE3 hash of the bytes.
-    pub hash: [u8; 32],
+    /// Home's file is known to have the same bytes.
+    pub is_sure: bool,
     twin: Arc<Twin>,
 }
 
@@ -71,13 +84,14 @@ impl Twins {
     pub fn named(&self, body: &[u8]) -> Answer<()> {
         let mut r = Reader(body);
         let (handle, size) = (r.u64()?, r.u64()?);
+        let digest = r.bytes(32)?.try_into().expect("32 bytes");
         let path = PathBuf::from(std::ffi::OsString::from_vec(r.0.to_vec()));
-        let twin = Arc::new(Twin { file: OnceLock::new(), misses: AtomicU32::new(0) });
+        let twin = Arc::<Twin>::default();
         let mut files = self.files();
         if files.len() < MOST && path.is_absolute() {
             files.insert(handle, Arc::clone(&twin));
             drop(files);
-            self.open_soon(Named { path, size, twin });
+            self.open_soon(Named { path, size, digest, twin });
         }
         Ok(())
     }
@@ -88,11 +102,15 @@ impl Twins {
         let names = names.get_or_insert_with(|| {
             let (give, take) = channel::<Named>();
             let open = move || {
-                for Named { path, size, twin } in take {
+                for Named { path, size, digest, twin } in take {
                     // A single reference means that home has closed its file meanwhile.
                     if Arc::strong_count(&twin) > 1
                         && let Some(file) = open_alike(&path, size)
                     {
+                        let is_same =
+                            |version: &Version| version.digest(file.as_fd()).is_some_and(|own| own == digest);
+                        let _ =
+                            Version::of(file.as_fd()).filter(is_same).map(|version| twin.same.set(version));
                         let _ = twin.file.set(file);
                     }
                 }
@@ -104,6 +122,21 @@ impl Twins {
         });
         // Without the thread the files are read from home.
         let _ = names.send(named);
+    }
+
+    /// Notes that home will tell when the file changes that it has just opened.
+    pub fn lease(&self, handle: u64, node: u64) {
+        self.files().get(&handle).inspect(|twin| twin.leased.store(node, Ordering::Release));
+    }
+
+    /// Notes that these files (u64 each; 0: all) may have changed at home.
+    pub fn changed(&self, nodes: &[u8]) {
+        let (nodes, _) = nodes.as_chunks::<8>();
+        for twin in self.files().values() {
+            if nodes.contains(&[0; 8]) || nodes.contains(&twin.leased.load(Ordering::Acquire).to_le_bytes()) {
+                twin.leased.store(0, Ordering::Release);
+            }
+        }
     }
 
     /// Forgets a file that home has closed.
@@ -131,12 +164,18 @@ impl Twins {
             }
         }
         reply.truncate(end);
-        let hash = *blake3::hash(&reply[OUT_HEADER..]).as_bytes();
-        Some(Own { reply, hash, twin })
+        let is_unchanged =
+            twin.same.get().is_some_and(|same| Version::of(file.as_fd()).as_ref() == Some(same));
+        Some(Own { reply, is_sure: is_unchanged && twin.leased.load(Ordering::Acquire) != 0, twin })
     }
 }
 
 impl Own {
+    /// BLAKE3 hash of the bytes.
+    pub fn hash(&self) -> [u8; 32] {
+        blake3::hash(&self.reply[OUT_HEADER..]).into()
+    }
+
     /// Notes whether home had the same bytes.
     pub fn note(&self, same: bool) {
         match same {

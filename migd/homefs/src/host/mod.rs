@@ -23,6 +23,7 @@ mod removals;
 mod replies;
 mod requests;
 mod stat;
+mod walks;
 mod writes;
 
 use std::collections::HashMap;
@@ -30,7 +31,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -190,8 +191,7 @@ pub struct HostView {
     writes_at_close: AtomicBool,
     /// See [`HostView::without_disk`].
     spares_disk: AtomicBool,
-    /// Number of files that this view has closed by itself.
-    closes: AtomicU64,
+    walks: walks::Walks,
     /// Every request is refused.
     refusing: AtomicBool,
     /// The readers are to end.
@@ -251,7 +251,7 @@ impl HostView {
             removals: Removals::default(),
             writes_at_close: AtomicBool::new(false),
             spares_disk: AtomicBool::new(false),
-            closes: AtomicU64::new(0),
+            walks: Default::default(),
             refusing: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
             readers: Mutex::default(),

@@ -170,7 +170,9 @@ impl Remembered {
     /// and looks at the whole path. The next request of this kind is at its end.
     pub fn is_out_of_date(&self, header: &InHeader) -> bool {
         let is_unsure = self.is_unsure.load(Ordering::Acquire);
-        if !is_unsure && !self.is_looking.load(Ordering::Acquire) || !ends_a_path(header) {
+        let is_looking =
+            || self.is_looking.load(Ordering::Acquire) && self.lock().looking.contains_key(&header.pid);
+        if !is_unsure && !is_looking() || !ends_a_path(header) {
             return false;
         }
         let mut state = self.lock();

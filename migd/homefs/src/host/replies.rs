@@ -48,12 +48,14 @@ impl HostView {
                         self.removals.changed(body);
                     }
                     self.answers.changed(body);
+                    self.twins.changed(body);
                     if self.remembered.changed(body) && !self.changes_names(body) {
                         self.remembered.settle(SETTLED_WITHIN);
                     }
-                    self.close_soon(self.closed.changed(body));
+                    self.give_back_soon(self.closed.changed(body));
                     Ok(())
                 }
+                abi::NOTIFY_NEIGHBOURS => self.take_neighbours(body),
                 abi::NOTIFY_NAME => self.twins.named(body).map_err(io::Error::from),
                 code => Err(io::Error::new(
                     io::ErrorKind::InvalidData,
@@ -77,7 +79,7 @@ impl HostView {
             }
             false => (body, &[][..]),
         };
-        let mut frame = match leased || with_file || is_fresh || is_owned {
+        let mut frame = match leased || with_file || is_fresh || is_owned || is_whole {
             true => Cow::Owned(reply_of(&header, body)),
             false => Cow::Borrowed(frame),
         };
@@ -91,6 +93,9 @@ impl HostView {
         };
         if header.error == 0 && is_written_at_close(request.opcode, body) {
             self.writes_at_close.store(true, Ordering::Release);
+        }
+        if is_new && header.error == 0 {
+            self.judge_local_copies(&request, leased, body);
         }
         // Guests do not hear of the end of a close.
         if is_new && !matches!(request.opcode, op::RELEASE | op::RELEASEDIR) {
@@ -124,7 +129,12 @@ impl HostView {
             (op::UNLINK, None) if is_owned && header.error == 0 => {
                 self.removals.allow(request.node, request.user);
             }
-            (op::READDIR, _) if header.error == 0 => self.removals.read(request.node, body),
+            (op::READDIR, _) if header.error == 0 => {
+                self.removals.read(request.node, body);
+                if is_whole {
+                    self.walks.ends_with(request.handle, body);
+                }
+            }
             (op::SETATTR, None) if header.error == 0 => self.owned.was_set(request.node, body),
             (op::CREATE | op::TMPFILE, _) if is_owned && header.error == 0 => {
                 self.owned.made(body).into_iter().for_each(|handle| self.ahead.allow(handle));
@@ -145,7 +155,10 @@ impl HostView {
                 op::OPEN => request.node,
                 _ => Reader(body).u64().unwrap_or(0),
             };
-            self.fresh.note(node, file, is_whole);
+            match request.question.as_ref().filter(|question| question.is(op::LOOKUP)) {
+                Some(asked) => self.answers.keep_stat(asked, node, file, false),
+                None => self.fresh.note(node, file, is_whole),
+            }
         }
         if let (Ok(folder), Some(question)) = (Reader(folder).u64(), request.question.take()) {
             match question.opens() {
@@ -191,6 +204,22 @@ impl HostView {
             }
         }
         self.write(&frame)
+    }
+
+    /// Local copies of a file are in doubt after each answer by which the kernel may drop its pages of it.
+    fn judge_local_copies(&self, request: &Request, is_leased: bool, body: &[u8]) {
+        let opened = opened(request.opcode, body).filter(|_| request.opcode == op::OPEN);
+        let doubted = match request.opcode {
+            op::OPEN => opened.filter(|(_, flags)| flags & fopen::KEEP_CACHE == 0).map(|_| request.node),
+            // Home has looked for writes through memory only if the kernel has asked for itself.
+            op::GETATTR | op::STATX if !is_leased || request.stat.is_some() => Some(request.node),
+            op::LOOKUP => Reader(body).u64().ok().filter(|&found| found != 0),
+            _ => None,
+        };
+        doubted.inspect(|node| self.twins.changed(&node.to_le_bytes()));
+        if let Some((handle, _)) = opened.filter(|_| is_leased) {
+            self.twins.lease(handle, request.node);
+        }
     }
 
     /// The names that guests are making in a folder.

@@ -10,7 +10,6 @@ use std::time::Duration;
 use nix::errno::Errno;
 
 use super::answers::{AsksHome, Question};
-use super::closed::ToClose;
 use super::removals::Removals;
 use super::stat::Stat;
 use super::{HostView, InterruptReply, Request, init, remembered, writes};
@@ -27,7 +26,14 @@ impl HostView {
             tracing::error!(len = frame.len(), "the kernel's FUSE request has a bad length");
             return;
         };
+        // `struct fuse_read_in` and `struct fuse_release_in` begin with the handle, and the first goes on with the position.
+        let mut r = Reader(body);
+        let is_of_list = matches!(header.opcode, op::READDIR | op::RELEASEDIR);
+        let end = is_of_list.then(|| self.walks.take_end(r.u64().ok()?)).flatten();
         let sent = match header.opcode {
+            op::READDIR if end.is_some() && end == r.u64().ok() => {
+                self.write(&abi::bare_reply(header.unique, 0))
+            }
             op::INIT => {
                 self.remembered.set_minor(Reader(body.get(4..).unwrap_or_default()).u32().unwrap_or(0));
                 self.answer(&header, reply, |out| init::reply(&header, body, out));
@@ -43,11 +49,9 @@ impl HostView {
                 self.closed.leave(Reader(body).u64().unwrap_or(0));
                 return self.answer(&header, reply, |out| ioctl(body, out));
             }
-            op::RELEASE | op::RELEASEDIR
-                if let Ok(late) = self.closed.close(Reader(body).u64().unwrap_or(0)) =>
-            {
-                self.write(&abi::bare_reply(header.unique, 0)).and_then(|()| self.close_at_home(late))
-            }
+            op::RELEASE | op::RELEASEDIR if self.closed.close(Reader(body).u64().unwrap_or(0)) => self
+                .write(&abi::bare_reply(header.unique, 0))
+                .and_then(|()| self.close_at_home(self.closed.surplus())),
             op::FSYNC if self.spares_disk.load(Ordering::Acquire) => {
                 self.write(&abi::bare_reply(header.unique, 0))
             }
@@ -105,32 +109,40 @@ impl HostView {
         (0..count).try_for_each(|_| one(r.u64()?, r.u64()?))
     }
 
-    /// Has home close files on another thread: the caller has read home's word from the link.
-    pub(super) fn close_soon(&self, files: Vec<ToClose>) {
-        let Some(view) = self.weak.upgrade().filter(|_| !files.is_empty()) else { return };
+    /// Has home close these files, and forget nodes that came unasked in vain. Another thread does it: the caller has read
+    /// home's word from the link.
+    pub(super) fn give_back_soon(&self, files: Vec<u64>) {
+        let nodes = self.answers.take_unused();
+        let Some(view) = self.weak.upgrade().filter(|_| !files.is_empty() || !nodes.is_empty()) else {
+            return;
+        };
         // If home is lost, so are its files.
-        let close = move || drop(view.close_at_home(files));
-        if let Err(error) = thread::Builder::new().name("close".into()).spawn(close) {
+        let give_back = move || {
+            view.close_at_home(files)?;
+            // `struct fuse_batch_forget_in`, and a `struct fuse_forget_one` for each node.
+            nodes.chunks(4096).try_for_each(|some| {
+                view.tell(
+                    op::BATCH_FORGET,
+                    [some.len() as u64].into_iter().chain(some.iter().flat_map(|&node| [node, 1])),
+                )
+            })
+        };
+        if let Err(error) = thread::Builder::new().name("close".into()).spawn(give_back) {
             tracing::warn!(%error, "files stay open at home");
         }
     }
 
     /// Has home close files that the guests have closed before.
-    pub(super) fn close_at_home(&self, files: Vec<ToClose>) -> io::Result<()> {
-        /// Bit that marks the numbers of these requests. The kernel's numbers do not have it.
-        const OWN: u64 = 1 << 60;
-        files.into_iter().try_for_each(|(handle, is_folder)| {
-            self.twins.forget(handle);
-            let unique = OWN | self.closes.fetch_add(1, Ordering::Relaxed);
-            let opcode = if is_folder { op::RELEASEDIR } else { op::RELEASE };
-            // `struct fuse_release_in`: the handle, flags, the owner of locks.
-            let body = [&handle.to_le_bytes()[..], &[0; 16]].concat();
-            let request = Request { opcode, handle, ..Request::default() };
-            self.table().requests.insert(unique, request);
-            let len = (abi::IN_HEADER + body.len()) as u32;
-            let header = InHeader { len, opcode, unique, nodeid: 0, uid: 0, gid: 0, pid: 0 };
-            self.wire.send(&[&header.to_bytes()[..], &body].concat())
-        })
+    pub(super) fn close_at_home(&self, files: Vec<u64>) -> io::Result<()> {
+        files.iter().for_each(|&handle| self.twins.forget(handle));
+        if files.is_empty() { Ok(()) } else { self.tell(op::CLOSE_ALL, files.into_iter()) }
+    }
+
+    /// Sends a request that has no answer.
+    fn tell(&self, opcode: u32, words: impl Iterator<Item = u64>) -> io::Result<()> {
+        let body: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
+        let header = InHeader { len: (abi::IN_HEADER + body.len()) as u32, ..InHeader::word(opcode, 0, 0) };
+        self.wire.send(&[&header.to_bytes()[..], &body].concat())
     }
 
     /// Whether a request may be answered from what is known here.
@@ -141,10 +153,13 @@ impl HostView {
     /// An answer that home has given before.
     pub(super) fn known(&self, question: &Question, header: &InHeader) -> Option<Vec<u8>> {
         let may = || self.may_know(header);
-        if question.opens() {
-            return may().then(|| self.closed.reopen(question, header.unique)).flatten();
+        let (mut answer, was_unasked) = match question.opens() {
+            true => may().then(|| self.closed.reopen(question, header.unique))??,
+            false => self.answers.find(question, header.unique, may)?,
+        };
+        if was_unasked {
+            self.walks.used(header.opcode);
         }
-        let mut answer = self.answers.find(question, header.unique, may)?;
         if let (Some(name), Some(entry)) = (question.name(), answer.get_mut(abi::OUT_HEADER..)) {
             self.remembered.note(self, header.nodeid, name, entry);
             if entry.is_empty() || Reader(entry).u64() == Ok(0) {
@@ -160,7 +175,9 @@ impl HostView {
 
     pub(super) fn forward(&self, header: &InHeader, frame: &[u8], body: &[u8]) -> io::Result<()> {
         let handle = match header.opcode {
-            op::READ | op::WRITE | op::RELEASE | op::FSYNC | op::FLUSH => Reader(body).u64().unwrap_or(0),
+            op::READ | op::READDIR | op::WRITE | op::RELEASE | op::FSYNC | op::FLUSH => {
+                Reader(body).u64().unwrap_or(0)
+            }
             _ => 0,
         };
         match header.opcode {
@@ -212,12 +229,20 @@ impl HostView {
         let tid = header.pid as i32;
         let asked = Question::of(header, body);
         let fresh = self.fresh.answer(header, body).filter(|_| self.hooks.may_remember());
-        let known = match self.ahead.is_behind(header.nodeid) {
+        let is_behind = self.ahead.is_behind(header.nodeid);
+        let known = match is_behind {
             true => None,
+            false if header.opcode == op::READ => fresh.or_else(|| self.closed.read(header.unique, body)),
             false => fresh.or_else(|| self.known(asked.as_ref()?, header)),
         };
-        let own = (header.opcode == op::READ && known.is_none()).then(|| self.twins.read(body)).flatten();
-        let question = own.as_ref().map(|own| question(frame, &own.hash));
+        let mut own = (header.opcode == op::READ && known.is_none()).then(|| self.twins.read(body)).flatten();
+        if let Some(own) = own.as_mut().filter(|own| own.is_sure && !is_behind) {
+            abi::put_header(&mut own.reply, header.unique, 0);
+            return self.write(&own.reply);
+        }
+        let question = own.as_ref().map(|own| question(frame, &own.hash()));
+        let may_walk = known.is_none() && self.may_know(header);
+        let question = question.or_else(|| may_walk.then(|| self.with_neighbours(header, frame))?);
         let (opcode, node) = (header.opcode, header.nodeid);
         let question_of = asked.filter(|_| known.is_none());
         let names = if known.is_none() { names_of(header, body).unwrap_or_default() } else { Vec::new() };

@@ -11,7 +11,6 @@ use checkpoint::image::ProcessImage;
 use checkpoint::restore::RestoreError;
 use checkpoint::tracee::{Tracee, TraceeError};
 use std::collections::BTreeSet;
-use std::time::Instant;
 
 impl Home {
     /// Makes deputies for processes that were born on the host, parents first, and tells the host which of them have one.
@@ -54,14 +53,8 @@ impl Away {
         let relative: Member = relative.map_err(|error: TraceeError| MoveError::from(error))?;
         let deputy = made.unwrap_or(Err(RestoreError::Unfit("nobody has made it".into())));
         let born = deputy.map(|deputy| Member {
-            deputy,
-            image: of_child(&relative.image, kin),
-            carried: relative.carried.of_child(),
-            born: true,
             stopping: None,
-            continued: false,
-            looked: Instant::now(),
-            kept_until: None,
+            ..Member::new(deputy, of_child(&relative.image, kin), relative.carried.of_child(), true)
         });
         self.members.insert(at, relative);
         self.members.push(born.map_err(MoveError::failed)?);

@@ -7,6 +7,7 @@ use checkpoint::image::{Backing, FdImage, FileKind, FilesImage, OpenFile, Proces
 use checkpoint::inspect;
 use checkpoint::inspect::family::Family;
 use checkpoint::inspect::mapped_files::named_and_written;
+use checkpoint::inspect::pipes::identity;
 use homefs::{HandleKind, HomeView};
 use linux::bpf;
 use linux::bpf::files::Holder;
@@ -104,7 +105,7 @@ impl Home {
             let mut carried = Carried::default();
             let by_file = image.files.by_file();
             for (index, file) in image.files.files.iter_mut().enumerate() {
-                if moves(file) {
+                if moves(file) || file.kind == (FileKind::Pipe { internal: true }) {
                     continue;
                 }
                 let fds = numbers_of(&by_file[index]);
@@ -133,6 +134,31 @@ impl Home {
             all.push(carried);
         }
         Ok(all)
+    }
+}
+
+/// Leaves only those pipes internal that go along: those that lead from one process of the subtree to another. A single
+/// end may lead to a process that cannot be seen from here, and anybody may open a FIFO. A pipe of a process to itself
+/// carries little, and keeps its inode by staying.
+pub(super) fn choose_pipes(images: &mut [ProcessImage]) {
+    const INTERNAL: FileKind = FileKind::Pipe { internal: true };
+    let mut pipes = BTreeMap::<_, (BTreeSet<i32>, BTreeSet<i32>)>::new();
+    for image in images.iter() {
+        for file in
+            image.files.files.iter().filter(|file| file.kind == INTERNAL && !file.link.starts_with(b"/"))
+        {
+            let (holders, ends) = pipes.entry(identity(file)).or_default();
+            holders.insert(image.pid);
+            ends.insert(file.flags as i32 & libc::O_ACCMODE);
+        }
+    }
+    pipes.retain(|_, (holders, ends)| {
+        holders.len() > 1 && ends.contains(&libc::O_RDONLY) && ends.contains(&libc::O_WRONLY)
+    });
+    for file in
+        images.iter_mut().flat_map(|image| &mut image.files.files).filter(|file| file.kind == INTERNAL)
+    {
+        file.kind = FileKind::Pipe { internal: pipes.contains_key(&identity(file)) };
     }
 }
 

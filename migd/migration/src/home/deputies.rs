@@ -41,7 +41,12 @@ impl Home {
                 }
             };
             match event {
-                DeputyEvent::Signal(info) if serve::is_echo(&info, family) => member.deputy.resume()?,
+                DeputyEvent::Signal(info) if serve::is_echo(&info, family) => {
+                    member.deputy.resume()?;
+                    if let Err(error) = member.deputy.reap(&member.image) {
+                        tracing::debug!(pid, %error, "a deputy keeps its zombies");
+                    }
+                }
                 DeputyEvent::Signal(info) if member.is_own(&info) => member.deputy.resume()?,
                 DeputyEvent::Signal(info) => {
                     // A file may have changed before the signal, and the guest may look at it at once.
@@ -68,6 +73,7 @@ impl Home {
         };
         let member = &mut away.members[at];
         member.looked = Instant::now();
+        member.pass_settings(&away.host);
         let tids = member.deputy.threads_with_signals(THREADS_LIMIT);
         if tids.is_empty() || member.stopping.is_some() {
             return Ok(false);

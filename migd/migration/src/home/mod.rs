@@ -36,6 +36,7 @@ use super::inbox::{Inbox, Sender};
 use super::messages::control::{Fate, HomeEvent, HomeOrder, PulledFigures};
 use super::messages::control_socket::ControlServer;
 use super::messages::session::{ToHome, ToHost};
+use super::messages::settings::Setting;
 use super::move_error::MoveError;
 use super::preflight;
 use addresses::Addresses;
@@ -154,6 +155,26 @@ struct Member {
     looked: Instant,
     /// Until when the deputy retains its memory, as it was when the process left.
     kept_until: Option<Instant>,
+    /// The deputy's settings when they were last looked at.
+    settings: Vec<Setting>,
+}
+
+impl Member {
+    /// A process whose deputy was just parked, and retains no memory.
+    fn new(deputy: Deputy, image: ProcessImage, carried: carry::Carried, born: bool) -> Member {
+        let (stopping, settings) = (image.signals.stopped_by, Setting::all_of(deputy.pid()));
+        Member {
+            deputy,
+            image,
+            carried,
+            born,
+            stopping,
+            continued: false,
+            looked: Instant::now(),
+            kept_until: None,
+            settings,
+        }
+    }
 }
 
 impl Away {
@@ -213,6 +234,7 @@ pub(super) struct Home {
 pub fn main(args: HomeArgs) -> anyhow::Result<()> {
     // Each move needs the meaning of the flags of mappings, and learning it takes some milliseconds.
     std::thread::Builder::new().name("flags".into()).spawn(vm_flags::prepare)?;
+    homefs::keep_digests_in(crate::files::digests(&args.control));
     let inbox = Inbox::new()?;
     let sender = inbox.sender();
     let orders = inbox.sender();

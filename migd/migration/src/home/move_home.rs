@@ -390,6 +390,14 @@ impl Homewards {
         if let Some(error) = died {
             return Err(error);
         }
+        // A group can be joined once its leader has made it.
+        for leaders in [true, false] {
+            for (frozen, image) in self.frozen.iter_mut().zip(images) {
+                if frozen.born && leaders == (image.pgid == image.pid) {
+                    births::relate(&mut frozen.tracee, image.pgid, image.sid);
+                }
+            }
+        }
         for (frozen, image) in self.frozen.iter_mut().zip(images) {
             self.family.extend(image.zombies.iter().map(|zombie| zombie.pid));
             births::leave_zombies(&mut frozen.tracee, &image.zombies).map_err(MoveError::failed)?;
@@ -427,8 +435,8 @@ impl Homewards {
         stream: &mut StreamReader<ImageReader>,
     ) -> Result<(), MoveError> {
         let mut shared = BTreeMap::new();
-        let tables = || images.iter().map(|image| &image.files);
-        let mut pipes = Pipes::make(tables()).map_err(MoveError::failed)?;
+        let mut pipes = Pipes::make(images.iter().map(|image| (&image.files, image.creds.owner())))
+            .map_err(MoveError::failed)?;
         for Frozen { tracee, image, carried, .. } in &mut self.frozen {
             // The old sockets have the addresses that the new ones are to have. A file that was locked may be open under the
             // number of one.
@@ -436,8 +444,11 @@ impl Homewards {
                 tracee.syscall(0, libc::SYS_close, [fd as u64, 0, 0, 0, 0, 0])?;
             }
         }
-        let sockets = MovingSockets::make(tables(), restore::Site::Home(&*home.addresses))
-            .map_err(MoveError::failed)?;
+        let sockets = MovingSockets::make(
+            images.iter().map(|image| &image.files),
+            restore::Site::Home(&*home.addresses),
+        )
+        .map_err(MoveError::failed)?;
         let objects = Objects::receive_with(stream, &mut |image| self.objects.give(image));
         let objects = objects.map_err(MoveError::failed)?;
         let mut next = Some(0);
@@ -472,7 +483,7 @@ struct Files<'a> {
     parent: Option<i32>,
     /// Files that were made here and that several deputies share, by the image's numbers.
     shared: &'a mut BTreeMap<u32, OwnedFd>,
-    /// Pipes that the processes have made away from home.
+    /// Pipes that the processes have among themselves.
     pipes: &'a mut Pipes,
     /// Sockets that go along.
     sockets: &'a MovingSockets,
@@ -650,12 +661,10 @@ fn is_own_cont(info: &SigInfo, continued: &mut bool) -> bool {
 /// Parks a deputy again whose guest does not come home after all.
 fn park(frozen: Frozen) -> Option<Member> {
     let Frozen { mut tracee, image, carried, born, queued, filled, .. } = frozen;
-    let stopping = image.signals.stopped_by;
     let told = |error: &TraceeError| tracing::error!(%error, "the deputy could not be parked again");
     keep_signals(&mut tracee, &image, queued, filled).inspect_err(told).ok()?;
     let deputy = Deputy::park_again(tracee, &image).inspect_err(told).ok()?;
-    let (continued, looked, kept_until) = (false, Instant::now(), None);
-    Some(Member { deputy, image, carried, born, stopping, continued, looked, kept_until })
+    Some(Member::new(deputy, image, carried, born))
 }
 
 /// Puts the signals that the deputy had caught back into it. A deputy that was filled also has the signals

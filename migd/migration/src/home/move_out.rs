@@ -389,16 +389,9 @@ impl Out {
                 None => Deputy::park(tracee, image),
             };
             match parked {
-                Ok(deputy) => self.members.push(Member {
-                    born: false,
-                    deputy,
-                    image: image.clone(),
-                    carried,
-                    stopping: image.signals.stopped_by,
-                    continued: false,
-                    looked: Instant::now(),
-                    kept_until,
-                }),
+                Ok(deputy) => self
+                    .members
+                    .push(Member { kept_until, ..Member::new(deputy, image.clone(), carried, false) }),
                 Err(error) => {
                     // The process was killed just now, and its guest goes with it.
                     self.host.kill_guest(Some(image.pid));
@@ -425,6 +418,11 @@ impl SourceNode for FromHome<'_> {
 
     fn works_where_shown(&self) -> bool {
         self.home.view.as_ref().is_some_and(|view| view.works_where_shown(self.home.args.pid))
+    }
+
+    fn translate(&mut self, tree: &mut FrozenTree, images: &mut [ProcessImage]) -> Result<(), MoveError> {
+        super::carry::choose_pipes(images);
+        tree.read_pipes(images).map_err(|error| MoveError::while_("reading its pipes", error))
     }
 
     fn name_files(&mut self, images: &mut [ProcessImage], objects: &mut [Object]) -> Result<(), MoveError> {

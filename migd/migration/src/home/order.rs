@@ -21,6 +21,9 @@ impl Home {
         let to = target.as_ref().map_or(self.args.name.clone(), |node| node.name.clone());
         self.limit = Limit::new(id, limit, &self.called_off);
         let started = Instant::now();
+        if let Place::Away(away) = &mut self.place {
+            away.members.iter_mut().for_each(|member| member.pass_settings(&away.host));
+        }
         let result = match (&self.place, target) {
             // The move was called off, or its time was over, before its turn had come.
             _ if self.limit.check().is_err() => self.limit.check().map(|()| MoveFigures::default()),

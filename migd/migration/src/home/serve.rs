@@ -4,6 +4,7 @@ use super::peer::Host;
 use super::{Event, Home, Member, Place, notice};
 use crate::messages::control::{Fate, HomeEvent, HomeOrder};
 use crate::messages::session::{ToHome, ToHost};
+use crate::messages::settings::Setting;
 use crate::sandbox::HouseEvent;
 use api::move_options::Manner;
 use checkpoint::deputy::{Deputy, End, SigInfo, signal_number};
@@ -63,6 +64,13 @@ impl Home {
             ToHome::Executes { pid } => {
                 if let Some(member) = away.member(pid) {
                     member.born = true;
+                }
+            }
+            ToHome::Appears { pid, appearance } => {
+                if let Some(member) = away.member(pid).filter(|member| member.born)
+                    && let Err(error) = member.deputy.appear_as(&appearance, &member.image)
+                {
+                    tracing::debug!(pid, %error, "a deputy keeps its old name");
                 }
             }
             ToHome::Born { kins } => self.born(&kins),
@@ -179,6 +187,16 @@ impl Member {
             self.deputy.resume()?;
         }
         Ok(())
+    }
+
+    /// Gives the guest the settings that somebody at home has changed of the deputy.
+    pub(super) fn pass_settings(&mut self, host: &Host) {
+        let pid = self.deputy.pid();
+        let before = std::mem::replace(&mut self.settings, Setting::all_of(pid));
+        for setting in self.settings.iter().filter(|setting| !before.contains(setting)) {
+            // If the host is lost, its link tells that.
+            let _ = host.tell(&ToHost::Set { pid, setting: setting.clone() });
+        }
     }
 
     /// Stops the guest of a deputy that was stopped by somebody at home, and not by us for its guest.

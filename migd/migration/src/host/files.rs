@@ -13,6 +13,7 @@ use checkpoint::restore::{open_program, set_program};
 use checkpoint::tracee::{Call, Tracee};
 use homefs;
 use linux::proc::link;
+use linux::proc::status::Owner;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStringExt;
 
@@ -78,7 +79,8 @@ impl Opened {
         let is_taken = |fd: &FdImage| [orders_at(), program_at()].contains(&fd.fd);
         let late: BTreeSet<u32> = files.fds.iter().filter(|fd| is_taken(fd)).map(|fd| fd.file).collect();
         files.fds.retain(|fd| !late.contains(&fd.file));
-        take(house, tracee, &files, &BTreeSet::from([orders_at()]))?;
+        // Pipes are not among the files that go ahead, so none needs an owner.
+        take(house, tracee, &files, Owner::default(), &BTreeSet::from([orders_at()]))?;
         // Closing a file that is written asks home each time, which must not happen in the freeze.
         house.let_go().context("letting go of its files")?;
         self.files = files;
@@ -100,6 +102,7 @@ impl Opened {
         house: &mut GuestHouse,
         tracee: &mut Tracee,
         files: &FilesImage,
+        owner: Owner,
         program: &[u8],
     ) -> anyhow::Result<Program> {
         let is_free = files.fds.iter().all(|fd| fd.fd != program_at());
@@ -116,7 +119,7 @@ impl Opened {
         keep.extend(matches!(program, Program::Open(_)).then_some(program_at()));
         let mut rest = files.clone();
         rest.fds.retain(|fd| !is_there(fd));
-        take(house, tracee, &rest, &keep)?;
+        take(house, tracee, &rest, owner, &keep)?;
         let moved = there.iter().filter(|(pos, index)| *pos != files.files[*index].pos);
         let first = files.first_fds();
         let seek = |&(_, index): &(u64, usize)| {
@@ -191,11 +194,12 @@ fn take(
     house: &mut GuestHouse,
     tracee: &mut Tracee,
     files: &FilesImage,
+    owner: Owner,
     keep: &BTreeSet<i32>,
 ) -> anyhow::Result<()> {
     let made: Vec<usize> = files_to_open(files).collect();
     let numbers =
-        if made.is_empty() { Vec::new() } else { house.open(files).context("opening its files")? };
+        if made.is_empty() { Vec::new() } else { house.open(files, owner).context("opening its files")? };
     if numbers.len() != made.len() || files.fds.iter().any(|fd| fd.fd < 0) {
         bail!("the image is not consistent: its files");
     }

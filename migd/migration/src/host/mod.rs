@@ -6,6 +6,7 @@
 //! The main thread owns ptrace. The link has two threads, the home file system has its readers, and the
 //! supervisor has its own. A thread that needs ptrace asks the main one.
 
+mod appearances;
 mod files;
 mod handles;
 mod listen;
@@ -16,8 +17,9 @@ mod retained_memory;
 mod send;
 mod serve;
 mod standing;
+mod wiring;
 
-use super::inbox::{Inbox, Sender};
+use super::inbox::Inbox;
 use super::messages::control::{HostEvent, HostOrder, PulledFigures};
 use super::messages::control_socket::ControlServer;
 use super::messages::session::{Step, StepKind, ToHome, ToHost, Welcome};
@@ -25,18 +27,18 @@ use super::room::Room;
 use super::sandbox::{GuestHouse, HouseEvent};
 use super::source::Leaving;
 use super::syscalls::{self, Supervisor};
-use super::transport::link::{Channel, Credits, ImageQueue, Link, LinkSink};
+use super::transport::link::Link;
 use super::transport::page_streams::arrivals::{self, Lanes};
 use crate::commit::{Order, Source, SourceEvent, Target, TargetEvent};
 use api::move_options::Manner;
 use checkpoint::dump::tree::FrozenTree;
-use checkpoint::image::{MmImage, codec};
+use checkpoint::image::MmImage;
 use checkpoint::live;
 use checkpoint::restore::NativeVdso;
 use checkpoint::restore::memory_holder::Keeper;
 use checkpoint::tracee::{Tracee, TraceeError};
 use cluster_key::ClusterKey;
-use homefs::{Hold, HostHooks, HostView, InterruptReply, Wire};
+use homefs::InterruptReply;
 use linux::userfaultfd::Tracking;
 use linux::wait;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
@@ -46,9 +48,9 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
+use wiring::{Sink, Wiring};
 
 /// A cut of the link that is no longer than this does no harm.
 pub const CUT_LIMIT: Duration = Duration::from_secs(10);
@@ -95,140 +97,8 @@ enum Event {
     WantsDeputies,
 }
 
-/// Everything that other threads need of a link.
-struct Wiring {
-    link: OnceLock<Link>,
-    view: OnceLock<Arc<HostView>>,
-    queue: Arc<ImageQueue>,
-    credits: Arc<Credits>,
-    /// The page streams.
-    lanes: Arc<Lanes>,
-    sender: Sender<Event>,
-    /// The guest is being frozen: interrupted calls end at once, and the freeze repairs them.
-    freezing: AtomicBool,
-    /// The guests have been let run.
-    released: AtomicBool,
-    /// The guests that home knows: their PIDs on this node and [`Guest::born`], by their PIDs at home.
-    guests: Mutex<HashMap<i32, (i32, bool)>>,
-    /// The guests' memory is followed in a move. To be read and changed while `guests` is locked.
-    leaving: AtomicBool,
-    /// The other processes of the house.
-    staff: Mutex<natives::Staff>,
-    /// A guest has mapped a file of home's here, in order to write it.
-    has_mapped: AtomicBool,
-    /// Some guests still miss a part of their memory.
-    lacks_memory: AtomicBool,
-    /// Threads that wait for an answer of home's, by the question's number.
-    questions: Mutex<HashMap<u64, mpsc::Sender<super::messages::session::Reply>>>,
-}
-
-struct Sink(Arc<Wiring>);
-
-impl LinkSink for Sink {
-    fn frame(&mut self, channel: Channel, body: Vec<u8>) {
-        match channel {
-            Channel::Home => {
-                if let Some(view) = self.0.view.get() {
-                    // The request that this answers may be gone, as the guest was killed.
-                    let _ = view.deliver(&body);
-                }
-            }
-            Channel::Image => self.0.queue.push(body),
-            Channel::Credit => self.0.credits.taken(&body),
-            Channel::Placed => self.0.credits.placed(&body),
-            Channel::Control => match codec::decode::<ToHost>(&body) {
-                Ok(message) => {
-                    self.0.view.get().inspect(|view| view.hear());
-                    self.control(message);
-                }
-                Err(error) => tracing::warn!(%error, "a message of home's is not understood"),
-            },
-            Channel::Alive => {}
-        }
-    }
-
-    fn lost(&mut self, why: String) {
-        self.0.queue.end(&why);
-        self.0.credits.end();
-        self.0.lanes.end(None, &why);
-        self.0.give_up_files();
-        lock(&self.0.questions).clear();
-        self.0.sender.push(Event::Lost(why));
-    }
-}
-
-impl Sink {
-    fn control(&mut self, message: ToHost) {
-        match message {
-            ToHost::Answer { id, reply } => {
-                if let Some(waiter) = lock(&self.0.questions).remove(&id) {
-                    let _ = waiter.send(reply);
-                }
-            }
-            message => {
-                if let ToHost::Move(Step { kind: StepKind::Abort { why }, epoch }) = &message {
-                    self.0.queue.end(why);
-                    self.0.credits.end();
-                    self.0.lanes.end(Some(*epoch), why);
-                    self.0.give_up_files();
-                }
-                self.0.sender.push(Event::Message(message));
-            }
-        }
-    }
-}
-
-impl Wiring {
-    /// Ends the home file system's service if home answers no more while guests are built. The thread that
-    /// builds them may wait for a page of a file, in its own write to a guest's memory, which no signal ends.
-    /// Guests that run just stand still, and are left alone.
-    fn give_up_files(&self) {
-        if !self.released.load(Ordering::Acquire)
-            && let Some(view) = self.view.get()
-        {
-            view.stop();
-        }
-    }
-}
-
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-impl Wire for Wiring {
-    fn send(&self, frame: &[u8]) -> io::Result<()> {
-        let link = self.link.get().ok_or(io::ErrorKind::NotConnected)?;
-        link.send(Channel::Home, frame.to_vec())
-    }
-}
-
-impl HostHooks for Wiring {
-    fn interrupted(&self, tid: i32, reply: InterruptReply) {
-        if self.freezing.load(Ordering::Acquire) {
-            reply.interrupted();
-        } else {
-            self.sender.push(Event::Interrupted(tid, reply));
-        }
-    }
-
-    fn may_remember(&self) -> bool {
-        self.released.load(Ordering::Acquire)
-    }
-
-    fn may_hold(&self, tid: i32) -> Hold {
-        // In execve(2), a thread cannot be seized before it has the answer (`cred_guard_mutex`, fs/exec.c).
-        let executes = || {
-            let call = linux::proc::call_of(tid);
-            call.is_none_or(|(number, _)| matches!(number, libc::SYS_execve | libc::SYS_execveat))
-        };
-        if !self.released.load(Ordering::Acquire) || executes() {
-            return Hold::No;
-        }
-        match self.freezing.load(Ordering::Acquire) && self.is_guest(tid) {
-            true => Hold::Later,
-            false => Hold::Yes,
-        }
-    }
 }
 
 /// A process of the subtree that runs here.
@@ -269,6 +139,8 @@ struct Host {
     guests: Vec<Guest>,
     /// The other guests, by their PIDs on this node.
     natives: HashMap<i32, natives::Native>,
+    /// The appearances that home knows, by PIDs on this node.
+    appearances: HashMap<i32, appearances::Told>,
     /// CPU time that was told of children that have ended, by their parents' PIDs at home, ms.
     told_ms: HashMap<i32, u64>,
     /// Natives for which home has made deputies, by their PIDs there. They are taken in when no move is under way.
@@ -328,6 +200,7 @@ enum Next {
 
 /// Runs the host shepherd until its work is done.
 pub fn main(args: HostArgs) -> anyhow::Result<()> {
+    homefs::keep_digests_in(crate::files::digests(&args.control));
     let inbox = Inbox::new()?;
     // A guest's thread stops for a moment at each stat(2), which is to cause no SIGCHLD.
     wait::hear_ends_only()?;
@@ -375,6 +248,7 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
         guests: Vec::new(),
         natives: HashMap::new(),
         told_ms: HashMap::new(),
+        appearances: HashMap::new(),
         new_deputies: Vec::new(),
         supervisors: Vec::new(),
         released: false,
@@ -470,6 +344,7 @@ impl Host {
             Event::Message(ToHost::Move(step)) => return self.step(step),
             Event::Message(ToHost::Signal { pid, tid, info }) => self.pass_signal(pid, tid, &info),
             Event::Message(ToHost::Kill { pid, signal }) => self.kill(pid, signal),
+            Event::Message(ToHost::Set { pid, setting }) => self.set(pid, &setting),
             Event::Message(ToHost::NothingKept) => self.forget_writes(),
             Event::Message(ToHost::HaveDeputies { pids }) => self.new_deputies.extend(pids),
             Event::Message(ToHost::Names { host, domain }) => {
@@ -542,12 +417,8 @@ impl Host {
     }
 
     fn tell(&self, message: &ToHome) {
-        let Some(link) = self.wiring.link.get() else { return };
-        match codec::encode(message) {
-            // A lost link is reported by the link itself.
-            Ok(body) => drop(link.send(Channel::Control, body)),
-            Err(error) => tracing::error!(%error, "a message could not be encoded"),
-        }
+        // A lost link is reported by the link itself.
+        let _ = self.wiring.tell(message);
     }
 
     fn reply(&self, epoch: u64, kind: StepKind) {

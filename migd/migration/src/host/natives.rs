@@ -33,6 +33,10 @@ pub(super) struct Staff {
     pub pids: BTreeSet<i32>,
     /// Their PIDs in the house.
     inside: BTreeSet<i32>,
+    /// Numbers at home of the groups and sessions in which the guests came, by their numbers in the house. Not every one of
+    /// home's can be made here.
+    groups: HashMap<i32, i32>,
+    sessions: HashMap<i32, i32>,
 }
 
 /// A native of which home has not heard, or for which it has made no deputy yet.
@@ -71,12 +75,17 @@ impl Found {
 }
 
 impl Staff {
-    /// The staff of a house in which only these guests are.
-    pub fn of(init: i32, guests: &[i32]) -> Staff {
+    /// The staff of a house in which only these guests are. `at_home`: their groups and sessions there.
+    pub fn of(init: i32, guests: &[i32], at_home: &HashMap<i32, (i32, i32)>) -> Staff {
         let pids: BTreeSet<i32> =
             tree::descendants(init).into_iter().filter(|pid| !guests.contains(pid)).collect();
         let inside = pids.iter().filter_map(|&pid| Status::read(pid).ok()?.inner_id()).collect();
-        Staff { init, pids, inside }
+        let both = |&pid: &i32| {
+            let kin = Found::of(pid)?.kin;
+            at_home.get(&kin.pid).map(|&(pgid, sid)| ((kin.pgid, pgid), (kin.sid, sid)))
+        };
+        let (groups, sessions) = guests.iter().filter_map(both).unzip();
+        Staff { init, pids, inside, groups, sessions }
     }
 }
 
@@ -93,6 +102,11 @@ impl Wiring {
     pub fn is_native(&self, tid: i32) -> bool {
         let pid = Status::read(tid).ok().and_then(|status| status.decimal("Tgid")).unwrap_or(0) as i32;
         self.is_guest(tid) && !lock(&self.guests).values().any(|&(ours, was_born)| ours == pid && !was_born)
+    }
+
+    /// Whether a group of the house stands for one that has another number at home.
+    pub fn is_stand_in(&self, group: i32) -> bool {
+        lock(&self.staff).groups.get(&group).is_some_and(|&at_home| at_home != group)
     }
 
     /// Lets a guest run another program here, and tells home. `false`: not now.
@@ -227,18 +241,10 @@ impl Host {
         Kin { ppid: if is_guest { kin.ppid } else { 0 }, pgid, sid, ..kin }
     }
 
-    /// The group and session at home of a native. A guest's group may have another number in the house, as not every
-    /// group of home can be made here.
+    /// The group and session at home of a native.
     pub(super) fn relation(&self, pgid: i32, sid: i32) -> (i32, i32) {
-        let of_guests = || {
-            self.guests.iter().filter_map(|guest| {
-                let found = Found::of(guest.pid)?.kin;
-                Some((found, *self.relations.get(&guest.inside)?))
-            })
-        };
-        let group = of_guests().find(|(found, _)| found.pgid == pgid).map_or(pgid, |(_, home)| home.0);
-        let session = of_guests().find(|(found, _)| found.sid == sid).map_or(sid, |(_, home)| home.1);
-        (group, session)
+        let staff = lock(&self.wiring.staff);
+        (*staff.groups.get(&pgid).unwrap_or(&pgid), *staff.sessions.get(&sid).unwrap_or(&sid))
     }
 
     /// The figures of each guest, with those of the natives that descend from it. Before them stand its PIDs at home and
@@ -304,6 +310,7 @@ impl Host {
             let status = 0;
             self.tell(&ToHome::Event(crate::sandbox::HouseEvent::Ended { pid, status }));
         }
+        self.tell_appearances();
         self.tell_daemon("running");
     }
 }

@@ -172,7 +172,8 @@ impl Host {
             .filter_map(|built| Some((built.inside, (built.tracee.pid(), *deputies.get(&built.inside)?))));
         lock(&self.wiring.guests).extend(known);
         self.wiring.leaving.store(false, Ordering::Release);
-        *lock(&self.wiring.staff) = Staff::of(self.house.as_ref().map_or(0, GuestHouse::init), &pids);
+        *lock(&self.wiring.staff) =
+            Staff::of(self.house.as_ref().map_or(0, GuestHouse::init), &pids, &self.relations);
         self.supervisors.clear();
         // All supervisors listen before the first guest can make a call.
         for built in &mut self.built {

@@ -6,7 +6,6 @@ use crate::preflight::Usage;
 use crate::sandbox::HouseEvent;
 use crate::syscalls::{LockRequest, SupervisorHooks};
 use checkpoint::deputy::{self, SigInfo};
-use checkpoint::image::codec;
 use checkpoint::tracee::{Tracee, TraceeError, restart};
 use homefs::InterruptReply;
 use linux::ptrace::{self, Stop};
@@ -74,6 +73,7 @@ impl Host {
         self.last_stat = Instant::now();
         if self.released {
             self.tell_natives(false);
+            self.tell_appearances();
         }
         let mut stopped = Vec::new();
         for (inside, pid, top, usage) in self.usage_of_all() {
@@ -141,12 +141,6 @@ struct Hooks {
 }
 
 impl Hooks {
-    fn tell(&self, message: &ToHome) -> io::Result<()> {
-        let link = self.wiring.link.get().ok_or(io::ErrorKind::NotConnected)?;
-        let body = codec::encode(message).map_err(io::Error::other)?;
-        link.send(super::Channel::Control, body)
-    }
-
     /// The guest in whose name home is asked. Home does not know every guest that was born away.
     fn asker(&self) -> i32 {
         let guests = lock(&self.wiring.guests);
@@ -161,7 +155,7 @@ impl SupervisorHooks for Hooks {
         let id = SERIAL.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = mpsc::channel();
         lock(&self.wiring.questions).insert(id, sender);
-        let asked = self.tell(&ToHome::Ask { pid: self.asker(), id, question });
+        let asked = self.wiring.tell(&ToHome::Ask { pid: self.asker(), id, question });
         let reply = asked.and_then(|()| {
             receiver.recv_timeout(ANSWER_LIMIT).map_err(|_| io::Error::from(io::ErrorKind::TimedOut))
         });
@@ -197,6 +191,10 @@ impl SupervisorHooks for Hooks {
         self.wiring.is_relative(pid)
     }
 
+    fn is_stand_in(&self, group: i32) -> bool {
+        self.wiring.is_stand_in(group)
+    }
+
     fn pid_here(&self, pid: i32) -> Option<i32> {
         self.wiring.pid_here(pid)
     }
@@ -206,7 +204,7 @@ impl SupervisorHooks for Hooks {
     }
 
     fn may_execute(&self, tid: i32) -> bool {
-        self.wiring.may_execute(tid, |pid| self.tell(&ToHome::Executes { pid }).is_ok())
+        self.wiring.may_execute(tid, |pid| self.wiring.tell(&ToHome::Executes { pid }).is_ok())
     }
 
     fn has_all_memory(&self) -> bool {
@@ -218,6 +216,6 @@ impl SupervisorHooks for Hooks {
     }
 
     fn retreat(&self, reason: String) {
-        let _ = self.tell(&ToHome::Retreat { reason });
+        let _ = self.wiring.tell(&ToHome::Retreat { reason });
     }
 }

@@ -65,6 +65,12 @@ impl Coming {
             // The filter lets calls through only from where the stub was.
             tracee.suspend_filters().context("suspending the filter")?;
         }
-        std::mem::take(&mut self.opened).complete(house, tracee, &image.files, &image.mm.exe)
+        std::mem::take(&mut self.opened).complete(
+            house,
+            tracee,
+            &image.files,
+            image.creds.owner(),
+            &image.mm.exe,
+        )
     }
 }

@@ -4,3 +4,4 @@ pub mod control;
 pub mod control_socket;
 pub mod rounds;
 pub mod session;
+pub mod settings;

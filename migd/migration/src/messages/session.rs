@@ -68,6 +68,13 @@ pub enum ToHost {
         /// Their PIDs, which are the same everywhere.
         pids: Vec<i32>,
     },
+    /// Somebody at home has changed a setting of a deputy.
+    Set {
+        /// PID at home of the guest.
+        pid: i32,
+        /// The new setting.
+        setting: super::settings::Setting,
+    },
     /// The answer to a [`ToHome::Ask`].
     Answer {
         /// The question's number.
@@ -118,6 +125,13 @@ pub enum ToHome {
     Executes {
         /// PID at home of the guest.
         pid: i32,
+    },
+    /// A guest that was born away, or has begun a program there, looks different from its deputy.
+    Appears {
+        /// PID at home of the guest.
+        pid: i32,
+        /// Its name, command line, group and session.
+        appearance: checkpoint::deputy::Appearance,
     },
     /// A guest needs something that it can have only at home. All guests go there.
     Retreat {

@@ -13,6 +13,7 @@ use checkpoint::restore::pipes::Pipes;
 use checkpoint::restore::{MovingSockets, Reserved, Site};
 use homefs;
 use linux::close_range::{close_range, place};
+use linux::proc::status::Owner;
 use linux::{fd, socket, socket_address};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl, open};
@@ -76,7 +77,8 @@ pub fn open_shared(members: &[Member], sources: Sources<'_>, base: i32) -> Resul
     let mut given = Given { of: vec![BTreeMap::new(); members.len()], own: Vec::new() };
     let mut known: BTreeMap<u32, i32> = BTreeMap::new();
     // The two ends of a pipe, or of a pair of sockets, have something in common as well.
-    let mut streams = Streams::make(members.iter().map(|member| &member.files), sources.setup)?;
+    let mut streams =
+        Streams::make(members.iter().map(|member| (&member.files, member.owner)), sources.setup)?;
     for (who, member) in members.iter().enumerate() {
         for (index, file) in member.files.files.iter().enumerate() {
             let is_stream = is_stream(file);
@@ -135,10 +137,13 @@ impl Reserved for SocketFiles<'_> {
 }
 
 impl Streams {
-    fn make<'a>(tables: impl Iterator<Item = &'a FilesImage> + Clone, setup: &Setup) -> Result<Streams> {
+    fn make<'a>(
+        tables: impl Iterator<Item = (&'a FilesImage, Owner)> + Clone,
+        setup: &Setup,
+    ) -> Result<Streams> {
         let files = SocketFiles { setup, failure: Cell::new(Ok(())) };
-        let sockets =
-            MovingSockets::make(tables.clone(), Site::Host(&files)).context("making the sockets")?;
+        let sockets = MovingSockets::make(tables.clone().map(|(table, _)| table), Site::Host(&files))
+            .context("making the sockets")?;
         files.failure.get().context("binding a socket to its file")?;
         Ok(Streams { pipes: Pipes::make(tables).context("making the pipes")?, sockets })
     }
@@ -187,11 +192,11 @@ pub fn to_open(files: &FilesImage) -> impl Iterator<Item = usize> {
 }
 
 /// Opens all files of a process in this one.
-pub fn open_all(files: &FilesImage, setup: &Setup, objects: &Objects) -> Result<Vec<OwnedFd>> {
+pub fn open_all(files: &FilesImage, owner: Owner, setup: &Setup, objects: &Objects) -> Result<Vec<OwnedFd>> {
     let objects = objects.iter().map(|(key, file)| (*key, file.as_raw_fd())).collect();
     let with_names = have_names([files]);
     let sources = Sources { setup, objects: &objects, with_names };
-    let mut streams = Streams::make(std::iter::once(files), setup)?;
+    let mut streams = Streams::make(std::iter::once((files, owner)), setup)?;
     let others: Vec<usize> = to_open(files).filter(|&index| !is_stream(&files.files[index])).collect();
     let mut others = open_many(files, &others, sources)?.into_iter();
     let open = |index: usize| match is_stream(&files.files[index]) {

@@ -6,6 +6,7 @@ use super::protocol::{self, Command, HouseEvent, Kin, Member, Report, Setup, Spa
 use checkpoint::image::objects::ObjectKey;
 use checkpoint::image::{FileKind, FilesImage, OpenFile, ProcessImage};
 use homefs::HostView;
+use linux::proc::status::Owner;
 use linux::{ptrace, wait};
 use std::collections::{HashMap, VecDeque};
 use std::fs;
@@ -266,9 +267,9 @@ impl GuestHouse {
 
     /// Has PID 1 open the files of such a guest, until [`GuestHouse::let_go`]. Returns PID 1's number of each
     /// file that [`super::files_to_open`] gives.
-    pub fn open(&mut self, files: &FilesImage) -> Result<Vec<i32>, HouseError> {
+    pub fn open(&mut self, files: &FilesImage, owner: Owner) -> Result<Vec<i32>, HouseError> {
         self.opening(std::iter::once(files), |house| {
-            house.ask(&Command::Open(files.clone()), SPAWN_LIMIT)?.numbers()
+            house.ask(&Command::Open(files.clone(), owner), SPAWN_LIMIT)?.numbers()
         })
     }
 

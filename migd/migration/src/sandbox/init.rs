@@ -203,8 +203,8 @@ impl<'a> Init<'a> {
                     self.tell_ends(ends)?;
                 }
             }
-            Ok(Some(Command::Open(wanted))) => {
-                let opened = files::open_all(&wanted, self.setup, &self.objects).map(|opened| {
+            Ok(Some(Command::Open(wanted, owner))) => {
+                let opened = files::open_all(&wanted, owner, self.setup, &self.objects).map(|opened| {
                     self.opened = opened;
                     Report::Open(self.opened.iter().map(AsRawFd::as_raw_fd).collect())
                 });

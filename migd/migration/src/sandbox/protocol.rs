@@ -24,6 +24,7 @@ use checkpoint::image::objects::ObjectKey;
 use checkpoint::image::{FilesImage, ProcessImage, ZombieImage};
 use homefs;
 use linux::fd;
+use linux::proc::status::Owner;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -103,6 +104,8 @@ pub struct Member {
     pub zombies: Vec<ZombieImage>,
     /// The guest's descriptors.
     pub files: FilesImage,
+    /// The owner of the guest's pipes.
+    pub owner: Owner,
 }
 
 impl Member {
@@ -115,6 +118,7 @@ impl Member {
             sid: image.sid,
             zombies: image.zombies.clone(),
             files: image.files.clone(),
+            owner: image.creds.owner(),
         }
     }
 }
@@ -168,7 +172,7 @@ pub enum Command {
         pid: i32,
     },
     /// Open the files of such a guest, which takes them from PID 1.
-    Open(FilesImage),
+    Open(FilesImage, Owner),
     /// Close the objects, and the files that PID 1 has opened: the guests have what they need of them.
     LetGo,
     /// Begin to write back mapped files: the guests are built, and write into some.
@@ -331,7 +335,7 @@ mod tests {
     fn messages_arrive_and_an_end_is_told() {
         let (a, b) = UnixStream::pair().expect("a pair");
         let files = FilesImage::default();
-        let member = Member { pid: 77, ppid: 0, pgid: 77, sid: 1, zombies: Vec::new(), files };
+        let member = Member { pid: 77, ppid: 0, pgid: 77, sid: 1, zombies: Vec::new(), files, owner: (7, 8) };
         let command = Command::Spawn(Spawn { members: vec![member] });
         send(&a, &command).expect("sends");
         assert_eq!(receive(&b, None).expect("receives"), Some(command));

@@ -71,7 +71,7 @@ pub const FEATURES: &[Feature] = &[
         "pipes: packets, sizes, several readers and writers; FIFOs in every mode",
         Yes("checkpoint/tests/roundtrip/pipes.rs", "fifos_in_every_mode"),
         Same,
-        "migckpt: a FIFO to a process outside is refused; with migrate they stay at home",
+        "migckpt: a FIFO to a process outside is refused; with migrate FIFOs, and pipes to other processes, stay at home",
     ),
     (
         "locks: flock, open file description locks",

@@ -32,7 +32,7 @@ pub const FEATURES: &[Feature] = &[
         "shared writable file mappings that others map too, or have open to be written",
         Yes(OBJECTS, "files_mapped_shared"),
         Refused("checkpoint/src/inspect/mapped_files.rs", "a file mapped shared and writable, which"),
-        "looked at when it moves, not while it is away",
+        "while the job is away, a process that opens the file for writing waits until the job is home",
     ),
     (
         "memfd: seals, modes, holes, descriptors and mappings",

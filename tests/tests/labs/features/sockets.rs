@@ -12,14 +12,14 @@ pub const FEATURES: &[Feature] = &[
     (
         "other Unix sockets between processes of the image, with what is in their queues",
         Yes(SOCKETS, "pairs_of_a_tree"),
-        Refused(DESCRIBE, "Unix {kind} socket"),
-        "SO_PEERCRED stays; not a connection that waits to be accepted and has data in it",
+        Yes("tests/tests/labs/staying.rs", "pools_managers_and_databases_begin_away_and_go_along"),
+        "migckpt: SO_PEERCRED stays; not a connection that waits to be accepted and has data in it",
     ),
     (
         "Unix sockets: named, abstract, hidden, listening with a backlog, datagrams of senders that are gone",
         Yes(SOCKETS, "names_and_connections"),
-        Refused(DESCRIBE, "Unix {kind} socket"),
-        "",
+        Yes("tests/tests/labs/unix_sockets.rs", "sockets_with_names_are_made_and_go_along"),
+        "with migrate a client at home brings the job home",
     ),
     (
         "descriptors and credentials in flight",

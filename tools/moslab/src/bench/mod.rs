@@ -1,14 +1,12 @@
 //! `moslab bench`: the cost of a live move, against a raw copy of the same number of bytes over the same link in the
 //! same run.
 //!
-//! The benchmark starts two nodes (three for [`Topic::Balancer`] and [`Topic::Shares`], which look at jobs and not moves). Each file of
+//! The benchmark starts two nodes (three for the topics that look at the balancer). Each file of
 //! [`measures`] starts victims ([`subject`]), moves them, and compares. No figure rests on the mover's word alone: the
 //! freeze is measured by the victim's own clock ([`record`]), the total by the client that asks for the move
 //! ([`cluster`]), and CPU time and memory by the kernel ([`observe`]). A victim that finds its memory changed at its
 //! end makes the run fail. The results are medians of several runs. A busy machine slows the raw copy as well, so the
 //! ratios are what to compare.
-//!
-//! Moves go out to node 2 only. A way home is part of [`Topic::Revisit`], and is not timed.
 
 mod cluster;
 mod measures;
@@ -25,6 +23,7 @@ mod stats;
 mod subject;
 mod table;
 mod victim;
+mod worker;
 
 pub use raw::{RawReceive, RawSend, raw_receive, raw_send};
 pub use start::{StartTime, start_time};
@@ -72,12 +71,16 @@ pub struct BenchArgs {
     /// Rate of the slow link, as `tc` takes it
     #[arg(long, value_name = "RATE", default_value = "100mbit")]
     bandwidth: String,
+    /// A folder with sources that `make` builds, for `spread`; tests/setup puts Lua's into target/programs/lua
+    #[arg(long, value_name = "DIR")]
+    package: Option<std::path::PathBuf>,
 }
 
 /// Runs the benchmark.
 pub fn main(arguments: &BenchArgs) -> Result<u8> {
     let place = Place::new(&arguments.name)?;
     let plan = Plan::new(arguments.short, arguments.repeat, arguments.sizes.clone(), arguments.rates.clone());
+    let plan = Plan { package: arguments.package.clone(), ..plan };
     let topics: Vec<Topic> = Topic::value_variants()
         .iter()
         .copied()
@@ -85,11 +88,13 @@ pub fn main(arguments: &BenchArgs) -> Result<u8> {
         .collect();
     let (slow, fast): (Vec<Topic>, Vec<Topic>) = topics.into_iter().partition(|topic| topic.on_slow_link());
     let (more, fast): (Vec<Topic>, Vec<Topic>) = fast.into_iter().partition(|topic| topic.nodes() > 2);
+    let (limited, more): (Vec<Topic>, Vec<Topic>) = more.into_iter().partition(|topic| topic.has_own_cpus());
     let mut results = Results { short: plan.short, repeat: plan.repeat, ..Results::default() };
     let mut labs = Labs { place: &place, signals: Some(lifecycle::catch_ending_signals()?) };
     labs.run(&plan, &fast, arguments.network.as_deref(), &mut results)?;
     labs.run(&plan, &slow, Some(&arguments.bandwidth), &mut results)?;
     labs.run(&plan, &more, arguments.network.as_deref(), &mut results)?;
+    labs.run(&plan, &limited, arguments.network.as_deref(), &mut results)?;
     if arguments.json {
         println!("{}", serde_json::to_string_pretty(&results)?);
     } else {
@@ -119,7 +124,7 @@ impl Labs<'_> {
         }
         let wishes = Wishes {
             nodes: topics.iter().map(|topic| topic.nodes()).max().unwrap_or(2),
-            cpus_per_node: vec![0.0],
+            cpus_per_node: vec![if topics[0].has_own_cpus() { plan::cpus_of_a_node() } else { 0.0 }],
             bandwidth: bandwidth.map(str::to_string),
             ..Wishes::default()
         };

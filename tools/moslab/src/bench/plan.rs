@@ -35,6 +35,12 @@ pub enum Topic {
     Balancer,
     /// Jobs on a busy home with idle nodes beside it: where they run
     Shares,
+    /// Jobs of several processes, and with mapped files: starting programs, pipes, freezes
+    Families,
+    /// Work on home's files, away against at home
+    Files,
+    /// A build and a dozen jobs on three nodes, against one node
+    Spread,
 }
 
 impl Topic {
@@ -45,7 +51,12 @@ impl Topic {
 
     /// Number of nodes that the topic needs.
     pub fn nodes(self) -> u32 {
-        if matches!(self, Topic::Balancer | Topic::Shares) { 3 } else { 2 }
+        if matches!(self, Topic::Balancer | Topic::Shares | Topic::Spread) { 3 } else { 2 }
+    }
+
+    /// Whether each node of the topic's lab has a share of the CPUs for itself.
+    pub fn has_own_cpus(self) -> bool {
+        matches!(self, Topic::Shares | Topic::Spread)
     }
 
     /// Whether the topic is measured in the lab with slow links.
@@ -71,6 +82,8 @@ pub struct Plan {
     pub heap_mib: u64,
     /// Size of the victim that moves over the slow link, MiB.
     pub link_mib: u64,
+    /// The folder of a package that `make` builds.
+    pub package: Option<std::path::PathBuf>,
 }
 
 impl Plan {
@@ -90,8 +103,14 @@ impl Plan {
             size_mib,
             heap_mib,
             link_mib,
+            package: None,
         }
     }
+}
+
+/// The CPUs of a node that has its own: one, or as much as leaves a fourth share for the daemons and the links.
+pub fn cpus_of_a_node() -> f64 {
+    (std::thread::available_parallelism().map_or(1, usize::from) as f64 / 4.0).min(1.0)
 }
 
 /// The reason why the machine has too little memory for a victim of this size; `None`: it has enough.

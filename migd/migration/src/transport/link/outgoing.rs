@@ -20,6 +20,8 @@ pub const ALIVE_EVERY: Duration = Duration::from_millis(500);
 const MOST_WAITING: usize = 64;
 /// How much the link's own thread writes at once, bytes.
 const AT_ONCE: usize = 512 << 10;
+/// Largest frame that is joined with its header, bytes.
+const SMALL: usize = 4096;
 /// How long to wait for the peer's last words when nothing more can be sent.
 const LAST_WORDS_LIMIT: Duration = Duration::from_secs(2);
 
@@ -107,7 +109,11 @@ impl Outgoing {
         let mut tls = self.tls.lock().unwrap_or_else(PoisonError::into_inner);
         let frame = [&header_of(*channel, body)[..], body];
         let mut writer = tls.writer();
-        frame.iter().try_for_each(|part| writer.write_all(part))?;
+        // Each write makes a record of its own, which costs more than to copy a small frame.
+        match body.len() <= SMALL {
+            true => writer.write_all(&frame.concat())?,
+            false => frame.iter().try_for_each(|part| writer.write_all(part))?,
+        }
         while tls.wants_write() {
             tls.write_tls(bytes)?;
         }

@@ -8,7 +8,7 @@
 
 use super::super::cluster::Cluster;
 use super::super::plan::Topic;
-use super::super::results::{Measure, Missing, Row};
+use super::super::results::{Measure, Row};
 use super::super::stats;
 use super::Session;
 use anyhow::{Context, Result, bail};
@@ -107,9 +107,7 @@ pub fn measure(session: &Session<'_>) -> Result<Measure> {
     let _busy = Busy::start(session.cluster, LOOPS)?;
     for kind in &KINDS {
         if !has(session, kind.needs)? {
-            let reason = format!("there is no {}", kind.needs);
-            let missing = Missing { measure: Topic::Balancer, subject: kind.name.into(), reason };
-            session.skipped.borrow_mut().push(missing);
+            session.skip(Topic::Balancer, kind.name, format!("there is no {}", kind.needs));
             continue;
         }
         eprintln!("moslab: balancer: {}, {} times", kind.name, session.plan.repeat);
@@ -141,7 +139,7 @@ pub fn measure(session: &Session<'_>) -> Result<Measure> {
 }
 
 /// Makes a tree of small files, a text and a program, all in node 1's `/srv`.
-fn prepare(session: &Session<'_>) -> Result<()> {
+pub fn prepare(session: &Session<'_>) -> Result<()> {
     let (files, lines) = if session.plan.short { (200, 20_000) } else { (12_000, 600_000) };
     for number in 0..files {
         let folder = session.cluster.file(&format!("tree/{}/files", number / IN_FOLDER));

@@ -2,6 +2,8 @@
 
 mod balancer;
 mod cpu;
+mod families;
+mod files;
 mod freeze;
 mod heaps;
 mod link;
@@ -9,6 +11,7 @@ mod memory;
 mod revisit;
 mod shares;
 mod slowdown;
+mod spread;
 mod start;
 mod total;
 
@@ -47,6 +50,9 @@ impl Session<'_> {
             Topic::Link => link::measure(self),
             Topic::Balancer => balancer::measure(self),
             Topic::Shares => shares::measure(self),
+            Topic::Families => families::measure(self),
+            Topic::Files => files::measure(self),
+            Topic::Spread => spread::measure(self),
         }
     }
 
@@ -77,7 +83,11 @@ impl Session<'_> {
 
     fn leave_out(&self, topic: Topic, spec: &Spec, reason: String) {
         eprintln!("moslab: {spec} is left out: {reason}");
-        self.skipped.borrow_mut().push(Missing { measure: topic, subject: spec.to_string(), reason });
+        self.skip(topic, &spec.to_string(), reason);
+    }
+
+    fn skip(&self, topic: Topic, subject: &str, reason: String) {
+        self.skipped.borrow_mut().push(Missing { measure: topic, subject: subject.into(), reason });
     }
 
     /// Compares moves of a victim with raw copies.

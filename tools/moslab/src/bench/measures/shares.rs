@@ -2,7 +2,7 @@
 //! time that they spend at home. The jobs are what people start: scripts, builds, pools, databases, servers with clients.
 
 use super::super::plan::Topic;
-use super::super::results::{Measure, Missing, Row};
+use super::super::results::{Measure, Row};
 use super::super::stats;
 use super::balancer::{Busy, has};
 use super::{Session, balancer};
@@ -15,24 +15,40 @@ const WANTED: f64 = 0.1;
 /// Time between two looks at the processes of a job.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// Files that the jobs use, in node 1's `/srv`. `STEPS` stands for the amount of work of one turn.
-const FILES: [(&str, &str); 7] = [
+const FILES: [(&str, &str); 11] = [
+    ("work.pl", "$x = ($x * 31 + $_) % 65521 for 1..STEPS * 400; print $x\n"),
+    (
+        "build.ninja",
+        "rule work\n command = for n in 1 2 3; do sh work.sh; done\nbuild a: work\nbuild b: work\nbuild c: work\n\
+         build d: work\nbuild e: work\nbuild f: work\nbuild g: work\nbuild h: work\n",
+    ),
+    (
+        "workers.R",
+        "work <- function(n) { for (i in 1:(STEPS * 3)) n <- (n * 31 + i) %% 65521; n }\n\
+         cat(unlist(parallel::mclapply(1:24, work)))\n",
+    ),
+    (
+        "work.erl",
+        "\n-mode(compile).\nmain(_) -> io:write(work(STEPS * 2000, 0)).\n\
+         work(0, X) -> X;\nwork(I, X) -> work(I - 1, (X * 31 + I) rem 65521).\n",
+    ),
     ("work.sh", "i=0; while [ $i -lt STEPS ]; do i=$((i + 1)); x=$(((x * 31 + i) % 65521)); done; echo $x\n"),
     ("Makefile", "all: 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20 21 22 23 24\n%:\n\t@sh work.sh\n"),
     ("children.py", "import subprocess\nfor n in range(24): subprocess.run(['sh', 'work.sh'])\n"),
     (
         "pool.py",
-        "from multiprocessing import Pool\ndef work(n):\n    for i in range(STEPS): n = (n * 31 + i) % 65521\n    return n\n\
+        "from multiprocessing import Pool\ndef work(n):\n    for i in range(STEPS * 8): n = (n * 31 + i) % 65521\n    return n\n\
          if __name__ == '__main__': print(sum(Pool(2).map(work, range(24))))\n",
     ),
     (
         "locks.py",
         "import fcntl\nfile = open('lock', 'w')\nfor n in range(24):\n    fcntl.lockf(file, fcntl.LOCK_EX)\n\
-         \x20   for i in range(STEPS): n = (n * 31 + i) % 65521\n    fcntl.lockf(file, fcntl.LOCK_UN)\n",
+         \x20   for i in range(STEPS * 8): n = (n * 31 + i) % 65521\n    fcntl.lockf(file, fcntl.LOCK_UN)\n",
     ),
     (
         "database.py",
         "import sqlite3\nbase = sqlite3.connect('base')\nbase.execute('create table if not exists t (n)')\n\
-         for n in range(24):\n    for i in range(STEPS): n = (n * 31 + i) % 65521\n\
+         for n in range(24):\n    for i in range(STEPS * 8): n = (n * 31 + i) % 65521\n\
          \x20   base.execute('insert into t values (?)', (n,)); base.commit()\n",
     ),
     (
@@ -41,11 +57,12 @@ const FILES: [(&str, &str); 7] = [
          \x20   client = socket.create_connection(server.getsockname())\n    for n in range(24):\n\
          \x20       client.sendall(str(n).encode()); client.recv(100)\n    os._exit(0)\n\
          one, _ = server.accept()\nwhile word := one.recv(100):\n    n = int(word)\n\
-         \x20   for i in range(STEPS): n = (n * 31 + i) % 65521\n    one.sendall(str(n).encode())\nos.wait()\n",
+         \x20   for i in range(STEPS * 8): n = (n * 31 + i) % 65521\n    one.sendall(str(n).encode())\nos.wait()\n",
     ),
 ];
 /// The jobs: name, the program that must be installed, and the command, which `sh -c` runs in `/srv`.
-const JOBS: [(&str, &str, &str); 11] = [
+pub const JOBS: [(&str, &str, &str); 16] = [
+    ("one process", "perl", "exec perl work.pl"),
     ("a script", "sh", "for n in $(seq 24); do sh work.sh; done"),
     ("make -j4", "make", "exec make -j4"),
     ("xargs -P4", "xargs", "seq 24 | xargs -P4 -n1 sh work.sh"),
@@ -57,25 +74,23 @@ const JOBS: [(&str, &str, &str); 11] = [
     ("lockf", "python3", "exec python3 locks.py"),
     ("sqlite3 on disk", "python3", "exec python3 database.py"),
     ("a server and its client", "python3", "exec python3 server.py"),
+    ("ninja", "ninja", "exec ninja -j4 >/dev/null"),
+    ("R with mclapply", "Rscript", "exec Rscript workers.R"),
+    ("Erlang", "escript", "exec escript work.erl"),
+    ("rsync", "rsync", "for n in $(seq 24); do sh work.sh >sum; rsync -c sum work.sh copies/; done"),
 ];
-/// Steps of one turn, in a full run and with `--short`. They take some 0.5 s of CPU time, and 10 ms.
-const STEPS: (usize, usize) = (600_000, 10_000);
+/// Steps of one turn, in a full run and with `--short`. They take some 0.3 s of CPU time, and 3 ms.
+const STEPS: (usize, usize) = (200_000, 2_000);
 
 /// Measures all jobs, one at a time.
 pub fn measure(session: &Session<'_>) -> Result<Measure> {
     let what =
         "jobs on a busy home with idle nodes beside it: part of their CPU time that they spend at home";
     let mut measure = Measure::new(Topic::Shares, what);
-    let steps = if session.plan.short { STEPS.1 } else { STEPS.0 };
-    for (name, text) in FILES {
-        fs::write(session.cluster.file(name), text.replace("STEPS", &steps.to_string()))?;
-    }
+    prepare(session)?;
     let _busy = Busy::start(session.cluster, balancer::LOOPS)?;
     session.cluster.balance(true)?;
-    let leave_out = |name: &str, reason: String| {
-        let missing = Missing { measure: Topic::Shares, subject: name.into(), reason };
-        session.skipped.borrow_mut().push(missing);
-    };
+    let leave_out = |name: &str, reason: String| session.skip(Topic::Shares, name, reason);
     for (name, program, command) in JOBS {
         if !has(session, program)? {
             leave_out(name, format!("there is no {program}"));
@@ -97,6 +112,15 @@ pub fn measure(session: &Session<'_>) -> Result<Measure> {
     }
     session.cluster.balance(false)?;
     Ok(measure)
+}
+
+/// Writes the files that the jobs use.
+pub fn prepare(session: &Session<'_>) -> Result<()> {
+    let steps = if session.plan.short { STEPS.1 } else { STEPS.0 };
+    for (name, text) in FILES {
+        fs::write(session.cluster.file(name), text.replace("STEPS", &steps.to_string()))?;
+    }
+    Ok(())
 }
 
 /// Runs one job to its end. Returns the part of its CPU time that it has spent at home. `None`: it has ended before anybody

@@ -1,0 +1,29 @@
+//! Chooses the PID of the next task of this PID namespace (`ns_last_pid` in pid_namespaces(7)). Needs root.
+
+use nix::fcntl::{Flock, FlockArg};
+use std::fs::{self, File};
+use std::io;
+use std::time::Duration;
+
+const LAST: &str = "/proc/sys/kernel/ns_last_pid";
+/// Attempts to get the lock, and the pause between two. Any user can hold the lock, so it is not awaited for ever.
+const LOCK_TRIES: usize = 2000;
+const PAUSE: Duration = Duration::from_micros(500);
+
+/// Runs `make`, whose first new task gets `pid` unless another task is quicker.
+///
+/// The counter is put back afterwards. Otherwise the node would go on to give out the numbers behind `pid`, which the
+/// next processes of the same job have on their host.
+pub fn with<T>(pid: i32, make: impl FnOnce() -> T) -> io::Result<T> {
+    let lock = |_| {
+        let locked = Flock::lock(File::open(LAST).ok()?, FlockArg::LockExclusiveNonblock);
+        locked.inspect_err(|_| std::thread::sleep(PAUSE)).ok()
+    };
+    let _lock = (0..LOCK_TRIES).find_map(lock);
+    let before = fs::read(LAST)?;
+    fs::write(LAST, (pid - 1).to_string())?;
+    let made = make();
+    // A write to this file has just succeeded.
+    let _ = fs::write(LAST, before);
+    Ok(made)
+}

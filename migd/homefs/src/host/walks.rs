@@ -1,0 +1,198 @@
+//! Guests that walk through folders: `find`, `git status`, `grep -r`, `tar`.
+//!
+//! Such a guest would wait for home once or twice for each file. So one request asks for the next files of the folder as
+//! well (`home/neighbours.rs`). A compiler that picks a few headers out of hundreds would lose by that. The host therefore
+//! tries it now and then, and goes on as long as the guests use a third of what has come.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use super::HostView;
+use super::answers::Question;
+use super::closed::CONFIRMED;
+use crate::abi::{ATTR, Answer, ENTRY, IN_HEADER, InHeader, Reader, STATX, op};
+use crate::home_stat::HomeStat;
+
+/// Files that are asked for at once: in a trial, and for guests that use them.
+const FEW: u32 = 32;
+const MANY: u32 = 128;
+/// Requests that go home before the first trial, and most requests between two trials.
+const FIRST_TRIAL: u32 = 48;
+const SELDOM: u32 = 512;
+/// Requests about one folder before a trial is made there.
+const IN_ONE_FOLDER: u32 = 4;
+/// Time after which a folder is begun anew. The files that were opened in it are of no use after that.
+const LASTS: Duration = CONFIRMED;
+/// Most folders of which something is known. Beyond them, all are forgotten.
+const MOST: usize = 1024;
+
+struct Folder {
+    /// The position of the next files. `None`: they are on their way, or there are no more.
+    next: Option<u64>,
+    asked: u32,
+    since: Instant,
+}
+
+/// The walk as one kind of request shows it.
+#[derive(Default)]
+struct Walk {
+    folders: HashMap<u64, Folder>,
+    /// Files that have come unasked, and those that were used. Old ones count less.
+    came: f32,
+    used: f32,
+    /// Requests since the last trial, and trials in a row.
+    asked: u32,
+    trials: u32,
+}
+
+impl Walk {
+    /// Notes a request that goes home. Returns the position and the number of the files that are to come with it.
+    fn ask(&mut self, folder: u64) -> Option<(u64, u32)> {
+        if self.folders.len() >= MOST {
+            self.folders.clear();
+        }
+        let new = || Folder { next: Some(0), asked: 0, since: Instant::now() };
+        let folder = self.folders.entry(folder).or_insert_with(new);
+        if folder.since.elapsed() > LASTS {
+            *folder = new();
+        }
+        (folder.asked, self.asked) = (folder.asked + 1, self.asked.saturating_add(1));
+        let pays = self.used * 3.0 > self.came;
+        let is_due =
+            self.asked >= SELDOM.min(FIRST_TRIAL << self.trials.min(8)) && folder.asked == IN_ONE_FOLDER;
+        // In one large folder, the trials have to catch up with the guest.
+        let catches_up = folder.asked >= MANY && folder.asked.is_multiple_of(FEW);
+        let position = folder.next.take_if(|_| pays || is_due || catches_up)?;
+        let weight = if pays { 0.875 } else { 0.25 };
+        (self.came, self.used, folder.since) = (self.came * weight + 1.0, self.used * weight, Instant::now());
+        if pays || is_due {
+            (self.asked, self.trials) = (0, if pays { 0 } else { self.trials + 1 });
+        }
+        let count = if pays || catches_up { MANY } else { FEW };
+        Some((position, count))
+    }
+
+    fn have_come(&mut self, folder: u64, next: u64, count: u32) {
+        self.came += count as f32;
+        if let Some(folder) = self.folders.get_mut(&folder) {
+            folder.next = Some(next).filter(|&next| next != 0);
+        }
+    }
+}
+
+/// The guests' walks.
+#[derive(Default)]
+pub struct Walks {
+    lookups: Mutex<Walk>,
+    opens: Mutex<Walk>,
+    /// The positions at which lists of names end, by the handles of the folders.
+    ends: Mutex<HashMap<u64, u64>>,
+}
+
+impl Walks {
+    fn of(&self, opcode: u32) -> MutexGuard<'_, Walk> {
+        let walk = if opcode == op::OPEN { &self.opens } else { &self.lookups };
+        walk.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes that a guest has used an answer that came unasked.
+    pub fn used(&self, opcode: u32) {
+        self.of(opcode).used += 1.0;
+    }
+
+    /// Notes the last part of a list of names (`struct fuse_dirent`).
+    pub fn ends_with(&self, handle: u64, entries: &[u8]) {
+        let (mut r, mut end) = (Reader(entries), None);
+        while let (Ok(_inode), Ok(next), Ok(length), Ok(_kind)) = (r.u64(), r.u64(), r.u32(), r.u32()) {
+            end = r.bytes((length as usize).next_multiple_of(8)).ok().map(|_| (handle, next));
+        }
+        self.ends.lock().unwrap_or_else(PoisonError::into_inner).extend(end);
+    }
+
+    /// Takes the position at which home has just found the end of a list.
+    pub fn take_end(&self, handle: u64) -> Option<u64> {
+        self.ends.lock().unwrap_or_else(PoisonError::into_inner).remove(&handle)
+    }
+}
+
+impl HostView {
+    /// Wraps a request that goes home, if its neighbours are to come with the answer.
+    pub(super) fn with_neighbours(&self, header: &InHeader, frame: &[u8]) -> Option<Vec<u8>> {
+        let folder = match header.opcode {
+            op::LOOKUP => header.nodeid,
+            op::OPEN => self.answers.folder_of(header.nodeid)?,
+            _ => return None,
+        };
+        let (position, count) = self.walks.of(header.opcode).ask(folder)?;
+        let len = (IN_HEADER + 12 + frame.len()) as u32;
+        let wrapper = InHeader { len, opcode: op::WITH_NEIGHBOURS, nodeid: folder, ..*header };
+        Some([&wrapper.to_bytes()[..], &position.to_le_bytes(), &count.to_le_bytes(), frame].concat())
+    }
+
+    /// Keeps the answers in a [`crate::abi::NOTIFY_NEIGHBOURS`].
+    pub(super) fn take_neighbours(&self, body: &[u8]) -> io::Result<()> {
+        let mut r = Reader(body);
+        let (unique, folder, next) = (r.u64()?, r.u64()?, r.u64()?);
+        let request = self
+            .table()
+            .requests
+            .get(&unique)
+            .and_then(|request| Some((request.opcode, request.question.clone()?)));
+        let Some((opcode, asked)) = request else { return Ok(()) };
+        let mut count = 0;
+        while !r.0.is_empty() {
+            count += u32::from(self.take_neighbour(&asked, folder, &mut r)? || opcode == op::LOOKUP);
+        }
+        self.walks.of(opcode).have_come(folder, next, count);
+        self.give_back_soon(self.closed.surplus());
+        Ok(())
+    }
+
+    /// Keeps the answers about one file. Returns whether it was opened.
+    fn take_neighbour(&self, asked: &Question, folder: u64, r: &mut Reader<'_>) -> Answer<bool> {
+        let (name, entry) = (r.name()?, r.bytes(ENTRY)?);
+        let (node, stat) = (Reader(entry).u64()?, r.bytes(ATTR + STATX + HomeStat::LEN)?);
+        self.answers.keep_unasked(asked.of_name(folder, name), entry);
+        let handle = r.u64()?;
+        self.answers.keep_stat(asked, node, stat, handle != 0);
+        if handle != 0 {
+            let (flags, length) = (r.u32()?, r.u32()?);
+            self.closed.opened_ahead(asked.of_node(node), node, (handle, flags), r.bytes(length as usize)?);
+        }
+        Ok(handle != 0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Requests that go home and files that come unasked, for a guest that wants every `step`th of 100 files in 200 folders.
+    fn cost(step: usize) -> (u32, u32) {
+        let (mut walk, mut requests, mut files) = (Walk::default(), 0, 0);
+        for folder in 0..200 {
+            let mut known = 0;
+            for file in (0..100).step_by(step) {
+                if file < known {
+                    walk.used += 1.0;
+                    continue;
+                }
+                requests += 1;
+                if let Some((from, count)) = walk.ask(folder) {
+                    known = 100.min(from + u64::from(count));
+                    files += (known - from) as u32;
+                    walk.have_come(folder, known % 100, (known - from) as u32);
+                }
+            }
+        }
+        (requests, files)
+    }
+
+    #[test]
+    fn a_walker_asks_seldom_and_others_get_little_that_they_do_not_want() {
+        assert!(cost(1).0 < 1000, "{:?} for 20,000 files", cost(1));
+        assert!(cost(10).1 < 400, "{:?} for 2,000 files", cost(10));
+    }
+}

@@ -1,0 +1,156 @@
+//! The part of a host shepherd that its other threads share: the link, its receiver, and the hooks of the home view.
+
+use super::{Event, lock, natives};
+use crate::inbox::Sender;
+use crate::messages::session::{Reply, Step, StepKind, ToHome, ToHost};
+use crate::transport::link::{Channel, Credits, ImageQueue, Link, LinkSink};
+use crate::transport::page_streams::arrivals::Lanes;
+use checkpoint::image::codec;
+use homefs::{Hold, HostHooks, HostView, InterruptReply, Wire};
+use std::collections::HashMap;
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, mpsc};
+
+/// Everything that other threads need of a link.
+pub(super) struct Wiring {
+    pub link: OnceLock<Link>,
+    pub view: OnceLock<Arc<HostView>>,
+    pub queue: Arc<ImageQueue>,
+    pub credits: Arc<Credits>,
+    /// The page streams.
+    pub lanes: Arc<Lanes>,
+    pub sender: Sender<Event>,
+    /// The guest is being frozen: interrupted calls end at once, and the freeze repairs them.
+    pub freezing: AtomicBool,
+    /// The guests have been let run.
+    pub released: AtomicBool,
+    /// The guests that home knows: their PIDs on this node and [`Guest::born`], by their PIDs at home.
+    pub guests: Mutex<HashMap<i32, (i32, bool)>>,
+    /// The guests' memory is followed in a move. To be read and changed while `guests` is locked.
+    pub leaving: AtomicBool,
+    /// The other processes of the house.
+    pub staff: Mutex<natives::Staff>,
+    /// A guest has mapped a file of home's here, in order to write it.
+    pub has_mapped: AtomicBool,
+    /// Some guests still miss a part of their memory.
+    pub lacks_memory: AtomicBool,
+    /// Threads that wait for an answer of home's, by the question's number.
+    pub questions: Mutex<HashMap<u64, mpsc::Sender<Reply>>>,
+}
+
+/// Receives the frames of the link.
+pub(super) struct Sink(pub Arc<Wiring>);
+
+impl LinkSink for Sink {
+    fn frame(&mut self, channel: Channel, body: Vec<u8>) {
+        match channel {
+            Channel::Home => {
+                if let Some(view) = self.0.view.get() {
+                    // The request that this answers may be gone, as the guest was killed.
+                    let _ = view.deliver(&body);
+                }
+            }
+            Channel::Image => self.0.queue.push(body),
+            Channel::Credit => self.0.credits.taken(&body),
+            Channel::Placed => self.0.credits.placed(&body),
+            Channel::Control => match codec::decode::<ToHost>(&body) {
+                Ok(message) => {
+                    self.0.view.get().inspect(|view| view.hear());
+                    self.control(message);
+                }
+                Err(error) => tracing::warn!(%error, "a message of home's is not understood"),
+            },
+            Channel::Alive => {}
+        }
+    }
+
+    fn lost(&mut self, why: String) {
+        self.0.queue.end(&why);
+        self.0.credits.end();
+        self.0.lanes.end(None, &why);
+        self.0.give_up_files();
+        lock(&self.0.questions).clear();
+        self.0.sender.push(Event::Lost(why));
+    }
+}
+
+impl Sink {
+    fn control(&mut self, message: ToHost) {
+        match message {
+            ToHost::Answer { id, reply } => {
+                if let Some(waiter) = lock(&self.0.questions).remove(&id) {
+                    let _ = waiter.send(reply);
+                }
+            }
+            message => {
+                if let ToHost::Move(Step { kind: StepKind::Abort { why }, epoch }) = &message {
+                    self.0.queue.end(why);
+                    self.0.credits.end();
+                    self.0.lanes.end(Some(*epoch), why);
+                    self.0.give_up_files();
+                }
+                self.0.sender.push(Event::Message(message));
+            }
+        }
+    }
+}
+
+impl Wiring {
+    /// Sends home a message.
+    pub(super) fn tell(&self, message: &ToHome) -> io::Result<()> {
+        let body = codec::encode(message)
+            .inspect_err(|error| tracing::error!(%error, "a message could not be encoded"));
+        self.link
+            .get()
+            .ok_or(io::ErrorKind::NotConnected)?
+            .send(Channel::Control, body.map_err(io::Error::other)?)
+    }
+
+    /// Ends the home file system's service if home answers no more while guests are built. The thread that
+    /// builds them may wait for a page of a file, in its own write to a guest's memory, which no signal ends.
+    /// Guests that run just stand still, and are left alone.
+    fn give_up_files(&self) {
+        if !self.released.load(Ordering::Acquire)
+            && let Some(view) = self.view.get()
+        {
+            view.stop();
+        }
+    }
+}
+
+impl Wire for Wiring {
+    fn send(&self, frame: &[u8]) -> io::Result<()> {
+        let link = self.link.get().ok_or(io::ErrorKind::NotConnected)?;
+        link.send(Channel::Home, frame.to_vec())
+    }
+}
+
+impl HostHooks for Wiring {
+    fn interrupted(&self, tid: i32, reply: InterruptReply) {
+        if self.freezing.load(Ordering::Acquire) {
+            reply.interrupted();
+        } else {
+            self.sender.push(Event::Interrupted(tid, reply));
+        }
+    }
+
+    fn may_remember(&self) -> bool {
+        self.released.load(Ordering::Acquire)
+    }
+
+    fn may_hold(&self, tid: i32) -> Hold {
+        // In execve(2), a thread cannot be seized before it has the answer (`cred_guard_mutex`, fs/exec.c).
+        let executes = || {
+            let call = linux::proc::call_of(tid);
+            call.is_none_or(|(number, _)| matches!(number, libc::SYS_execve | libc::SYS_execveat))
+        };
+        if !self.released.load(Ordering::Acquire) || executes() {
+            return Hold::No;
+        }
+        match self.freezing.load(Ordering::Acquire) && self.is_guest(tid) {
+            true => Hold::Later,
+            false => Hold::Yes,
+        }
+    }
+}

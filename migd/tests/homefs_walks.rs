@@ -1,0 +1,166 @@
+//! Guests that walk through folders: home is asked seldom, and what has come unasked is never out of date, never more than
+//! the user may see, and given back.
+
+mod homefs_support;
+
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use homefs::abi::op;
+use homefs_support::{Join, Mounted, SENT, mounted};
+use linux::in_person::Person;
+use nix::mount::{MsFlags, mount};
+
+const FOLDERS: usize = 20;
+const FILES: usize = 60;
+
+/// Number of requests of these kinds that hosts have sent since the last call.
+fn sent(opcodes: &[u32]) -> usize {
+    let sent = std::mem::take(&mut *SENT.lock().expect("no panic holds it"));
+    opcodes.iter().filter_map(|opcode| sent.get(opcode)).sum::<u64>() as usize
+}
+
+/// Makes a folder of files, and gives them in the order of its list.
+fn fill(folder: &Path) -> Vec<PathBuf> {
+    fs::create_dir(folder).expect("made");
+    (0..FILES).for_each(|n| fs::write(folder.join(n.to_string()), format!("file {n}")).expect("written"));
+    fs::read_dir(folder).expect("listed").map(|entry| entry.expect("an entry").path()).collect()
+}
+
+/// Looks at a file as a guest, and compares with home.
+#[track_caller]
+fn look(m: &Mounted, file: &Path) {
+    let seen = |path: &Path| {
+        let found = fs::metadata(path).map(|found| (found.len(), found.permissions(), found.modified().ok()));
+        (found.map_err(|error| error.kind()), fs::read(path).map_err(|error| error.kind()))
+    };
+    assert_eq!(seen(&m.path(file)), seen(file), "{file:?}");
+}
+
+/// Whether the times of new files show every change here, so that home sends their contents ahead.
+fn tells_at_once(m: &Mounted) -> bool {
+    let kind = nix::sys::statfs::statfs(&m.scratch).expect("a file system").filesystem_type().0;
+    linux::kernel::version() >= (6, 13) && [0xef53, 0x5846_5342, 0x9123_683e].contains(&kind)
+}
+
+fn a_walk_asks_seldom(m: &Mounted) {
+    let files: Vec<PathBuf> =
+        (0..FOLDERS).flat_map(|n| fill(&m.scratch.join(format!("walked{n}")))).collect();
+    sent(&[]);
+    files.iter().for_each(|file| look(m, file));
+    let of_names = [op::LOOKUP, op::STATX, op::WITH_NEIGHBOURS];
+    let of_contents = if tells_at_once(m) { &[op::OPEN, op::READ, op::RELEASE][..] } else { &[] };
+    let asked = sent(&[&of_names, of_contents].concat());
+    assert!(asked < files.len() / 2, "{asked} requests for {} files", files.len());
+}
+
+fn changes_ahead_of_a_walk_are_seen(m: &Mounted) {
+    type Change<'a> = &'a dyn Fn(&Path) -> std::io::Result<()>;
+    let changes: [Change<'_>; 6] = [
+        &|file| File::options().write(true).open(file)?.write_all_at(b"FILE", 0),
+        &|file| fs::write(m.path(file), "by the guest"),
+        &|file| fs::remove_file(file),
+        &|file| fs::set_permissions(file, Permissions::from_mode(0o600)),
+        &|file| {
+            fs::write(m.scratch.join("new"), "new").and_then(|()| fs::rename(m.scratch.join("new"), file))
+        },
+        &|file| {
+            fs::hard_link(file, m.scratch.join("link"))
+                .and_then(|()| fs::write(m.scratch.join("link"), "linked"))
+        },
+    ];
+    for (n, change) in changes.into_iter().enumerate() {
+        let files = fill(&m.scratch.join(format!("changed{n}")));
+        m.arrive();
+        files[..FILES - 10].iter().for_each(|file| look(m, file));
+        change(&files[FILES - 10]).expect("changed");
+        m.arrive();
+        files[FILES - 10..].iter().for_each(|file| look(m, file));
+    }
+}
+
+fn a_user_gets_only_what_he_may_read(m: &Mounted) {
+    let files = fill(&m.scratch.join("secrets"));
+    files
+        .iter()
+        .skip(3)
+        .step_by(3)
+        .for_each(|file| fs::set_permissions(file, Permissions::from_mode(0o600)).expect("set"));
+    m.arrive();
+    let there: Vec<PathBuf> = files.iter().map(|file| m.path(file)).collect();
+    let read =
+        Person { uid: 65534, gid: 65534 }.act(|| there.iter().filter(|file| fs::read(file).is_ok()).count());
+    assert_eq!(read.expect("a thread"), FILES - (FILES - 1) / 3);
+}
+
+fn removed_files_that_nobody_asked_for_are_given_back(m: &Mounted) {
+    let files = fill(&m.scratch.join("unwanted"));
+    m.arrive();
+    look(m, &files[0]);
+    let held = || {
+        let links =
+            fs::read_dir("/proc/self/fd").expect("listed").flatten().flat_map(|fd| fs::read_link(fd.path()));
+        links.filter(|link| link.to_string_lossy().contains("/unwanted/")).count()
+    };
+    assert!(held() >= FILES, "the neighbours have come");
+    files.iter().for_each(|file| fs::remove_file(file).expect("removed"));
+    until("all but the first are closed", || held() <= 1);
+}
+
+fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+    let begun = Instant::now();
+    while !is_so() {
+        assert!(begun.elapsed() < Duration::from_secs(60), "{what}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// The host reads its own copy without asking, until either file changes.
+fn copies_with_one_hash_are_read_without_home(m: &Mounted) {
+    const LENGTH: u64 = 4 << 20;
+    homefs::keep_digests_in(m.scratch.join("digests"));
+    for changes_at_home in [false, true] {
+        let [file, own, link] =
+            ["program", "own", "link"].map(|name| m.scratch.join(format!("{name}-{changes_at_home}")));
+        [&file, &own].iter().for_each(|path| fs::write(path, vec![7; LENGTH as usize]).expect("written"));
+        fs::hard_link(&file, &link).expect("linked");
+        mount(Some(&own), &file, None::<&str>, MsFlags::MS_BIND, None::<&str>).expect("mounted");
+        m.arrive();
+        let first_byte = |opened: &File| {
+            nix::fcntl::posix_fadvise(opened, 0, 0, nix::fcntl::PosixFadviseAdvice::POSIX_FADV_DONTNEED)
+                .expect("dropped");
+            let mut byte = [0];
+            opened.read_exact_at(&mut byte, 0).map(|()| byte[0]).expect("read")
+        };
+        let mut opened = Vec::new();
+        until("a read without home", || {
+            opened.insert(0, File::open(m.path(&file)).expect("opened"));
+            std::thread::sleep(Duration::from_millis(100));
+            sent(&[]);
+            first_byte(&opened[0]) == 7 && sent(&[op::READ, op::READ_UNLESS]) == 0
+        });
+        let changed = File::options().write(true).open(if changes_at_home { &link } else { &own });
+        changed.and_then(|changed| changed.write_all_at(&[8], 0)).expect("changed");
+        m.arrive();
+        assert_eq!(first_byte(&opened[0]), if changes_at_home { 8 } else { 7 });
+    }
+}
+
+/// One test, as the requests of all mounts are counted together.
+#[test]
+fn walks() {
+    mounted(Join::Memory, |m| {
+        a_walk_asks_seldom(m);
+        changes_ahead_of_a_walk_are_seen(m);
+        a_user_gets_only_what_he_may_read(m);
+        removed_files_that_nobody_asked_for_are_given_back(m);
+        match tells_at_once(m) {
+            true => copies_with_one_hash_are_read_without_home(m),
+            false => {
+                skips::skip("walks", "the times of new files may miss a change here, so nothing is hashed")
+            }
+        }
+    });
+}

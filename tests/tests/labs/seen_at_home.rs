@@ -1,0 +1,83 @@
+//! Tests what `ps`, `pkill`, `renice` and their like at home see and reach of processes that were born away.
+
+use crate::steps::{await_step, expect_at, go_on, lab, start, tour};
+use systest::lab::{Lab, wait_for};
+use systest::require_labs;
+
+/// Waits until a command at home succeeds, and returns its output.
+fn eventually(lab: &Lab, command: &str) -> String {
+    wait_for(command, || Some(lab.sh("node1", command)).filter(|ran| ran.status == 0)).stdout
+}
+
+const CHILDREN: &str = r#"
+import subprocess
+wait("0")
+print(subprocess.run(["sleep", "1234"]).returncode)
+unawaited = subprocess.Popen(["tail", "-f", "/dev/null"])
+child = os.fork()
+if child == 0:
+    wait("born"); os.setpgid(0, 0)
+    while os.nice(0) != 17: time.sleep(0.01)
+    wait("changed"); os._exit(os.nice(0) + (os.getpgrp() == os.getpid()))
+print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), unawaited.wait())
+"#;
+
+#[test]
+fn processes_born_away_have_their_names_groups_and_settings_at_home() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, CHILDREN);
+    tour(&lab, &["node2"]);
+    let born: u32 = eventually(&lab, "pgrep -xf 'sleep 1234'").trim().parse().expect("a PID");
+    eventually(&lab, "mosps | grep 'node2.*sleep 1234'");
+    let next: u32 = lab.sh("node1", "echo $$").ok().trim().parse().expect("a PID");
+    assert!(next < born, "home gives out {next}, which the job's next children have");
+    lab.sh("node1", "pkill -x sleep").ok();
+    eventually(&lab, "pkill -HUP -x tail");
+    await_step(&lab, "born");
+    let user = lab.user();
+    eventually(&lab, &format!("test \"$(ps -o comm= -u {user} | xargs)\" = 'python3 python3'"));
+    let child = eventually(&lab, "pgrep -nx python3").trim().to_string();
+    go_on(&lab, "born");
+    eventually(&lab, &format!("pgrep -g {child}"));
+    lab.sh_as(&user, "node1", &format!("renice 17 {child}")).ok();
+    expect_at(&lab, "changed", "node2");
+    lab.migrate("away", "home");
+    go_on(&lab, "changed");
+    assert_eq!(running.end().ok(), "-15\n18 -1\n");
+}
+
+/// timeout(1) makes a group, and later signals all of it.
+#[test]
+fn a_group_that_a_new_program_makes_away_is_its_group_at_home() {
+    require_labs!();
+    let lab = lab();
+    let running = start(
+        &lab,
+        "wait('0'); os.execvp('timeout', ['timeout', '1000', 'sh', '-c', 'touch begun; sleep 1000'])",
+    );
+    let pid = lab.await_job("node1", "away");
+    tour(&lab, &["node2"]);
+    await_step(&lab, "begun");
+    eventually(&lab, &format!("migrate job:away home; mosps | grep '^ *{pid} .*node1 *node1'"));
+    assert_eq!(
+        lab.sh("node1", &format!("ps -o pgid= -p {pid}; kill -ALRM {pid}")).ok().trim(),
+        pid.to_string()
+    );
+    assert_eq!(running.end().status, 124);
+}
+
+/// The job is root's, so that the test does not depend on `CAP_SYS_RESOURCE`.
+#[test]
+fn a_limit_that_is_set_at_home_reaches_the_guest() {
+    require_labs!();
+    let lab = lab();
+    let script = "until [ $(ulimit -Sn):$(ulimit -Hn) = 77:99 ]; do sleep 0.05; done; touch /srv/jobs/limited; sleep 1000";
+    let running = lab.start("node1", &format!("mosrun -J away sh -c '{script}'"));
+    let pid = lab.await_job("node1", "away");
+    lab.migrate("away", "node2");
+    lab.sh("node1", &format!("prlimit --nofile=77:99 --pid {pid}")).ok();
+    expect_at(&lab, "limited", "node2");
+    eventually(&lab, "pkill -xf 'sleep 1000'");
+    assert_eq!(running.end().status, 143);
+}

@@ -1,0 +1,97 @@
+//! Measures what jobs of several processes pay away: for starting a program, for a pipe to home, and in a freeze.
+
+use super::super::plan::Topic;
+use super::super::results::{Measure, Row};
+use super::super::stats::median;
+use super::super::worker::Worker;
+use super::Session;
+use super::files::{Case, compare};
+use anyhow::{Context, Result};
+use std::time::Instant;
+
+const FAMILY: &str = include_str!("../family.py");
+const STARTS: Case =
+    Case::again("fork, exec and wait of true", "for ((n = 0; n < COUNT / 20; n++)); do /bin/true; done", 2.0);
+/// Sends one byte to and fro between two nodes. The client prints the mean time, µs.
+const ROUND_TRIP: &str = "import socket, sys, time
+at = sys.argv[2], 7799
+if sys.argv[1] == 'server':
+    server = socket.create_server(at); server.settimeout(20); print(flush=True); one = server.accept()[0]
+    while one.recv(1): one.send(b'x')
+else:
+    one = socket.create_connection(at); begun = time.time()
+    for _ in range(1000): one.send(b'x'); one.recv(1)
+    print((time.time() - begun) * 1e3)";
+
+/// Makes all measures.
+pub fn measure(session: &Session<'_>) -> Result<Measure> {
+    let mut measure = Measure::new(Topic::Families, "jobs of several processes, and with mapped files");
+    compare(session, &STARTS, &mut measure)?;
+    ping_pong(session, &mut measure)?;
+    let family = visits(session, 8, "a family of 8, half of its memory shared", &mut measure)?;
+    measure.want("freeze of the family on its way out, ms", family.freezes_ms[0], 50.0);
+    let mapped = visits(session, 1, "a process with a file mapped shared", &mut measure)?;
+    measure.want("freeze with a mapped file on the way home, ms", mapped.freezes_ms[1], 15.0);
+    measure.want("second visit ÷ first, with a mapped file", mapped.second_to_first, 0.15);
+    Ok(measure)
+}
+
+fn ping_pong(session: &Session<'_>, measure: &mut Measure) -> Result<()> {
+    const TURNS: u32 = 1000;
+    let (cluster, mut moves, mut pipe, mut link) = (session.cluster, Vec::new(), Vec::new(), Vec::new());
+    let address = cluster.address(1).to_string();
+    for _ in 0..session.plan.repeat {
+        let mut echo = Worker::start(cluster, &["sh", "-c", "echo; exec cat"])?;
+        echo.ask("")?;
+        moves.push(echo.move_to(2)?.ms);
+        let begun = Instant::now();
+        (0..TURNS).try_for_each(|_| echo.ask("").map(drop))?;
+        pipe.push((begun.elapsed() / TURNS).as_secs_f64() * 1e6);
+        let _server = Worker::start(cluster, &["python3", "-c", ROUND_TRIP, "server", &address])?;
+        let said = cluster.exec(2).args(["python3", "-c", ROUND_TRIP, "client", &address]).output()?.stdout;
+        link.push(
+            String::from_utf8(said)?.trim().parse::<f64>().context("the link's round trip is unknown")?,
+        );
+    }
+    let mut row = Row::new("cat, with pipes to home");
+    row.value("move_ms", median(&moves))
+        .value("ping_pong_us", median(&pipe))
+        .value("round_trip_us", median(&link));
+    measure.rows.push(row);
+    measure.want("move of a program that has just started, ms", median(&moves), 15.0);
+    let beyond = median(&pipe).zip(median(&link)).map(|(pipe, link)| pipe - 2.0 * link);
+    measure.want("one byte to and fro through pipes, beyond two round trips, µs", beyond, 40.0);
+    Ok(())
+}
+
+/// Medians of a job that goes out, home, and out again.
+struct Visits {
+    /// The mover's count, for the way out and the way home.
+    freezes_ms: [Option<f64>; 2],
+    second_to_first: Option<f64>,
+}
+
+fn visits(session: &Session<'_>, processes: u32, name: &str, measure: &mut Measure) -> Result<Visits> {
+    eprintln!("moslab: families: {name}, {} times", session.plan.repeat);
+    let (processes, size) = (processes.to_string(), session.plan.size_mib.to_string());
+    let [mut felt, mut frozen, mut took]: [[Vec<f64>; 3]; 3] = Default::default();
+    for _ in 0..session.plan.repeat {
+        let mut job = Worker::start(session.cluster, &["python3", "-c", FAMILY, &processes, &size])?;
+        for (way, node) in [2, 1, 2].into_iter().enumerate() {
+            job.ask("")?;
+            let moved = job.move_to(node)?;
+            felt[way].push(job.ask("")?.parse()?);
+            frozen[way].extend(moved.report.get("freeze_ms"));
+            took[way].push(moved.ms);
+        }
+    }
+    for (way, word) in ["out", "home", "out again"].into_iter().enumerate() {
+        let mut row = Row::new(format!("{name}, {word}"));
+        row.value("move_ms", median(&took[way]))
+            .value("freeze_ms", median(&frozen[way]))
+            .value("longest_gap_ms", median(&felt[way]));
+        measure.rows.push(row);
+    }
+    let ratios: Vec<f64> = took[2].iter().zip(&took[0]).map(|(second, first)| second / first).collect();
+    Ok(Visits { freezes_ms: [median(&frozen[0]), median(&frozen[1])], second_to_first: median(&ratios) })
+}
