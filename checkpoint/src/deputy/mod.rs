@@ -12,15 +12,17 @@
 mod appearance;
 pub mod births;
 mod home_coming;
+mod locks;
 mod park;
 mod taken;
 
-pub use crate::tracee::fds::{install_fds, pass_fds, pass_one, set_cloexec};
+pub use crate::tracee::fds::{install_fds, pass_directly, pass_fds, pass_one, set_cloexec};
 pub use crate::tracee::siginfo::{SigInfo, requeue_signal, signal_number};
 pub use appearance::Appearance;
 pub use home_coming::{
     drain_pending, drop_thread_signals, reap_ended_children, reconcile_threads, take_slot,
 };
+pub use locks::Locks;
 pub use taken::not_taken;
 
 use crate::tracee::{ALL_SIGNALS, STOP_LIMIT, Tracee, TraceeError, stub};

@@ -73,7 +73,8 @@ fn take(tracee: &mut Tracee, fd: i32, file: &OpenFile, lock: &LockImage) -> Resu
     }
 }
 
-fn range(lock: &LockImage) -> [u8; FLOCK_LEN] {
+/// The `struct flock` that takes a lock.
+pub(crate) fn range(lock: &LockImage) -> [u8; FLOCK_LEN] {
     let mut bytes = [0; FLOCK_LEN];
     let kind = if lock.exclusive { libc::F_WRLCK } else { libc::F_RDLCK };
     let length = if lock.end == u64::MAX { 0 } else { lock.end.saturating_sub(lock.start).saturating_add(1) };

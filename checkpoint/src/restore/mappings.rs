@@ -113,7 +113,10 @@ pub fn map_all(
                 let key = key_of(file, vma);
                 if !open.contains_key(&key) {
                     plan.run(tracee)?;
-                    close_all(tracee, std::mem::take(&mut open).into_values())?;
+                    close_all(
+                        tracee,
+                        std::mem::take(&mut open).into_values().filter(|&fd| !files.is_lent(fd)),
+                    )?;
                     open = open_next(tracee, &vmas[at..], files)?;
                 }
                 let fd = open.get(&key).copied().expect("the first of those that are opened");
@@ -149,7 +152,7 @@ pub fn map_all(
         }
     }
     plan.run(tracee)?;
-    close_all(tracee, open.into_values().chain(objects.into_values()))?;
+    close_all(tracee, open.into_values().filter(|&fd| !files.is_lent(fd)).chain(objects.into_values()))?;
     for group in shared.values() {
         map_shared(tracee, group)?;
     }

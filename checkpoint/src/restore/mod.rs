@@ -20,7 +20,7 @@ mod files;
 mod groups;
 mod huge;
 mod layout;
-mod locks;
+pub(crate) mod locks;
 mod mappings;
 pub mod memory_holder;
 pub mod missing;
@@ -85,6 +85,11 @@ pub trait FileSource {
         files: &[(&MappedFile, bool)],
     ) -> Result<Vec<i32>, RestoreError> {
         files::open_by_path(tracee, files)
+    }
+
+    /// Whether a descriptor from [`Self::open_all_mapped`] is one that the task had before, and that must stay open.
+    fn is_lent(&self, _fd: i32) -> bool {
+        false
     }
 
     /// The file or segment from which mappings of an object are made.

@@ -56,6 +56,26 @@ pub fn pass_fds(
     result
 }
 
+/// Installs one descriptor without closing a copy of it, which would end the process' POSIX locks on the file. All lower
+/// numbers are occupied meanwhile, so that it arrives in its place.
+pub fn pass_directly(
+    tracee: &mut Tracee,
+    entry @ (fd, ..): (i32, BorrowedFd<'_>, bool),
+) -> Result<(), TraceeError> {
+    let _lifted = Lifted::of(tracee.pid(), &[libc::RLIMIT_NOFILE]);
+    let door = Door::open(tracee, &BTreeSet::from([fd]))?;
+    let open = linux::proc::fds(tracee.pid());
+    let gaps = (0..fd).filter(|number| !open.contains(number));
+    let close = |fd: i32| Call::may("closing a descriptor", libc::SYS_close, [fd as u64, 0, 0, 0, 0, 0]);
+    let fill = |gap: i32| {
+        Call::must("placing a descriptor", libc::SYS_dup3, [door.inside as u64, gap as u64, 0, 0, 0, 0])
+    };
+    let before: Vec<Call> = gaps.clone().map(fill).chain([close(fd)]).collect();
+    let result = tracee.must_all(0, &before).and_then(|_| door.pass(tracee, &[entry]));
+    tracee.must_all(0, &gaps.chain([door.inside]).map(close).collect::<Vec<Call>>())?;
+    result
+}
+
 /// Gives the process one descriptor, close-on-exec, under a free number. Returns the number.
 pub fn pass_one(tracee: &mut Tracee, file: BorrowedFd<'_>) -> Result<i32, TraceeError> {
     let _lifted = Lifted::of(tracee.pid(), &[libc::RLIMIT_NOFILE]);

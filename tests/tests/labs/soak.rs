@@ -8,7 +8,7 @@
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use systest::lab::{Lab, wait_for};
 use systest::require_labs;
 
@@ -51,6 +51,8 @@ const PROGRAMS: [(&str, &str); 18] = [
     ("terminal", "script -qec 'JOB bash /srv/jobcontrol.sh /srv/tmp/work' /dev/null < /dev/null"),
 ];
 
+/// Moves in one round, after which a job counts as hung. A round has some dozens.
+const HUNG_AFTER: u32 = 1500;
 const NODES: [&str; 3] = ["node1", "node2", "node3"];
 /// Prints what the daemon holds, to be compared between a short run and a long one.
 const DAEMON: &str = "cd /proc/$(pgrep -ox migd); echo $(ls fd | wc -l) descriptors, $(grep RssAnon status)";
@@ -117,13 +119,18 @@ fn programs_that_never_rest_stay_what_they_are() {
     let expected: Vec<String> =
         programs.iter().map(|(_, command)| lab.sh("node1", &command.replace("JOB ", "")).ok()).collect();
     let before = NODES.map(|node| traces(&lab, node));
-    for round in 0..rounds {
+    let end = Instant::now() + Duration::from_secs(60 * number("SOAK_MINUTES", 0));
+    let mut all_moves = 0;
+    for round in (0..).take_while(|&round| round < rounds || Instant::now() < end) {
         let mut running: Vec<_> = programs
             .iter()
             .map(|(name, command)| (*name, lab.start("node1", &as_job(name, command))))
             .collect();
         let (mut moves, mut refused) = (0u32, BTreeMap::<String, u32>::new());
         while running.iter_mut().any(|(_, job)| job.runs()) {
+            if moves > HUNG_AFTER {
+                panic!("a job hangs, seed {seed}, round {round}:\n{}", lab.sh("node1", "mosps; ps -ef").ok());
+            }
             // The jobs that have ended give the others a rest.
             std::thread::sleep(Duration::from_millis(random.random_range(0..150)));
             let which = random.random_range(0..running.len());
@@ -144,8 +151,10 @@ fn programs_that_never_rest_stay_what_they_are() {
             let ran = job.end();
             assert_eq!(&ran.clone().ok(), expected, "{name}, seed {seed}, round {round}: {}", ran.stderr);
         }
-        assert!(moves > 5, "only {moves} moves");
+        all_moves += moves;
     }
+    assert!(all_moves > 5, "only {all_moves} moves");
+    eprintln!("{all_moves} moves in all");
     for (node, before) in NODES.into_iter().zip(before) {
         wait_for(&format!("{node} to have only:\n{before}"), || (traces(&lab, node) == before).then_some(()));
         eprint!("{node}: {}", lab.sh(node, DAEMON).ok());

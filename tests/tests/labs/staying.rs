@@ -1,6 +1,7 @@
 //! Tests what scripts, builds and pools do on their host without coming home: files mapped shared, pipes, inotify.
 
 use crate::steps::{expect_at, go_on, lab, start, tour};
+use systest::lab::wait_for;
 use systest::require_labs;
 
 /// Semaphores and shared memory are files in `/dev/shm`, with and without a name. A manager has a Unix socket.
@@ -104,4 +105,51 @@ fn pipes_seals_watchers_and_terminals_are_made_away() {
     let running = start(&lab, PIPES);
     tour(&lab, &["node2", "node3", "node1", "node2"]);
     assert_eq!(running.end().ok(), "[131072, 131072] b'spliced'\n7 4 away home False\nb'terminal'\n");
+}
+
+/// Each file is locked, and then used in a way for which the home-coming needs one more descriptor of it.
+const LOCKED: &str = r#"
+import fcntl, mmap
+def opened(name): fd = os.open(name, os.O_RDWR | os.O_CREAT); os.truncate(fd, 4096); return fd
+def locked(name): fd = opened(name); fcntl.lockf(fd, fcntl.LOCK_EX, 1); return fd
+early, inherited, gap = locked("early"), opened("reopened"), opened("gap")
+wait("0")
+maps = [mmap.mmap(early, 0), mmap.mmap(locked("shared"), 0), mmap.mmap(locked("private"), 0, mmap.MAP_PRIVATE)]
+for memory in maps: memory[0] = 1
+os.dup2(locked("copied"), 77)
+locked("twice"); fcntl.lockf(os.dup2(opened("twice"), 88), fcntl.LOCK_EX, 1, 1)
+os.close(gap)
+if os.fork() == 0:
+    again = opened("reopened"); os.close(inherited); fcntl.lockf(again, fcntl.LOCK_EX)
+    wait("locked")
+    os._exit(0)
+os.wait()
+"#;
+
+#[test]
+fn posix_locks_are_not_let_go_for_a_moment_on_any_way() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, LOCKED);
+    tour(&lab, &["node2"]);
+    expect_at(&lab, "locked", "node2");
+    let wait = |name: &str| {
+        let take = format!("import fcntl, os; fcntl.lockf(os.open('{name}', os.O_RDWR), fcntl.LOCK_EX, 1)");
+        let mut waiter =
+            lab.start("node1", &format!("cd /srv/jobs; python3 -c \"{take}\" && ls {name} locked.on"));
+        let is_queued = format!("grep -e \"->.*:$(stat -c %i /srv/jobs/{name}) \" /proc/locks");
+        wait_for(name, || (lab.sh("node1", &is_queued).status == 0 || !waiter.runs()).then_some(()));
+        waiter
+    };
+    let mut waiters = Vec::from(["private", "copied", "twice", "reopened"].map(wait));
+    for node in ["node3", "home"] {
+        lab.migrate("away", node);
+    }
+    // Opening these would have brought the job home.
+    waiters.extend(["early", "shared"].map(wait));
+    go_on(&lab, "locked");
+    running.end().ok();
+    for waiter in waiters {
+        waiter.end().ok();
+    }
 }

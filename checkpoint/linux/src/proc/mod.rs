@@ -120,6 +120,12 @@ pub fn pids() -> Vec<i32> {
     dir.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()).collect()
 }
 
+/// The descriptors of a process. A process that has ended has none.
+pub fn fds(pid: i32) -> std::collections::BTreeSet<i32> {
+    let entries = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
+}
+
 /// Whether a thread in an uninterruptible wait waits for a child that has borrowed its memory (vfork(2)).
 pub fn is_in_vfork(tid: i32) -> bool {
     waits_in(tid, &[libc::SYS_vfork, libc::SYS_clone, libc::SYS_clone3])

@@ -11,6 +11,7 @@ use crate::transport::link::ImageReader;
 use crate::transport::page_streams;
 use api::move_options::{Manner, PostCopy};
 use checkpoint::deputy::Deputy;
+use checkpoint::deputy::Locks;
 use checkpoint::image::Vma;
 use checkpoint::restore::objects::Objects;
 use checkpoint::restore::prefill::{self, Prefill};
@@ -207,10 +208,15 @@ impl Tasks for Deputies<'_> {
     /// place yet are kept aside.
     fn standing(&mut self, pid: i32, _: &[Vma], act: &mut Act<'_>) -> Result<(), MoveError> {
         let at = self.members.iter().position(|member| member.deputy.pid() == pid).ok_or(MoveError::Ended)?;
+        let locks = Locks::of(pid, &self.members[at].carried.locked);
         let mut done = Ok(());
         let member = self.members.remove(at).with_deputy(|deputy, _| {
             let (mut tracee, caught) = deputy.freeze()?;
-            done = act(&mut tracee, &mut AtHome { objects: &Objects::default(), view: self.view });
+            done = act(
+                &mut tracee,
+                &mut AtHome { objects: &Objects::default(), view: self.view, locks: &locks },
+            )
+            .and_then(|()| Ok(locks.renew(&mut tracee)?));
             Deputy::park_prefilled(tracee, caught)
         });
         self.members.insert(at, member?);

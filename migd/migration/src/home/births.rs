@@ -112,7 +112,7 @@ impl Homewards {
 /// Has the deputy of a process that was born away run the program that the process runs. Only so `/proc/PID/exe` is right
 /// for every user. The descriptors that the deputy then has are not known any more.
 pub(super) fn run_program(
-    tracee: Tracee,
+    mut tracee: Tracee,
     image: &ProcessImage,
     carried: &mut Carried,
 ) -> Result<Tracee, TraceeError> {
@@ -122,6 +122,10 @@ pub(super) fn run_program(
     }
     // A new program keeps the descriptors with locks, and perhaps others.
     carried.fds.retain(|fd, _| carried.locked.contains(fd));
+    checkpoint::deputy::set_cloexec(
+        &mut tracee,
+        &carried.fds.keys().map(|&fd| (fd, false)).collect::<Vec<_>>(),
+    )?;
     let (mut tracee, executed) = tracee.execute(&image.mm.exe);
     if let Err(error) = executed {
         let program = String::from_utf8_lossy(&image.mm.exe).into_owned();

@@ -127,6 +127,9 @@ impl Home {
                 if kind == (HandleKind::Regular { shared_position: true }) {
                     carried.shared.insert(handle);
                 }
+                if !file.locks.is_empty() {
+                    carried.locked.extend(&fds);
+                }
                 carried.fds.extend(fds.into_iter().map(|fd| (fd, handle)));
                 file.kind = FileKind::Foreign { handle };
             }

@@ -3,11 +3,10 @@
 use super::{Away, Member};
 use crate::messages::session::Reply;
 use crate::syscalls::LockRequest;
-use checkpoint::deputy::{Deputy, pass_fds};
+use checkpoint::deputy::{Deputy, pass_directly};
 use checkpoint::tracee::TraceeError;
 use linux::file_lock;
 use nix::errno::Errno;
-use std::collections::BTreeSet;
 use std::os::fd::BorrowedFd;
 
 /// Carries out a request, which never waits.
@@ -64,11 +63,10 @@ impl Away {
             if self.members[at].stopping.is_some() {
                 return later();
             }
-            let taken: BTreeSet<i32> = self.members[at].carried.fds.keys().copied().collect();
             let mut passed = Ok(());
             let member = self.members.remove(at).with_deputy(|deputy, _| {
                 let (mut tracee, caught) = deputy.freeze()?;
-                passed = pass_fds(&mut tracee, &taken, &[(fd, file, false)]);
+                passed = pass_directly(&mut tracee, (fd, file, false));
                 Deputy::park_prefilled(tracee, caught)
             });
             let member: Result<Member, TraceeError> = member;
@@ -86,7 +84,15 @@ impl Away {
             self.members[at].carried.fds.insert(fd, handle);
         }
         let member = &mut self.members[at];
-        member.carried.locked.insert(fd);
+        if member.carried.locked.insert(fd) {
+            // The guest may have closed these long ago. Closing them at the home-coming would end the lock.
+            let others = member.deputy.others_of_file(fd);
+            if !others.iter().any(|other| member.carried.locked.contains(other))
+                && member.deputy.close_fds(&others).is_ok()
+            {
+                member.carried.fds.retain(|fd, _| !others.contains(fd));
+            }
+        }
         match member.deputy.lock(fd, command, &mut range) {
             Ok(Some(result)) if result >= 0 && command == libc::F_GETLK => {
                 Reply { result, bytes: range.to_vec() }

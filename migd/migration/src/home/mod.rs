@@ -10,6 +10,7 @@ mod ahead;
 mod births;
 mod carry;
 mod deputies;
+mod descriptors;
 mod directories;
 mod limit;
 mod listen;

@@ -31,7 +31,7 @@ use checkpoint::tracee::{Tracee, TraceeError};
 use linux::rlimit::{self, Lifted};
 use linux::userfaultfd::Tracking;
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -536,7 +536,7 @@ impl Home {
         tracee.make_way(&wanted)?;
         let unknown: Vec<i32> = image.zombies.iter().map(|zombie| zombie.pid).collect();
         deputy::reap_ended_children(tracee, &unknown)?;
-        self.place_files(tracee, image, carried, files)?;
+        let locks = self.place_files(tracee, image, carried, &mut |file| files.make(file))?;
         // Only a guest that stopped a moment ago has a deputy that is not stopped yet.
         let stop = image.signals.stopped_by.is_some() && !*stopped;
         let options = RebuildOptions {
@@ -551,69 +551,16 @@ impl Home {
         let filling = Filling { options, prefill: prefill.take(), parent: files.parent };
         let (pull, pages) = &mut files.late;
         let view = self.view.clone().ok_or_else(no_view)?;
-        let mut files = AtHome { objects: files.objects, view: &view };
+        let mut files = AtHome { objects: files.objects, view: &view, locks: &locks };
         known.clone_from(image);
         let goes_on = || self.limit.check();
         let (mut rebuild, next) = filling.fill(tracee, image, &mut files, stream, &goes_on)?;
+        locks.renew(rebuild.tracee())?;
         pull.attend(rebuild.tracee(), &image.mm.vmas, pages)?;
         rebuild.queue_after(queued.clone());
         rebuild.finish().map_err(MoveError::failed)?;
         *filled = true;
         Ok(next)
-    }
-
-    /// Makes the deputy's descriptor table that of the guest.
-    fn place_files(
-        &mut self,
-        tracee: &mut Tracee,
-        image: &ProcessImage,
-        carried: &Carried,
-        files: &mut Files<'_>,
-    ) -> Result<(), MoveError> {
-        let view = self.view.clone().ok_or_else(no_view)?;
-        let mut opened: BTreeMap<u32, OwnedFd> = BTreeMap::new();
-        let mut keep = BTreeSet::new();
-        let mut is_settled = vec![false; image.files.files.len()];
-        for fd in &image.files.fds {
-            let index = fd.file as usize;
-            let (Some(file), Some(is_settled)) = (image.files.files.get(index), is_settled.get_mut(index))
-            else {
-                return Err(MoveError::Failed("the image's descriptor table is inconsistent".into()));
-            };
-            let closed = || {
-                let what = format!("descriptor {} stands for a file that is closed at home", fd.fd);
-                MoveError::Failed(what)
-            };
-            if let FileKind::Foreign { handle } = file.kind {
-                if !std::mem::replace(is_settled, true) {
-                    let moved = !carried.shared.contains(&handle) && !view.is_left_at(handle, file.pos);
-                    view.with_file(handle, |ours| settle(ours, file, moved)).ok_or_else(closed)?;
-                }
-                if carried.fds.get(&fd.fd) == Some(&handle) {
-                    keep.insert(fd.fd);
-                    continue;
-                }
-            }
-            // The rebuild makes these.
-            if opened.contains_key(&fd.file) || file.kind.is_made_inside() {
-                continue;
-            }
-            let ours = match &file.kind {
-                FileKind::Foreign { handle } => view.handle_file(*handle).ok_or_else(closed)?,
-                _ => files.make(file)?,
-            };
-            opened.insert(fd.file, ours);
-        }
-        let (mut table, mut stay) = (Vec::new(), Vec::new());
-        for fd in &image.files.fds {
-            if keep.contains(&fd.fd) {
-                stay.push((fd.fd, fd.cloexec));
-            } else if let Some(ours) = opened.get(&fd.file) {
-                table.push((fd.fd, ours.as_fd(), fd.cloexec));
-            }
-        }
-        deputy::set_cloexec(tracee, &stay)?;
-        Ok(deputy::install_fds(tracee, &keep, &table)?)
     }
 }
 
@@ -628,21 +575,6 @@ fn has_new_settings(known: &ProcessImage, image: &ProcessImage) -> bool {
         before.is_some_and(|before| (&before.sched, before.ioprio) != (&thread.sched, thread.ioprio))
     };
     known.limits != image.limits || image.threads.iter().any(is_changed)
-}
-
-/// Applies the position and the status flags that the guest has changed on the host.
-fn settle(ours: BorrowedFd<'_>, file: &OpenFile, moved: bool) {
-    use nix::fcntl::{FcntlArg, OFlag, fcntl};
-    const SETTABLE: i32 = libc::O_APPEND | libc::O_NONBLOCK | libc::O_DIRECT | libc::O_NOATIME;
-    if moved {
-        // A stream answers ESPIPE, which is right.
-        let _ = nix::unistd::lseek(ours, file.pos as i64, nix::unistd::Whence::SeekSet);
-    }
-    let Ok(now) = fcntl(ours, FcntlArg::F_GETFL) else { return };
-    let wanted = (now & !SETTABLE) | (file.flags as i32 & SETTABLE);
-    if wanted != now {
-        let _ = fcntl(ours, FcntlArg::F_SETFL(OFlag::from_bits_retain(wanted)));
-    }
 }
 
 /// Takes the signals that wait in the deputy: the one in the slot, then those in the kernel's queue. They

@@ -15,6 +15,7 @@ use checkpoint::tracee::Tracee;
 use homefs::HomeView;
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, FcntlArg, SealFlag, fallocate, fcntl};
+use nix::sys::stat::{fstat, stat};
 use nix::unistd::{Whence, ftruncate, lseek};
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -97,6 +98,7 @@ pub(super) fn open(objects: &Objects, file: &OpenFile) -> Result<OwnedFd, MoveEr
 pub(super) struct AtHome<'a> {
     pub objects: &'a Objects,
     pub view: &'a HomeView,
+    pub locks: &'a deputy::Locks,
 }
 
 impl FileSource for AtHome<'_> {
@@ -105,11 +107,24 @@ impl FileSource for AtHome<'_> {
         tracee: &mut Tracee,
         files: &[(&MappedFile, bool)],
     ) -> Result<Vec<i32>, RestoreError> {
-        let open = |&(file, writable): &(&MappedFile, bool)| match self.view.file_at(&file.path) {
-            Some(ours) => Ok(deputy::pass_one(tracee, ours.as_fd())?),
-            None => restore::open_inside(tracee, &file.path, writable),
+        let open = |&(file, writable): &(&MappedFile, bool)| {
+            let ours = self.view.file_at(&file.path);
+            if !self.locks.is_empty()
+                && let Ok(found) = ours.as_ref().map_or_else(|| stat(file.path.as_slice()), fstat)
+                && let Some(fd) = self.locks.to_map(&found, writable)
+            {
+                return Ok(fd);
+            }
+            match ours {
+                Some(ours) => Ok(deputy::pass_one(tracee, ours.as_fd())?),
+                None => restore::open_inside(tracee, &file.path, writable),
+            }
         };
         files.iter().map(open).collect()
+    }
+
+    fn is_lent(&self, fd: i32) -> bool {
+        self.locks.are_through(fd)
     }
 
     fn object(&mut self, key: ObjectKey) -> Result<Source, RestoreError> {

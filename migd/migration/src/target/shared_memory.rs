@@ -55,6 +55,10 @@ impl FileSource for WithShared<'_> {
         self.files.open_all_mapped(tracee, files)
     }
 
+    fn is_lent(&self, fd: i32) -> bool {
+        self.files.is_lent(fd)
+    }
+
     fn object(&mut self, key: ObjectKey) -> Result<Source, RestoreError> {
         match self.ahead.object(key) {
             Some(memory) => Ok(Source::File(memory.descriptor())),

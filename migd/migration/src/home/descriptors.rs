@@ -1,0 +1,86 @@
+//! Gives a deputy the descriptors of its guest, which comes home.
+
+use super::carry::Carried;
+use super::move_home::no_view;
+use super::{Home, MoveError};
+use checkpoint::deputy::{self, Locks};
+use checkpoint::image::{FileKind, OpenFile, ProcessImage};
+use checkpoint::tracee::Tracee;
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+
+impl Home {
+    /// Makes the deputy's descriptor table that of the guest. Returns the locks that the deputy has to keep.
+    pub(super) fn place_files(
+        &mut self,
+        tracee: &mut Tracee,
+        image: &ProcessImage,
+        carried: &Carried,
+        make: &mut dyn FnMut(&OpenFile) -> Result<OwnedFd, MoveError>,
+    ) -> Result<Locks, MoveError> {
+        let view = self.view.clone().ok_or_else(no_view)?;
+        let mut opened: BTreeMap<u32, OwnedFd> = BTreeMap::new();
+        let mut keep = BTreeSet::new();
+        let mut is_settled = vec![false; image.files.files.len()];
+        for fd in &image.files.fds {
+            let index = fd.file as usize;
+            let (Some(file), Some(is_settled)) = (image.files.files.get(index), is_settled.get_mut(index))
+            else {
+                return Err(MoveError::Failed("the image's descriptor table is inconsistent".into()));
+            };
+            let closed = || {
+                let what = format!("descriptor {} stands for a file that is closed at home", fd.fd);
+                MoveError::Failed(what)
+            };
+            if let FileKind::Foreign { handle } = file.kind {
+                if !std::mem::replace(is_settled, true) {
+                    let moved = !carried.shared.contains(&handle) && !view.is_left_at(handle, file.pos);
+                    view.with_file(handle, |ours| settle(ours, file, moved)).ok_or_else(closed)?;
+                }
+                if carried.fds.get(&fd.fd) == Some(&handle) {
+                    keep.insert(fd.fd);
+                    continue;
+                }
+            }
+            // The rebuild makes these.
+            if opened.contains_key(&fd.file) || file.kind.is_made_inside() {
+                continue;
+            }
+            let ours = match &file.kind {
+                FileKind::Foreign { handle } => view.handle_file(*handle).ok_or_else(closed)?,
+                _ => make(file)?,
+            };
+            opened.insert(fd.file, ours);
+        }
+        let (mut table, mut stay) = (Vec::new(), Vec::new());
+        for fd in &image.files.fds {
+            if keep.contains(&fd.fd) {
+                stay.push((fd.fd, fd.cloexec));
+            } else if let Some(ours) = opened.get(&fd.file) {
+                table.push((fd.fd, ours.as_fd(), fd.cloexec));
+            }
+        }
+        deputy::set_cloexec(tracee, &stay)?;
+        let locks = Locks::of(tracee.pid(), &(&carried.locked & &keep));
+        let (locked, others): (Vec<_>, Vec<_>) =
+            table.into_iter().partition(|(_, file, _)| locks.are_on(*file));
+        deputy::install_fds(tracee, &keep, &others)?;
+        locked.into_iter().try_for_each(|entry| deputy::pass_directly(tracee, entry))?;
+        Ok(locks)
+    }
+}
+
+/// Applies the position and the status flags that the guest has changed on the host.
+fn settle(ours: BorrowedFd<'_>, file: &OpenFile, moved: bool) {
+    use nix::fcntl::{FcntlArg, OFlag, fcntl};
+    const SETTABLE: i32 = libc::O_APPEND | libc::O_NONBLOCK | libc::O_DIRECT | libc::O_NOATIME;
+    if moved {
+        // A stream answers ESPIPE, which is right.
+        let _ = nix::unistd::lseek(ours, file.pos as i64, nix::unistd::Whence::SeekSet);
+    }
+    let Ok(now) = fcntl(ours, FcntlArg::F_GETFL) else { return };
+    let wanted = (now & !SETTABLE) | (file.flags as i32 & SETTABLE);
+    if wanted != now {
+        let _ = fcntl(ours, FcntlArg::F_SETFL(OFlag::from_bits_retain(wanted)));
+    }
+}
