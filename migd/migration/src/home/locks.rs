@@ -82,6 +82,7 @@ impl Away {
                 return refused(libc::ENOLCK);
             }
             self.members[at].carried.fds.insert(fd, handle);
+            self.members[at].carried.locked.remove(&fd);
         }
         let member = &mut self.members[at];
         if member.carried.locked.insert(fd) {

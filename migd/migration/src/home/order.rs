@@ -167,6 +167,9 @@ impl Home {
         };
         match error {
             MoveError::Failed(why) | MoveError::Node(why) if is_lost => MoveError::Lost(why),
+            MoveError::Failed(_) | MoveError::Node(_) if matches!(self.place, Place::Gone) => {
+                MoveError::Ended
+            }
             // If the move was called off or its time is over, the failure is a consequence of that.
             MoveError::Failed(_) | MoveError::Node(_) => self.limit.check().err().unwrap_or(error),
             error => error,
