@@ -81,3 +81,30 @@ fn a_limit_that_is_set_at_home_reaches_the_guest() {
     eventually(&lab, "pkill -xf 'sleep 1000'");
     assert_eq!(running.end().status, 143);
 }
+
+const OUTLIVED: &str = r#"
+parent = os.getpid()
+if os.fork(): wait("0"); wait("end"); os._exit(7)
+while os.getppid() == parent: time.sleep(0.01)
+wait("alone"); print("the child")
+"#;
+
+#[test]
+fn a_job_that_ends_just_before_the_freeze_and_leaves_a_child_has_its_status() {
+    require_labs!();
+    for to in ["home", "node3"] {
+        let lab = lab();
+        let running = start(&lab, OUTLIVED);
+        tour(&lab, &["node2"]);
+        // The house's PID 1 cannot report the end while it is stopped.
+        lab.sh("node2", "pkill -STOP -f '[g]uest-init'").ok();
+        go_on(&lab, "end");
+        await_step(&lab, "alone");
+        let moved = lab.sh("node1", &format!("migrate job:away {to}"));
+        lab.sh("node2", "pkill -CONT -f '[g]uest-init'");
+        go_on(&lab, "alone");
+        let ran = running.end();
+        assert_eq!((ran.status, ran.stdout.as_str()), (7, "the child\n"), "to {to}: {}", moved.stderr);
+        assert!(moved.stderr.contains("has just ended"), "{}", moved.stderr);
+    }
+}

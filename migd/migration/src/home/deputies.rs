@@ -22,6 +22,14 @@ impl Home {
         Ok(false)
     }
 
+    /// The deputies whose parents are no deputies.
+    pub(super) fn tops(&self) -> Vec<i32> {
+        let Place::Away(away) = &self.place else { return Vec::new() };
+        let pids = away.pids();
+        let is_top = |pid: &i32| crate::preflight::parent(*pid).is_some_and(|parent| !pids.contains(&parent));
+        pids.iter().copied().filter(is_top).collect()
+    }
+
     /// Handles what has happened to one deputy.
     fn attend(&mut self, pid: i32) -> anyhow::Result<bool> {
         // Bounded, so that a flood of signals cannot keep orders waiting.

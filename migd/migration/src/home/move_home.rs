@@ -194,13 +194,14 @@ impl Phases for Homewards {
 
     fn freeze(&mut self, home: &mut Home) -> Vec<HomeEvent> {
         home.progress(self.course.id, "freezing", 0, 0);
+        let tops = home.tops();
         self.course.freezes();
         let Place::Away(away) = std::mem::replace(&mut home.place, Place::Gone) else {
             self.course.explain(MoveError::Ended);
             return vec![HomeEvent::SourceLost];
         };
         (self.members, self.family, self.objects) = (away.members, away.family, away.objects);
-        let mut events = self.course.tell_source(home, &self.host, StepKind::Freeze);
+        let mut events = self.course.tell_source(home, &self.host, StepKind::Freeze { tops });
         if events.is_empty() {
             events.extend(self.receive(home));
         }

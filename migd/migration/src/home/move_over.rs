@@ -160,7 +160,8 @@ impl Phases for Over<'_> {
     fn freeze(&mut self, home: &mut Home) -> Vec<HomeEvent> {
         home.progress(self.course.id, "freezing", 0, 0);
         self.course.freezes();
-        self.course.tell_source(home, self.source, StepKind::Freeze)
+        let tops = home.tops();
+        self.course.tell_source(home, self.source, StepKind::Freeze { tops })
     }
 
     fn commit(&mut self, home: &mut Home) -> Vec<HomeEvent> {

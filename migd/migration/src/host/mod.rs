@@ -155,6 +155,8 @@ struct Host {
     built: Vec<receive::Built>,
     /// The guests, since their memory began to be sent on.
     leaving: Option<Leaving>,
+    /// The guests without which the next freeze fails ([`StepKind::Freeze`]).
+    tops: Vec<i32>,
     /// How the guests' memory is to be moved next.
     manner: Manner,
     /// PIDs at home of guests whose memory the next target has as it was when they came here.
@@ -248,6 +250,7 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
         guests: Vec::new(),
         natives: HashMap::new(),
         told_ms: HashMap::new(),
+        tops: Vec::new(),
         appearances: HashMap::new(),
         new_deputies: Vec::new(),
         supervisors: Vec::new(),
@@ -380,10 +383,11 @@ impl Host {
                 (self.manner, self.known) = (manner, kept);
                 self.as_source(epoch, SourceEvent::Order(Order::PreCopy))
             }
-            StepKind::Freeze if !self.guests.is_empty() => {
+            StepKind::Freeze { tops } if !self.guests.is_empty() => {
+                self.tops = tops;
                 self.as_source(epoch, SourceEvent::Order(Order::Freeze))
             }
-            StepKind::PreCopy { .. } | StepKind::Freeze => {
+            StepKind::PreCopy { .. } | StepKind::Freeze { .. } => {
                 self.fail(epoch, &anyhow::anyhow!("there is no guest here"));
                 Ok(Next::Go)
             }

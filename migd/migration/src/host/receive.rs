@@ -166,6 +166,9 @@ impl Host {
         preflight::await_clock(self.seen_ns, || clocks_ns().0.saturating_add_signed(self.clock_ahead_ns));
         let pids: Vec<i32> = self.built.iter().map(|built| built.tracee.pid()).collect();
         let deputies: HashMap<i32, bool> = std::mem::take(&mut self.deputies).into_iter().collect();
+        // Deputies without a guest are those of children that ended just before the freeze. Home is told when they are taken in.
+        self.new_deputies
+            .extend(deputies.keys().filter(|&&pid| self.built.iter().all(|built| built.inside != pid)));
         let known = self
             .built
             .iter()

@@ -207,6 +207,15 @@ impl Host {
         let tree = self.freeze_all().map_err(|error| MoveError::while_("freezing the guest", error));
         let mut tree = tree?;
         let stop_us = begun.elapsed().as_micros() as u64;
+        let frozen: Vec<i32> = tree.tracees().map(|tracee| tracee.process()).collect();
+        let is_there = |top: &i32| {
+            self.new_deputies.contains(top)
+                || self.guests.iter().any(|guest| guest.inside == *top && frozen.contains(&guest.pid))
+        };
+        if let Some(top) = self.tops.iter().find(|top| !is_there(top)) {
+            self.standing = Some(tree);
+            return Err(MoveError::Failed(format!("process {top} has just ended")));
+        }
         let leaving = self.leaving.take_if(|leaving| leaving.epoch == epoch);
         let mut leaving = match leaving {
             Some(leaving) => leaving,

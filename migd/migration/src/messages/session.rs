@@ -191,7 +191,11 @@ pub enum StepKind {
     /// From the source: more rounds do not help.
     Converged,
     /// To the source: freeze the guest and send its image.
-    Freeze,
+    Freeze {
+        /// PIDs at home of the guests whose parents are no guests. If one has ended, the move fails: no image would tell how it
+        /// ended, and home must hear that from this host.
+        tops: Vec<i32>,
+    },
     /// From the source: everything is sent.
     Sent {
         /// Figures of the sending.
