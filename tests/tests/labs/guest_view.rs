@@ -68,6 +68,26 @@ fn a_file_is_the_same_file_wherever_one_looks() {
     assert_eq!(running.end().ok(), "rounds\n");
 }
 
+const OPENS: &str = r#"
+import os
+look = lambda: (os.listdir("/usr/share"), open("/etc/passwd").read())
+first = look()
+while not os.path.exists("/srv/end"): assert look() == first
+"#;
+
+/// A host keeps files open for a second after their close, and home closes them all when the job comes home.
+#[test]
+fn files_open_again_after_a_quick_return_to_the_same_host() {
+    require_labs!();
+    let lab = crate::steps::lab();
+    let running = start(&lab, "opens", OPENS);
+    let to_and_fro = "migrate job:opens node2; sleep 0.1; migrate job:opens home";
+    let moved = lab.sh("node1", &format!("set -e; for i in $(seq 10); do {to_and_fro}; done"));
+    fs::write(lab.srv("node1", "end"), b"").expect("written");
+    running.end().ok();
+    moved.ok();
+}
+
 /// Stops a program that has just begun, moves it, lets it go on, and waits for its end. If the program has ended before
 /// it could be stopped, all is done again: `prepare` makes everything as it was.
 const MOVE_AT_WORK: &str = r#"

@@ -317,11 +317,16 @@ impl HostView {
         self.wire.send(&InHeader::word(op::DIRECTORY, node, thread).to_bytes())
     }
 
+    /// Gives up the files that are kept open at home for the guests' next open.
+    pub fn give_up_closed(&self) {
+        // If home cannot be reached, nobody waits for it either.
+        let _ = self.close_at_home(self.closed.changed(&0u64.to_le_bytes()));
+    }
+
     /// Waits until home knows of every file that the guests have closed so far, but not for long.
     pub fn await_closes(&self) {
         const LONGEST: Duration = Duration::from_secs(1);
-        // If home cannot be reached, nobody waits for it either.
-        let _ = self.close_at_home(self.closed.changed(&0u64.to_le_bytes()));
+        self.give_up_closed();
         let begun = Instant::now();
         let is_closing = || {
             self.table()

@@ -60,6 +60,8 @@ impl Host {
             tracee.end().context("ending it here")?;
         }
         self.await_gone(inside)?;
+        // Home has closed these, so a guest that returns must not get them.
+        self.wiring.view.get().inspect(|view| view.give_up_closed());
         self.relations.clear();
         self.objects = super::objects::Known::default();
         (self.source, self.target) = (Source::default(), Target::default());
