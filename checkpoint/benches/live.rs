@@ -1,6 +1,6 @@
 //! Cost of tracking memory: for the process that is tracked, and for the one that tracks it.
 //!
-//! `cargo bench -p checkpoint --bench live` runs everything nine times; with `-- --short` it runs once, with less. No
+//! `cargo bench --bench live` runs everything nine times; with `-- --short` it runs once, with less. No
 //! benchmark fails by being slow. The program needs root, and leaves nothing behind.
 
 #[path = "engine/subject.rs"]

@@ -7,6 +7,9 @@ use std::path::{Path, PathBuf};
 /// Top-level folders: a path in a page begins with one of them.
 const FOLDERS: [&str; 7] = ["checkpoint/", "docs/", "loadsched/", "migd/", "tests/", "tools/", "vagrant/"];
 
+const COMMANDS: [&str; 9] =
+    ["loadsim", "migckpt", "migd", "migrate", "mosctl", "moslab", "mosmon", "mosps", "mosrun"];
+
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the source tree")
 }
@@ -64,7 +67,52 @@ fn the_commands_are_small() {
         return;
     }
     let size = |name: &str| fs::metadata(folder.join(name)).expect("a command").len();
-    let all = ["migckpt", "migd", "migrate", "mosctl", "moslab", "mosmon", "mosps", "mosrun"].map(size);
+    let all = COMMANDS.map(size);
     assert!(size("mosps") < 5_000_000, "mosps has {} bytes", size("mosps"));
     assert!(all.iter().sum::<u64>() < 40_000_000, "all commands have {all:?} bytes");
+}
+
+/// The targets of one kind, as cargo sees them: package, name and source file.
+fn targets(kind: &str) -> Vec<(String, String, PathBuf)> {
+    let mut cargo = std::process::Command::new(env!("CARGO"));
+    cargo.args(["metadata", "--no-deps", "--offline", "--format-version=1"]).current_dir(root());
+    let metadata: serde_json::Value =
+        serde_json::from_slice(&cargo.output().expect("cargo runs").stdout).expect("JSON");
+    let text = |value: &serde_json::Value| value.as_str().expect("a string").to_string();
+    let mut found = Vec::new();
+    for package in metadata["packages"].as_array().expect("packages") {
+        let all = package["targets"].as_array().expect("targets").iter();
+        found.extend(
+            all.filter(|target| target["kind"][0] == kind).map(|target| {
+                (text(&package["name"]), text(&target["name"]), text(&target["src_path"]).into())
+            }),
+        );
+    }
+    found
+}
+
+/// `cargo install --git` refuses a repository in which two packages have commands.
+#[test]
+fn one_package_has_all_commands() {
+    let found: Vec<_> = targets("bin").into_iter().map(|(package, name, _)| (package, name)).collect();
+    assert_eq!(found, COMMANDS.map(|name| ("mos".to_string(), name.to_string())));
+}
+
+/// The packages of commands list their tests by hand, and a test that is in no list would never run.
+#[test]
+fn every_test_file_is_in_a_manifest() {
+    let listed: BTreeSet<PathBuf> = targets("test").into_iter().map(|(.., path)| path).collect();
+    let mut count = 0;
+    for (.., library) in targets("lib") {
+        let folder = library.ancestors().nth(2).expect("PACKAGE/src/lib.rs").join("tests");
+        for entry in fs::read_dir(folder).into_iter().flatten() {
+            let path = entry.expect("an entry").path();
+            let file = if path.is_dir() { path.join("main.rs") } else { path };
+            if file.exists() && file.extension().is_some_and(|end| end == "rs") {
+                assert!(listed.contains(&file), "no Cargo.toml lists {} as a test", file.display());
+                count += 1;
+            }
+        }
+    }
+    assert!(count > 25, "{count} tests were found");
 }

@@ -1,6 +1,6 @@
 //! Speed of the engine, compared with the speed of the kernel itself in the same run.
 //!
-//! `cargo bench -p checkpoint` runs everything nine times; `cargo bench -p checkpoint -- --short` runs it once with
+//! `cargo bench` runs everything nine times; `cargo bench -- --short` runs it once with
 //! less, to see that it works. `--only WORD` runs the figures whose names have the word. Images go to a directory in
 //! memory (`/dev/shm`) unless `MIGCKPT_BENCH_DIR` names another one, since the figures would otherwise be those of a
 //! disk.

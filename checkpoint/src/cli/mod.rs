@@ -27,7 +27,7 @@ use std::process::ExitCode;
 /// Save a running process into an image, bring it back, and look at images.
 #[derive(Debug, Parser)]
 #[command(name = "migckpt", version, arg_required_else_help = true, subcommand_required = true)]
-struct Arguments {
+pub struct Arguments {
     #[command(subcommand)]
     verb: Verb,
 }

@@ -30,7 +30,7 @@ fn images_of_earlier_releases() {
     if !can_run(test) || !installed(test, "unshare") {
         return;
     }
-    let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
+    let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("checkpoint/tests/released");
     let folders = fs::read_dir(releases).expect("lists").flatten().filter(|entry| entry.path().is_dir());
     let folders: Vec<_> = folders.map(|entry| entry.path()).collect();
     assert!(!folders.is_empty());

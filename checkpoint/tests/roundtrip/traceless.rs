@@ -3,7 +3,7 @@
 //! The test does a hundred dumps. To run it for longer:
 //!
 //! ```sh
-//! TRACELESS_ROUNDS=1000 cargo test --release -p checkpoint --test roundtrip traceless
+//! TRACELESS_ROUNDS=1000 cargo test --release --test roundtrip traceless
 //! ```
 
 use super::harness::{Case, can_run, migckpt};

@@ -9,6 +9,7 @@
 pub mod at_home;
 pub mod bench;
 pub mod chart;
+pub mod cli;
 pub mod cluster;
 pub mod daemon;
 pub mod engine;

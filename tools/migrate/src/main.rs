@@ -1,4 +1,4 @@
-//! `migrate`: everything is in the library of this package.
+//! `migrate`: everything is in the library beside this file.
 #![forbid(unsafe_code)]
 
 fn main() -> std::process::ExitCode {

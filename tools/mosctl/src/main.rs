@@ -1,4 +1,4 @@
-//! `mosctl`: everything is in the library of this package.
+//! `mosctl`: everything is in the library beside this file.
 #![forbid(unsafe_code)]
 
 fn main() -> std::process::ExitCode {

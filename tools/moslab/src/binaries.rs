@@ -24,7 +24,7 @@ pub fn folder() -> Result<PathBuf> {
     }
     if let Some(cargo) = std::env::var_os("CARGO") {
         let mut build = Command::new(cargo);
-        build.args(["build", "--workspace", "--bins", "--locked"]);
+        build.args(["build", "--package", "mos", "--bins", "--locked"]);
         if folder.ends_with("release") {
             build.arg("--release");
         }
@@ -41,10 +41,7 @@ pub fn folder() -> Result<PathBuf> {
         }
     }
     if !folder.join("migd").exists() {
-        bail!(
-            "migd is not beside {}; build everything first: `cargo build --release --workspace --bins`",
-            own.display()
-        );
+        bail!("migd is not beside {}; build everything first: `cargo build --release`", own.display());
     }
     Ok(folder)
 }

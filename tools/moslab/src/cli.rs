@@ -16,7 +16,7 @@ use std::process::ExitCode;
 /// A whole cluster on one machine: every node has its own network, host name, files and daemon
 #[derive(Debug, Parser)]
 #[command(name = "moslab", version, disable_version_flag = true)]
-struct Cli {
+pub struct Cli {
     /// Print version
     #[arg(short = 'V', long, action = clap::ArgAction::Version)]
     version: Option<bool>,

@@ -1,4 +1,4 @@
-//! `mosmon`: everything is in the library of this package.
+//! `mosmon`: everything is in the library beside this file.
 #![forbid(unsafe_code)]
 
 fn main() -> std::process::ExitCode {

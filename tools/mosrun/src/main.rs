@@ -1,4 +1,4 @@
-//! `mosrun`: everything is in the library of this package.
+//! `mosrun`: everything is in the library beside this file.
 #![forbid(unsafe_code)]
 
 fn main() -> std::process::ExitCode {

@@ -1,0 +1,158 @@
+//! The command line of `loadsim`.
+
+use crate::bench::bench;
+use crate::cluster::Hardware;
+use crate::daemon::Known;
+use crate::families::Family;
+use crate::rivals::Rule;
+use crate::{chart, scale::scale, single::single, trace};
+use anyhow::{Context, Result, bail};
+use clap::{Parser, Subcommand};
+use loadsched::Settings;
+use serde::Serialize;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+/// The load-balancing policy in simulation: the real policy and the real load news, in virtual time.
+#[derive(Debug, Parser)]
+#[command(name = "loadsim", version)]
+pub struct Arguments {
+    #[command(subcommand)]
+    command: Command,
+    /// One JSON document instead of text.
+    #[arg(long, global = true)]
+    json: bool,
+    /// Another setting of the policy (`mosctl policy show` lists them); may be repeated.
+    #[arg(long = "set", value_name = "KEY=VALUE", global = true)]
+    settings: Vec<String>,
+    /// For all that is left to chance.
+    #[arg(long, default_value_t = 1, global = true)]
+    seed: u64,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// One trace on one cluster.
+    Run {
+        /// The jobs: one JSON object a line (`{"at_ms": 0, "cpu_ms": 60000, "mem_bytes": 104857600, "home": "node1"}`).
+        #[arg(long)]
+        trace: PathBuf,
+        /// The nodes: a TOML file with `[[node]]` tables (`count`, `cpus`, `speed`, `mem_bytes`).
+        #[arg(long)]
+        cluster: PathBuf,
+        /// Who decides: policy, random, round_robin, least_loaded, openmosix.
+        #[arg(long, default_value = "policy")]
+        rule: String,
+        /// The measured loads are wrong by up to this part.
+        #[arg(long, default_value_t = 0.0)]
+        noise: f64,
+        /// Every node knows everything at once.
+        #[arg(long)]
+        all_known: bool,
+        /// Every move with its reason, on stderr.
+        #[arg(long)]
+        explain: bool,
+        /// End after so many seconds, whatever still runs.
+        #[arg(long, value_name = "SECS")]
+        until: Option<u64>,
+        /// The load of the nodes over time, as SVG.
+        #[arg(long, value_name = "FILE.svg")]
+        chart: Option<PathBuf>,
+    },
+    /// The standard traces, against the optimum and other rules.
+    Bench {
+        /// Traces of each of the seven families.
+        #[arg(long, default_value_t = 250)]
+        traces: usize,
+        /// Of those, the other rules get so many.
+        #[arg(long, default_value_t = 50)]
+        compared: usize,
+        /// Ten of each, and all rules on all of them: half a minute.
+        #[arg(long, conflicts_with_all = ["traces", "compared"])]
+        short: bool,
+        /// Only this family; may be repeated.
+        #[arg(long)]
+        family: Vec<String>,
+    },
+    /// A minute of a large cluster, and how long one decision takes there.
+    Scale {
+        /// Nodes.
+        #[arg(long, default_value_t = 10_000)]
+        nodes: usize,
+        /// Time to simulate, s.
+        #[arg(long, default_value_t = 60)]
+        seconds: u64,
+    },
+}
+
+/// Entry point of `loadsim`.
+pub fn main() -> ExitCode {
+    match run(&Arguments::parse()) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("loadsim: {error:#}\nsee `loadsim --help`");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run(arguments: &Arguments) -> Result<()> {
+    let mut settings = Settings::default();
+    for pair in &arguments.settings {
+        let (key, value) = pair.split_once('=').with_context(|| format!("`{pair}` is not KEY=VALUE"))?;
+        settings.set(key, value)?;
+    }
+    match &arguments.command {
+        Command::Run { trace, cluster, rule, noise, all_known, explain, until, chart } => {
+            let (hardware, jobs) = (Hardware::read(cluster)?, trace::read(trace)?);
+            let Some(rule) = Rule::ALL.into_iter().find(|other| other.name() == rule) else {
+                bail!("there is no rule `{rule}`");
+            };
+            if !(0.0..=0.9).contains(noise) {
+                bail!("--noise must be between 0 and 0.9");
+            }
+            let (report, outcome) = single(&hardware, &jobs, &settings, |scenario| {
+                (scenario.rule, scenario.noise, scenario.seed) = (rule, *noise, arguments.seed);
+                scenario.known = if *all_known { Known::All } else { Known::Gossip };
+                scenario.watched = *explain || chart.is_some();
+                scenario.until_ms = until.map(|secs| secs * 1000);
+            })?;
+            for (at_ms, job, reason) in outcome.reasons.iter().filter(|_| *explain) {
+                eprintln!("{:9.1} s  job {}: {reason}", *at_ms as f64 / 1000.0, job + 1);
+            }
+            if let Some(path) = chart {
+                let names: Vec<String> = hardware.nodes.iter().map(|node| node.name.clone()).collect();
+                chart::draw(path, &outcome.watched, &names)?;
+            }
+            print(arguments, &report, || report.table())
+        }
+        Command::Bench { traces, compared, short, family } => {
+            let mut families = Vec::new();
+            for name in family {
+                let found = Family::ALL.into_iter().find(|other| other.name() == name);
+                let names = Family::ALL.map(Family::name).join(", ");
+                families.push(found.with_context(|| format!("no family `{name}`; there are {names}"))?);
+            }
+            let families = if families.is_empty() { Family::ALL.to_vec() } else { families };
+            let (traces, compared) = if *short { (10, 10) } else { ((*traces).max(1), *compared) };
+            let report = bench(&families, traces, compared, arguments.seed, &settings);
+            print(arguments, &report, || report.table())
+        }
+        Command::Scale { nodes, seconds } => {
+            if !(2..=100_000).contains(nodes) || !(1..=3600).contains(seconds) {
+                bail!("2 to 100000 nodes and 1 to 3600 seconds can be simulated");
+            }
+            let report = scale(*nodes, *seconds, arguments.seed, &settings);
+            print(arguments, &report, || report.table())
+        }
+    }
+}
+
+fn print(arguments: &Arguments, report: &impl Serialize, table: impl Fn() -> String) -> Result<()> {
+    if arguments.json {
+        println!("{}", serde_json::to_string_pretty(report)?);
+    } else {
+        print!("{}", table());
+    }
+    Ok(())
+}
