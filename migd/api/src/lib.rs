@@ -9,6 +9,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod advice;
 pub mod client;
 pub mod decisions;
 mod limits;

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// Bytes a second that a move is taken to carry, for predictions: a plain stream over a fast link.
 const ASSUMED_RATE: u64 = 600 << 20;
-/// The part of a move's time that does not depend on the memory, ms.
+/// The part of a move's time before the freeze that does not depend on the memory, ms.
 const FIXED_MS: u64 = 15;
 /// The freeze of a process that writes little (docs/figures.md): the part that does not depend on the memory,
 /// and what each GiB of memory adds, ms.
@@ -119,9 +119,9 @@ pub fn explain(pid: i32, to: &str) -> Result<Explanation, InventoryError> {
     })
 }
 
-/// Predicted time of a move of so much memory, ms.
+/// Predicted time of a move of so much memory, ms. The freeze is a part of it.
 pub fn predicted_ms(bytes: u64) -> u64 {
-    bytes.saturating_mul(1000) / ASSUMED_RATE + FIXED_MS
+    bytes.saturating_mul(1000) / ASSUMED_RATE + FIXED_MS + predicted_freeze_ms(bytes)
 }
 
 /// Predicted freeze of a process with so much memory, ms.
@@ -275,4 +275,16 @@ pub fn usage(pid: i32) -> Option<Usage> {
 pub fn index_inside(tracee: &Tracee, tid: i32) -> Option<usize> {
     (0..tracee.thread_count())
         .find(|&i| Status::read(tracee.tid(i)).ok().and_then(|status| status.inner_id()) == Some(tid))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_move_is_predicted_to_take_longer_than_its_freeze() {
+        for bytes in [0, 1 << 20, 1 << 30, u64::MAX] {
+            assert!(predicted_ms(bytes) > predicted_freeze_ms(bytes), "{bytes} bytes");
+        }
+    }
 }

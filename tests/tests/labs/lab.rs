@@ -291,8 +291,15 @@ fn names_and_numbers_are_checked() {
     for arguments in [&["up", "--name", "../x"][..], &["up", "-n", "0"], &["up", "-n", "1000"]] {
         let output = moslab().args(arguments).output().expect("runs");
         assert!(!output.status.success(), "{arguments:?}");
-        assert!(!output.stderr.is_empty(), "{arguments:?} says why");
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(said.starts_with("moslab: the lab did not start\n  why:  "), "{arguments:?}: {said}");
+        assert!(
+            said.lines().nth(2).is_some_and(|line| line.starts_with("  next: ")),
+            "{arguments:?}: {said}"
+        );
     }
     assert_eq!(moslab().args(["nonsense"]).output().expect("runs").status.code(), Some(2));
-    assert_eq!(Lab::named("nobody-here").verb("status", &[]).status, 1);
+    let nobody = Lab::named("nobody-here").verb("status", &[]);
+    assert_eq!(nobody.status, 1);
+    assert!(nobody.stderr.contains("\n  next: start it with `moslab up --name nobody-here`"), "{nobody:?}");
 }

@@ -46,11 +46,31 @@ pub fn parse<A: Parser>() -> A {
             let code = i32::from(error.print().is_err());
             std::process::exit(code)
         }
+        // clap's message is the whole help here. Only its list of verbs is advice.
+        ClapError::DisplayHelpOnMissingArgumentOrSubcommand => {
+            let (what, next) =
+                ("the command line was not understood", format!("name one of {}", verbs(&error.to_string())));
+            crate::output::fail(
+                &tool,
+                &crate::output::error(ErrorKind::Usage, what, "it has no verb", &next),
+            );
+            std::process::exit(ErrorKind::Usage.exit_code())
+        }
         _ => {
             crate::output::fail(&tool, &misunderstood(&tool, &error.to_string()));
             std::process::exit(ErrorKind::Usage.exit_code())
         }
     }
+}
+
+/// The verbs that a help text lists.
+fn verbs(help: &str) -> String {
+    let list =
+        help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
+    // A description that goes on in the next line is indented further.
+    let names =
+        list.filter_map(|line| line.strip_prefix("  ")?.split(' ').next()).filter(|name| !name.is_empty());
+    names.collect::<Vec<_>>().join(", ")
 }
 
 /// Splits clap's message into the three parts of our errors.
@@ -84,6 +104,13 @@ mod tests {
         #[command(flatten)]
         _common: Common,
         _what: String,
+    }
+
+    #[test]
+    fn the_verbs_are_found_in_the_help() {
+        let verb = |name| clap::Command::new(name).about("a long description ".repeat(9));
+        let mut command = clap::Command::new("probe").term_width(60).subcommands([verb("up"), verb("down")]);
+        assert_eq!(verbs(&command.render_help().to_string()), "up, down, help");
     }
 
     #[test]

@@ -7,4 +7,5 @@ pub mod call_off;
 pub mod moves;
 pub mod output;
 pub mod processes;
+pub mod progress;
 pub mod quantity;

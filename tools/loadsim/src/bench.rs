@@ -187,13 +187,31 @@ pub fn bench(
     first_seed: u64,
     settings: &Settings,
 ) -> Report {
+    bench_telling(families, traces, compared, first_seed, settings, &|_| {})
+}
+
+/// Like [`bench()`], and calls `tell` with a description of each step as it begins.
+pub fn bench_telling(
+    families: &[Family],
+    traces: usize,
+    compared: usize,
+    first_seed: u64,
+    settings: &Settings,
+    tell: &(dyn Fn(String) + Sync),
+) -> Report {
     let rules: Vec<&str> =
         CASES.iter().map(|case| case.0).chain(Rule::RIVALS.iter().map(|rule| rule.name())).collect();
     let mut ideals = Vec::new();
     let (mut exact, mut shared, mut slower, mut reports) =
         (vec![Vec::new(); CASES.len()], Vec::new(), Vec::new(), Vec::new());
-    for family in families {
+    for (number, family) in (1..).zip(families) {
         let results = on_all_cpus(traces, |index| {
+            tell(format!(
+                "family {number} of {} ({}): trace {} of {traces}",
+                families.len(),
+                family.name(),
+                index + 1
+            ));
             let rivals = if index < compared { Rule::RIVALS.as_slice() } else { &[] };
             trace(*family, first_seed + index as u64, settings, rivals)
         });
@@ -231,6 +249,7 @@ pub fn bench(
             rules: (0..compared).map(|rule| (rules[rule], score(rule))).collect(),
         });
     }
+    tell("the last part: steady loads, returning jobs, jobs at home, trees".into());
     Report {
         traces: exact[0].len(),
         first_seed,

@@ -1,13 +1,17 @@
 //! The command line of `loadsim`.
 
-use crate::bench::bench;
+use crate::bench::bench_telling;
 use crate::cluster::Hardware;
 use crate::daemon::Known;
 use crate::families::Family;
 use crate::rivals::Rule;
 use crate::{chart, scale::scale, single::single, trace};
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
+use api::ErrorKind;
+use api::advice::{self, advised};
 use clap::{Parser, Subcommand};
+use command_line::output;
+use command_line::progress::Progress;
 use loadsched::Settings;
 use serde::Serialize;
 use std::path::PathBuf;
@@ -87,11 +91,16 @@ enum Command {
 
 /// Entry point of `loadsim`.
 pub fn main() -> ExitCode {
-    match run(&Arguments::parse()) {
+    match run(&command_line::arguments::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("loadsim: {error:#}\nsee `loadsim --help`");
-            ExitCode::FAILURE
+            let next =
+                advice::next(error.as_ref()).unwrap_or("`loadsim help VERB` describes options and files");
+            let why = advice::why(error.as_ref());
+            output::fail(
+                "loadsim",
+                &output::error(ErrorKind::Failed, "the simulation has no result", &why, next),
+            )
         }
     }
 }
@@ -99,24 +108,29 @@ pub fn main() -> ExitCode {
 fn run(arguments: &Arguments) -> Result<()> {
     let mut settings = Settings::default();
     for pair in &arguments.settings {
-        let (key, value) = pair.split_once('=').with_context(|| format!("`{pair}` is not KEY=VALUE"))?;
-        settings.set(key, value)?;
+        let keys = settings.show().into_keys().collect::<Vec<_>>().join(", ");
+        let wrong = |why| advised(why, format!("--set takes a number for one of {keys}"));
+        let (key, value) = pair.split_once('=').ok_or_else(|| wrong(format!("`{pair}` is not KEY=VALUE")))?;
+        settings.set(key, value).map_err(|error| wrong(format!("--set {pair}: {error}")))?;
     }
     match &arguments.command {
         Command::Run { trace, cluster, rule, noise, all_known, explain, until, chart } => {
             let (hardware, jobs) = (Hardware::read(cluster)?, trace::read(trace)?);
             let Some(rule) = Rule::ALL.into_iter().find(|other| other.name() == rule) else {
-                bail!("there is no rule `{rule}`");
+                let names = Rule::ALL.map(Rule::name).join(", ");
+                bail!(advised(format!("there is no rule `{rule}`"), format!("name one of {names}")));
             };
             if !(0.0..=0.9).contains(noise) {
                 bail!("--noise must be between 0 and 0.9");
             }
+            let progress = Progress::begin(format!("simulating {} jobs", jobs.len()));
             let (report, outcome) = single(&hardware, &jobs, &settings, |scenario| {
                 (scenario.rule, scenario.noise, scenario.seed) = (rule, *noise, arguments.seed);
                 scenario.known = if *all_known { Known::All } else { Known::Gossip };
                 scenario.watched = *explain || chart.is_some();
                 scenario.until_ms = until.map(|secs| secs * 1000);
             })?;
+            drop(progress);
             for (at_ms, job, reason) in outcome.reasons.iter().filter(|_| *explain) {
                 eprintln!("{:9.1} s  job {}: {reason}", *at_ms as f64 / 1000.0, job + 1);
             }
@@ -131,18 +145,26 @@ fn run(arguments: &Arguments) -> Result<()> {
             for name in family {
                 let found = Family::ALL.into_iter().find(|other| other.name() == name);
                 let names = Family::ALL.map(Family::name).join(", ");
-                families.push(found.with_context(|| format!("no family `{name}`; there are {names}"))?);
+                families.push(found.ok_or_else(|| {
+                    advised(format!("there is no family `{name}`"), format!("name one of {names}"))
+                })?);
             }
             let families = if families.is_empty() { Family::ALL.to_vec() } else { families };
             let (traces, compared) = if *short { (10, 10) } else { ((*traces).max(1), *compared) };
-            let report = bench(&families, traces, compared, arguments.seed, &settings);
+            let progress = Progress::begin("");
+            let report = bench_telling(&families, traces, compared, arguments.seed, &settings, &|step| {
+                progress.set(step)
+            });
+            drop(progress);
             print(arguments, &report, || report.table())
         }
         Command::Scale { nodes, seconds } => {
             if !(2..=100_000).contains(nodes) || !(1..=3600).contains(seconds) {
                 bail!("2 to 100000 nodes and 1 to 3600 seconds can be simulated");
             }
+            let progress = Progress::begin(format!("simulating {seconds} s of {nodes} nodes"));
             let report = scale(*nodes, *seconds, arguments.seed, &settings);
+            drop(progress);
             print(arguments, &report, || report.table())
         }
     }

@@ -35,6 +35,7 @@ fn a_trace_a_cluster_a_chart() {
         let output = run(&more);
         let told = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(!output.status.success() && told.contains(says), "{told}");
+        mock_daemon::assert_three_parts(&output, "loadsim");
     }
     std::fs::write(&trace, "{\"cpu_ms\": 20000}\n{\"cpu\": 1}\n").expect("written");
     assert!(String::from_utf8_lossy(&run(&[]).stderr).contains("line 2"));

@@ -7,10 +7,11 @@
 
 use api::client::Client;
 use api::move_options::{Manner, PostCopy};
-use api::{ApiError, ErrorKind, MigrateRequest, Request, Response};
+use api::{ApiError, ErrorKind, MigrateRequest, MigrationInfo, Request, Response};
 use clap::Parser;
 use command_line::moves::{explained, in_words};
 use command_line::output::unexpected;
+use command_line::progress::{self, Progress};
 use command_line::{arguments, call_off, output, quantity};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -90,7 +91,7 @@ fn run(args: &Args) -> Result<(), ApiError> {
         manner: manner(args),
         no_wait: args.no_wait,
         timeout_ms: args.timeout.map(|limit| limit.as_millis() as u64),
-        progress: false,
+        progress: progress::is_seen(),
     });
     if !args.no_wait
         && let Err(why) = call_off::at_signal("migrate", &client)
@@ -98,10 +99,20 @@ fn run(args: &Args) -> Result<(), ApiError> {
         let what = "signals cannot be waited for";
         return Err(output::error(ErrorKind::Failed, what, &why.to_string(), "try again"));
     }
-    let reports = match client.call(&request)? {
-        Response::Migrated { reports } => reports,
-        Response::Done => Vec::new(),
-        other => return Err(unexpected(&other)),
+    let progress = Progress::begin(format!("moving {} to {}", args.what, args.to));
+    let answer = client.stream(&request, |line| {
+        if let Response::Progress(flight) = line {
+            let MigrationInfo { pid, from, to, phase, bytes, .. } = flight;
+            progress
+                .set(format!("process {pid} {from} -> {to}: {phase}, {} so far", quantity::bytes(*bytes)));
+        }
+        true
+    });
+    drop(progress);
+    let reports = match answer? {
+        Some(Response::Migrated { reports }) => reports,
+        Some(Response::Done) | None => Vec::new(),
+        Some(other) => return Err(unexpected(&other)),
     };
     if args.common.json {
         output::json(&reports);

@@ -2,6 +2,7 @@
 
 use super::place::INSIDE;
 use anyhow::{Context, Result, bail};
+use api::advice::advised;
 use std::fs;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -20,7 +21,7 @@ pub fn folder() -> Result<PathBuf> {
     let own = fs::read_link("/proc/self/exe").context("/proc does not show where this program is")?;
     let folder = own.parent().context("this program is in no folder")?.to_path_buf();
     if folder.starts_with(INSIDE) {
-        bail!("this is a node of a lab already; labs do not nest");
+        bail!(advised("this is a node of a lab already, and labs do not nest", "leave the node first"));
     }
     if let Some(cargo) = std::env::var_os("CARGO") {
         let mut build = Command::new(cargo);
@@ -37,11 +38,14 @@ pub fn folder() -> Result<PathBuf> {
         }
         let status = build.status().context("cargo cannot be run to build the other commands")?;
         if !status.success() {
-            bail!("building the other commands failed; cargo has said why");
+            bail!(advised("building the other commands failed", "see what cargo has said above"));
         }
     }
     if !folder.join("migd").exists() {
-        bail!("migd is not beside {}; build everything first: `cargo build --release`", own.display());
+        bail!(advised(
+            format!("migd is not beside {}", own.display()),
+            "build all commands: `cargo build --release`"
+        ));
     }
     Ok(folder)
 }

@@ -7,7 +7,10 @@ use super::state::{LabState, NodeState};
 use super::supervisor::{self, Options};
 use super::{bench, daemon, demo, exec, login, node};
 use anyhow::Result;
+use api::{ErrorKind, advice};
 use clap::{Args, Parser, Subcommand};
+use command_line::progress::Progress;
+use command_line::{arguments, output};
 use std::ffi::OsString;
 use std::io::Write;
 use std::path::PathBuf;
@@ -152,17 +155,48 @@ enum Verb {
     Victim(bench::Victim),
 }
 
+impl Verb {
+    /// The first part of this verb's error, and the advice if the error has none. `None`: only moslab itself runs the
+    /// verb, and takes its error for a reason.
+    fn failure(&self) -> Option<(&'static str, &'static str)> {
+        let look =
+            "`moslab status` shows the lab's nodes, and `moslab logs NODE` what their daemons have said";
+        let needs = "`mosctl doctor` checks this machine, and `moslab up --help` tells what a lab can be";
+        Some(match self {
+            Verb::Up { .. } => ("the lab did not start", needs),
+            Verb::Exec { .. } | Verb::Login { .. } => ("the command was not run", look),
+            Verb::Kill { .. } => ("the node was not killed", look),
+            Verb::Partition { .. } => ("the nodes were not cut off", look),
+            Verb::Heal { .. } => ("the lab was not healed", look),
+            Verb::Restart { .. } => ("the node was not restarted", look),
+            Verb::Status { .. } | Verb::Logs { .. } => ("nothing can be shown", look),
+            Verb::Down { .. } => ("the lab has not ended", "end what still uses its files, and try again"),
+            Verb::Bench(_) => {
+                ("the benchmark has failed", "`moslab bench --help` tells how to run a part of it")
+            }
+            Verb::Demo(_) => ("the demo has failed", needs),
+            _ => return None,
+        })
+    }
+}
+
 /// Entry point of `moslab`.
 pub fn main() -> ExitCode {
-    match run(Cli::parse().verb) {
+    let verb = arguments::parse::<Cli>().verb;
+    let failure = verb.failure();
+    match run(verb) {
         Ok(code) => ExitCode::from(code),
         Err(error) if error.is::<Interrupted>() => {
             eprintln!("moslab: {error}");
             ExitCode::from(130)
         }
         Err(error) => {
-            eprintln!("moslab: {error:#}");
-            ExitCode::FAILURE
+            let Some((what, usual)) = failure else {
+                eprintln!("moslab: {error:#}");
+                return ExitCode::FAILURE;
+            };
+            let (why, next) = (advice::why(error.as_ref()), advice::next(error.as_ref()).unwrap_or(usual));
+            output::fail("moslab", &output::error(ErrorKind::Failed, what, &why, next))
         }
     }
 }
@@ -205,7 +239,10 @@ fn order(lab: &Lab, order: Order) -> Result<u8> {
 
 fn up(place: &Place, wishes: &Wishes, json: bool) -> Result<u8> {
     let signals = lifecycle::catch_ending_signals()?;
+    let progress =
+        Progress::begin(format!("starting {} nodes, and waiting until they see each other", wishes.nodes));
     let started = lifecycle::up(place, wishes, Some(&signals))?;
+    drop(progress);
     for note in &started.notes {
         eprintln!("moslab: note: {note}");
     }

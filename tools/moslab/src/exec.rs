@@ -10,6 +10,7 @@ use super::identity::ProcessId;
 use super::place::Place;
 use super::state::LabState;
 use anyhow::{Context, Result, bail};
+use api::advice::advised;
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::signal::{SigSet, Signal, kill, raise};
@@ -27,7 +28,7 @@ const PASSED: [Signal; 6] =
 /// against the node's share of the CPUs.
 pub fn exec(place: &Place, node: &str, user: &str, unlimited: bool, command: &[OsString]) -> Result<u8> {
     if !nix::unistd::geteuid().is_root() {
-        bail!("only root can enter a node: run moslab as root");
+        bail!(advised("only root can enter a node", "run moslab as root"));
     }
     let state = LabState::of_running(place)?;
     let (node, init) = state.running_node(node)?;

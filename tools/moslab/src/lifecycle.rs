@@ -8,6 +8,7 @@ use super::state::LabState;
 use super::supervisor::Options;
 use super::{binaries, login, sweep};
 use anyhow::{Context, Result, bail};
+use api::advice::advised;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
@@ -59,7 +60,7 @@ impl Started {
 /// Starts a lab and waits until every node sees every other. `signals` end the start half-way.
 pub fn up(place: &Place, wishes: &Wishes, signals: Option<&SignalFd>) -> Result<Started> {
     if !nix::unistd::geteuid().is_root() {
-        bail!("a lab needs namespaces, links and control groups: run moslab as root");
+        bail!(advised("a lab needs namespaces, links and control groups", "run moslab as root"));
     }
     if wishes.nodes == 0 || wishes.nodes > MAX_NODES {
         bail!("a lab has 1 to {MAX_NODES} nodes, not {}", wishes.nodes);
@@ -88,7 +89,10 @@ pub fn up(place: &Place, wishes: &Wishes, signals: Option<&SignalFd>) -> Result<
 fn shares(wishes: &Wishes) -> Result<Vec<Option<f64>>> {
     let (told, nodes) = (&wishes.cpus_per_node, wishes.nodes as usize);
     if let Some(cpus) = told.iter().find(|cpus| !(**cpus >= 0.0 && cpus.is_finite())) {
-        bail!("--cpus-per-node {cpus} is no number of CPUs; use 0.5, 2 or 0 for no limit");
+        bail!(advised(
+            format!("--cpus-per-node {cpus} is no number of CPUs"),
+            "use 0.5, 2, or 0 for no limit"
+        ));
     }
     let limit = |cpus: f64| (cpus > 0.0).then_some(cpus);
     match told.as_slice() {
@@ -99,7 +103,10 @@ fn shares(wishes: &Wishes) -> Result<Vec<Option<f64>>> {
         [cpus] => Ok(vec![limit(*cpus); nodes]),
         each if each.len() == nodes => Ok(each.iter().copied().map(limit).collect()),
         each => {
-            bail!("--cpus-per-node has {} numbers for {nodes} nodes; give one, or one a node", each.len())
+            bail!(advised(
+                format!("--cpus-per-node has {} numbers for {nodes} nodes", each.len()),
+                "give one, or one a node"
+            ))
         }
     }
 }
@@ -107,12 +114,15 @@ fn shares(wishes: &Wishes) -> Result<Vec<Option<f64>>> {
 fn memories(wishes: &Wishes) -> Result<Vec<String>> {
     let (told, nodes) = (&wishes.mem_per_node, wishes.nodes as usize);
     if let Some(size) = told.iter().find(|size| setup::config::parse_size(size).is_none()) {
-        bail!("--mem-per-node {size} is no size; use 512M or 4G");
+        bail!(advised(format!("--mem-per-node {size} is no size"), "use 512M or 4G"));
     }
     match told.as_slice() {
         [one] => Ok(vec![one.clone(); nodes]),
         each if each.is_empty() || each.len() == nodes => Ok(each.to_vec()),
-        each => bail!("--mem-per-node has {} sizes for {nodes} nodes; give one, or one a node", each.len()),
+        each => bail!(advised(
+            format!("--mem-per-node has {} sizes for {nodes} nodes", each.len()),
+            "give one, or one a node"
+        )),
     }
 }
 
@@ -122,10 +132,10 @@ fn claim(place: &Place, options: &Options) -> Result<Child> {
     if let Some(state) = LabState::load(place).unwrap_or_default()
         && state.keeper.alive()
     {
-        bail!(
-            "lab {0:?} is up already; use it, end it with `moslab down --name {0}`, or take another --name",
-            place.name()
-        );
+        bail!(advised(
+            format!("lab {:?} is up already", place.name()),
+            format!("use it, end it with `moslab down --name {}`, or take another --name", place.name())
+        ));
     }
     sweep::sweep(place)?;
     for dir in [place.run_dir(), place.files_dir()] {
@@ -158,7 +168,7 @@ fn await_claimed(place: &Place, mut keeper: Child) -> Result<Child> {
         }
         std::thread::sleep(std::time::Duration::from_millis(2));
     }
-    bail!("the lab's keeper says nothing; its log is {}", place.keeper_log().display())
+    bail!(advised("the lab's keeper says nothing", format!("see its log, {}", place.keeper_log().display())))
 }
 
 /// Reads the supervisor's progress until the lab is ready.
@@ -174,7 +184,7 @@ fn follow(started: &mut Started, said: ChildStdout, signals: Option<&SignalFd>) 
         }
         match line.trim_end().split_once(' ').unwrap_or((line.trim_end(), "")) {
             ("ready", _) => return Ok(()),
-            ("failed", why) => bail!("the lab did not start: {why}"),
+            ("failed", why) => bail!("{why}"),
             ("note", note) => started.notes.push(note.to_string()),
             _ => {}
         }
@@ -226,7 +236,7 @@ pub fn end_when_asked(place: &Place, signals: SignalFd) {
 /// Ends a lab. Returns whether there was one: a missing lab is no error, but the user is told.
 pub fn down(place: &Place) -> Result<bool> {
     if !nix::unistd::geteuid().is_root() {
-        bail!("only root can end a lab: run moslab as root");
+        bail!(advised("only root can end a lab", "run moslab as root"));
     }
     if !sweep::anything_left(place) {
         return Ok(false);

@@ -6,6 +6,7 @@
 use super::cgroup;
 use super::place::INSIDE;
 use anyhow::{Context, Result, bail};
+use api::advice::advised;
 use nix::sys::signal::SigSet;
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::{Gid, Uid, chown, initgroups, setgid, setuid};
@@ -117,7 +118,7 @@ fn find(user: &str) -> Result<Account> {
     let passwd = fs::read_to_string("/etc/passwd").context("/etc/passwd cannot be read")?;
     match accounts(&passwd).find(|a| a.name == user || a.uid.to_string() == user) {
         Some(account) => Ok(account),
-        None => bail!("this node has no user {user:?}; see /etc/passwd"),
+        None => bail!(advised(format!("this node has no user {user:?}"), "name one of its /etc/passwd")),
     }
 }
 

@@ -4,7 +4,8 @@
 //! of their own (an island). Frames to the other nodes then vanish without any error, as on a cut wire. Nodes that are
 //! cut off together still see each other.
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
+use api::advice::advised;
 use std::net::Ipv4Addr;
 use std::process::{Command, Stdio};
 
@@ -67,12 +68,10 @@ fn limit(link: &str, bandwidth: Option<&str>) -> Result<()> {
 
 /// Runs one of iproute2's programs in this process' network namespace.
 fn run(program: &str, arguments: &[&str]) -> Result<()> {
-    let output = Command::new(program)
-        .args(arguments)
-        .env("PATH", PATH)
-        .stdin(Stdio::null())
-        .output()
-        .with_context(|| format!("`{program}` cannot be run; install the package iproute2"))?;
+    let output =
+        Command::new(program).args(arguments).env("PATH", PATH).stdin(Stdio::null()).output().map_err(
+            |error| advised(format!("`{program}` cannot be run: {error}"), "install the package iproute2"),
+        )?;
     if !output.status.success() {
         let said = String::from_utf8_lossy(&output.stderr);
         bail!("`{program} {}` failed: {}", arguments.join(" "), said.trim());

@@ -4,6 +4,7 @@
 //! `/var/lib/moslab/LAB`. Both are removed with the lab.
 
 use anyhow::{Context, Result, bail};
+use api::advice::advised;
 use nix::fcntl::{Flock, FlockArg};
 use std::fs::{self, File};
 use std::net::Ipv4Addr;
@@ -34,9 +35,10 @@ impl Place {
     pub fn new(name: &str) -> Result<Place> {
         let fits = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
         if name.is_empty() || name.len() > MAX_NAME || !name.chars().all(fits) || name.starts_with('-') {
-            bail!(
-                "{name:?} cannot name a lab: use up to {MAX_NAME} lower case letters, digits and dashes, as in `--name lab2`"
-            );
+            bail!(advised(
+                format!("{name:?} cannot name a lab"),
+                format!("use up to {MAX_NAME} lower case letters, digits and dashes, as in `--name lab2`")
+            ));
         }
         Ok(Place { name: name.to_string() })
     }

@@ -3,6 +3,7 @@
 use super::identity::ProcessId;
 use super::place::Place;
 use anyhow::{Context, Result, bail};
+use api::advice::advised;
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::net::Ipv4Addr;
@@ -66,16 +67,14 @@ impl LabState {
     pub fn of_running(place: &Place) -> Result<LabState> {
         match LabState::load(place)? {
             Some(state) if state.keeper.alive() => Ok(state),
-            Some(_) => bail!(
-                "lab {:?} has died (its keeper is gone); `moslab down --name {0}` clears what is left",
-                place.name()
-            ),
-            None => bail!(
-                "there is no lab {:?}; start it with `moslab up --name {}`{}",
-                place.name(),
-                place.name(),
-                others(place)
-            ),
+            Some(_) => bail!(advised(
+                format!("lab {:?} has died (its keeper is gone)", place.name()),
+                format!("`moslab down --name {}` clears what is left", place.name())
+            )),
+            None => bail!(advised(
+                format!("there is no lab {:?}", place.name()),
+                format!("start it with `moslab up --name {}`{}", place.name(), others(place))
+            )),
         }
     }
 
@@ -93,9 +92,10 @@ impl LabState {
         self.nodes
             .iter()
             .find(|n| n.name == what || n.number.to_string() == what || n.address.to_string() == what)
-            .with_context(|| {
+            .ok_or_else(|| {
                 let names: Vec<&str> = self.nodes.iter().map(|n| n.name.as_str()).collect();
-                format!("lab {:?} has no node {what:?}; it has {}", self.name, names.join(", "))
+                let why = format!("lab {:?} has no node {what:?}", self.name);
+                advised(why, format!("name one of {}", names.join(", "))).into()
             })
     }
 
@@ -104,7 +104,10 @@ impl LabState {
         let node = self.node(what)?;
         match node.init {
             Some(init) if init.alive() => Ok((node, init)),
-            _ => bail!("{} is down; `moslab restart {0} --name {}` brings it up again", node.name, self.name),
+            _ => bail!(advised(
+                format!("{} is down", node.name),
+                format!("`moslab restart {} --name {}` brings it up again", node.name, self.name)
+            )),
         }
     }
 }

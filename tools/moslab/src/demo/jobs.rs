@@ -2,6 +2,7 @@
 
 use crate::login;
 use anyhow::{Result, bail};
+use api::advice::advised;
 use std::path::Path;
 
 /// One command line. `{run}` in it stands for the command that starts a job.
@@ -70,7 +71,10 @@ pub fn lines() -> Result<Vec<Line>> {
     if !missing.is_empty() {
         missing.sort();
         missing.dedup();
-        bail!("programs of the demo are missing; `apt-get install {}`", missing.join(" "));
+        bail!(advised(
+            "programs of the demo are missing",
+            format!("`apt-get install {}`", missing.join(" "))
+        ));
     }
     let line = |jobs: &[&'static str], command, output| Line { jobs: jobs.to_vec(), command, output };
     Ok(vec![
