@@ -1,8 +1,10 @@
 //! The command line of `migd`: the daemon, and (hidden) the shepherds it starts.
 
+use api::advice;
 use clap::{Parser, Subcommand};
+use cluster_key::KeyError;
 use migration::{fork_server, home, host, sandbox, watchdog};
-use setup::config::Settings;
+use setup::config::{ConfigError, Settings};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -57,6 +59,7 @@ pub fn main() -> ExitCode {
         )
         .init();
     migration::priority::raise();
+    let is_daemon = cli.command.is_none();
     let result = match cli.command {
         None => crate::daemon::main(cli.settings, cli.config),
         Some(Role::Shepherd(Shepherd::ForkServer(_))) => ready().and_then(|()| fork_server::main()),
@@ -67,11 +70,35 @@ pub fn main() -> ExitCode {
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
+        Err(error) if is_daemon => {
+            eprintln!("migd: the daemon has not started\n  why:  {}\n  next: {}", why(&error), next(&error));
+            ExitCode::FAILURE
+        }
         Err(error) => {
             eprintln!("migd: {error:#}");
             ExitCode::FAILURE
         }
     }
+}
+
+/// The reason why the daemon has not started. Errors of the key and of the settings name their own causes.
+fn why(error: &anyhow::Error) -> String {
+    match error.is::<KeyError>() || error.is::<ConfigError>() {
+        true => error.to_string(),
+        false => advice::why(error.as_ref()),
+    }
+}
+
+/// What to do about a daemon that has not started.
+fn next(error: &anyhow::Error) -> String {
+    if let Some(error) = error.downcast_ref::<KeyError>() {
+        return error.next();
+    }
+    let usual = match error.is::<ConfigError>() {
+        true => "correct the settings; `migd --help` lists them",
+        false => "`mosctl doctor` checks this machine and its settings",
+    };
+    advice::next(error.as_ref()).unwrap_or(usual).into()
 }
 
 /// A shepherd gets a session of its own, because signals to the daemon's process group, such as a terminal's, are not

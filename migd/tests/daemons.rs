@@ -1,5 +1,7 @@
 //! Several daemons on the loopback interface, each with its own folders, driven over their sockets.
 
+#[path = "daemons/joining.rs"]
+mod joining;
 #[path = "daemons/members.rs"]
 mod members;
 #[path = "daemons/settings.rs"]

@@ -9,7 +9,10 @@
 
 #![forbid(unsafe_code)]
 
+pub mod join;
 pub mod preamble;
+pub mod token;
+
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
@@ -30,21 +33,19 @@ pub const DEFAULT_KEY: &str = "/etc/migd/cluster.key";
 /// The name in every certificate. The node's own name is told inside the connection.
 const CERTIFICATE_NAME: &str = "member.migd.internal";
 /// The most bytes of a key file. A larger file is not one.
-const MAX_KEY_FILE: u64 = 64 << 10;
+const MAX_KEY_FILE: u64 = 32 << 10;
 
 /// The reason why there is no usable cluster key.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
     /// There is no key file.
-    #[error("there is no cluster key at {0}; make one with `mosctl cluster init`, or copy it from a member")]
+    #[error("there is no cluster key at {0}")]
     Missing(PathBuf),
     /// There is a key file already. It is never overwritten.
-    #[error(
-        "there is a cluster key at {0} already; if you mean to leave that cluster, `mosctl cluster leave` puts it aside"
-    )]
+    #[error("there is a cluster key at {0} already")]
     Exists(PathBuf),
     /// Other users could read the key file.
-    #[error("the cluster key {path} is open to others (mode {mode:04o}); change it with `chmod 600 {path}`")]
+    #[error("the cluster key {path} is open to others (mode {mode:04o})")]
     Open {
         /// The file.
         path: PathBuf,
@@ -60,7 +61,7 @@ pub enum KeyError {
         source: io::Error,
     },
     /// The file does not hold a private key and its certificate.
-    #[error("{path} is not a cluster key ({what}); copy it again from a member")]
+    #[error("{path} is not a cluster key ({what})")]
     Malformed {
         /// The file.
         path: PathBuf,
@@ -75,8 +76,30 @@ pub enum KeyError {
     Tls(#[from] rustls::Error),
 }
 
+impl KeyError {
+    /// Advice on what to do about it.
+    pub fn next(&self) -> String {
+        match self {
+            KeyError::Missing(_) => {
+                "`mosctl cluster init` on the first node, `mosctl cluster join` on the others".into()
+            }
+            KeyError::Exists(_) => {
+                "`mosctl cluster token` lets another node in; `mosctl cluster leave` puts the key aside"
+                    .into()
+            }
+            KeyError::Open { path, .. } => format!("`chmod 600 {}`", path.display()),
+            KeyError::Io { .. } => "be root, or name another file".into(),
+            KeyError::Malformed { .. } | KeyError::Certificate(_) | KeyError::Tls(_) => {
+                "get the key from a member again: `mosctl cluster token` there tells how".into()
+            }
+        }
+    }
+}
+
 /// The cluster key, and the certificate that this process has made with it.
 pub struct ClusterKey {
+    /// The contents of the key file, for new nodes.
+    text: String,
     root: CertificateDer<'static>,
     leaf: CertificateDer<'static>,
     leaf_key: PrivatePkcs8KeyDer<'static>,
@@ -116,6 +139,12 @@ pub fn install(from: &Path, path: &Path) -> Result<(), KeyError> {
     let text = read(from)?;
     parse(from, &text)?;
     write_new(path, &text)
+}
+
+/// Joins a cluster: checks the text that [`join::fetch`] has got from a member, and installs it at `path`.
+pub fn install_text(text: &str, path: &Path) -> Result<(), KeyError> {
+    parse(Path::new("the member's answer"), text)?;
+    write_new(path, text)
 }
 
 fn write_new(path: &Path, text: &str) -> Result<(), KeyError> {
@@ -174,7 +203,7 @@ impl ClusterKey {
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let leaf = params.signed_by(&key, &issuer)?;
         let leaf_key = PrivatePkcs8KeyDer::from(key.serialize_der());
-        Ok(ClusterKey { root, leaf: leaf.der().clone(), leaf_key })
+        Ok(ClusterKey { text, root, leaf: leaf.der().clone(), leaf_key })
     }
 
     fn roots(&self) -> Result<Arc<RootCertStore>, KeyError> {

@@ -1,13 +1,13 @@
 //! The first bytes on every TCP connection to a daemon.
 
 /// The first bytes on every TCP connection to a daemon, before TLS. They name the service that the caller wants, and
-/// give it no rights: every service demands mutual TLS afterwards. The token of a session only picks the shepherd that
-/// was announced over an authenticated connection.
+/// give it no rights: a new node has to show a join token afterwards, and every other service demands mutual TLS. The
+/// token of a session only picks the shepherd that was announced over an authenticated connection.
 ///
 /// ```text
 /// 0..6   b"migd/1"
 /// 6      kind: 0 peer (daemon to daemon), 1 session (shepherd to shepherd), 2 lane (of a session),
-///        3 a session that does not come
+///        3 a session that does not come, 4 join (a new node)
 /// 7      0
 /// 8..24  the session's token (16 random bytes); from a peer, the time on its clock
 ///        (Unix time, ms, little-endian) and zeros
@@ -31,6 +31,8 @@ pub enum PreambleKind {
     Lane,
     /// The message that an announced session will not come.
     Withdrawn,
+    /// A new node asks for the cluster key: see [`crate::join`].
+    Join,
 }
 
 /// Length of a [`Preamble`], bytes.
@@ -46,6 +48,7 @@ impl Preamble {
             PreambleKind::Session => 1,
             PreambleKind::Lane => 2,
             PreambleKind::Withdrawn => 3,
+            PreambleKind::Join => 4,
         };
         out[8..].copy_from_slice(&self.token);
         out
@@ -61,6 +64,7 @@ impl Preamble {
             1 => PreambleKind::Session,
             2 => PreambleKind::Lane,
             3 => PreambleKind::Withdrawn,
+            4 => PreambleKind::Join,
             _ => return None,
         };
         let mut token = [0; 16];

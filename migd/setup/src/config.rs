@@ -1,5 +1,6 @@
 //! The daemon's settings: flags override the file, which overrides the defaults.
 
+mod address;
 mod file;
 
 use api::DEFAULT_SOCKET;
@@ -13,6 +14,8 @@ use std::path::{Path, PathBuf};
 
 /// The settings file, unless another one is named.
 pub const DEFAULT_CONFIG: &str = "/etc/migd/migd.toml";
+/// The state directory, unless another one is named.
+pub const DEFAULT_STATE_DIR: &str = "/var/lib/migd";
 /// The daemon's port.
 pub const DEFAULT_PORT: u16 = 7700;
 /// The file in the state directory with the seeds that `mosctl cluster join` recorded, one a line.
@@ -255,7 +258,7 @@ impl Settings {
         if !is_name(&name) {
             return Err(ConfigError::Value { key: "name", value: name, wanted: NAME_WANTED });
         }
-        let state_dir = self.state_dir.unwrap_or_else(|| "/var/lib/migd".into());
+        let state_dir = self.state_dir.unwrap_or_else(|| DEFAULT_STATE_DIR.into());
         let mut seeds = self.join;
         seeds.extend(recorded_seeds(&state_dir));
         seeds.sort();

@@ -102,10 +102,7 @@ fn members(config: &Config, key: &ClusterKey) -> Vec<DoctorCheck> {
 pub fn key(path: &Path) -> (DoctorCheck, Option<ClusterKey>) {
     match ClusterKey::load(path) {
         Ok(key) => (check("cluster key", "ok", path.display().to_string(), ""), Some(key)),
-        Err(error) => {
-            let next = "`mosctl cluster init` on the first node, `mosctl cluster join` on the others";
-            (check("cluster key", "missing", error.to_string(), next), None)
-        }
+        Err(error) => (check("cluster key", "missing", error.to_string(), error.next()), None),
     }
 }
 

@@ -85,7 +85,7 @@ fn members(daemon: &Daemon) -> DoctorCheck {
         found = format!("{found}; {address} cannot be reached: {why}");
     }
     let next = match seeds.is_empty() {
-        true => "`mosctl cluster join ADDRESS --key FILE` here, with the address and the key of a member",
+        true => "`mosctl cluster token` prints the line that lets another machine join this one",
         false => "see why those that are down or cannot be reached are: migd there, firewall, address, key",
     };
     check("members", status, found, next)

@@ -1,15 +1,18 @@
-//! The daemon's one TCP port. A preamble says which of two services is meant:
+//! The daemon's one TCP port. A preamble says which of three services is meant:
 //!
 //! * another daemon: TLS with certificates on both sides, then [`super::protocol`];
 //! * a session between shepherds: only with a token that was announced over such a connection; the raw
 //!   connection goes to a new host shepherd, which does TLS with certificates on both sides. Further ones with
-//!   that token go to the same shepherd.
+//!   that token go to the same shepherd;
+//! * a new node: it gets the cluster key for a join token ([`super::joining`]).
 //!
-//! Any other connection is closed without an answer. Nothing is served to anyone unauthenticated.
+//! Any other connection is closed without an answer. A stranger gets nothing but the cluster's public
+//! certificate.
 
 use super::protocol::{self, Answer, PeerMessage};
 use super::troubles::{Clock, Kind};
-use super::{Daemon, answers, membership, moves, peers};
+use super::{Daemon, answers, joining, membership, moves, peers};
+use cluster_key::join::Welcome;
 use cluster_key::preamble::{PREAMBLE_LEN, Preamble, PreambleKind};
 use std::io;
 use std::sync::Arc;
@@ -29,7 +32,13 @@ const SILENCE_LIMIT: Duration = Duration::from_secs(60);
 const MAX_QUESTIONS: usize = 16;
 
 /// Accepts connections for ever.
-pub async fn run(daemon: Arc<Daemon>, listener: TcpListener, acceptor: tokio_rustls::TlsAcceptor) {
+pub async fn run(
+    daemon: Arc<Daemon>,
+    listener: TcpListener,
+    acceptor: tokio_rustls::TlsAcceptor,
+    welcome: Welcome,
+) {
+    let welcome = Arc::new(welcome);
     let half_open = Arc::new(Semaphore::new(MAX_HALF_OPEN));
     loop {
         let stream = match listener.accept().await {
@@ -43,10 +52,10 @@ pub async fn run(daemon: Arc<Daemon>, listener: TcpListener, acceptor: tokio_rus
         };
         // Over the limit, the connection is closed. A real peer dials again.
         let Ok(permit) = Arc::clone(&half_open).try_acquire_owned() else { continue };
-        let (daemon, acceptor) = (Arc::clone(&daemon), acceptor.clone());
+        let (daemon, acceptor, welcome) = (Arc::clone(&daemon), acceptor.clone(), Arc::clone(&welcome));
         tokio::spawn(async move {
             let from = stream.peer_addr();
-            let proved = timeout(PROOF_LIMIT, prove(&daemon, stream, acceptor)).await;
+            let proved = timeout(PROOF_LIMIT, prove(&daemon, stream, acceptor, &welcome)).await;
             drop(permit);
             match proved {
                 Ok(Ok(Some(peer))) => {
@@ -76,6 +85,7 @@ async fn prove(
     daemon: &Arc<Daemon>,
     mut stream: TcpStream,
     acceptor: tokio_rustls::TlsAcceptor,
+    welcome: &Welcome,
 ) -> io::Result<Option<PeerStream>> {
     let mut bytes = [0; PREAMBLE_LEN];
     stream.read_exact(&mut bytes).await?;
@@ -97,6 +107,10 @@ async fn prove(
         }
         PreambleKind::Withdrawn => {
             daemon.lock().announced.remove(&preamble.token);
+            Ok(None)
+        }
+        PreambleKind::Join => {
+            joining::serve(daemon, welcome, stream).await?;
             Ok(None)
         }
         PreambleKind::Lane => {

@@ -5,7 +5,7 @@
 //!
 //! | task | does |
 //! |---|---|
-//! | `listener` | the TCP port: peers and sessions |
+//! | `listener` | the TCP port: peers, sessions and new nodes |
 //! | `peers` | connections to the other daemons |
 //! | `membership` | knows the members of the cluster |
 //! | `seeds` | looks up seeds that are host names |
@@ -26,6 +26,7 @@ mod figures;
 mod guest_priority;
 mod history;
 mod jobs;
+mod joining;
 mod lineage;
 mod listener;
 mod load_gossip;
@@ -40,6 +41,7 @@ mod registry;
 mod rescue;
 mod sampler;
 mod seeds;
+mod service_manager;
 mod settings;
 mod shepherds;
 mod spreading;
@@ -51,6 +53,7 @@ mod verbs;
 mod views;
 
 use anyhow::Context;
+use api::advice::advised;
 use api::client::LOCK_FILE;
 use cluster_key::ClusterKey;
 use nix::fcntl::{Flock, FlockArg};
@@ -58,7 +61,7 @@ use setup::config::{Config, Settings};
 use state::State;
 use std::fs::{self, File};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
@@ -138,15 +141,20 @@ async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()
     }
     let key = ClusterKey::load(&config.key)?;
     let listener = tokio::net::TcpListener::bind(config.listen).await.map_err(|error| {
-        let why = match error.kind() {
-            io::ErrorKind::AddrInUse => "another program does, perhaps another migd",
-            io::ErrorKind::AddrNotAvailable => "this machine has no such address, or not yet",
-            _ => "see `listen` in the settings",
+        let (why, next) = match error.kind() {
+            io::ErrorKind::AddrInUse => (
+                "another program does, perhaps another migd".into(),
+                "stop it, or name another port with `listen`",
+            ),
+            io::ErrorKind::AddrNotAvailable => {
+                ("this machine has no such address, or not yet".into(), "compare `listen` with `ip address`")
+            }
+            _ => (error.to_string(), "see `listen` in the settings"),
         };
-        anyhow::anyhow!("cannot listen on {}: {why} ({error})", config.listen)
+        advised(format!("cannot listen on {}: {why}", config.listen), next)
     })?;
     let port = listener.local_addr()?.port();
-    let address = config.advertise.unwrap_or_else(|| find_address(&config, port));
+    let address = config.own_address(port);
     let api = api_server::bind(&config.socket)?;
     let (membership, inputs) = mpsc::channel(MEMBERSHIP_QUEUE);
     let troubles = Arc::<troubles::Troubles>::default();
@@ -182,7 +190,7 @@ async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()
     registry::restore(&daemon);
     sampler::start(&daemon)?;
     shepherds::find_again(&daemon);
-    tokio::spawn(listener::run(Arc::clone(&daemon), listener, key.server_config()?.into()));
+    tokio::spawn(listener::run(Arc::clone(&daemon), listener, key.server_config()?.into(), key.welcome()?));
     tokio::spawn(membership::run(Arc::clone(&daemon), inputs));
     tokio::spawn(seeds::run(Arc::clone(&daemon)));
     tokio::spawn(load_gossip::run(Arc::clone(&daemon)));
@@ -190,7 +198,8 @@ async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()
     tokio::spawn(registry::run(Arc::clone(&daemon)));
     tokio::spawn(guest_priority::run(Arc::clone(&daemon)));
     tokio::spawn(api_server::run(Arc::clone(&daemon), api));
-    tell_service_manager("READY=1");
+    tokio::spawn(service_manager::feed_watchdog(Arc::clone(&daemon)));
+    service_manager::tell("READY=1");
     tracing::info!(node = daemon.config.name, %address, version = env!("CARGO_PKG_VERSION"), "started");
     loop {
         tokio::select! {
@@ -204,26 +213,10 @@ async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()
     Ok(())
 }
 
-/// Tells the service manager how the daemon does (sd_notify(3)). `systemctl start` waits for that.
-fn tell_service_manager(what: &str) {
-    use std::os::linux::net::SocketAddrExt;
-    use std::os::unix::net::{SocketAddr, UnixDatagram};
-    let Some(path) = std::env::var_os("NOTIFY_SOCKET") else { return };
-    let bytes = path.as_encoded_bytes();
-    let address = match bytes.strip_prefix(b"@") {
-        Some(name) => SocketAddr::from_abstract_name(name),
-        None => SocketAddr::from_pathname(&path),
-    };
-    let told = address.and_then(|address| UnixDatagram::unbound()?.send_to_addr(what.as_bytes(), &address));
-    if let Err(error) = told {
-        tracing::warn!(%error, what, "the service manager could not be told");
-    }
-}
-
 /// Brings processes home and sends guests home as far as time allows, and leaves the cluster.
 async fn stop(daemon: &Arc<Daemon>) {
     tracing::info!("stopping");
-    tell_service_manager("STOPPING=1");
+    service_manager::tell("STOPPING=1");
     let limit = Duration::from_secs(daemon.config.stop_deadline_secs);
     if tokio::time::timeout(limit, switches::clear(daemon, limit)).await.is_err() {
         tracing::warn!("not everything was brought home in time; the rest goes on under its shepherds");
@@ -240,43 +233,19 @@ async fn stop(daemon: &Arc<Daemon>) {
 
 fn make_folder(path: &Path, mode: u32) -> anyhow::Result<()> {
     let made = fs::DirBuilder::new().recursive(true).mode(mode).create(path);
-    made.and_then(|()| fs::set_permissions(path, fs::Permissions::from_mode(mode)))
-        .with_context(|| format!("cannot use the folder {}; run as root, or name another", path.display()))
+    made.and_then(|()| fs::set_permissions(path, fs::Permissions::from_mode(mode))).map_err(|error| {
+        let why = format!("cannot use the folder {}: {error}", path.display());
+        advised(why, "run migd as root, or name other folders with --state-dir and --run-dir").into()
+    })
 }
 
 fn single_instance(run_dir: &Path) -> anyhow::Result<Flock<File>> {
     let path = run_dir.join(LOCK_FILE);
     let file = File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
     Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| {
-        anyhow::anyhow!(
-            "{} is locked ({errno}): another migd uses this folder; stop it first",
-            path.display()
-        )
+        let why = format!("{} is locked ({errno}): another migd uses this folder", path.display());
+        advised(why, "stop it first (`systemctl stop migd`), or name another folder with --run-dir").into()
     })
-}
-
-/// The address under which others reach us, if the settings do not name it: the one that leads to the first seed, else
-/// the first that is not loopback.
-fn find_address(config: &Config, port: u16) -> SocketAddr {
-    let bound = config.listen.ip();
-    if !bound.is_unspecified() {
-        return SocketAddr::new(bound, port);
-    }
-    let seed = config.seeds.iter().find_map(|seed| setup::config::parse_address(seed));
-    let towards = seed.and_then(|seed| {
-        let any: IpAddr = if seed.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { bound };
-        // Connecting a datagram socket sends nothing; it only chooses the local address.
-        let socket = UdpSocket::bind((any, 0)).ok()?;
-        socket.connect(seed).ok()?;
-        socket.local_addr().ok().map(|address| address.ip())
-    });
-    let first = || {
-        nix::ifaddrs::getifaddrs().ok()?.find_map(|interface| {
-            let ip = interface.address?.as_sockaddr_in()?.ip();
-            (!ip.is_loopback() && !ip.is_link_local()).then_some(IpAddr::V4(ip))
-        })
-    };
-    SocketAddr::new(towards.or_else(first).unwrap_or(Ipv4Addr::LOCALHOST.into()), port)
 }
 
 /// `migd` without a subcommand: settings from flags over the file, then the daemon.

@@ -40,7 +40,7 @@ impl Kind {
     fn next(self) -> &'static str {
         match self {
             Kind::Key => {
-                "if it belongs to this cluster: copy the key file of a member there, and `mosctl cluster join`"
+                "if it belongs to this cluster: `mosctl cluster leave` there, then `mosctl cluster token` here"
             }
             Kind::Version => "install the same version of migd on all nodes",
             Kind::Clock => {

@@ -26,7 +26,9 @@ impl Unreached {
     pub fn next(&self) -> &'static str {
         match self {
             Unreached::Silent(_) => "is migd running there, and does a firewall let TCP through to its port?",
-            Unreached::Stranger(_) => "copy the cluster key from a member: `mosctl cluster join` tells how",
+            Unreached::Stranger(_) => {
+                "`mosctl cluster leave` on one of the two, then `mosctl cluster token` on the other"
+            }
         }
     }
 }
