@@ -21,6 +21,7 @@ mod loopback;
 mod mapped_files;
 mod natives;
 mod owners;
+mod package;
 mod precopy;
 mod programs;
 mod readme;
