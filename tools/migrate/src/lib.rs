@@ -103,8 +103,10 @@ fn run(args: &Args) -> Result<(), ApiError> {
     let answer = client.stream(&request, |line| {
         if let Response::Progress(flight) = line {
             let MigrationInfo { pid, from, to, phase, bytes, .. } = flight;
-            progress
-                .set(format!("process {pid} {from} -> {to}: {phase}, {} so far", quantity::bytes(*bytes)));
+            // The daemon may not have a figure before the first round has ended.
+            let sent =
+                if *bytes == 0 { String::new() } else { format!(", {} so far", quantity::bytes(*bytes)) };
+            progress.set(format!("process {pid} {from} -> {to}: {phase}{sent}"));
         }
         true
     });
