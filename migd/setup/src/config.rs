@@ -2,6 +2,9 @@
 
 mod address;
 mod file;
+mod forget;
+
+pub use forget::forget_member;
 
 use api::DEFAULT_SOCKET;
 use cluster_key::DEFAULT_KEY;

@@ -83,6 +83,8 @@ pub enum Input {
     Packet(Vec<u8>),
     /// This node leaves the cluster. Answered when the others have been told.
     Leave(oneshot::Sender<()>),
+    /// The saved members are to be read again: `mosctl cluster forget` may have removed one.
+    Reload,
 }
 
 /// A member of the cluster, as the protocol sees it.
@@ -185,6 +187,12 @@ pub async fn run(daemon: Arc<Daemon>, mut inputs: mpsc::Receiver<Input>) {
                     driver.settle(result);
                     let _ = done.send(());
                     return;
+                }
+                Some(Input::Reload) => {
+                    driver.saved = load_members(&driver.daemon.config.state_dir);
+                    driver.tell_names();
+                    let up = driver.published.iter().filter(|member| member.state != State::Down);
+                    driver.remember(up.map(|member| member.identity.clone()).collect());
                 }
                 None => return,
             },
@@ -383,6 +391,12 @@ impl Driver {
         }
         addresses.sort();
         addresses.dedup();
+        // An address that is not called any more is no finding of `mosctl doctor`.
+        self.daemon.peers.keep_unreachable(|address| {
+            addresses.contains(address)
+                || self.saved.iter().any(|id| id.address == *address)
+                || self.foca.iter_members().any(|member| member.id().address == *address)
+        });
         let own = self.foca.identity().address;
         let up: Vec<SocketAddr> = self.foca.iter_members().map(|member| member.id().address).collect();
         for address in addresses.into_iter().filter(|a| *a != own && !up.contains(a)) {

@@ -108,6 +108,11 @@ impl Peers {
         lock(&self.unreachable).clone()
     }
 
+    /// Forgets the failures of all addresses that `is_wanted` does not accept.
+    pub fn keep_unreachable(&self, is_wanted: impl Fn(&SocketAddr) -> bool) {
+        lock(&self.unreachable).retain(|address, _| is_wanted(address));
+    }
+
     /// The round-trip time of each address that was dialled, µs.
     pub fn round_trips(&self) -> HashMap<SocketAddr, u32> {
         lock(&self.round_trips).clone()

@@ -4,7 +4,7 @@
 
 use super::names::error;
 use super::state::State;
-use super::{Daemon, guest_priority};
+use super::{Daemon, guest_priority, membership};
 use api::{ApiError, ErrorKind, Response};
 use setup::config::Config;
 use setup::values::Values;
@@ -86,6 +86,7 @@ pub async fn reload(daemon: &Arc<Daemon>) -> Result<Response, ApiError> {
     })?;
     let needs_restart = daemon.config.fixed_differences(&config).into_iter().map(String::from).collect();
     changed.extend(take_seeds(daemon, config));
+    let _ = daemon.membership.send(membership::Input::Reload).await;
     let _ = guest_priority::apply(daemon).await;
     daemon.policy_now.notify_one();
     daemon.load_now.notify_one();

@@ -50,7 +50,7 @@ impl Machine {
         text.lines().find(|line| line.contains("--token")).expect("a line to type").to_string()
     }
 
-    fn joins(&self, line: &str) {
+    fn does(&self, line: &str) {
         let output = self.run(line);
         assert!(output.status.success(), "{}", err(&output));
     }
@@ -83,12 +83,12 @@ fn the_printed_line_makes_a_member_who_can_invite_and_leave() {
     let line = one.invite("mosctl cluster init");
     two.is_refused(&line, 5, "cannot be reached");
     let first = one.start();
-    two.joins(&line);
+    two.does(&line);
     // The same line on the same machine changes nothing, and is no mistake.
-    two.joins(&line);
+    two.does(&line);
     assert_eq!(fs::metadata(two.file("cluster.key")).expect("installed").mode() & 0o777, 0o600);
     let mut second = two.start();
-    three.joins(&two.invite("mosctl cluster token"));
+    three.does(&two.invite("mosctl cluster token"));
     let third = three.start();
     for node in [&first, &second, &third] {
         node.wait_for("up", &["n1", "n2", "n3"], Duration::from_secs(60));
@@ -99,10 +99,24 @@ fn the_printed_line_makes_a_member_who_can_invite_and_leave() {
     two.is_refused("mosctl cluster leave", 1, "its daemon runs");
     second.signal(nix::sys::signal::SIGTERM);
     second.daemon.wait().expect("ends");
-    two.joins("mosctl cluster leave");
+    two.does("mosctl cluster leave");
     assert!(!two.file("cluster.key").exists() && !two.file("state/tokens").exists());
     two.is_refused("mosctl cluster token", 1, "no cluster key");
-    two.joins(&three.invite("mosctl cluster token"));
+
+    // The third node has the second as its seed, and as a member that it has seen.
+    three.is_refused("mosctl cluster forget n1", 3, "it is up");
+    let complains = || third.doctor("members").concat().contains(&format!(":{} cannot be reached", two.port));
+    third.wait_for("down", &["n2"], Duration::from_secs(60));
+    await_some("the complaint", || complains().then_some(()));
+    three.does("mosctl cluster forget n2");
+    three.is_refused("mosctl cluster forget n2", 1, "remembers no member");
+    await_some("the end of the complaint", || (!complains()).then_some(()));
+    let remembered = |file| fs::read_to_string(three.file(file)).expect("there");
+    assert_eq!(remembered("state/seeds"), "");
+    assert!(
+        remembered("state/members.json").contains("n1") && !remembered("state/members.json").contains("n2")
+    );
+    two.does(&three.invite("mosctl cluster token"));
 }
 
 #[test]
@@ -125,12 +139,12 @@ fn wrong_used_expired_and_revoked_tokens_are_refused() {
     other.is_refused(&line, 1, "the key of another cluster");
     one.is_refused("mosctl cluster token --valid-for 2d", 2, "a day at most");
     // None of that has spent the token.
-    two.joins(&line);
+    two.does(&line);
     drop(first);
     let _first = one.start();
     three.is_refused(&line, 3, "used already");
     let revoked = one.invite("mosctl cluster token");
-    one.joins("mosctl cluster token --revoke");
+    one.does("mosctl cluster token --revoke");
     three.is_refused(&revoked, 3, "does not know this token");
 }
 

@@ -6,7 +6,7 @@ mod join;
 mod node;
 mod service;
 
-use api::{ApiError, ErrorKind, Snapshot};
+use api::{ApiError, ErrorKind, Request, Snapshot};
 use cluster_key::ClusterKey;
 use cluster_key::token::Tokens;
 use command_line::arguments::Socket;
@@ -60,6 +60,13 @@ pub enum Verb {
         #[command(flatten)]
         files: Files,
     },
+    /// Stop calling a node that has left for good
+    Forget {
+        /// Its name or address
+        node: String,
+        #[command(flatten)]
+        files: Files,
+    },
     /// The members as this node sees them
     Members,
 }
@@ -74,6 +81,7 @@ pub fn without_daemon(verb: &Verb, socket: &Socket, json: bool) -> Option<Result
         }
         Verb::Join(options) => join::run(options, socket, json),
         Verb::Leave { key, files } => leave(key.as_deref(), files, socket, json),
+        Verb::Forget { node, files } => forget(node, files, socket, json),
         Verb::Members => return None,
     })
 }
@@ -245,6 +253,44 @@ fn leave(key: Option<&Path>, files: &Files, socket: &Socket, json: bool) -> Resu
     }
     if !node.settings.join.is_empty() {
         output::line("members named in the settings (`join`) are called again at the next start");
+    }
+    Ok(())
+}
+
+fn forget(other: &str, files: &Files, socket: &Socket, json: bool) -> Result<(), ApiError> {
+    let what = format!("{other} is not forgotten");
+    let node = files.node(None, &what)?;
+    let mut daemon = node.socket(socket).connect().ok();
+    if let Some(daemon) = &mut daemon {
+        let address = config::parse_address(other).map(|address| address.to_string());
+        let is_meant = |one: &&api::NodeInfo| one.name == other || Some(&one.address) == address.as_ref();
+        if crate::snapshot(daemon)?.nodes.iter().filter(is_meant).any(|one| one.state != "down") {
+            return Err(output::error(
+                ErrorKind::Refused,
+                &what,
+                "it is up",
+                "`mosctl cluster leave` there first",
+            ));
+        }
+    }
+    let was_known = config::forget_member(&node.state_dir, other).map_err(|why| {
+        failed(
+            &what,
+            &format!("the members in {} cannot be changed: {why}", node.state_dir.display()),
+            "be root",
+        )
+    })?;
+    if !was_known {
+        let next = "name it as `mosctl doctor` does; a member under `join` in the settings is removed there";
+        return Err(failed(&what, &"this node remembers no member of that name or address", next));
+    }
+    if let Some(daemon) = &mut daemon {
+        daemon.call(&Request::Reload)?;
+    }
+    if json {
+        output::json(&serde_json::json!({ "done": true }));
+    } else {
+        output::line(&format!("this node has forgotten {other}; each of the others has to be told too"));
     }
     Ok(())
 }
