@@ -9,73 +9,88 @@ use nix::errno::Errno;
 use super::leases::Ticket;
 use super::neighbours::{self, Wish};
 use super::sockets;
-use super::thread::{Thread, Wait, Work};
+use super::thread::{Thread, Wait};
 use super::{Brings, Call, Connection, Done, Shared, attributes, directories, files, names, places, streams};
 use crate::abi::{Answer, IN_HEADER, InHeader, Reader, SAME, bare_reply, op};
 
-/// Gives a worker the request that is wrapped in an [`op::WITH_NEIGHBOURS`].
-pub(super) fn submit_wrapped(
-    shared: &Arc<Shared>,
-    connection: Arc<Connection>,
-    folder: u64,
-    mut r: Reader<'_>,
-) -> Answer<()> {
-    let wish = Wish { folder, position: r.offset()?, count: r.u32()? as usize };
-    let (header, _) = InHeader::parse(r.0).ok_or(Errno::EINVAL)?;
-    submit(shared, connection, header, r.0, Some(wish));
-    Ok(())
-}
-
-/// Gives a request to a worker.
-pub(super) fn submit(
-    shared: &Arc<Shared>,
+/// A request that has been taken in, and has yet to be done. That may take long.
+#[must_use = "a guest waits for the answer"]
+pub struct Work {
+    shared: Arc<Shared>,
     connection: Arc<Connection>,
     header: InHeader,
-    frame: &[u8],
+    frame: Vec<u8>,
+    wait: Option<Arc<Wait>>,
+    /// The neighbours that are to come with the answer.
     wish: Option<Wish>,
-) {
-    // The wait is registered here, where frames come in order: an interruption follows its request, and comes only
-    // once.
-    let wait = streams::may_wait(shared, &header, &frame[IN_HEADER..]).then(|| {
-        let wait = Arc::new(Wait::default());
-        let mut waits = shared.waits.lock().unwrap_or_else(PoisonError::into_inner);
-        waits.insert((connection.id, header.unique), Arc::clone(&wait));
-        wait
-    });
-    let frame = frame.to_vec();
-    let (all, to) = (Arc::clone(shared), Arc::clone(&connection));
-    let work: Work = Box::new(move |thread| {
+}
+
+impl Work {
+    /// Takes in a request. This happens where frames come in order: an interruption follows its request, and comes only
+    /// once.
+    pub(super) fn new(shared: &Arc<Shared>, connection: Arc<Connection>, header: InHeader, frame: &[u8]) -> Work {
+        let wait = streams::may_wait(shared, &header, &frame[IN_HEADER..]).then(|| {
+            let wait = Arc::new(Wait::default());
+            let mut waits = shared.waits.lock().unwrap_or_else(PoisonError::into_inner);
+            waits.insert((connection.id, header.unique), Arc::clone(&wait));
+            wait
+        });
+        Work { shared: Arc::clone(shared), connection, header, frame: frame.to_vec(), wait, wish: None }
+    }
+
+    /// Takes in the request that is wrapped in an [`op::WITH_NEIGHBOURS`].
+    pub(super) fn wrapped(
+        shared: &Arc<Shared>,
+        connection: Arc<Connection>,
+        folder: u64,
+        mut r: Reader<'_>,
+    ) -> Answer<Work> {
+        let wish = Wish { folder, position: r.offset()?, count: r.u32()? as usize };
+        let (header, _) = InHeader::parse(r.0).ok_or(Errno::EINVAL)?;
+        Ok(Work { wish: Some(wish), ..Work::new(shared, connection, header, r.0) })
+    }
+
+    /// Gives the request to a worker. If too many requests wait already, this call waits too.
+    pub fn hand_on(self) {
+        let (shared, connection, header) = (Arc::clone(&self.shared), Arc::clone(&self.connection), self.header);
+        if shared.workers.run(Box::new(|thread| self.run(thread))).is_err() {
+            refuse(&shared, &connection, &header);
+        }
+    }
+
+    /// Does the request in the calling thread, which gets a working directory, a umask and groups of its own for good.
+    pub fn do_here(self) {
+        thread_local! {
+            static HERE: RefCell<Option<Thread>> = const { RefCell::new(None) };
+        }
+        HERE.with_borrow_mut(|here| {
+            if here.is_none() {
+                *here = Thread::new()
+                    .inspect_err(|error| tracing::warn!(%error, "no thread can act for guests"))
+                    .ok();
+            }
+            let Some(thread) = here else { return refuse(&self.shared, &self.connection, &self.header) };
+            self.run(thread);
+            thread.assume_self();
+        });
+    }
+
+    fn run(self, thread: &mut Thread) {
+        let Work { shared, connection, header, frame, wait, wish } = self;
+        let (shared, connection) = (&shared, &connection);
         if let Some(wish) = wish {
-            let (shared, connection, brings) = (&all, &to, Brings::default());
+            let brings = Brings::default();
             let mut call = Call { shared, connection, thread, header, wait: None, is_opened: false, brings };
             // Without its neighbours, the host asks for each file by itself.
             let _ = neighbours::tell(&mut call, wish, &frame[IN_HEADER..]);
         }
-        answer(&all, &to, header, frame, wait, thread)
-    });
-    if shared.workers.run(work).is_err() {
-        forget_wait(shared, &connection, &header);
-        connection.send(&bare_reply(header.unique, -(Errno::EIO as i32)));
+        answer(shared, connection, header, frame, wait, thread);
     }
 }
 
-/// Does a request in the calling thread, which reads the connection. Everything that comes later has to wait.
-pub(super) fn do_now(shared: &Arc<Shared>, connection: &Arc<Connection>, header: InHeader, frame: &[u8]) {
-    thread_local! {
-        static HERE: RefCell<Option<Thread>> = const { RefCell::new(None) };
-    }
-    HERE.with_borrow_mut(|here| {
-        if here.is_none() {
-            *here = Thread::new()
-                .inspect_err(|error| tracing::warn!(%error, "no thread can act for guests"))
-                .ok();
-        }
-        let Some(thread) = here else {
-            return connection.send(&bare_reply(header.unique, -libc::EIO));
-        };
-        answer(shared, connection, header, frame.to_vec(), None, thread);
-        thread.assume_self();
-    });
+fn refuse(shared: &Shared, connection: &Connection, header: &InHeader) {
+    forget_wait(shared, connection, header);
+    connection.send(&bare_reply(header.unique, -libc::EIO));
 }
 
 /// Does a request, and sends the answer.

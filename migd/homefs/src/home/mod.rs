@@ -16,7 +16,7 @@
 //! | `thread`, `identity` | worker threads, and the user that each acts for |
 //! | `poller`, `terminal` | readiness and job control of streams |
 //!
-//! Threads: a small pool does the ordinary requests. A request that may wait for long (for a pipe, a terminal, the
+//! Threads: the caller does a request itself, or gives it to a small pool ([`Work`]). A request that may wait for long (for a pipe, a terminal, the
 //! other end of a FIFO) has a thread of its own while it waits. One thread watches streams for readiness, and another
 //! one follows the renames of directories that guests hold.
 
@@ -56,6 +56,7 @@ use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
 
 use self::devices::Devices;
+pub use self::exec::Work;
 use self::fd_cache::Keeper;
 pub use self::handles::HandleKind;
 use self::handles::{Handles, Kind};
@@ -291,14 +292,20 @@ impl HomeView {
         id
     }
 
-    /// Takes a frame from a host: one FUSE request, which is done on another thread. If too many requests wait already,
-    /// this call waits too. A frame is dropped if it is no request, or if its host is not connected.
+    /// Takes a frame from a host like [`HomeView::take`], and gives the work to another thread.
     pub fn deliver(&self, connection: u64, frame: &[u8]) {
+        self.take(connection, frame).into_iter().for_each(Work::hand_on);
+    }
+
+    /// Takes a frame from a host: one FUSE request. Frames must be given in their order. Returns the work that is left,
+    /// for which no later frame has to wait. A frame is dropped if it is no request, or if its host is not connected.
+    pub fn take(&self, connection: u64, frame: &[u8]) -> Option<Work> {
         let Some((header, body)) = InHeader::parse(frame) else {
             tracing::warn!(len = frame.len(), "a host sent a frame that is no FUSE request");
-            return;
+            return None;
         };
-        let Some(connection) = self.shared.connection(connection) else { return };
+        let connection = self.shared.connection(connection)?;
+        let work = |connection| Work::new(&self.shared, connection, header, frame);
         match header.opcode {
             op::FORGET | op::BATCH_FORGET => {
                 // A forget without a count forgets nothing.
@@ -308,13 +315,10 @@ impl HomeView {
             op::DIRECTORY => self.shared.learn_directory(&header),
             op::LOOKED => self.shared.moves.looked(),
             op::OPENED_HANDLES => self.shared.count_opens(&connection, body),
-            op::WRITE_AHEAD | op::SETATTR_AHEAD | op::UNLINK_AHEAD => {
-                exec::do_now(&self.shared, &connection, header, frame)
-            }
+            // The guest has its answer already, so everything that comes later has to wait for the change.
+            op::WRITE_AHEAD | op::SETATTR_AHEAD | op::UNLINK_AHEAD => work(connection).do_here(),
             // This takes less time than to wake a worker.
-            op::RELEASE | op::RELEASEDIR if self.shared.closes_at_once(body) => {
-                exec::do_now(&self.shared, &connection, header, frame);
-            }
+            op::RELEASE | op::RELEASEDIR if self.shared.closes_at_once(body) => work(connection).do_here(),
             op::CLOSE_ALL => {
                 let handles = body.as_chunks().0.iter().map(|handle| u64::from_le_bytes(*handle));
                 for handle in handles {
@@ -324,10 +328,11 @@ impl HomeView {
             }
             // A frame without a request in it gets no answer.
             op::WITH_NEIGHBOURS => {
-                _ = exec::submit_wrapped(&self.shared, connection, header.nodeid, Reader(body))
+                return Work::wrapped(&self.shared, connection, header.nodeid, Reader(body)).ok();
             }
-            _ => exec::submit(&self.shared, connection, header, frame, None),
+            _ => return Some(work(connection)),
         }
+        None
     }
 
     /// Removes a host that is gone: its requests get no answer, its waits end, and so do handles that only this host

@@ -11,9 +11,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use crate::abi::{Reader, WRITE_CACHE};
 
 /// Largest write that is answered early, bytes.
-const LARGEST: u32 = 128 << 10;
+const LARGEST: u32 = 1 << 20;
 /// Most bytes that may be on their way.
-const MOST: usize = 1 << 20;
+const MOST: usize = 4 << 20;
 /// Bytes for which a change counts that has no contents.
 const CHANGE: u32 = 128;
 
@@ -151,7 +151,7 @@ mod tests {
         assert!(ahead.is_behind(7) && !ahead.is_behind(8));
         assert_eq!(ahead.begin(7, &write(10, WRITE_CACHE)), Ok(None));
         assert_eq!(ahead.begin(7, &write(LARGEST + 1, 0)), Ok(None));
-        for _ in 0..7 {
+        for _ in 0..3 {
             assert_eq!(ahead.begin(7, &write(LARGEST, 0)), Ok(Some(LARGEST)));
         }
         assert_eq!(ahead.begin(7, &write(LARGEST, 0)), Ok(None), "too much is under way");

@@ -4,11 +4,12 @@ use super::{Event, MoveError, SILENCE_LIMIT};
 use crate::inbox::Sender;
 use crate::messages::control::TargetNode;
 use crate::messages::session::{Reply, Step, StepKind, ToHome, ToHost, Welcome};
-use crate::transport::link::{Channel, Credits, ImageQueue, Keepalive, Link, LinkSink, endure};
+use crate::transport::link::{Channel, Credits, Errand, ImageQueue, Keepalive, Link, LinkSink, endure};
 use crate::transport::page_streams::{self, TlsStream};
 use checkpoint::image::codec;
 use cluster_key::ClusterKey;
 use cluster_key::preamble::{Preamble, PreambleKind};
+use homefs::home::Work;
 use homefs::{HomeView, Wire};
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -101,13 +102,7 @@ struct Sink {
 impl LinkSink for Sink {
     fn frame(&mut self, channel: Channel, body: Vec<u8>) {
         match channel {
-            Channel::Home => {
-                self.traffic.calls.fetch_add(1, Ordering::Relaxed);
-                self.traffic.bytes.fetch_add(body.len() as u64, Ordering::Relaxed);
-                if let Some(&connection) = self.view_connection.get() {
-                    self.view.deliver(connection, &body);
-                }
-            }
+            Channel::Home => self.request(&body).into_iter().for_each(Work::hand_on),
             Channel::Image => match &*lock(&self.relay.image_to) {
                 Some(link) => drop(link.send(Channel::Image, body)),
                 None => self.queue.push(body),
@@ -128,6 +123,19 @@ impl LinkSink for Sink {
         }
     }
 
+    fn frame_or_errand(&mut self, channel: Channel, body: Vec<u8>, may_leave: &dyn Fn() -> bool) -> Option<Errand> {
+        if channel != Channel::Home {
+            self.frame(channel, body);
+            return None;
+        }
+        let work = self.request(&body)?;
+        if may_leave() {
+            return Some(Box::new(|| work.do_here()));
+        }
+        work.hand_on();
+        None
+    }
+
     fn lost(&mut self, why: String) {
         self.queue.end(&why);
         self.credits.end();
@@ -136,6 +144,13 @@ impl LinkSink for Sink {
 }
 
 impl Sink {
+    /// Takes a request for home's files.
+    fn request(&self, frame: &[u8]) -> Option<Work> {
+        self.traffic.calls.fetch_add(1, Ordering::Relaxed);
+        self.traffic.bytes.fetch_add(frame.len() as u64, Ordering::Relaxed);
+        self.view.take(*self.view_connection.get()?, frame)
+    }
+
     fn control(&mut self, message: ToHome) {
         if let ToHome::Move(Step { kind: StepKind::Failed { why, .. }, .. }) = &message {
             // A thread that writes or reads image data must not wait for a peer that has given up.

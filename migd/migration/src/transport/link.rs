@@ -10,20 +10,22 @@
 //!
 //! A guest waits for nearly every frame, and waking a thread takes longer than the frame itself. So the sender
 //! writes a frame to the socket (`link/outgoing.rs`), and the thread that reads the socket hands each frame to the
-//! [`LinkSink`]. Frames arrive in the order in which they were sent. A peer that is silent for longer than the limit
-//! given is lost: both sides send a frame twice a second.
+//! [`LinkSink`] (`link/readers.rs`). Frames arrive in the order in which they were sent. A peer that is silent for
+//! longer than the limit given is lost: both sides send a frame twice a second.
 
 mod endurance;
 mod image;
 mod incoming;
 mod outgoing;
+mod readers;
 
 pub use endurance::{Keepalive, endure};
 pub use image::{Credits, ImageQueue, ImageReader, ImageWriter, Pulse, tell_placed};
 
 use self::incoming::Incoming;
 use self::outgoing::Outgoing;
-use std::io::{self, Read};
+use self::readers::Readers;
+use std::io;
 use std::net::TcpStream;
 use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex};
@@ -61,10 +63,19 @@ impl Channel {
     }
 }
 
-/// The receiver of what arrives on a link. Called from the thread that reads the link, in order.
+/// Work for the thread that has read a frame. It may take long, as another thread reads on meanwhile.
+pub type Errand = Box<dyn FnOnce()>;
+
+/// The receiver of what arrives on a link. Called from the threads that read the link, in order.
 pub trait LinkSink: Send {
     /// Takes a frame. May block for a short time only, as everything behind the frame waits.
     fn frame(&mut self, channel: Channel, body: Vec<u8>);
+    /// Takes a frame like [`LinkSink::frame`]. If `may_leave` says so, work that would go to another thread can be
+    /// returned instead.
+    fn frame_or_errand(&mut self, channel: Channel, body: Vec<u8>, _may_leave: &dyn Fn() -> bool) -> Option<Errand> {
+        self.frame(channel, body);
+        None
+    }
     /// The link is gone; nothing comes after this.
     fn lost(&mut self, why: String);
 }
@@ -139,7 +150,7 @@ fn start(
     mut tls: rustls::Connection,
     silence_limit: Duration,
     keepalive: Arc<Keepalive>,
-    mut sink: Box<dyn LinkSink>,
+    sink: Box<dyn LinkSink>,
 ) -> io::Result<Link> {
     stream.set_nonblocking(false)?;
     stream.set_nodelay(true)?;
@@ -153,41 +164,12 @@ fn start(
     tls.set_buffer_limit(None);
     let tls = Arc::new(Mutex::new(tls));
     let out = Outgoing::new(stream.try_clone()?, Arc::clone(&tls));
-    let mut incoming = Incoming::new(stream, tls, silence_limit, Arc::clone(&keepalive))?;
+    let incoming = Incoming::new(stream.try_clone()?, tls, silence_limit, Arc::clone(&keepalive))?;
     let writer = Arc::clone(&out);
     std::thread::Builder::new().name("link-out".into()).spawn(move || writer.run())?;
     let link = Link(Arc::new(End { out: Arc::clone(&out), keepalive: Arc::clone(&keepalive) }));
-    std::thread::Builder::new().name("link".into()).spawn(move || {
-        outgoing::never_wait();
-        let why = match receive(&mut incoming, &out, &mut *sink) {
-            Ok(()) => "closed".into(),
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                "the shepherd on the other side has ended".into()
-            }
-            Err(error) => error.to_string(),
-        };
-        keepalive.end();
-        out.end();
-        sink.lost(why);
-    })?;
+    Readers::start(stream, incoming, sink, out, keepalive)?;
     Ok(link)
-}
-
-fn receive(incoming: &mut Incoming, out: &Outgoing, sink: &mut dyn LinkSink) -> io::Result<()> {
-    loop {
-        let mut header = [0; HEADER];
-        incoming.read_exact(&mut header)?;
-        let (channel, length, crc) = parse_header(&header)?;
-        let mut body = vec![0; length];
-        incoming.read_exact(&mut body)?;
-        if crc32c::crc32c(&body) != crc {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "a frame's checksum is wrong"));
-        }
-        // After the link was closed here, the peer is not heard any more.
-        if channel != Channel::Alive && !out.is_closed() {
-            sink.frame(channel, body);
-        }
-    }
 }
 
 fn parse_header(header: &[u8; HEADER]) -> io::Result<(Channel, usize, u32)> {

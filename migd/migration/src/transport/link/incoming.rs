@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 /// How much is read from the socket at once, bytes.
 const AT_ONCE: usize = 256 << 10;
 /// How often the reader looks whether a silent peer is lost.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+pub const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 /// The receiving end of a connection. The reader holds the connection's state only while it decrypts, so it never keeps a sender
 /// waiting.
@@ -37,6 +37,11 @@ impl Incoming {
         socket.set_read_timeout(Some(LOOK_EVERY))?;
         let (heard, records) = (Instant::now(), vec![0; AT_ONCE]);
         Ok(Incoming { socket, tls, silence_limit, beside, heard, records, from: 0, to: 0 })
+    }
+
+    /// Whether everything that was taken from the socket has been read, except for a part of a record.
+    pub fn is_drained(&self) -> bool {
+        self.from == self.to && self.tls.lock().unwrap_or_else(PoisonError::into_inner).wants_read()
     }
 
     /// Reads what the socket has; 0: the peer has closed. The peer counts as lost when nothing comes within the limit

@@ -29,10 +29,10 @@ thread_local! {
     static NEVER_WAITS: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Lets the calling thread send without waiting for others. A thread that reads a link must not wait for the peer to
-/// read: the peer's thread may be waiting for this one.
-pub fn never_wait() {
-    NEVER_WAITS.set(true);
+/// Sets whether the calling thread sends without waiting for others. A thread that reads a link must not wait for the peer
+/// to read: the peer's thread may be waiting for this one.
+pub fn set_never_waits(never: bool) {
+    NEVER_WAITS.set(never);
 }
 
 #[derive(Default)]

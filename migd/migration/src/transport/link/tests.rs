@@ -1,5 +1,5 @@
 use super::*;
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::sync::mpsc as std_mpsc;
 use std::time::Instant;
@@ -148,4 +148,46 @@ fn two_ends_that_answer_while_both_send_do_not_wait_for_each_other() {
     other.join().expect("ends");
     home.close();
     assert!(home.await_end(Duration::from_secs(30)), "the other end has not closed");
+}
+
+/// Sends the reading thread on an errand for an even number, which ends only when the next number has been read.
+struct Errands {
+    next: Option<std_mpsc::Sender<()>>,
+    /// Numbers as they are read, each with whether it became an errand.
+    read: std_mpsc::Sender<(u32, bool)>,
+}
+
+impl LinkSink for Errands {
+    fn frame(&mut self, _: Channel, _: Vec<u8>) {}
+
+    fn frame_or_errand(&mut self, _: Channel, body: Vec<u8>, may_leave: &dyn Fn() -> bool) -> Option<Errand> {
+        let number = u32::from_le_bytes(body.try_into().expect("four bytes"));
+        let (next, has_come) = std_mpsc::channel();
+        let leaves = number % 2 == 0 && may_leave();
+        self.next = Some(next);
+        let _ = self.read.send((number, leaves));
+        leaves.then(|| Box::new(move || _ = has_come.recv()) as Errand)
+    }
+
+    fn lost(&mut self, _: String) {}
+}
+
+#[test]
+fn frames_are_read_in_their_order_while_an_errand_waits_for_them() {
+    let (read, heard) = std_mpsc::channel();
+    let (_home, host) = pair(Box::new(Errands { next: None, read }), collector().0);
+    let send = |number: u32| host.send(Channel::Control, number.to_le_bytes().to_vec()).expect("is sent");
+    let mut errands = 0;
+    // Single frames, and bursts that are read together.
+    for (first, count) in (0..400).map(|at| (at, 1)).chain((0..200).map(|at| (400 + at * 7, 7))) {
+        (first..first + count).for_each(send);
+        for number in first..first + count {
+            let (got, left) = heard.recv_timeout(Duration::from_secs(30)).expect("is read");
+            assert_eq!(got, number);
+            errands += u32::from(left);
+        }
+    }
+    assert!(errands > 0);
+    host.close();
+    assert!(heard.recv().is_err(), "the sink ends with the link");
 }

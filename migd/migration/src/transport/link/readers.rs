@@ -1,0 +1,140 @@
+//! The threads that read a link.
+//!
+//! Waking a thread takes longer than most requests of a guest. So the thread that has read a request does it too, if
+//! nothing else has come. Meanwhile a second thread stands by, and wakes only if more comes: the work may wait for a disk,
+//! or for a later frame. Whichever thread has the *turn* reads, so frames stay in their order.
+
+use super::incoming::{Incoming, LOOK_EVERY};
+use super::outgoing::{self, Outgoing};
+use super::{Channel, Errand, HEADER, Keepalive, LinkSink, parse_header};
+use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
+use std::io::{self, Read};
+use std::net::TcpStream;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, TryLockError};
+
+/// The state that belongs to the thread with the turn. `None`: the link is lost.
+type Turn = Option<(Incoming, Box<dyn LinkSink>)>;
+
+/// The receiving side of a link.
+pub struct Readers {
+    turn: Mutex<Turn>,
+    socket: TcpStream,
+    /// Wakes the thread that stands by. It watches the socket only while no thread has the turn.
+    bell: Epoll,
+    /// Whether the second thread could be started. A link without errands never needs it.
+    has_second: OnceLock<bool>,
+    /// One thread is on an errand, so the other one has to go on reading.
+    is_one_away: AtomicBool,
+    out: Arc<Outgoing>,
+    keepalive: Arc<Keepalive>,
+}
+
+impl Readers {
+    /// Begins to read, and hands all frames to `sink`.
+    pub fn start(
+        socket: TcpStream,
+        incoming: Incoming,
+        sink: Box<dyn LinkSink>,
+        out: Arc<Outgoing>,
+        keepalive: Arc<Keepalive>,
+    ) -> io::Result<()> {
+        let bell = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
+        bell.add(&socket, EpollEvent::new(EpollFlags::EPOLLONESHOT, 0))?;
+        let (turn, has_second) = (Mutex::new(Some((incoming, sink))), OnceLock::new());
+        let is_one_away = AtomicBool::new(false);
+        Arc::new(Readers { turn, socket, bell, has_second, is_one_away, out, keepalive }).add_thread()
+    }
+
+    fn add_thread(self: &Arc<Self>) -> io::Result<()> {
+        let readers = Arc::clone(self);
+        std::thread::Builder::new().name("link".into()).spawn(move || readers.run()).map(drop)
+    }
+
+    fn run(self: &Arc<Self>) {
+        loop {
+            let mut turn = self.await_turn();
+            let Some((incoming, sink)) = turn.as_mut() else { return };
+            outgoing::set_never_waits(true);
+            let errand = match self.receive(incoming, &mut **sink) {
+                Ok(errand) => errand,
+                Err(error) => return self.end(turn, &error),
+            };
+            self.is_one_away.store(true, Ordering::SeqCst);
+            drop(turn);
+            self.set_bell(EpollFlags::EPOLLIN);
+            outgoing::set_never_waits(false);
+            errand();
+            self.is_one_away.store(false, Ordering::SeqCst);
+        }
+    }
+
+    fn await_turn(&self) -> MutexGuard<'_, Turn> {
+        loop {
+            let turn = match self.turn.try_lock() {
+                Ok(turn) => turn,
+                Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
+                Err(TryLockError::WouldBlock) => {
+                    // The limit lets this thread notice a silent peer while the other one is on a long errand.
+                    let limit = EpollTimeout::try_from(LOOK_EVERY).unwrap_or(EpollTimeout::MAX);
+                    let _ = self.bell.wait(&mut [EpollEvent::empty()], limit);
+                    continue;
+                }
+            };
+            self.set_bell(EpollFlags::empty());
+            return turn;
+        }
+    }
+
+    fn set_bell(&self, events: EpollFlags) {
+        // Without the bell, the other thread comes at its next look.
+        let _ = self.bell.modify(&self.socket, &mut EpollEvent::new(events | EpollFlags::EPOLLONESHOT, 0));
+    }
+
+    /// Hands frames to the sink until it has an errand for this thread.
+    fn receive(self: &Arc<Self>, incoming: &mut Incoming, sink: &mut dyn LinkSink) -> io::Result<Errand> {
+        loop {
+            let (channel, body) = read_frame(incoming)?;
+            // After the link was closed here, the peer is not heard any more.
+            if channel == Channel::Alive || self.out.is_closed() {
+                continue;
+            }
+            // The bell does not ring for bytes that have left the socket already.
+            let may_leave = || {
+                incoming.is_drained()
+                    && !self.is_one_away.load(Ordering::SeqCst)
+                    && *self.has_second.get_or_init(|| self.add_thread().is_ok())
+            };
+            if let Some(errand) = sink.frame_or_errand(channel, body, &may_leave) {
+                return Ok(errand);
+            }
+        }
+    }
+
+    fn end(&self, mut turn: MutexGuard<'_, Turn>, error: &io::Error) {
+        let ended = turn.take();
+        drop(turn);
+        self.keepalive.end();
+        self.out.end();
+        self.set_bell(EpollFlags::EPOLLIN);
+        let why = match error.kind() {
+            io::ErrorKind::UnexpectedEof => "the shepherd on the other side has ended".into(),
+            _ => error.to_string(),
+        };
+        if let Some((_, mut sink)) = ended {
+            sink.lost(why);
+        }
+    }
+}
+
+fn read_frame(incoming: &mut Incoming) -> io::Result<(Channel, Vec<u8>)> {
+    let mut header = [0; HEADER];
+    incoming.read_exact(&mut header)?;
+    let (channel, length, crc) = parse_header(&header)?;
+    let mut body = vec![0; length];
+    incoming.read_exact(&mut body)?;
+    match crc32c::crc32c(&body) == crc {
+        true => Ok((channel, body)),
+        false => Err(io::Error::new(io::ErrorKind::InvalidData, "a frame's checksum is wrong")),
+    }
+}
