@@ -4,6 +4,7 @@
 pub mod precopy;
 mod push;
 mod shared_memory;
+mod side_by_side;
 pub(crate) mod throttle;
 
 use crate::messages::rounds;
@@ -22,7 +23,6 @@ use checkpoint::image::objects::{ObjectKey, ObjectKind};
 use checkpoint::image::stream::{Options, StreamWriter};
 use checkpoint::inspect::Rules;
 use checkpoint::page_set::PageSet;
-use checkpoint::tracee::Tracee;
 use precopy::{Candidate, Followable, PreCopy};
 use push::Push;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +31,7 @@ use std::time::{Duration, Instant};
 
 /// The node that processes leave, as far as home and a host differ.
 pub(crate) trait SourceNode {
-    /// The processes, as they are related at home, if the target is to go on before their state comes.
+    /// All processes, as they are related at home, if the target may go on before their state comes.
     fn relations(&self) -> Option<Vec<Candidate>> {
         None
     }
@@ -39,8 +39,8 @@ pub(crate) trait SourceNode {
     fn tell_directories(&self, _: &FrozenTree) -> Result<(), MoveError> {
         Ok(())
     }
-    /// Whether the process works in the directory that it had when the target last asked home for it.
-    fn works_where_shown(&self) -> bool {
+    /// Whether the processes work in the directories that they had when the target last asked home for them.
+    fn work_where_shown(&self, _pids: &[i32]) -> bool {
         false
     }
     /// Replaces whatever only this node understands in states that were just read.
@@ -128,19 +128,15 @@ impl Leaving {
         let memory = &mut self.memory;
         let pids = tree.pids();
         node.tell_directories(tree)?;
-        let is_alone = match node.relations().filter(|_| !tree.has_children()) {
-            Some(now) => {
-                let told = memory.tell_standing(&mut out, &now, node.works_where_shown());
-                told.map_err(MoveError::failed)?
+        if let Some(now) = node.relations() {
+            let told = memory.tell_standing(&mut out, &now, node.work_where_shown(&pids));
+            if told.map_err(MoveError::failed)? {
+                tree.tracees().for_each(|tracee| memory.stands_with(tracee));
             }
-            None => false,
-        };
-        if let Some(maps) = tree.tracees().next().and_then(Tracee::maps_at_freeze).filter(|_| is_alone) {
-            memory.stands_with(maps.to_vec());
         }
 
         let beating = out.pulse_while_reading(&pids);
-        let finds_guards = memory.follows_only(&pids);
+        let finds_guards = memory.follows_all(&pids);
         let images = if finds_guards { tree.read_states_but_guards() } else { tree.read_states() };
         let mut images = images.map_err(|error| MoveError::while_("reading its state", error))?;
         tree.read_sockets(&mut images).map_err(|error| MoveError::while_("reading its sockets", error))?;
@@ -165,7 +161,8 @@ impl Leaving {
         let carried = memory.last(&mut out, &pids, &images, &shared);
         let carried = carried.map_err(|error| MoveError::while_("the last look at its memory", error))?;
         if finds_guards {
-            let found = memory.find_guards(pids[0], &mut images[0]);
+            let found =
+                pids.iter().zip(&mut images).try_for_each(|(&pid, image)| memory.find_guards(pid, image));
             found.map_err(|error| MoveError::while_("looking for its guard pages", error))?;
         }
         let (late, lanes) = memory.take_late();

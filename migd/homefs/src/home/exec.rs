@@ -28,7 +28,12 @@ pub struct Work {
 impl Work {
     /// Takes in a request. This happens where frames come in order: an interruption follows its request, and comes only
     /// once.
-    pub(super) fn new(shared: &Arc<Shared>, connection: Arc<Connection>, header: InHeader, frame: &[u8]) -> Work {
+    pub(super) fn new(
+        shared: &Arc<Shared>,
+        connection: Arc<Connection>,
+        header: InHeader,
+        frame: &[u8],
+    ) -> Work {
         let wait = streams::may_wait(shared, &header, &frame[IN_HEADER..]).then(|| {
             let wait = Arc::new(Wait::default());
             let mut waits = shared.waits.lock().unwrap_or_else(PoisonError::into_inner);
@@ -52,7 +57,8 @@ impl Work {
 
     /// Gives the request to a worker. If too many requests wait already, this call waits too.
     pub fn hand_on(self) {
-        let (shared, connection, header) = (Arc::clone(&self.shared), Arc::clone(&self.connection), self.header);
+        let (shared, connection, header) =
+            (Arc::clone(&self.shared), Arc::clone(&self.connection), self.header);
         if shared.workers.run(Box::new(|thread| self.run(thread))).is_err() {
             refuse(&shared, &connection, &header);
         }

@@ -1,7 +1,6 @@
 //! The open files of a process that is away. They stay open at home, under handles of the home view.
 
 use super::{Home, MoveError};
-use crate::messages::rounds::FilesAhead;
 use checkpoint::dump::objects::Object;
 use checkpoint::image::{Backing, FdImage, FileKind, FilesImage, OpenFile, ProcessImage};
 use checkpoint::inspect;
@@ -46,9 +45,8 @@ impl Home {
     /// The open files of the process that the target can open while the process still runs. Left out are
     /// files that must not stay open here when the process closes them meanwhile: somebody may wait for the
     /// end of a pipe, or for a lock.
-    pub(super) fn files_ahead(&self) -> Option<(FilesAhead, Ahead)> {
+    pub(super) fn files_ahead(&self) -> Option<(FilesImage, Ahead)> {
         let (pid, view) = (self.args.pid, self.view.as_ref()?);
-        let program = linux::proc::link(pid, "exe").ok().filter(|name| !name.ends_with(b" (deleted)"))?;
         let mut files = inspect::files::read(pid, &Family::of(vec![pid])).ok()?;
         let by_file = files.by_file();
         let may_stay = |(index, file): (usize, &OpenFile)| match file.kind {
@@ -76,7 +74,7 @@ impl Home {
             ahead.insert(fds[0], (handle, kind));
             file.kind = FileKind::Foreign { handle };
         }
-        Some((FilesAhead { files, program }, ahead))
+        Some((files, ahead))
     }
 
     /// Registers every file that stays open at home, and writes the handles into the images. A file that

@@ -10,7 +10,7 @@ use super::run::{Course, Phases};
 use super::{Away, Event, Home, How, Member, MoveError, Place, SILENCE_LIMIT, STALL_LIMIT, STEP_LIMIT};
 use crate::commit::{HomeEvent, Outcome};
 use crate::messages::control::{MoveFigures, TargetNode};
-use crate::messages::rounds;
+use crate::messages::rounds::{self, FilesAhead};
 use crate::messages::session::{self, StepKind, Welcome};
 use crate::preflight;
 use crate::sandbox::Setup;
@@ -318,17 +318,31 @@ impl Out {
         let candidates = Candidate::at_home(pid);
         let mut leaving = Leaving::begin(epoch, out, &candidates, manner, std::mem::take(&mut self.known));
         let sent = match leaving.goes_ahead() {
-            true => self.send_rounds(home, &mut leaving, candidates.len() == 1),
+            true => self.send_rounds(home, &mut leaving, &candidates),
             false => Ok(()),
         };
         self.leaving = Some(leaving);
         sent.map_err(|error| error.or_ended(pid))
     }
 
-    fn send_rounds(&mut self, home: &Home, leaving: &mut Leaving, is_alone: bool) -> Result<(), MoveError> {
-        if is_alone && let Some((told, ahead)) = home.files_ahead() {
-            rounds::files(leaving.parts()?.1, &told).map_err(MoveError::failed)?;
-            self.ahead = ahead;
+    fn send_rounds(
+        &mut self,
+        home: &Home,
+        leaving: &mut Leaving,
+        all: &[Candidate],
+    ) -> Result<(), MoveError> {
+        for &Candidate { pid, .. } in all {
+            let Some(program) =
+                linux::proc::link(pid, "exe").ok().filter(|name| !name.ends_with(b" (deleted)"))
+            else {
+                continue;
+            };
+            // Relatives have open files in common, which are told apart only when all of them are frozen.
+            let files = if all.len() == 1 { home.files_ahead() } else { None };
+            let (files, ahead) = files.unwrap_or_default();
+            rounds::files(leaving.parts()?.1, &FilesAhead { pid, files, program })
+                .map_err(MoveError::failed)?;
+            self.ahead.extend(ahead);
         }
         let Course { epoch, manner, .. } = self.course;
         let lanes = self.host.lanes(epoch, page_streams::Sender::Home)?;
@@ -413,11 +427,11 @@ struct FromHome<'a> {
 
 impl SourceNode for FromHome<'_> {
     fn relations(&self) -> Option<Vec<Candidate>> {
-        Some(Candidate::at_home(self.home.args.pid))
+        Candidate::all_at_home(self.home.args.pid)
     }
 
-    fn works_where_shown(&self) -> bool {
-        self.home.view.as_ref().is_some_and(|view| view.works_where_shown(self.home.args.pid))
+    fn work_where_shown(&self, pids: &[i32]) -> bool {
+        self.home.view.as_ref().is_some_and(|view| pids.iter().all(|&pid| view.works_where_shown(pid)))
     }
 
     fn translate(&mut self, tree: &mut FrozenTree, images: &mut [ProcessImage]) -> Result<(), MoveError> {

@@ -123,7 +123,12 @@ impl LinkSink for Sink {
         }
     }
 
-    fn frame_or_errand(&mut self, channel: Channel, body: Vec<u8>, may_leave: &dyn Fn() -> bool) -> Option<Errand> {
+    fn frame_or_errand(
+        &mut self,
+        channel: Channel,
+        body: Vec<u8>,
+        may_leave: &dyn Fn() -> bool,
+    ) -> Option<Errand> {
         if channel != Channel::Home {
             self.frame(channel, body);
             return None;

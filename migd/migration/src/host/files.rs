@@ -1,12 +1,12 @@
-//! The descriptors of a guest that comes alone. Its task stands in the stub since its memory began to come.
-//! PID 1 opens the files, and the task takes them from there.
+//! The descriptors of a guest whose task stands in the stub since its memory began to come. PID 1 opens the files, and
+//! the task takes them from there.
 //!
-//! Most files are opened while the process still runs at its source ([`FilesAhead`]), as each one is opened
+//! Most files of a process that comes alone are opened while the process still runs at its source ([`FilesAhead`]), as each one is opened
 //! at home. Changes follow when the process is frozen. Until then the task keeps the socket by which PID 1
 //! could give it orders: if the process has got children meanwhile, the task has to make them itself.
 
 use crate::messages::rounds::FilesAhead;
-use crate::sandbox::{GuestHouse, files_to_open, most_descriptors, orders_at};
+use crate::sandbox::{GuestHouse, HouseError, files_to_open, most_descriptors, orders_at};
 use anyhow::{Context, bail};
 use checkpoint::image::{FdImage, FilesImage, OpenFile, ProcessImage, Vma};
 use checkpoint::restore::{open_program, set_program};
@@ -21,6 +21,9 @@ use std::os::unix::ffi::OsStringExt;
 fn program_at() -> i32 {
     orders_at() + 1
 }
+
+/// Has PID 1 open files, and gives its numbers of them.
+pub(super) type Open<'a> = dyn FnMut(&FilesImage) -> Result<Vec<i32>, HouseError> + 'a;
 
 /// How far a task has the program that it is to run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,13 +77,15 @@ impl Opened {
         vmas: &[Vma],
         is_back: bool,
     ) -> anyhow::Result<()> {
-        let Some(FilesAhead { mut files, program }) = self.told.take() else { return Ok(()) };
+        let Some(FilesAhead { mut files, program, .. }) = self.told.take() else { return Ok(()) };
         // Descriptors at which the task has something of its own are placed when the process is frozen.
         let is_taken = |fd: &FdImage| [orders_at(), program_at()].contains(&fd.fd);
         let late: BTreeSet<u32> = files.fds.iter().filter(|fd| is_taken(fd)).map(|fd| fd.file).collect();
         files.fds.retain(|fd| !late.contains(&fd.file));
         // Pipes are not among the files that go ahead, so none needs an owner.
-        take(house, tracee, &files, Owner::default(), &BTreeSet::from([orders_at()]))?;
+        take(tracee, &files, &BTreeSet::from([orders_at()]), &mut |files| {
+            house.open(files, Owner::default())
+        })?;
         // Closing a file that is written asks home each time, which must not happen in the freeze.
         house.let_go().context("letting go of its files")?;
         self.files = files;
@@ -99,11 +104,10 @@ impl Opened {
     /// Gives the task the rest of its open files, after the process was frozen.
     pub fn complete(
         self,
-        house: &mut GuestHouse,
         tracee: &mut Tracee,
         files: &FilesImage,
-        owner: Owner,
         program: &[u8],
+        open: &mut Open<'_>,
     ) -> anyhow::Result<Program> {
         let is_free = files.fds.iter().all(|fd| fd.fd != program_at());
         let program = match self.program.filter(|name| name == program) {
@@ -119,7 +123,7 @@ impl Opened {
         keep.extend(matches!(program, Program::Open(_)).then_some(program_at()));
         let mut rest = files.clone();
         rest.fds.retain(|fd| !is_there(fd));
-        take(house, tracee, &rest, owner, &keep)?;
+        take(tracee, &rest, &keep, open)?;
         let moved = there.iter().filter(|(pos, index)| *pos != files.files[*index].pos);
         let first = files.first_fds();
         let seek = |&(_, index): &(u64, usize)| {
@@ -191,15 +195,13 @@ fn free_number(used: &BTreeSet<i32>, most: i32) -> Option<i32> {
 
 /// Has PID 1 open files, which the task takes from there. Of all other open files of the task, only `keep` stays.
 fn take(
-    house: &mut GuestHouse,
     tracee: &mut Tracee,
     files: &FilesImage,
-    owner: Owner,
     keep: &BTreeSet<i32>,
+    open: &mut Open<'_>,
 ) -> anyhow::Result<()> {
     let made: Vec<usize> = files_to_open(files).collect();
-    let numbers =
-        if made.is_empty() { Vec::new() } else { house.open(files, owner).context("opening its files")? };
+    let numbers = if made.is_empty() { Vec::new() } else { open(files).context("opening its files")? };
     if numbers.len() != made.len() || files.fds.iter().any(|fd| fd.fd < 0) {
         bail!("the image is not consistent: its files");
     }

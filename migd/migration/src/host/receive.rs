@@ -1,12 +1,13 @@
 //! The target's side of a move: makes a place, builds processes in it, and releases them at the commit.
 
-use super::files::{Opened, Program, enter_directory, note_directory};
+use super::files::{Program, enter_directory, note_directory};
 use super::natives::Staff;
 use super::objects::{self, Known};
 use super::retained_memory::Kept;
+use super::standing::Readied;
 use super::{Event, Guest, Host, Next, STEP_LIMIT, lock};
 use crate::commit::{Order, TargetAction, TargetEvent};
-use crate::messages::rounds::Piece;
+use crate::messages::rounds::{MAX_FOLLOWED, Piece};
 use crate::messages::session::{StepKind, Welcome};
 use crate::move_error::MoveError;
 use crate::preflight;
@@ -251,14 +252,16 @@ impl Host {
         let inherits = images.iter().any(|image| is_new(image) || !image.zombies.is_empty());
         // Dropping the tracees on an error would let them go. Here they stay, and die with their house.
         let mut family = Shells(Vec::with_capacity(images.len()));
-        let mut program = Program::Unknown;
-        let pids = if let Some(tracee) = coming.take_alone(&images) {
-            family.0.push(tracee);
-            let (tracee, image) = (&mut family.0[0], &images[0]);
-            program = coming.complete_alone(house, tracee, image)?;
+        let mut programs = vec![Program::Unknown; images.len()];
+        let pids = if coming.has_all_tasks(&images) {
+            family.0.extend(images.iter().filter_map(|image| coming.tasks.tracees.remove(&image.pid)));
+            if family.0.len() != images.len() {
+                bail!("the image has a process twice");
+            }
+            programs = coming.complete_tasks(house, &mut family.0, &images)?;
             Vec::new()
-        } else if coming.is_back || coming.standing.is_some() {
-            bail!("it was to come alone, and others come with it");
+        } else if coming.is_back || coming.stands {
+            bail!("the image has other processes than were announced");
         } else {
             coming.let_run(inherits)?;
             house.spawn(&images).context("starting the guests' processes")?
@@ -273,10 +276,19 @@ impl Host {
             }
             family.0.push(tracee);
         }
-        sandbox::join_groups(&images, &mut family.0, &house.groups());
+        if !coming.stands {
+            let mut guests: Vec<_> =
+                images.iter().map(|image| coming.kin_of(image)).zip(&mut family.0).collect();
+            sandbox::join_groups(&mut guests, &house.groups());
+        }
         for (image, tracee) in images.iter_mut().zip(&mut family.0) {
             // A process that was not seen to stand still may have gone elsewhere since its task entered a directory.
-            let entered = match coming.directory.take().filter(|_| coming.standing.is_some()) {
+            let entered = match coming
+                .readied
+                .get(&image.pid)
+                .and_then(|task| task.directory)
+                .filter(|_| coming.stands)
+            {
                 Some(entered) => entered,
                 None => enter_directory(tracee, image.pid, &token)?,
             };
@@ -293,10 +305,11 @@ impl Host {
             // Memory that comes late is registered with another userfaultfd, so writes to it cannot be tracked.
             let is_whole = !coming.late.pages.contains_key(&images[who].pid);
             let tracking = prefill.as_ref().filter(|_| is_whole).and_then(Prefill::tracking);
+            let listener = coming.readied.remove(&images[who].pid).and_then(|task| task.listener);
             let (listener, then) = fill(
                 &images[who],
                 &mut family.0[who],
-                (prefill, program, coming.standing.take()),
+                (prefill, programs[who], listener),
                 parent,
                 &mut files,
                 &mut stream,
@@ -365,17 +378,15 @@ pub(super) struct Coming {
     /// Ranges of mapped files that are to be read as soon as they are mapped.
     in_use: BTreeMap<i32, Vec<(u64, u64)>>,
     /// The processes that were announced.
-    kins: Vec<Kin>,
+    pub kins: Vec<Kin>,
     /// The first of the processes, as it is related at home.
     pub root: Kin,
     /// Names the hidden directory of the home view.
     pub token: [u8; 16],
-    /// The files that a process that comes alone has open already.
-    pub opened: Opened,
-    /// The listener of the filter of a process that comes alone, after the process was frozen at its source.
-    pub standing: Option<OwnedFd>,
-    /// Whether such a process is in its working directory already; `None`: home has not been asked.
-    pub directory: Option<bool>,
+    /// The parts that the tasks have already, by PIDs at home.
+    pub readied: BTreeMap<i32, Readied>,
+    /// The processes were frozen at their source as they had been announced, and their tasks have filters.
+    pub stands: bool,
 }
 
 /// Tasks of the house that are to become guests.
@@ -427,9 +438,8 @@ impl Coming {
             kins: Vec::new(),
             root: welcome.setup.root,
             token: welcome.setup.token,
-            opened: Opened::default(),
-            standing: None,
-            directory: None,
+            readied: BTreeMap::new(),
+            stands: false,
         }
     }
 
@@ -463,7 +473,7 @@ impl Coming {
                     self.keep(house, pid, &told, keeper_pid);
                     let maps = matches!(told, Told::Mappings(_));
                     if matches!(told, Told::Anew) {
-                        self.opened.forget_program();
+                        self.readied.entry(pid).or_default().opened.forget_program();
                     }
                     self.memory.place(&mut self.tasks, pid, told).context("placing memory ahead")?;
                     if maps && let Some(ranges) = self.in_use.remove(&pid) {
@@ -471,7 +481,10 @@ impl Coming {
                     }
                 }
                 Arrival::Whole(Piece::Sync(round)) => self.end_of_round(round)?,
-                Arrival::Whole(Piece::Files(ahead)) => self.opened.expect(ahead),
+                Arrival::Whole(Piece::Files(ahead)) if self.readied.len() < MAX_FOLLOWED => {
+                    self.readied.entry(ahead.pid).or_default().opened.expect(ahead)
+                }
+                Arrival::Whole(Piece::Files(_)) => bail!("the files of too many processes have come"),
                 Arrival::Whole(Piece::Stands { stays }) => {
                     self.make_stand(house, stays).context("readying a guest")?
                 }
@@ -508,24 +521,13 @@ impl Coming {
     /// pages if it was changed lately.
     fn open_ahead(&mut self, house: &mut GuestHouse, pid: i32, in_use: &[(u64, u64)]) {
         let Some(tracee) = self.tasks.tracees.get_mut(&pid) else { return };
-        if self.tasks.pids.len() == 1 {
-            let vmas = self.memory.prefills.get(&pid).map(|prefill| prefill::lock(prefill).vmas().to_vec());
-            let opened = self.opened.open(house, tracee, &vmas.unwrap_or_default(), self.is_back);
-            if let Err(error) = opened {
-                tracing::debug!(error = format!("{error:#}"), "its files are opened when it stands");
-            }
-            self.directory = enter_directory(tracee, pid, &self.token).ok();
+        let readied = self.readied.entry(pid).or_default();
+        let vmas = self.memory.prefills.get(&pid).map(|prefill| prefill::lock(prefill).vmas().to_vec());
+        if let Err(error) = readied.opened.open(house, tracee, &vmas.unwrap_or_default(), self.is_back) {
+            tracing::debug!(error = format!("{error:#}"), "its files are opened when it stands");
         }
+        readied.directory = enter_directory(tracee, pid, &self.token).ok();
         in_use::read_ahead(tracee.pid(), in_use);
-    }
-
-    /// The task of the process, if only one comes and it has no children that are to be made.
-    fn take_alone(&mut self, images: &[ProcessImage]) -> Option<Tracee> {
-        let [image] = images else { return None };
-        let is_told = |kin: &Kin| (kin.pid, kin.ppid, kin.sid) == (image.pid, 0, image.sid);
-        let is_right = self.is_back || self.kins.len() == 1 && self.kins.iter().all(is_told);
-        let alone = is_right && self.tasks.pids.len() == 1 && image.zombies.is_empty();
-        alone.then(|| self.tasks.tracees.remove(&image.pid)).flatten()
     }
 
     /// Lets the tasks return to their program, where they are told what they have. Children that they make

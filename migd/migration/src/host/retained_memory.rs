@@ -126,7 +126,7 @@ impl Coming {
         self.tasks.tracees.insert(inside, tracee);
         self.memory.prefills.insert(inside, Arc::new(Mutex::new(Prefill::of_kept(&mm, self.memory.arms))));
         self.keeper = Some(keeper);
-        self.is_back = true;
+        (self.is_back, self.kins) = (true, kins.to_vec());
         Ok(())
     }
 }

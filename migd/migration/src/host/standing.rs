@@ -1,76 +1,122 @@
-//! Work that a target does while the source reads the state of a single process.
+//! Work that a target does while the source reads the state of frozen processes.
 //!
-//! Most of this work needs no word from the source: the task stops being a program of the house, becomes a
-//! child of its PID 1, and gets the filter. Both nodes work at the same time, which shortens the freeze.
+//! If the processes are those that were announced, their tasks need not make any others. They stop being programs of
+//! the house, and get their programs and filters. Both nodes work at the same time, which shortens the freeze.
 
-use super::files::{Program, enter_directory};
+use super::files::{Opened, Program, enter_directory};
 use super::receive::{Coming, outlive_parent};
 use super::retained_memory::make_way;
-use crate::sandbox::GuestHouse;
+use crate::sandbox::{self, GuestHouse, Kin};
 use crate::syscalls;
 use anyhow::{Context, bail};
 use checkpoint::image::ProcessImage;
 use checkpoint::restore::prefill;
 use checkpoint::tracee::Tracee;
+use std::os::fd::OwnedFd;
 
-/// Makes the task a child of PID 1 for good, under the PID that it has in the house.
-fn settle_in(house: &mut GuestHouse, tracee: &mut Tracee, inside: i32) -> anyhow::Result<()> {
+/// The parts that a task has before the state of its process comes.
+#[derive(Default)]
+pub(super) struct Readied {
+    pub opened: Opened,
+    /// Whether the task is in its working directory already; `None`: home has not been asked.
+    pub directory: Option<bool>,
+    /// The listener of the task's filter.
+    pub listener: Option<OwnedFd>,
+}
+
+/// Keeps a task in the house for good, under the PID that it has there.
+fn settle_in(house: &mut GuestHouse, tracee: &mut Tracee, inside: i32, is_top: bool) -> anyhow::Result<()> {
     outlive_parent(tracee)?;
-    house.adopt(inside, tracee.pid()).context("telling its parent")
+    if is_top {
+        house.adopt(inside, tracee.pid()).context("telling its parent")?;
+    }
+    Ok(())
 }
 
 impl Coming {
-    /// Readies the task of a single process that was frozen at its source and has no children. `stays`: the process
-    /// works in the directory that it had when home was last asked.
+    /// Readies the tasks of processes that were frozen at their source. `stays`: the processes work in the directories
+    /// that they had when home was last asked.
     pub(super) fn make_stand(&mut self, house: &mut GuestHouse, stays: bool) -> anyhow::Result<()> {
-        let root = self.root;
-        let (Some((&pid, tracee)), 1) = (self.tasks.tracees.iter_mut().next(), self.tasks.pids.len()) else {
-            bail!("it does not come alone");
-        };
-        let prefill = self.memory.prefills.get(&pid).context("nothing has come of its memory")?;
-        if self.standing.is_some() {
-            bail!("it stands twice");
+        if std::mem::replace(&mut self.stands, true) {
+            bail!("the processes were frozen twice");
         }
-        if !self.is_back {
-            settle_in(house, tracee, pid)?;
+        let kins = self.kins.clone();
+        let kin_of = |pid: i32| kins.iter().find(|kin| kin.pid == pid).copied();
+        let mut tasks: Vec<(Kin, &mut Tracee)> =
+            self.tasks.tracees.iter_mut().filter_map(|(&pid, tracee)| Some((kin_of(pid)?, tracee))).collect();
+        if tasks.len() != kins.len() {
+            bail!("no memory has come of some processes");
         }
-        let prefill = prefill::lock(prefill);
-        make_way(tracee, prefill.wanted())?;
-        prefill.unmap_own(tracee).context("unmapping its own program")?;
-        drop(prefill);
-        self.opened.set_program(tracee)?;
-        self.directory = match self.directory.filter(|_| stays) {
-            Some(entered) => Some(entered),
-            None => Some(enter_directory(tracee, pid, &self.token)?),
-        };
-        let makes_children = !self.may_lack.contains(&pid);
-        let listener = syscalls::install(tracee, &root, makes_children);
-        self.standing = Some(listener.context("installing the filter")?);
+        // The filter depends on the groups. A group without its leader goes to its first member.
+        tasks.sort_by_key(|(kin, _)| kins.iter().position(|other| other == kin));
+        sandbox::join_groups(&mut tasks, &house.groups());
+        for (kin, tracee) in tasks {
+            let prefill = self.memory.prefills.get(&kin.pid).context("nothing has come of its memory")?;
+            if !self.is_back {
+                settle_in(house, tracee, kin.pid, kin.ppid == 0)?;
+            }
+            let prefill = prefill::lock(prefill);
+            make_way(tracee, prefill.wanted())?;
+            prefill.unmap_own(tracee).context("unmapping its own program")?;
+            drop(prefill);
+            let readied = self.readied.entry(kin.pid).or_default();
+            readied.opened.set_program(tracee)?;
+            readied.directory = match readied.directory.filter(|_| stays) {
+                Some(entered) => Some(entered),
+                None => Some(enter_directory(tracee, kin.pid, &self.token)?),
+            };
+            let at_home = if kin.ppid == 0 { Kin { ppid: self.root.ppid, ..kin } } else { kin };
+            let listener = syscalls::install(tracee, &at_home, !self.may_lack.contains(&kin.pid));
+            readied.listener = Some(listener.context("installing the filter")?);
+        }
         Ok(())
     }
 
-    /// Gives the task of a process that comes alone everything but its memory and its state. Returns how far
-    /// it has its program.
-    pub(super) fn complete_alone(
+    /// Whether the tasks are all that is needed, and take their files from PID 1. Otherwise they go back to their program.
+    pub(super) fn has_all_tasks(&self, images: &[ProcessImage]) -> bool {
+        let is_there = |image: &ProcessImage| {
+            let is_told = |kin: &Kin| (kin.pid, kin.ppid, kin.sid) == (image.pid, image.ppid, image.sid);
+            image.zombies.is_empty()
+                && self.tasks.tracees.contains_key(&image.pid)
+                && (self.is_back || self.kins.iter().any(is_told))
+        };
+        (self.stands || images.len() == 1)
+            && images.len() == self.tasks.pids.len()
+            && images.iter().all(is_there)
+    }
+
+    /// Gives the tasks everything but their memory and their state. Returns how far each has its program.
+    pub(super) fn complete_tasks(
         &mut self,
         house: &mut GuestHouse,
-        tracee: &mut Tracee,
-        image: &ProcessImage,
-    ) -> anyhow::Result<Program> {
-        let has_moved = make_way(tracee, &image.mm.vmas)?;
-        if self.standing.is_none() && !self.is_back {
-            settle_in(house, tracee, image.pid)?;
+        tracees: &mut [Tracee],
+        images: &[ProcessImage],
+    ) -> anyhow::Result<Vec<Program>> {
+        let is_alone = images.len() == 1;
+        if !is_alone {
+            house.share(images).context("opening the files that they share")?;
         }
-        if self.standing.is_some() && has_moved {
-            // The filter lets calls through only from where the stub was.
-            tracee.suspend_filters().context("suspending the filter")?;
+        let mut programs = Vec::with_capacity(images.len());
+        for (who, (tracee, image)) in tracees.iter_mut().zip(images).enumerate() {
+            let has_moved = make_way(tracee, &image.mm.vmas)?;
+            if !self.stands && !self.is_back {
+                settle_in(house, tracee, image.pid, true)?;
+            }
+            if self.stands && has_moved {
+                // The filter lets calls through only from where the stub was.
+                tracee.suspend_filters().context("suspending the filter")?;
+            }
+            let opened = std::mem::take(&mut self.readied.entry(image.pid).or_default().opened);
+            programs.push(opened.complete(
+                tracee,
+                &image.files,
+                &image.mm.exe,
+                &mut |rest| match is_alone {
+                    true => house.open(rest, image.creds.owner()),
+                    false => house.open_of(who, rest),
+                },
+            )?);
         }
-        std::mem::take(&mut self.opened).complete(
-            house,
-            tracee,
-            &image.files,
-            image.creds.owner(),
-            &image.mm.exe,
-        )
+        Ok(programs)
     }
 }

@@ -7,10 +7,10 @@
 //! b"MGLT" PID, length (u32)          pages that come when the process runs at the target (post-copy), by the
 //!                                    codec; an empty list announces that there will be some
 //! b"MGUS" PID, length (u32)          ranges of mapped files that are in use, by the codec: to be read ahead
-//! b"MGFL" length                     the open files of a process that comes alone, by the codec: they can be
-//!                                    opened ahead
-//! b"MGST" 1 or 2                     the one process that comes is frozen, without children, and its state is
-//!                                    being read; 2: it works in the directory that it had when home was last asked
+//! b"MGFL" length                     the program of a process, and its open files if it comes alone, by the codec:
+//!                                    they can be opened ahead
+//! b"MGST" 1 or 2                     the processes are frozen, and are those that were announced; their state is
+//!                                    being read; 2: they work where they did when home was last asked
 //! b"MGIM" 0                          the image follows, without the memory that the rounds have told
 //! ```
 
@@ -43,6 +43,8 @@ const PAGE: u64 = 4096;
 /// The open files of a process that still runs at its source. The process will have most of them when it is frozen.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FilesAhead {
+    /// The PID of the process at home.
+    pub pid: i32,
     /// The descriptors of the process, with handles of the home view.
     pub files: FilesImage,
     /// The name of the process' program.
@@ -62,11 +64,11 @@ pub enum Piece {
     Later(i32, PageSet),
     /// Ranges of mapped files that this process uses.
     InUse(i32, Vec<(u64, u64)>),
-    /// The open files so far of the one process that comes.
+    /// The open files so far of a process.
     Files(FilesAhead),
-    /// The one process that comes is frozen, and has no children.
+    /// The processes are frozen, and are those that were announced.
     Stands {
-        /// The process works in the directory that it had when home was last asked.
+        /// The processes work in the directories that they had when home was last asked.
         stays: bool,
     },
     Image,
@@ -152,8 +154,8 @@ pub fn in_use(out: &mut impl Write, pid: i32, ranges: &[(u64, u64)]) -> Result<(
     tell(out, IN_USE, pid, &ranges)
 }
 
-/// Tells that the one process that comes is frozen, and has no children. `stays`: it works in the directory that it had
-/// when home was last asked.
+/// Tells that the processes are frozen, and are those that were announced. `stays`: they work in the directories that
+/// they had when home was last asked.
 pub fn stands(out: &mut impl Write, stays: bool) -> Result<(), StreamError> {
     tag(out, STANDS, if stays { 2 } else { 1 })?;
     Ok(out.flush()?)
@@ -178,7 +180,7 @@ pub fn family(out: &mut impl Write, family: &[Kin]) -> Result<(), StreamError> {
     Ok(out.write_all(&body)?)
 }
 
-/// Tells the open files of the one process that comes.
+/// Tells the open files of a process.
 pub fn files(out: &mut impl Write, ahead: &FilesAhead) -> Result<(), StreamError> {
     let body = codec::encode(ahead)?;
     tag(out, FILES, body.len() as i32)?;

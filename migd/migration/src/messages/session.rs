@@ -24,7 +24,7 @@ use api::move_options::Manner;
 use serde::{Deserialize, Serialize};
 
 /// Version of these messages; both shepherds must have the same.
-pub const VERSION: u32 = 22;
+pub const VERSION: u32 = 23;
 
 /// A message from the home shepherd to a host shepherd.
 #[derive(Debug, Clone, Serialize, Deserialize)]

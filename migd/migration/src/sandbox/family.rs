@@ -7,10 +7,9 @@
 
 use super::ancestors::{self, Ancestors};
 use super::expected::{self, Expected};
-use super::files::{self, Given, Numbers, Objects, Sources};
+use super::files::{self, Given, Objects, Sources};
 use super::protocol::{Kin, Member, Setup};
 use anyhow::{Context, Result, bail};
-use checkpoint::image::ProcessImage;
 use checkpoint::inspect::relations::{Relation, is_older_than_its_parents_session};
 use checkpoint::restore::shell::{forget_ends_of_children, leave_zombie};
 use checkpoint::tracee::Tracee;
@@ -23,7 +22,7 @@ use nix::unistd::{pause, pipe2, setsid};
 use std::convert::Infallible;
 use std::fs::File;
 use std::io::{Read, Write};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 
 /// Longest text of a child's failure, bytes.
 const MAX_TEXT: u64 = 8 << 10;
@@ -67,7 +66,7 @@ pub fn make(
     objects: &Objects,
     ancestors: &mut Option<Ancestors>,
 ) -> Result<Vec<i32>> {
-    let objects: Numbers = objects.iter().map(|(&key, file)| (key, file.as_raw_fd())).collect();
+    let objects = files::numbers(objects);
     let with_names = files::have_names(members.iter().map(|member| &member.files));
     let sources = Sources { setup, objects: &objects, with_names };
     for (index, member) in members.iter().enumerate() {
@@ -183,21 +182,22 @@ fn relation(member: &Member) -> Relation {
 /// Puts the guests into their groups, the leaders first. `led`: groups whose leader is no guest. A group
 /// without a leader here is replaced by one that its first member leads. Best effort: where a group is not
 /// right, home is asked (`supervisor::install`).
-pub fn join_groups(images: &[ProcessImage], tracees: &mut [Tracee], led: &[i32]) {
-    let stand_in = |image: &ProcessImage| {
-        let leads = led.contains(&image.pgid) || images.iter().any(|other| other.pid == image.pgid);
-        let first = images.iter().find(|other| other.pgid == image.pgid && other.sid == image.sid);
-        if leads { image.pgid } else { first.map_or(image.pid, |first| first.pid) }
+pub fn join_groups(guests: &mut [(Kin, &mut Tracee)], led: &[i32]) {
+    let kins: Vec<Kin> = guests.iter().map(|(kin, _)| *kin).collect();
+    let stand_in = |kin: &Kin| {
+        let leads = led.contains(&kin.pgid) || kins.iter().any(|other| other.pid == kin.pgid);
+        let first = kins.iter().find(|other| other.pgid == kin.pgid && other.sid == kin.sid);
+        if leads { kin.pgid } else { first.map_or(kin.pid, |first| first.pid) }
     };
     for leaders in [true, false] {
-        for (image, tracee) in images.iter().zip(tracees.iter_mut()) {
-            let group = stand_in(image);
-            if image.sid == image.pid || leaders != (group == image.pid) {
+        for (kin, tracee) in guests.iter_mut() {
+            let group = stand_in(kin);
+            if kin.sid == kin.pid || leaders != (group == kin.pid) {
                 continue;
             }
             let args = [0, group as u64, 0, 0, 0, 0];
             if let Err(error) = tracee.must(0, "joining its process group", libc::SYS_setpgid, args) {
-                tracing::warn!(pid = image.pid, group, %error, "a guest is not in its process group");
+                tracing::warn!(pid = kin.pid, group, %error, "a guest is not in its process group");
             }
         }
     }

@@ -193,9 +193,7 @@ pub fn to_open(files: &FilesImage) -> impl Iterator<Item = usize> {
 
 /// Opens all files of a process in this one.
 pub fn open_all(files: &FilesImage, owner: Owner, setup: &Setup, objects: &Objects) -> Result<Vec<OwnedFd>> {
-    let objects = objects.iter().map(|(key, file)| (*key, file.as_raw_fd())).collect();
-    let with_names = have_names([files]);
-    let sources = Sources { setup, objects: &objects, with_names };
+    let sources = Sources { setup, objects: &numbers(objects), with_names: have_names([files]) };
     let mut streams = Streams::make(std::iter::once((files, owner)), setup)?;
     let others: Vec<usize> = to_open(files).filter(|&index| !is_stream(&files.files[index])).collect();
     let mut others = open_many(files, &others, sources)?.into_iter();
@@ -204,6 +202,41 @@ pub fn open_all(files: &FilesImage, owner: Owner, setup: &Setup, objects: &Objec
         false => others.next().context("a file was not opened"),
     };
     to_open(files).map(open).collect()
+}
+
+/// The files of processes that take them from this one.
+pub struct Offered {
+    members: Vec<Member>,
+    shared: Given,
+    /// The files that only the process has whose turn it is.
+    own: Vec<OwnedFd>,
+}
+
+impl Offered {
+    /// Opens the files that several of the processes share.
+    pub fn share(members: Vec<Member>, setup: &Setup, objects: &Objects) -> Result<Offered> {
+        let with_names = have_names(members.iter().map(|member| &member.files));
+        let shared = open_shared(&members, Sources { setup, objects: &numbers(objects), with_names }, 0)?;
+        Ok(Offered { members, shared, own: Vec::new() })
+    }
+
+    /// Opens the other files of one process. Returns the descriptor of each file that [`to_open`] gives.
+    pub fn open_of(&mut self, who: usize, setup: &Setup, objects: &Objects) -> Result<Vec<RawFd>> {
+        let files = &self.members.get(who).context("the files of nobody")?.files;
+        let shared = &self.shared.of[who];
+        let sources = Sources { setup, objects: &numbers(objects), with_names: have_names([files]) };
+        let own: Vec<usize> = to_open(files).filter(|index| !shared.contains_key(index)).collect();
+        self.own.clear();
+        self.own = open_many(files, &own, sources)?;
+        let mut own = self.own.iter().map(AsRawFd::as_raw_fd);
+        let number = |index| shared.get(&index).copied().or_else(|| own.next());
+        to_open(files).map(number).collect::<Option<_>>().context("a file was not opened")
+    }
+}
+
+/// The descriptors of the objects.
+pub fn numbers(objects: &Objects) -> Numbers {
+    objects.iter().map(|(key, file)| (*key, file.as_raw_fd())).collect()
 }
 
 /// Opens files of a table. Each opening waits for home, so several are under way at the same time.

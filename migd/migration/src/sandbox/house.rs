@@ -261,7 +261,9 @@ impl GuestHouse {
     /// Makes a process a guest that is a child of PID 1, but was not made by it. Takes its PID in the house,
     /// and as the caller sees it.
     pub fn adopt(&mut self, inside: i32, pid: i32) -> Result<(), HouseError> {
-        (self.guests, self.known) = (vec![pid], vec![(inside, 0)]);
+        if !self.guests.contains(&pid) {
+            (self.guests, self.known) = (vec![pid], vec![(inside, 0)]);
+        }
         self.command(&Command::Adopt { pid: inside })
     }
 
@@ -271,6 +273,20 @@ impl GuestHouse {
         self.opening(std::iter::once(files), |house| {
             house.ask(&Command::Open(files.clone(), owner), SPAWN_LIMIT)?.numbers()
         })
+    }
+
+    /// Has PID 1 open the files that the expected processes have in common, until [`GuestHouse::let_go`].
+    pub fn share(&mut self, images: &[ProcessImage]) -> Result<(), HouseError> {
+        let members = images.iter().map(Member::of).collect();
+        self.opening(images.iter().map(|image| &image.files), |house| {
+            house.ask(&Command::Share(Spawn { members }), SPAWN_LIMIT)?.done()
+        })
+    }
+
+    /// Like [`GuestHouse::open`], for the process with this index among those that share files. The numbers count until
+    /// the next call.
+    pub fn open_of(&mut self, who: usize, files: &FilesImage) -> Result<Vec<i32>, HouseError> {
+        self.opening(std::iter::once(files), |house| house.ask(&Command::OpenOf(who), SPAWN_LIMIT)?.numbers())
     }
 
     /// Takes another process that this thread traces: its PID as the caller sees it, and in the house. Guests

@@ -99,6 +99,8 @@ struct Init<'a> {
     objects: files::Objects,
     /// Files that a guest is to take from here.
     opened: Vec<OwnedFd>,
+    /// Files that several guests are to take from here.
+    offered: Option<files::Offered>,
     /// Stays open for `/dev/tty`: home forgets an open file when its last user has closed it.
     _terminal: Option<OwnedFd>,
 }
@@ -127,6 +129,7 @@ impl<'a> Init<'a> {
             expected: Vec::new(),
             objects: files::Objects::new(),
             opened: Vec::new(),
+            offered: None,
             _terminal: terminal,
         })
     }
@@ -210,7 +213,18 @@ impl<'a> Init<'a> {
                 });
                 self.answer(opened)?;
             }
+            Ok(Some(Command::Share(Spawn { members }))) => {
+                let shared = files::Offered::share(members, self.setup, &self.objects);
+                let shared = shared.map(|offered| self.offered = Some(offered));
+                self.answer(shared.map(|()| Report::Done))?;
+            }
+            Ok(Some(Command::OpenOf(who))) => {
+                let offered = self.offered.as_mut().context("no files are shared");
+                let opened = offered.and_then(|offered| offered.open_of(who, self.setup, &self.objects));
+                self.answer(opened.map(Report::Open))?;
+            }
             Ok(Some(Command::LetGo)) => {
+                self.offered = None;
                 self.objects.clear();
                 self.opened.clear();
             }

@@ -13,6 +13,7 @@
 //!     S->>I: Spawn
 //!     I->>S: Spawned or Error
 //!     S-->>I: Adopt, Open (one whose memory was kept comes back)
+//!     S-->>I: Adopt, Share, OpenOf (the expected processes are all that come)
 //!     I-->>S: Open or Error
 //!     I-->>S: Stopped, Continued, Ended (at any time after Spawned)
 //!     S-->>I: Kill
@@ -173,6 +174,10 @@ pub enum Command {
     },
     /// Open the files of such a guest, which takes them from PID 1.
     Open(FilesImage, Owner),
+    /// Open the files that these processes have in common. They exist already, and take their files from PID 1.
+    Share(Spawn),
+    /// Open the other files of the process with this index, instead of those of the one before.
+    OpenOf(usize),
     /// Close the objects, and the files that PID 1 has opened: the guests have what they need of them.
     LetGo,
     /// Begin to write back mapped files: the guests are built, and write into some.

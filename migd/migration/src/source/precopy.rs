@@ -6,6 +6,7 @@
 //! else of a round is told by [`crate::messages::rounds`].
 
 use super::shared_memory::{Frozen, SharedSource};
+use super::side_by_side::write_parts;
 use crate::messages::rounds::{self, MAX_FOLLOWED};
 use crate::messages::session::{RoundFigures, SendFigures};
 use crate::sandbox::Kin;
@@ -20,10 +21,11 @@ use checkpoint::inspect::family::sort_sharers;
 use checkpoint::inspect::relations::Relation;
 use checkpoint::inspect::{self, tree};
 use checkpoint::live::convergence::{Costs, Measured, Rule, Verdict};
-use checkpoint::live::source::{Carried, Source, SourceError};
+use checkpoint::live::source::{Carried, Sent, Source, SourceError};
 use checkpoint::live::{Later, LiveError, Parent, Tracker, Untracked, hot, in_use, is_copy_of};
 use checkpoint::page_set::PageSet;
 use checkpoint::ranges::Ranges;
+use checkpoint::tracee::Tracee;
 use linux::kcmp::Shared;
 use linux::userfaultfd::Tracking;
 use linux::vm_flags;
@@ -81,8 +83,17 @@ pub struct Candidate {
 impl Candidate {
     /// The candidates among a process at home and its descendants.
     pub fn at_home(root: i32) -> Vec<Candidate> {
-        let relations = tree::relations(&tree::descendants(root)).into_iter();
-        let living = relations.filter(|relation| !relation.ended).take(MAX_FOLLOWED);
+        Candidate::among(root, tree::relations(&tree::descendants(root)))
+    }
+
+    /// Like [`Candidate::at_home`]. `None`: some descendant is no candidate, such as one that has ended.
+    pub fn all_at_home(root: i32) -> Option<Vec<Candidate>> {
+        let pids = tree::descendants(root);
+        Some(Candidate::among(root, tree::relations(&pids))).filter(|all| all.len() == pids.len())
+    }
+
+    fn among(root: i32, relations: Vec<Relation>) -> Vec<Candidate> {
+        let living = relations.into_iter().filter(|relation| !relation.ended).take(MAX_FOLLOWED);
         let candidate = |relation: Relation| {
             let Relation { pid, pgid, sid, .. } = relation;
             let ppid = if pid == root { 0 } else { relation.ppid };
@@ -229,15 +240,13 @@ impl PreCopy {
     /// Whether dirty pages are to be left behind in the freeze. All processes must be followed for that: one
     /// that is not gets the pages in common with its parent from there.
     fn leaves_pages(&self, pids: &[i32]) -> bool {
-        let is_followed = |pid: &i32| self.sources.iter().any(|followed| followed.source.pid() == *pid);
         let at_once = self.manner.post_copy == PostCopy::AtOnce;
-        self.manner.may_leave_pages() && (at_once || self.hopeless > LONG) && pids.iter().all(is_followed)
+        self.manner.may_leave_pages() && (at_once || self.hopeless > LONG) && self.follows_all(pids)
     }
 
-    /// Tells the target that the only process is frozen and has no children. The target goes on with what it
-    /// can do before the state comes. `now`: the processes of the subtree. Returns whether they are as they
-    /// were announced; otherwise nothing is told. `stays`: the process works in the directory that it had when home
-    /// was last asked.
+    /// Tells the target that the processes are frozen. The target goes on with what it can do before the state comes.
+    /// `now`: the processes of the subtree. Returns whether they are as they were announced, and all followed; otherwise
+    /// nothing is told. `stays`: they work in the directories that they had when home was last asked.
     pub fn tell_standing(
         &self,
         out: &mut impl Write,
@@ -245,7 +254,7 @@ impl PreCopy {
         stays: bool,
     ) -> Result<bool, StreamError> {
         let kins = now.iter().map(|candidate| &candidate.kin);
-        let is_known = self.sources.len() == 1 && self.family.len() == 1 && self.family.iter().eq(kins);
+        let is_known = self.sources.len() == now.len() && self.family.iter().eq(kins);
         if is_known {
             rounds::stands(out, stays)?;
         }
@@ -484,15 +493,23 @@ impl PreCopy {
         let leaves = self.leaves_pages(pids);
         let left = self.sources.iter().any(|followed| !followed.later.is_empty());
         let many = !leaves && (left || self.measured.last().is_some_and(|round| round.pages > MANY_PAGES));
+        let mut looked = match !leaves && !many && self.sources.len() > 1 {
+            true => self.look_side_by_side(out, pids)?,
+            false => BTreeMap::new(),
+        };
         for Followed { inside, source, later, .. } in &mut self.sources {
             let Some(image) = pids.iter().zip(images).find(|(pid, _)| **pid == source.pid()) else {
                 continue;
             };
-            rounds::round(out, *inside)?;
+            let sent = looked.remove(inside);
+            if sent.is_none() {
+                rounds::round(out, *inside)?;
+            }
             if !leaves && !later.is_empty() {
                 source.recall(later);
             }
-            let sent = match self.lanes.as_mut().filter(|_| many) {
+            let sent = match (sent, self.lanes.as_mut().filter(|_| many)) {
+                (Some(sent), _) => sent,
                 _ if leaves => {
                     let mut later = std::mem::take(later);
                     later.keep(hot::pages(image.1));
@@ -504,7 +521,7 @@ impl PreCopy {
                     }
                     sent
                 }
-                Some(lanes) => {
+                (None, Some(lanes)) => {
                     let mut carry = |carried: Carried<'_>| match carried {
                         Carried::Pages(addr, bytes) => lanes.data(*inside, addr, bytes, &mut || pulse.beat()),
                         // The last look compares with no parent.
@@ -516,7 +533,7 @@ impl PreCopy {
                     };
                     source.last_by(&mut *out, Some(&mut carry))?
                 }
-                None => source.last(&mut *out)?,
+                (None, None) => source.last(&mut *out)?,
             };
             figures.pages += sent.round.pages();
             figures.wire_bytes += sent.stats.wire_bytes;
@@ -543,10 +560,25 @@ impl PreCopy {
         Ok(carried)
     }
 
-    /// Whether this is the only process, and is followed. Its guard pages then need no look of their own
+    /// Takes the last looks at the frozen processes in `pids` at the same time: with few dirty pages, the time goes into
+    /// their page tables. Returns what was sent, by PIDs at home.
+    fn look_side_by_side(
+        &mut self,
+        out: &mut ImageWriter,
+        pids: &[i32],
+    ) -> Result<BTreeMap<i32, Sent>, SourceError> {
+        let frozen = self.sources.iter_mut().filter(|followed| pids.contains(&followed.source.pid()));
+        let look = |followed: &mut Followed, mut part| {
+            rounds::round(&mut part, followed.inside)?;
+            Ok((followed.inside, followed.source.last(part)?))
+        };
+        write_parts(out, frozen.collect(), look).map_err(StreamError::from)?.into_iter().collect()
+    }
+
+    /// Whether all of these processes are followed. Their guard pages then need no look of their own
     /// ([`PreCopy::find_guards`]).
-    pub fn follows_only(&self, pids: &[i32]) -> bool {
-        matches!((&self.sources[..], pids), ([followed], [pid]) if followed.source.pid() == *pid)
+    pub fn follows_all(&self, pids: &[i32]) -> bool {
+        pids.iter().all(|pid| self.sources.iter().any(|followed| followed.source.pid() == *pid))
     }
 
     /// Adds to an image the guard pages that the last look has found.
@@ -556,11 +588,12 @@ impl PreCopy {
         Ok(())
     }
 
-    /// Sets the mappings with which the only process was frozen (the text of `maps`). The target need not
-    /// hear of memory that is mapped to read the state of the process.
-    pub fn stands_with(&mut self, maps: Vec<u8>) {
-        if let [followed] = &mut self.sources[..] {
-            followed.source.stands_with(maps);
+    /// Sets the mappings with which a process was frozen, whose memory no other one has. The target need not hear of
+    /// memory that is mapped to read the state of the process.
+    pub fn stands_with(&mut self, tracee: &Tracee) {
+        let followed = self.sources.iter_mut().find(|followed| followed.source.pid() == tracee.pid());
+        if let Some((followed, maps)) = followed.zip(tracee.maps_at_freeze()) {
+            followed.source.stands_with(maps.to_vec());
         }
     }
 

@@ -72,7 +72,12 @@ pub trait LinkSink: Send {
     fn frame(&mut self, channel: Channel, body: Vec<u8>);
     /// Takes a frame like [`LinkSink::frame`]. If `may_leave` says so, work that would go to another thread can be
     /// returned instead.
-    fn frame_or_errand(&mut self, channel: Channel, body: Vec<u8>, _may_leave: &dyn Fn() -> bool) -> Option<Errand> {
+    fn frame_or_errand(
+        &mut self,
+        channel: Channel,
+        body: Vec<u8>,
+        _may_leave: &dyn Fn() -> bool,
+    ) -> Option<Errand> {
         self.frame(channel, body);
         None
     }
