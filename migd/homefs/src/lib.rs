@@ -67,4 +67,9 @@ fn allow_descriptors() -> io::Result<u64> {
 pub trait Wire: Send + Sync {
     /// Sends one frame; may block for back-pressure. An error means that the connection is lost.
     fn send(&self, frame: &[u8]) -> io::Result<()>;
+
+    /// Sends a frame for which nobody waits. It may stay here for a moment, to go with the next ones.
+    fn send_soon(&self, frame: &[u8]) -> io::Result<()> {
+        self.send(frame)
+    }
 }

@@ -165,7 +165,8 @@ impl Leases {
     pub fn begin(&self, shared: &Arc<Shared>, header: &InHeader, body: &[u8]) -> Option<Ticket> {
         let first = Reader(body).u32().unwrap_or(0);
         let may = match header.opcode {
-            op::LOOKUP | op::GETATTR | op::STATX | op::READLINK | op::GETXATTR | op::OPENDIR => true,
+            op::LOOKUP | op::GETATTR | op::STATX | op::READLINK | op::OPENDIR => true,
+            op::GETXATTR | op::LISTXATTR => true,
             // Home follows guests into directories.
             op::ACCESS => first as i32 != libc::X_OK,
             op::OPEN => first as i32 & (libc::O_ACCMODE | libc::O_TRUNC) == libc::O_RDONLY,
@@ -322,10 +323,13 @@ impl Leases {
         if has_found && self.append_stat(shared, &mut state, &mut thread.reply) {
             unique |= WITH_FILE;
         }
-        connection.send(match ticket {
-            Some(ticket) => thread.reply.finish_leased(unique, error, ticket.folder),
-            None => thread.reply.finish(unique, error),
-        });
+        connection.answer(
+            header,
+            match ticket {
+                Some(ticket) => thread.reply.finish_leased(unique, error, ticket.folder),
+                None => thread.reply.finish(unique, error),
+            },
+        );
     }
 
     /// Whether the host's kernel may remember the name of what was found in a folder.

@@ -142,8 +142,22 @@ struct Connection {
 
 impl Connection {
     fn send(&self, frame: &[u8]) {
+        self.send_by(|wire| wire.send(frame));
+    }
+
+    /// Sends the answer to a request.
+    fn answer(&self, header: &InHeader, frame: &[u8]) {
+        match header.opcode {
+            op::WRITE_AHEAD | op::SETATTR_AHEAD | op::UNLINK_AHEAD => {
+                self.send_by(|wire| wire.send_soon(frame))
+            }
+            _ => self.send(frame),
+        }
+    }
+
+    fn send_by(&self, send: impl FnOnce(&dyn Wire) -> io::Result<()>) {
         if self.alive.load(Ordering::SeqCst)
-            && let Err(error) = self.wire.send(frame)
+            && let Err(error) = send(&*self.wire)
         {
             tracing::debug!(%error, "an answer to a host was lost");
         }

@@ -13,7 +13,7 @@ use crate::abi::{Reader, WRITE_CACHE};
 /// Largest write that is answered early, bytes.
 const LARGEST: u32 = 1 << 20;
 /// Most bytes that may be on their way.
-const MOST: usize = 4 << 20;
+const MOST: usize = 3 << 20;
 /// Bytes for which a change counts that has no contents.
 const CHANGE: u32 = 128;
 
@@ -151,7 +151,7 @@ mod tests {
         assert!(ahead.is_behind(7) && !ahead.is_behind(8));
         assert_eq!(ahead.begin(7, &write(10, WRITE_CACHE)), Ok(None));
         assert_eq!(ahead.begin(7, &write(LARGEST + 1, 0)), Ok(None));
-        for _ in 0..3 {
+        for _ in 0..2 {
             assert_eq!(ahead.begin(7, &write(LARGEST, 0)), Ok(Some(LARGEST)));
         }
         assert_eq!(ahead.begin(7, &write(LARGEST, 0)), Ok(None), "too much is under way");

@@ -36,7 +36,8 @@ impl Question {
             op::GETATTR if !home_stat::is_asked(opcode, body) => &KERNELS,
             // Home tells all attributes, whichever are asked for.
             op::GETATTR | op::STATX if home_stat::is_asked(opcode, body) => &[][..],
-            op::LOOKUP | op::READLINK | op::GETXATTR | op::ACCESS | op::OPEN | op::OPENDIR => body,
+            op::LOOKUP | op::READLINK | op::ACCESS | op::OPEN | op::OPENDIR => body,
+            op::GETXATTR | op::LISTXATTR => body,
             _ => return None,
         };
         Some(Question { opcode, nodeid, uid, gid, body: body.to_vec() })

@@ -8,6 +8,7 @@
 
 mod ahead;
 mod answers;
+mod attention;
 mod closed;
 mod fresh;
 mod init;
@@ -192,6 +193,7 @@ pub struct HostView {
     /// See [`HostView::without_disk`].
     spares_disk: AtomicBool,
     walks: walks::Walks,
+    attention: attention::Attention,
     /// Every request is refused.
     refusing: AtomicBool,
     /// The readers are to end.
@@ -252,6 +254,7 @@ impl HostView {
             writes_at_close: AtomicBool::new(false),
             spares_disk: AtomicBool::new(false),
             walks: Default::default(),
+            attention: Default::default(),
             refusing: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
             readers: Mutex::default(),
@@ -353,6 +356,7 @@ impl HostView {
             self.fail_all();
         }
         self.stopping.store(true, Ordering::SeqCst);
+        self.attention.call_back();
         for _ in 0..STOP_STEPS {
             let readers = self.readers.lock().unwrap_or_else(PoisonError::into_inner).clone();
             if readers.is_empty() {

@@ -21,11 +21,7 @@ use linux::fuse_device;
 const AGAIN: Duration = Duration::from_micros(100);
 
 impl HostView {
-    pub(super) fn request(&self, frame: &[u8], reply: &mut Reply) {
-        let Some((header, body)) = InHeader::parse(frame) else {
-            tracing::error!(len = frame.len(), "the kernel's FUSE request has a bad length");
-            return;
-        };
+    pub(super) fn request(&self, header: InHeader, frame: &[u8], body: &[u8], reply: &mut Reply) {
         // `struct fuse_read_in` and `struct fuse_release_in` begin with the handle, and the first goes on with the position.
         let mut r = Reader(body);
         let is_of_list = matches!(header.opcode, op::READDIR | op::RELEASEDIR);
@@ -319,7 +315,7 @@ impl HostView {
         self.fresh.clear();
         self.table().requests.insert(header.unique, request);
         // The guest's next request is sent later, and so comes later.
-        self.wire.send(&frame)?;
+        self.wire.send_soon(&frame)?;
         let mut reply = vec![0; abi::OUT_HEADER];
         reply.extend_from_slice(answer);
         abi::put_header(&mut reply, header.unique, 0);

@@ -180,6 +180,11 @@ impl Wire for LinkWire {
         self.1.bytes.fetch_add(frame.len() as u64, Ordering::Relaxed);
         self.0.send(Channel::Home, frame.to_vec())
     }
+
+    fn send_soon(&self, frame: &[u8]) -> io::Result<()> {
+        self.1.bytes.fetch_add(frame.len() as u64, Ordering::Relaxed);
+        self.0.send_soon(Channel::Home, frame.to_vec())
+    }
 }
 
 impl Host {

@@ -124,6 +124,10 @@ impl Wire for Wiring {
         let link = self.link.get().ok_or(io::ErrorKind::NotConnected)?;
         link.send(Channel::Home, frame.to_vec())
     }
+
+    fn send_soon(&self, frame: &[u8]) -> io::Result<()> {
+        self.link.get().ok_or(io::ErrorKind::NotConnected)?.send_soon(Channel::Home, frame.to_vec())
+    }
 }
 
 impl HostHooks for Wiring {

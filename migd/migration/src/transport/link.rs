@@ -110,6 +110,14 @@ impl Link {
         self.0.out.send(channel, body)
     }
 
+    /// Sends a frame like [`Link::send`]. A small one is held back for a millisecond at most, to go with the next ones.
+    pub fn send_soon(&self, channel: Channel, body: Vec<u8>) -> io::Result<()> {
+        match self.0.out.hold(channel, &body) {
+            true => Ok(()),
+            false => self.send(channel, body),
+        }
+    }
+
     /// Ends the link after everything that waits has been sent. Nothing that still arrives is heard. The sink
     /// gets `lost`.
     pub fn close(&self) {

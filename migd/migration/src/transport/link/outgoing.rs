@@ -1,7 +1,7 @@
 //! The sending side of a link.
 //!
 //! A sender writes its frame to the socket, as far as the socket takes it at once. The rest, and frames that are sent
-//! meanwhile, are left to the link's own thread.
+//! meanwhile, are left to the link's own thread. So are frames that were held back, if no other one follows them in time.
 
 use super::{Channel, header_of};
 use nix::errno::Errno;
@@ -22,6 +22,9 @@ const MOST_WAITING: usize = 64;
 const AT_ONCE: usize = 512 << 10;
 /// Largest frame that is joined with its header, bytes.
 const SMALL: usize = 4096;
+/// Most bytes of frames that are held back, and for how long.
+const MOST_HELD: usize = 16 << 10;
+const HELD_FOR: Duration = Duration::from_millis(1);
 /// How long to wait for the peer's last words when nothing more can be sent.
 const LAST_WORDS_LIMIT: Duration = Duration::from_secs(2);
 
@@ -38,11 +41,18 @@ pub fn set_never_waits(never: bool) {
 #[derive(Default)]
 struct State {
     queue: VecDeque<(Channel, Vec<u8>)>,
+    /// Frames with their headers that are held back, and since when. They come before those of the queue.
+    held: Vec<u8>,
+    held_since: Option<Instant>,
     /// Encrypted bytes that the socket did not take at once.
     rest: Vec<u8>,
     /// The link's own thread is writing, so everything else has to wait.
     is_writing: bool,
     last: Option<Instant>,
+    /// A frame was held since the link's own thread last looked, so that thread looks again soon.
+    is_watched: bool,
+    /// The link's own thread sleeps for longer than a frame may be held.
+    sleeps_long: bool,
     /// Nothing more may be sent.
     is_closed: bool,
     /// The peer has closed too, or is lost.
@@ -52,6 +62,23 @@ struct State {
 impl State {
     fn waits(&self) -> bool {
         !self.queue.is_empty() || !self.rest.is_empty()
+    }
+
+    fn take_held(&mut self) -> Vec<u8> {
+        self.held_since = None;
+        std::mem::take(&mut self.held)
+    }
+
+    /// The time until the link's own thread has to write something.
+    fn rest_time(&self) -> Duration {
+        let left = |since: Instant, limit: Duration| limit.saturating_sub(since.elapsed());
+        match self.held_since {
+            _ if self.waits() || self.is_closed => Duration::ZERO,
+            Some(since) => left(since, HELD_FOR),
+            // While frames are held often, this thread looks by itself: waking it would cost what holding saves.
+            None if self.is_watched => HELD_FOR,
+            None => self.last.map_or(ALIVE_EVERY, |last| left(last, ALIVE_EVERY)),
+        }
     }
 }
 
@@ -72,6 +99,22 @@ impl Outgoing {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Holds a frame back. `false`: it has to be sent.
+    pub fn hold(&self, channel: Channel, body: &[u8]) -> bool {
+        let mut state = self.lock();
+        if state.is_closed || !state.queue.is_empty() || state.held.len() + body.len() > MOST_HELD {
+            return false;
+        }
+        state.held.extend(header_of(channel, body));
+        state.held.extend(body);
+        state.held_since.get_or_insert_with(Instant::now);
+        state.is_watched = true;
+        if std::mem::take(&mut state.sleeps_long) {
+            self.changed.notify_all();
+        }
+        true
+    }
+
     /// Sends one frame; waits while too many wait to be sent.
     pub fn send(&self, channel: Channel, body: Vec<u8>) -> io::Result<()> {
         let full =
@@ -86,7 +129,7 @@ impl Outgoing {
             return Ok(());
         }
         let mut bytes = std::mem::take(&mut state.rest);
-        self.encrypt(&(channel, body), &mut bytes)?;
+        self.encrypt(state.take_held(), &[(channel, body)], &mut bytes)?;
         state.last = Some(Instant::now());
         let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
         let sent = match send(self.socket.as_raw_fd(), &bytes, flags) {
@@ -104,16 +147,26 @@ impl Outgoing {
         Ok(())
     }
 
-    /// Appends the TLS records of a frame to `bytes`.
-    fn encrypt(&self, (channel, body): &(Channel, Vec<u8>), bytes: &mut Vec<u8>) -> io::Result<()> {
+    /// Appends to `bytes` the TLS records of frames that were `held`, and of further ones.
+    fn encrypt(
+        &self,
+        mut held: Vec<u8>,
+        frames: &[(Channel, Vec<u8>)],
+        bytes: &mut Vec<u8>,
+    ) -> io::Result<()> {
         let mut tls = self.tls.lock().unwrap_or_else(PoisonError::into_inner);
-        let frame = [&header_of(*channel, body)[..], body];
         let mut writer = tls.writer();
         // Each write makes a record of its own, which costs more than to copy a small frame.
-        match body.len() <= SMALL {
-            true => writer.write_all(&frame.concat())?,
-            false => frame.iter().try_for_each(|part| writer.write_all(part))?,
+        for (channel, body) in frames {
+            held.extend(header_of(*channel, body));
+            if body.len() <= SMALL {
+                held.extend(body);
+            } else {
+                writer.write_all(&std::mem::take(&mut held))?;
+                writer.write_all(body)?;
+            }
         }
+        writer.write_all(&held)?;
         while tls.wants_write() {
             tls.write_tls(bytes)?;
         }
@@ -165,20 +218,24 @@ impl Outgoing {
         let mut bytes = Vec::new();
         loop {
             let mut state = self.lock();
-            let quiet = state.last.map_or(Duration::ZERO, |last| last.elapsed());
-            let idle = |state: &mut State| !state.waits() && !state.is_closed;
-            let waited = self.changed.wait_timeout_while(state, ALIVE_EVERY.saturating_sub(quiet), idle);
-            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+            let rest = state.rest_time();
+            if !rest.is_zero() {
+                (state.sleeps_long, state.is_watched) = (rest > HELD_FOR, false);
+                state = self.changed.wait_timeout(state, rest).unwrap_or_else(PoisonError::into_inner).0;
+                state.sleeps_long = false;
+            }
             if state.is_over {
                 return Ok(());
             }
-            if !state.waits() {
+            let is_due = state.held_since.is_some_and(|since| state.is_closed || since.elapsed() >= HELD_FOR);
+            if !state.waits() && !is_due {
                 match (state.is_closed, state.last) {
                     (true, _) => break,
                     (false, Some(last)) if last.elapsed() < ALIVE_EVERY => continue,
                     _ => state.queue.push_back((Channel::Alive, Vec::new())),
                 }
             }
+            let held = state.take_held();
             std::mem::swap(&mut bytes, &mut state.rest);
             let mut frames = Vec::new();
             let mut size = bytes.len();
@@ -190,7 +247,7 @@ impl Outgoing {
             }
             (state.is_writing, state.last) = (true, Some(Instant::now()));
             drop(state);
-            frames.iter().try_for_each(|frame| self.encrypt(frame, &mut bytes))?;
+            self.encrypt(held, &frames, &mut bytes)?;
             (&self.socket).write_all(&bytes)?;
             bytes.clear();
             self.lock().is_writing = false;

@@ -191,3 +191,21 @@ fn frames_are_read_in_their_order_while_an_errand_waits_for_them() {
     host.close();
     assert!(heard.recv().is_err(), "the sink ends with the link");
 }
+
+#[test]
+fn frames_that_are_held_back_keep_their_place_and_go_by_themselves() {
+    let (read, heard) = std_mpsc::channel();
+    let (_home, host) = pair(Box::new(Errands { next: None, read }), collector().0);
+    let body = |number: u32| (number * 2 + 1).to_le_bytes().to_vec();
+    let expect = |number: u32| assert_eq!(heard.recv().expect("is read").0, number * 2 + 1);
+    for number in 0..5000 {
+        match number % 1500 {
+            0..5 => host.send(Channel::Control, body(number)).expect("is sent"),
+            _ => host.send_soon(Channel::Control, body(number)).expect("is sent"),
+        }
+    }
+    (0..5000).for_each(expect);
+    host.send_soon(Channel::Control, body(5000)).expect("is sent");
+    host.close();
+    expect(5000);
+}
