@@ -17,6 +17,7 @@
 //! being rebuilt has it ([`Tracee::end_with_tracer`]): half of a program must not be left.
 
 pub mod aio;
+mod alongside;
 mod batch;
 pub mod cpu_clocks;
 mod error;
@@ -34,6 +35,7 @@ pub mod stub;
 mod tasks;
 mod vdso;
 
+pub use alongside::Alongside;
 pub use batch::{Call, Jobs, Reply, must_each_of};
 pub use error::TraceeError;
 pub use install::install_stubs;

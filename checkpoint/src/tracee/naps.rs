@@ -3,6 +3,7 @@
 //! sched_yield(2) is no such pause: on a busy CPU, a thread that yields waits for a whole slice of the others. The
 //! scheduler pays even a short sleep back with an early turn.
 
+use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 /// Number of looks without a pause. The other task runs on another CPU, and needs no longer than these.
@@ -17,8 +18,23 @@ const LONG_PAUSE: Duration = Duration::from_micros(50);
 const LONGEST_PAUSE: Duration = Duration::from_millis(1);
 
 /// The number of looks in vain, and when the long pauses began.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Naps(u32, Option<Instant>);
+
+thread_local! {
+    static SHARES_CPU: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Sets whether the tasks that the calling thread awaits need its CPU, so that looks without a pause are in vain.
+pub fn set_shares_cpu(shares: bool) {
+    SHARES_CPU.set(shares);
+}
+
+impl Default for Naps {
+    fn default() -> Naps {
+        Naps(if SHARES_CPU.get() { EAGER } else { 0 }, None)
+    }
+}
 
 impl Naps {
     /// Whether the next look comes without a pause.

@@ -2,22 +2,81 @@
 //!
 //! The balancer looks once a second, which is too seldom for a compile. Here, new processes are looked at every few
 //! milliseconds. One that has children waits for them, and stays. One that has computed for a moment is placed like a
-//! new job. Most programs end before that.
+//! new job. Most programs end before that. The earlier runs of a program tell how long the moment is ([`Runs`]).
 
+mod runs;
+
+use self::runs::{Program, Runs};
 use super::moves::{self, Cause, Wish};
 use super::processes::Stat;
 use super::state::State;
 use super::{Daemon, policy, processes};
 use api::move_options::Manner;
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use checkpoint::inspect::tree;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// How often new processes are looked at.
+/// How often new processes are looked at, and how often if some are to be placed at their start.
 const EVERY: Duration = Duration::from_millis(20);
-/// CPU time after which a program is placed, ms. A move costs about as much.
-const SHOWS_MS: u64 = 50;
+const EAGERLY: Duration = Duration::from_millis(4);
+
+/// A process that has no children.
+struct Seen {
+    start_time: u64,
+    program: Program,
+    cpu_ms: u64,
+    /// When the process was last seen here, if it has been placed.
+    placed: Option<Instant>,
+}
+
+/// The processes that are looked at, by their PIDs, and the runs that have ended.
+#[derive(Default)]
+struct Spreader {
+    seen: HashMap<i32, Seen>,
+    runs: Runs,
+}
+
+impl Spreader {
+    /// Takes in the processes that run here. Returns those that are to be placed now. `lives`: whether a process that
+    /// is not among them goes on elsewhere.
+    fn look<'a>(
+        &mut self,
+        found: &'a BTreeMap<i32, Stat>,
+        program_of: impl Fn(i32) -> Option<Program>,
+        lives: impl Fn(i32) -> bool,
+    ) -> Vec<&'a Stat> {
+        let has_ended = |pid: &i32, seen: &mut Seen| match found.get(pid) {
+            Some(stat) => stat.start_time != seen.start_time,
+            None => !lives(*pid),
+        };
+        for (_, seen) in self.seen.extract_if(has_ended) {
+            // Hosts tell CPU times too seldom for this.
+            let since_ms = seen.placed.map_or(0, |placed| placed.elapsed().as_millis() as u64);
+            self.runs.ended(seen.program, seen.cpu_ms + since_ms);
+        }
+        let parents: HashSet<i32> = found.values().map(|stat| stat.parent).collect();
+        let mut ready = Vec::new();
+        for stat in found.values() {
+            if let Some(seen) = self.seen.get_mut(&stat.pid).filter(|seen| seen.placed.is_some()) {
+                (seen.cpu_ms, seen.placed) = (stat.cpu_ms, Some(Instant::now()));
+                continue;
+            }
+            // The time of a parent says nothing about the work of its program.
+            let Some(program) = program_of(stat.pid).filter(|_| !parents.contains(&stat.pid)) else {
+                self.seen.remove(&stat.pid);
+                continue;
+            };
+            let is_ready = stat.state == 'R' && stat.cpu_ms >= self.runs.places_after_ms(&program);
+            let placed = is_ready.then(Instant::now);
+            self.seen
+                .insert(stat.pid, Seen { start_time: stat.start_time, program, cpu_ms: stat.cpu_ms, placed });
+            ready.extend(is_ready.then_some(stat));
+        }
+        ready
+    }
+}
 
 /// Places the programs of such jobs until there is none any more. Nothing happens if that is done already.
 pub fn begin(daemon: &Arc<Daemon>) {
@@ -26,17 +85,16 @@ pub fn begin(daemon: &Arc<Daemon>) {
     }
     let daemon = Arc::clone(daemon);
     tokio::spawn(async move {
-        // Processes that were placed, by PID and start time.
-        let mut placed: HashSet<(i32, u64)> = HashSet::new();
+        let mut spreader = Spreader::default();
         while has_such_jobs(&daemon) {
-            tokio::time::sleep(EVERY).await;
-            let found = processes_here(&daemon);
-            placed.retain(|(pid, _)| found.contains_key(pid));
-            for stat in ready(&found) {
-                if placed.insert((stat.pid, stat.start_time)) {
-                    place(&daemon, stat);
-                }
-            }
+            tokio::time::sleep(if spreader.runs.has_long_ones() { EAGERLY } else { EVERY }).await;
+            let jobs = processes_here(&daemon);
+            let read = |&pid: &i32| {
+                Some((pid, processes::read(pid, daemon.units).filter(|stat| !stat.has_ended())?))
+            };
+            let found = jobs.keys().filter_map(read).collect();
+            let program_of = |pid| Some((*jobs.get(&pid)?, linux::proc::link(pid, "exe").ok()?));
+            spreader.look(&found, program_of, tree::lives).into_iter().for_each(|stat| place(&daemon, stat));
         }
         daemon.is_spreading.store(false, Ordering::Release);
         // A job may have come since the last look.
@@ -50,33 +108,24 @@ fn has_such_jobs(daemon: &Daemon) -> bool {
     daemon.lock().jobs.jobs.values().any(|job| job.spec.spread)
 }
 
-fn is_spread(state: &State, pid: i32) -> bool {
-    let job = state.jobs.processes.get(&pid).and_then(|process| state.jobs.jobs.get(&process.kept.job));
-    job.is_some_and(|job| job.spec.spread)
+/// The job of a process, if it is to be spread.
+fn spread_job(state: &State, pid: i32) -> Option<u64> {
+    let job = state.jobs.processes.get(&pid)?.kept.job;
+    state.jobs.jobs.get(&job)?.spec.spread.then_some(job)
 }
 
-/// The processes of such jobs that run here, those included that no look at all of `/proc` has shown yet.
-fn processes_here(daemon: &Daemon) -> BTreeMap<i32, Stat> {
-    let pids: BTreeSet<i32> = {
-        let state = daemon.lock();
-        let here = |pid: &i32| {
-            let process = state.jobs.processes.get(pid);
-            process.is_none_or(|process| process.node == state.own.name && !process.starting)
-        };
-        let known = state.jobs.processes.keys().copied().filter(|pid| is_spread(&state, *pid));
-        let born = daemon.newborns(&state).into_iter().filter(|(_, ancestor)| is_spread(&state, *ancestor));
-        known.chain(born.map(|(pid, _)| pid)).filter(here).collect()
+/// The processes of such jobs that run here, those included that no look at all of `/proc` has shown yet, each with its
+/// job.
+fn processes_here(daemon: &Daemon) -> BTreeMap<i32, u64> {
+    let state = daemon.lock();
+    let is_here = |pid: &i32| {
+        let process = state.jobs.processes.get(pid);
+        process.is_none_or(|process| process.node == state.own.name && !process.starting)
     };
-    let read = |pid: i32| Some((pid, processes::read(pid, daemon.units).filter(|stat| !stat.has_ended())?));
-    pids.into_iter().filter_map(read).collect()
-}
-
-/// Those that compute, and wait for no child.
-fn ready(found: &BTreeMap<i32, Stat>) -> impl Iterator<Item = &Stat> {
-    let parents: HashSet<i32> = found.values().map(|stat| stat.parent).collect();
-    found
-        .values()
-        .filter(move |stat| stat.state == 'R' && stat.cpu_ms >= SHOWS_MS && !parents.contains(&stat.pid))
+    let all = state.jobs.processes.keys().map(|&pid| (pid, pid)).chain(daemon.newborns(&state));
+    all.filter(|(pid, _)| is_here(pid))
+        .filter_map(|(pid, kin)| Some((pid, spread_job(&state, kin)?)))
+        .collect()
 }
 
 fn place(daemon: &Arc<Daemon>, stat: &Stat) {
@@ -108,19 +157,39 @@ fn place(daemon: &Arc<Daemon>, stat: &Stat) {
 
 #[cfg(test)]
 mod tests {
+    use super::runs::SHOWS_MS;
     use super::*;
 
+    fn stat(pid: i32, parent: i32, state: char, cpu_ms: u64) -> Stat {
+        Stat { pid, parent, state, cpu_ms, ..Stat::default() }
+    }
+
+    /// The processes that are placed. All run one program, and none goes on elsewhere.
+    fn placed(spreader: &mut Spreader, all: Vec<Stat>) -> Vec<i32> {
+        let found = all.into_iter().map(|stat| (stat.pid, stat)).collect();
+        spreader.look(&found, |_| Some((1, Vec::new())), |_| false).iter().map(|stat| stat.pid).collect()
+    }
+
     #[test]
-    fn who_computes_without_children_is_ready() {
-        let stat = |pid, parent, state, cpu_ms| Stat { pid, parent, state, cpu_ms, ..Stat::default() };
-        let all = [
-            stat(10, 1, 'S', 5000),
-            stat(11, 10, 'R', 400),
-            stat(12, 11, 'R', SHOWS_MS),
-            stat(13, 10, 'R', SHOWS_MS - 1),
-            stat(14, 10, 'S', 90),
-        ];
-        let found: BTreeMap<i32, Stat> = all.into_iter().map(|stat| (stat.pid, stat)).collect();
-        assert_eq!(ready(&found).map(|stat| stat.pid).collect::<Vec<_>>(), [12]);
+    fn who_computes_without_children_is_placed_once() {
+        let all = || {
+            vec![
+                stat(10, 1, 'S', 5000),
+                stat(11, 10, 'R', 400),
+                stat(12, 11, 'R', SHOWS_MS),
+                stat(13, 10, 'R', SHOWS_MS - 1),
+                stat(14, 10, 'S', 90),
+            ]
+        };
+        let mut spreader = Spreader::default();
+        assert_eq!(placed(&mut spreader, all()), [12]);
+        assert_eq!(placed(&mut spreader, all()), [0; 0]);
+    }
+
+    #[test]
+    fn a_program_that_has_run_for_long_is_placed_at_its_start() {
+        let mut spreader = Spreader::default();
+        assert_eq!(placed(&mut spreader, (20..23).map(|pid| stat(pid, 1, 'R', 900)).collect()).len(), 3);
+        assert_eq!(placed(&mut spreader, vec![stat(30, 1, 'R', 0)]), [30]);
     }
 }

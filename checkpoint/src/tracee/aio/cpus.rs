@@ -36,7 +36,8 @@ impl Cpus {
         Round { next: 0 }
     }
 
-    fn go_to(&mut self, cpu: usize) -> bool {
+    /// Keeps the thread on one CPU. `false`: it may not run there.
+    pub fn go_to(&mut self, cpu: usize) -> bool {
         if self.before.is_none() {
             self.before = sched::affinity(self.tid).ok();
         }

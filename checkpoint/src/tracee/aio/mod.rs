@@ -17,7 +17,7 @@
 //! Tried in vain: io_getevents(2) tells nothing of what is in flight; io_destroy(2) waits for it, and takes the
 //! context; a request that is refused gives its place back at once.
 
-mod cpus;
+pub(super) mod cpus;
 mod mover;
 mod note;
 

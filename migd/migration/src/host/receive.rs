@@ -29,9 +29,10 @@ use checkpoint::restore::memory_holder::Keeper;
 use checkpoint::restore::objects::{Objects, Source};
 use checkpoint::restore::prefill::{self, Prefill};
 use checkpoint::restore::{self, FileSource, NativeVdso, RebuildOptions, RestoreError};
-use checkpoint::tracee::{Tracee, TraceeError};
+use checkpoint::tracee::{Alongside, Tracee, TraceeError};
 use homefs::{self, HostView};
 use linux::fd::pidfd_open;
+use linux::sched;
 use linux::time_namespace::{Offsets, clocks_ns};
 use linux::userfaultfd::Tracking;
 use std::collections::btree_map::{BTreeMap, Entry};
@@ -266,6 +267,8 @@ impl Host {
             coming.let_run(inherits)?;
             house.spawn(&images).context("starting the guests' processes")?
         };
+        let _alongside =
+            coming.alongside(&images, family.0.iter().map(Tracee::pid).chain(pids.iter().copied()));
         for (image, pid) in images.iter().zip(pids) {
             let mut tracee = Tracee::adopt(pid).context("adopting a guest's process")?;
             let avoid: Vec<(u64, u64)> = image.mm.vmas.iter().map(|vma| (vma.start, vma.end)).collect();
@@ -441,6 +444,14 @@ impl Coming {
             readied: BTreeMap::new(),
             stands: false,
         }
+    }
+
+    /// Keeps the tasks on this thread's CPU while they are filled. `None`: new threads would inherit that, or a deadline
+    /// needs all CPUs (sched(7)).
+    fn alongside(&self, images: &[ProcessImage], pids: impl Iterator<Item = i32>) -> Option<Alongside> {
+        let is_plain =
+            |image: &ProcessImage| matches!(&image.threads[..], [one] if !sched::is_deadline(&one.sched));
+        (self.late.pages.is_empty() && images.iter().all(is_plain)).then(|| Alongside::of(pids))
     }
 
     /// How a process is related at home.

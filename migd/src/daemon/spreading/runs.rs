@@ -1,0 +1,72 @@
+//! Learns how long the programs of a job run, and from that when the next run is placed.
+
+use std::collections::{HashMap, VecDeque};
+
+/// CPU time after which an unknown program is placed, ms. A move costs about as much.
+pub const SHOWS_MS: u64 = 50;
+/// A run of less CPU time gains nothing by a move, ms.
+const SHORT_MS: u64 = 3 * SHOWS_MS;
+/// A run of this much CPU time gains by a move even if it has to load itself from home, ms.
+const LONG_MS: u64 = 500;
+/// Runs that are remembered of a program, and the fewest from which anything is concluded.
+const REMEMBERED: usize = 8;
+const FEWEST: usize = 3;
+/// Most programs that are remembered. Beyond them, all are forgotten.
+const MOST: usize = 4096;
+
+/// The number of a job, and the name of a program's file.
+pub type Program = (u64, Vec<u8>);
+
+/// The CPU times of the last runs of each program, ms.
+#[derive(Default)]
+pub struct Runs(HashMap<Program, VecDeque<u64>>);
+
+impl Runs {
+    /// Notes a run that has ended.
+    pub fn ended(&mut self, program: Program, cpu_ms: u64) {
+        if self.0.len() >= MOST {
+            self.0.clear();
+        }
+        let runs = self.0.entry(program).or_default();
+        runs.truncate(REMEMBERED - 1);
+        runs.push_front(cpu_ms);
+    }
+
+    /// The CPU time after which the next run is placed, ms. A long program goes at its start, when it is smallest. A short
+    /// one stays, unless this run is far longer than the others.
+    pub fn places_after_ms(&self, program: &Program) -> u64 {
+        let Some(runs) = self.0.get(program).filter(|runs| runs.len() >= FEWEST) else { return SHOWS_MS };
+        match (runs.iter().min(), runs.iter().max()) {
+            (Some(LONG_MS..), _) => 0,
+            (_, Some(&longest @ ..SHORT_MS)) => SHOWS_MS.max(2 * longest),
+            _ => SHOWS_MS,
+        }
+    }
+
+    /// Whether some program is placed at its start.
+    pub fn has_long_ones(&self) -> bool {
+        self.0.keys().any(|program| self.places_after_ms(program) == 0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn after(times: &[u64]) -> u64 {
+        let (mut runs, program) = (Runs::default(), (1, b"/bin/cc".to_vec()));
+        times.iter().for_each(|&ms| runs.ended(program.clone(), ms));
+        assert_eq!(runs.places_after_ms(&(2, program.1.clone())), SHOWS_MS, "another job has other work");
+        runs.places_after_ms(&program)
+    }
+
+    #[test]
+    fn long_programs_go_at_once_and_short_ones_stay() {
+        assert_eq!(after(&[900, 700]), SHOWS_MS, "two runs tell too little");
+        assert_eq!(after(&[900, 700, 2000]), 0);
+        assert_eq!(after(&[60, 90, 70]), 180);
+        assert_eq!(after(&[0, 10, 0]), SHOWS_MS);
+        assert_eq!(after(&[900, 700, 2000, 20]), SHOWS_MS);
+        assert_eq!(after(&[20, 600, 600, 600, 600, 600, 600, 600, 600]), 0, "old runs are forgotten");
+    }
+}
