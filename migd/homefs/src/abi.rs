@@ -154,7 +154,7 @@ pub const NOTIFY_INVAL_ENTRY: i32 = 3;
 /// mistake could do.
 pub const NAME_SECONDS: u64 = 599;
 /// Private to migd: home opens a file for reading. The body has the file's handle (u64), its size (u64), its hash (32
-/// bytes; zeros: unknown) and its path at home.
+/// bytes; zeros: unknown), whether the host may keep a copy (u32), and its path at home.
 pub const NOTIFY_NAME: i32 = 0x4d47;
 /// Private to migd: a directory that guests hold was renamed or removed. The host's kernel is to look up the path that
 /// is the body.

@@ -80,6 +80,9 @@ pub struct Settings {
     /// At SIGTERM, how long to try to bring processes home, seconds (default 10)
     #[arg(long, value_name = "SECS")]
     pub stop_deadline_secs: Option<u64>,
+    /// Disk space for copies of files that guests have read, as 512M or 4G; 0: none (default 2G)
+    #[arg(long, value_name = "SIZE")]
+    pub file_cache: Option<String>,
     /// The balancer's settings, as `mosctl policy set` takes them (file only)
     #[arg(skip)]
     pub policy: BTreeMap<String, toml::Value>,
@@ -114,6 +117,8 @@ pub struct Config {
     pub guest_group: Option<PathBuf>,
     /// How long the daemon tries to bring processes home after SIGTERM, seconds.
     pub stop_deadline_secs: u64,
+    /// Most bytes of the copies of guests' files in the state directory.
+    pub file_cache_bytes: u64,
     /// The settings that `mosctl policy set` takes, as far as file and flags name them.
     pub policy: BTreeMap<String, String>,
 }
@@ -134,6 +139,7 @@ impl Config {
             ("speed", self.speed != other.speed),
             ("guest_group", self.guest_group != other.guest_group),
             ("stop_deadline_secs", self.stop_deadline_secs != other.stop_deadline_secs),
+            ("file_cache", self.file_cache_bytes != other.file_cache_bytes),
         ];
         all.into_iter().filter_map(|(name, differs)| differs.then_some(name)).collect()
     }
@@ -214,6 +220,9 @@ impl Settings {
         if let Some(text) = self.mem.as_deref().filter(|text| parse_size(text).is_none_or(|size| size == 0)) {
             return wrong("mem", text, "a size such as 512M or 4G");
         }
+        if let Some(text) = self.file_cache.as_deref().filter(|text| parse_size(text).is_none()) {
+            return wrong("file_cache", text, "a size such as 512M or 4G, or 0");
+        }
         if let Some(speed) = self.speed.filter(|speed| !SPEEDS.contains(speed)) {
             return wrong("speed", &speed.to_string(), "between 1 and 10000000; the standard node has 10000");
         }
@@ -241,6 +250,7 @@ impl Settings {
             guest_group: self.guest_group.or(below.guest_group),
             balance: self.balance.or(below.balance),
             stop_deadline_secs: self.stop_deadline_secs.or(below.stop_deadline_secs),
+            file_cache: self.file_cache.or(below.file_cache),
             policy: below
                 .policy
                 .into_iter()
@@ -290,6 +300,7 @@ impl Settings {
             speed: self.speed,
             guest_group: self.guest_group,
             stop_deadline_secs: self.stop_deadline_secs.unwrap_or(10),
+            file_cache_bytes: self.file_cache.as_deref().and_then(parse_size).unwrap_or(2 << 30),
             policy,
         })
     }

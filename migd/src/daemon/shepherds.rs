@@ -334,7 +334,9 @@ pub fn start_host(
     who: (i32, String),
 ) -> io::Result<()> {
     let path = host_socket(&daemon.config, token);
-    let process = start("host", &daemon.config, &[], &path, Some(session))?;
+    let (cache, bytes) = (daemon.config.state_dir.join("files"), daemon.config.file_cache_bytes.to_string());
+    let more = ["--cache", &cache.to_string_lossy(), "--cache-bytes", &bytes];
+    let process = start("host", &daemon.config, &more, &path, Some(session))?;
     let guest = Guest { at_home: Some(who), ..Guest::new() };
     daemon.lock().guests.insert(token.to_string(), guest);
     let (daemon, token) = (Arc::clone(daemon), token.to_string());

@@ -14,6 +14,7 @@ mod daemon;
 mod descriptors;
 mod faults;
 mod features;
+mod file_cache;
 mod file_suites;
 mod guest_view;
 mod jobs;

@@ -214,7 +214,9 @@ fn put_file(call: &mut Call<'_>, handle: &Handle, lacks: bool) {
 /// Tells the host which file is opened, since the host may have the same file ([`crate::host`]). The notice goes out
 /// before the answer, and so before anything is read.
 fn name_to_host(call: &mut Call<'_>, handle: &Handle) {
-    let size = nix::sys::stat::fstat(&handle.file).map_or(0, |found| found.st_size);
+    let Ok(libc::stat { st_size: size, st_mode: mode, .. }) = nix::sys::stat::fstat(&handle.file) else {
+        return;
+    };
     if size < WORTH_NAMING {
         return;
     }
@@ -230,6 +232,8 @@ fn name_to_host(call: &mut Call<'_>, handle: &Handle) {
             version.digest(handle.file.as_fd())
         });
         notice.bytes(&digest.map_or([0; 32], Into::into));
+        // A file that its owner keeps from others is not to outlast the job on another node's disk.
+        notice.u32(u32::from(mode & libc::S_IROTH != 0));
         notice.bytes(path.as_bytes());
         call.connection.send(notice.finish_notification(NOTIFY_NAME));
     }

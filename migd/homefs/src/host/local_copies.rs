@@ -7,6 +7,8 @@
 //!
 //! Home is not asked at all if both whole files have one hash ([`crate::digests`]). That lasts as long as the kernel could
 //! keep its pages of the file, and the local copy does not change.
+//!
+//! Of a file that this host lacks, it keeps what home has sent (`disk_cache.rs`). That serves as a local copy next time.
 
 use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
@@ -14,13 +16,14 @@ use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use nix::sys::statfs::{self, FsType};
+use nix::unistd::{Whence, lseek};
 
+use super::disk_cache::DiskCache;
 use crate::abi::{Answer, MAX_WRITE, OUT_HEADER, Reader};
 use crate::digests::Version;
 
@@ -28,6 +31,8 @@ use crate::digests::Version;
 const MOST: usize = 512;
 /// Number of READs in a row that home answered with other bytes, after which a local copy is not read again.
 const MISSES: u32 = 2;
+/// Most bytes that wait to be written into the cache. A slower disk keeps less, and delays no guest.
+const MOST_UNWRITTEN: usize = 8 << 20;
 /// File systems whose files are not used: those across a network, which may hang when nothing else does, and those that
 /// make up their contents (linux/magic.h, and fs/smb/client/cifsfs.h).
 const REMOTE: [i64; 8] =
@@ -36,9 +41,15 @@ const REMOTE: [i64; 8] =
 /// Local copies, by the handles under which home has opened its own files.
 pub struct Twins {
     files: Mutex<HashMap<u64, Arc<Twin>>>,
-    /// Channel to the thread that opens local copies. The thread ends with it.
-    names: Mutex<Option<Sender<Named>>>,
+    /// Channel to the thread that opens and writes local copies. The thread ends with it.
+    tasks: Mutex<Option<Sender<Task>>>,
+    pub cache: OnceLock<DiskCache>,
+    /// Bytes that wait to be written into the cache.
+    unwritten: Arc<AtomicUsize>,
 }
+
+/// Work on the host's disk, which may take its time. Nobody waits for it.
+type Task = Box<dyn FnOnce() + Send>;
 
 /// A file that home has opened.
 struct Named {
@@ -58,6 +69,8 @@ struct Twin {
     leased: AtomicU64,
     /// The open file. Unset: it is not open yet, or cannot be opened.
     file: OnceLock<File>,
+    /// The file is one of the cache, and gets what it lacks.
+    is_cached: AtomicBool,
     misses: AtomicU32,
 }
 
@@ -73,7 +86,12 @@ pub struct Own {
 impl Twins {
     /// A table without files.
     pub fn new() -> Twins {
-        Twins { files: Mutex::default(), names: Mutex::default() }
+        Twins {
+            files: Mutex::default(),
+            tasks: Mutex::default(),
+            cache: OnceLock::new(),
+            unwritten: Arc::default(),
+        }
     }
 
     fn files(&self) -> MutexGuard<'_, HashMap<u64, Arc<Twin>>> {
@@ -85,43 +103,56 @@ impl Twins {
         let mut r = Reader(body);
         let (handle, size) = (r.u64()?, r.u64()?);
         let digest = r.bytes(32)?.try_into().expect("32 bytes");
+        let may_keep = r.u32()? != 0;
+        let cache = self.cache.get().filter(|_| may_keep).cloned();
         let path = PathBuf::from(std::ffi::OsString::from_vec(r.0.to_vec()));
         let twin = Arc::<Twin>::default();
         let mut files = self.files();
         if files.len() < MOST && path.is_absolute() {
             files.insert(handle, Arc::clone(&twin));
             drop(files);
-            self.open_soon(Named { path, size, digest, twin });
+            self.soon(Box::new(move || Named { path, size, digest, twin }.open(cache)));
         }
         Ok(())
     }
 
-    /// Opens a file on another thread: opening may take its time, and nobody waits for it.
-    fn open_soon(&self, named: Named) {
-        let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
-        let names = names.get_or_insert_with(|| {
-            let (give, take) = channel::<Named>();
-            let open = move || {
-                for Named { path, size, digest, twin } in take {
-                    // A single reference means that home has closed its file meanwhile.
-                    if Arc::strong_count(&twin) > 1
-                        && let Some(file) = open_alike(&path, size)
-                    {
-                        let is_same =
-                            |version: &Version| version.digest(file.as_fd()).is_some_and(|own| own == digest);
-                        let _ =
-                            Version::of(file.as_fd()).filter(is_same).map(|version| twin.same.set(version));
-                        let _ = twin.file.set(file);
-                    }
-                }
-            };
-            if let Err(error) = std::thread::Builder::new().name("twins".into()).spawn(open) {
+    fn soon(&self, task: Task) {
+        let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        let tasks = tasks.get_or_insert_with(|| {
+            let (give, take) = channel::<Task>();
+            let work = move || take.into_iter().for_each(|task| task());
+            if let Err(error) = std::thread::Builder::new().name("twins".into()).spawn(work) {
                 tracing::debug!(%error, "all files are read from home");
             }
             give
         });
         // Without the thread the files are read from home.
-        let _ = names.send(named);
+        let _ = tasks.send(task);
+    }
+
+    /// Keeps bytes that home has sent, if their file has a copy in the cache.
+    pub fn keep(&self, handle: u64, offset: u64, bytes: &[u8]) {
+        // A copy that is not open yet will be by the time of this task.
+        let may_be_cached = |twin: &&Arc<Twin>| match twin.file.get() {
+            Some(_) => twin.is_cached.load(Ordering::Relaxed),
+            None => twin.misses.load(Ordering::Relaxed) < MISSES,
+        };
+        let Some(twin) = self.files().get(&handle).filter(may_be_cached).cloned() else { return };
+        if self.cache.get().is_none() || self.unwritten.load(Ordering::Relaxed) > MOST_UNWRITTEN {
+            return;
+        }
+        self.unwritten.fetch_add(bytes.len(), Ordering::Relaxed);
+        let (bytes, unwritten) = (bytes.to_vec(), Arc::clone(&self.unwritten));
+        self.soon(Box::new(move || {
+            let copy = twin.file.get().filter(|_| twin.is_cached.load(Ordering::Relaxed));
+            // A copy that grew with its file would take room that nobody has counted.
+            let fits =
+                |copy: &&File| copy.metadata().is_ok_and(|found| offset + bytes.len() as u64 <= found.size());
+            if let Some(Err(error)) = copy.filter(fits).map(|copy| copy.write_all_at(&bytes, offset)) {
+                tracing::debug!(%error, "bytes of home's are not kept here");
+            }
+            unwritten.fetch_sub(bytes.len(), Ordering::Relaxed);
+        }));
     }
 
     /// Notes that home will tell when the file changes that it has just opened.
@@ -153,6 +184,9 @@ impl Twins {
             return None;
         }
         let file = twin.file.get()?;
+        if twin.is_cached.load(Ordering::Relaxed) && !has_bytes(file, offset, size) {
+            return None;
+        }
         let mut reply = vec![0; OUT_HEADER + size.min(MAX_WRITE) as usize];
         let mut end = OUT_HEADER;
         while end < reply.len() {
@@ -170,6 +204,34 @@ impl Twins {
     }
 }
 
+impl Named {
+    /// Opens the host's own file of this name, or else its copy in the cache.
+    fn open(self, cache: Option<DiskCache>) {
+        let Named { path, size, digest, twin } = self;
+        // A single reference means that home has closed its file meanwhile.
+        if Arc::strong_count(&twin) == 1 {
+            return;
+        }
+        if let Some(file) = open_alike(&path, size) {
+            let is_same = |version: &Version| version.digest(file.as_fd()).is_some_and(|own| own == digest);
+            let _ = Version::of(file.as_fd()).filter(is_same).map(|version| twin.same.set(version));
+            let _ = twin.file.set(file);
+        } else if let Some(file) = cache.and_then(|cache| cache.open(&path, size)) {
+            twin.is_cached.store(true, Ordering::Relaxed);
+            let _ = twin.file.set(file);
+        } else {
+            twin.misses.store(MISSES, Ordering::Relaxed);
+        }
+    }
+}
+
+/// Whether a file has no hole in a range.
+fn has_bytes(file: &File, offset: u64, size: u32) -> bool {
+    let Ok(found) = file.metadata() else { return false };
+    let hole = lseek(file, offset as i64, Whence::SeekHole);
+    hole.is_ok_and(|hole| hole as u64 >= found.size().min(offset.saturating_add(size.into())))
+}
+
 impl Own {
     /// BLAKE3 hash of the bytes.
     pub fn hash(&self) -> [u8; 32] {
@@ -178,7 +240,7 @@ impl Own {
 
     /// Notes whether home had the same bytes.
     pub fn note(&self, same: bool) {
-        match same {
+        match same || self.twin.is_cached.load(Ordering::Relaxed) {
             true => self.twin.misses.store(0, Ordering::Relaxed),
             false => _ = self.twin.misses.fetch_add(1, Ordering::Relaxed),
         }

@@ -10,6 +10,7 @@ mod ahead;
 mod answers;
 mod attention;
 mod closed;
+mod disk_cache;
 mod fresh;
 mod init;
 mod listings;
@@ -45,6 +46,7 @@ use nix::sys::stat::Mode;
 use self::ahead::Ahead;
 use self::answers::{Answers, Question};
 use self::closed::Closed;
+pub use self::disk_cache::DiskCache;
 use self::fresh::Fresh;
 use self::listings::Listings;
 use self::local_copies::{Own, Twins};
@@ -136,6 +138,8 @@ struct Request {
     user: (u32, u32),
     /// The file handle, where the request begins with one; else 0.
     handle: u64,
+    /// The position of a READ.
+    offset: u64,
     /// The local copy of the bytes that are to be read.
     own: Option<Own>,
     /// The stat(2) that the request comes from, if any.
@@ -292,6 +296,11 @@ impl HostView {
         let done = sync();
         self.spares_disk.store(false, Ordering::Release);
         done
+    }
+
+    /// Keeps what is read of home's files in this cache, and reads it there again. Only the first call counts.
+    pub fn set_cache(&self, cache: DiskCache) {
+        let _ = self.twins.cache.set(cache);
     }
 
     /// Has directories that are renamed at home renamed here too, in the mount that is the root `root` of a process

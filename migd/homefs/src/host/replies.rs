@@ -135,6 +135,9 @@ impl HostView {
                     self.walks.ends_with(request.handle, body);
                 }
             }
+            (op::READ, _) if is_new && header.error == 0 => {
+                self.twins.keep(request.handle, request.offset, body)
+            }
             (op::SETATTR, None) if header.error == 0 => self.owned.was_set(request.node, body),
             (op::CREATE | op::TMPFILE, _) if is_owned && header.error == 0 => {
                 self.owned.made(body).into_iter().for_each(|handle| self.ahead.allow(handle));

@@ -249,6 +249,7 @@ impl HostView {
             node,
             user: (header.uid, header.gid),
             handle,
+            offset: Reader(body.get(8..).unwrap_or_default()).u64().unwrap_or(0),
             own,
             stat: stat_of,
             question: question_of,

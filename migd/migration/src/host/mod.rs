@@ -82,6 +82,12 @@ pub struct HostArgs {
     /// Where to listen for the daemon.
     #[arg(long)]
     pub control: PathBuf,
+    /// Where copies of guests' files are kept.
+    #[arg(long)]
+    pub cache: Option<PathBuf>,
+    /// Most bytes of these copies.
+    #[arg(long, default_value_t = 0)]
+    pub cache_bytes: u64,
 }
 
 /// An event for the main thread.

@@ -30,6 +30,7 @@ use checkpoint::restore::objects::{Objects, Source};
 use checkpoint::restore::prefill::{self, Prefill};
 use checkpoint::restore::{self, FileSource, NativeVdso, RebuildOptions, RestoreError};
 use checkpoint::tracee::{Alongside, Tracee, TraceeError};
+use homefs::host::DiskCache;
 use homefs::{self, HostView};
 use linux::fd::pidfd_open;
 use linux::sched;
@@ -72,6 +73,10 @@ impl Host {
         let wire = Arc::clone(&self.wiring);
         let hooks = Arc::clone(&self.wiring);
         let view = HostView::start(device, wire, hooks).context("serving /dev/fuse")?;
+        if let Some(folder) = self.args.cache.clone().filter(|_| self.args.cache_bytes > 0) {
+            let owner = (welcome.home.clone(), welcome.uid);
+            view.set_cache(DiskCache { folder, limit: self.args.cache_bytes, owner });
+        }
         let _ = self.wiring.view.set(view);
         let own = Offsets::of(std::process::id() as i32).unwrap_or_default();
         let offset = |home: u64, here: u64| (home as i64).saturating_sub(here as i64);

@@ -9,7 +9,7 @@ use std::path::Path;
 use toml::de::DeTable;
 
 /// The settings at the top of the file.
-const KEYS: [&str; 15] = [
+const KEYS: [&str; 16] = [
     "name",
     "listen",
     "advertise",
@@ -24,6 +24,7 @@ const KEYS: [&str; 15] = [
     "guest_group",
     "balance",
     "stop_deadline_secs",
+    "file_cache",
     "policy",
 ];
 

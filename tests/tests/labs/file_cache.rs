@@ -1,0 +1,50 @@
+//! Tests the copies of home's files that a host keeps on its disk.
+
+use systest::lab::{Lab, wait_for};
+use systest::require_labs;
+
+const LENGTH: u64 = 16 << 20;
+
+/// Has a new job on node 2 print the sum of a file, which must be home's. Returns the bytes that node 2 has received.
+fn read_away(lab: &Lab, file: &str) -> u64 {
+    let received = || -> u64 {
+        let counted = lab.sh(
+            "node2",
+            "awk 'NR > 2 && $1 != \"lo:\" { n += $2 } END { printf \"%.0f\", n }' /proc/net/dev",
+        );
+        counted.ok().parse().expect("a number")
+    };
+    let job = lab.start("node1", &format!("mosrun -J reader sh -c 'read line </srv/go; exec cksum {file}'"));
+    lab.await_job("node1", "reader");
+    lab.migrate("reader", "node2");
+    let before = received();
+    lab.sh("node1", "echo >/srv/go").ok();
+    assert_eq!(job.end().ok(), lab.sh("node1", &format!("cksum {file}")).ok());
+    wait_for("the job's end", || lab.job("node1", "reader").is_none().then_some(()));
+    received() - before
+}
+
+#[test]
+fn a_file_crosses_the_link_once_and_is_always_homes() {
+    require_labs!();
+    let lab = Lab::up_with(2, &["--cpus-per-node", "0"]);
+    let make = format!("head -c {LENGTH} /dev/urandom >/srv/open && install -m 600 /srv/open /srv/secret");
+    lab.sh("node1", &format!("mosctl policy set balance=off && mkfifo /srv/go && {make}")).ok();
+    assert!(read_away(&lab, "/srv/open") > LENGTH);
+    // A busy host keeps less at a time.
+    wait_for("a read from the cache", || (read_away(&lab, "/srv/open") < LENGTH / 8).then_some(()));
+
+    // The same length and time of change, and other bytes in the middle.
+    let change =
+        "touch -r open then && printf other | dd of=open bs=1M seek=5 conv=notrunc && touch -r then open";
+    lab.sh("node1", &format!("cd /srv && {change}")).ok();
+    assert!(read_away(&lab, "/srv/open") < LENGTH / 4);
+
+    let copies = || lab.sh("node2", "find /run/mos/state/files -size +8M").ok();
+    let copy = copies();
+    lab.sh("node2", &format!("dd if=/dev/urandom bs=1M count=9 conv=notrunc of={copy}")).ok();
+    assert!(read_away(&lab, "/srv/open") > LENGTH / 2);
+
+    assert!(read_away(&lab, "/srv/secret") > LENGTH);
+    assert_eq!(copies(), copy, "a file that others may not read is not kept");
+}
