@@ -196,7 +196,7 @@ fn begin_within(daemon: &Arc<Daemon>, wish: Wish, within: Option<u64>) -> Result
 
 /// Carries out a move. `root`: the PID that its shepherd has as its number.
 async fn carry_out(daemon: &Arc<Daemon>, id: u64, root: i32, wish: Wish) -> Result<MigrationInfo, ApiError> {
-    let result = attempt(daemon, id, root, &wish).await.map_err(|found| match tree::lives(wish.pid) {
+    let result = attempts(daemon, id, root, &wish).await.map_err(|found| match tree::lives(wish.pid) {
         true => found,
         // The end of the process explains whatever has failed. Only the loss of its node is told as such.
         false if found.kind == ErrorKind::NodeDown => found,
@@ -333,6 +333,31 @@ async fn be_let_go(daemon: &Daemon, root: i32) {
     }
     while !others().is_empty() && Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+}
+
+/// Tries a move that somebody has asked for. A descriptor that blocks only the frozen processes is mostly a connection
+/// between them that is just being made or closed, so a quick move is tried again. The balancer comes again by itself.
+async fn attempts(daemon: &Arc<Daemon>, id: u64, root: i32, wish: &Wish) -> Result<MoveFigures, ApiError> {
+    const MOST: u32 = 5;
+    const WITHIN: Duration = Duration::from_secs(2);
+    let (begun, mut made) = (Instant::now(), 0);
+    loop {
+        let result = attempt(daemon, id, root, wish).await;
+        made += 1;
+        let was_frozen =
+            daemon.lock().migrations.get_mut(&id).is_some_and(|flight| std::mem::take(&mut flight.taken_up));
+        let may_pass = result.as_ref().is_err_and(|error| {
+            error.kind == ErrorKind::NotMigratable
+                && error.blockers.iter().all(|blocker| blocker.kind == "fd")
+        });
+        let is_asked_for = matches!(wish.cause, Cause::User | Cause::Expel);
+        if !(was_frozen && may_pass && is_asked_for)
+            || made == MOST
+            || begun.elapsed() > WITHIN.min(wish.limit)
+        {
+            return result;
+        }
     }
 }
 
