@@ -15,6 +15,7 @@ mod descriptors;
 mod faults;
 mod features;
 mod file_cache;
+mod file_promises;
 mod file_suites;
 mod guest_view;
 mod jobs;

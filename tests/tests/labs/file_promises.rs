@@ -1,0 +1,80 @@
+//! Compares what is on home's disk after a fault with what a guest had been promised.
+
+use std::fs;
+use systest::lab::{Lab, Running, wait_for};
+use systest::require_labs;
+
+/// Appends numbered records of many lengths to `log` until a write fails. After every 50th, it syncs the file and prints its
+/// length. At the end it prints the error, and the bytes that all writes have reported.
+const WRITER: &str = r#"
+import errno, os, time
+while not os.path.exists("/srv/go"):
+    time.sleep(0.01)
+log, length = os.open("log", os.O_WRONLY | os.O_CREAT), 0
+try:
+    for number in range(10**9):
+        record = b"%8d" % number * (1 << number % 18)
+        while record:
+            written = os.write(log, record)
+            length, record = length + written, record[written:]
+        if number % 50 == 0:
+            os.fsync(log)
+            print(length, flush=True)
+except OSError as error:
+    print(errno.errorcode[error.errno], length)
+"#;
+
+/// Starts the writer in `/srv/disk`, and lets it begin on node 2.
+fn writer(lab: &Lab) -> Running {
+    fs::write(lab.srv("node1", "writer.py"), WRITER).expect("written");
+    let job = lab.start("node1", "cd /srv/disk && mosrun -J writer python3 /srv/writer.py >/srv/said");
+    lab.await_job("node1", "writer");
+    lab.migrate("writer", "node2");
+    lab.sh("node1", "touch /srv/go").ok();
+    job
+}
+
+fn lab() -> Lab {
+    let lab = Lab::up_with(2, &["--cpus-per-node", "0", "--bandwidth", "400mbit"]);
+    lab.sh("node1", "mosctl policy set balance=off && mkdir /srv/disk").ok();
+    lab
+}
+
+/// Checks that the log is a beginning of what the writer writes, and returns its length.
+fn length_of_right_log(lab: &Lab) -> usize {
+    let log = lab.sh("node1", "cat /srv/disk/log").ok().into_bytes();
+    let records = (0u32..).flat_map(|number| format!("{number:8}").repeat(1 << (number % 18)).into_bytes());
+    assert_eq!(log.iter().zip(records).position(|(found, wanted)| *found != wanted), None, "a wrong byte");
+    log.len()
+}
+
+fn said(lab: &Lab) -> Vec<String> {
+    fs::read_to_string(lab.srv("node1", "said")).expect("its output").lines().map(Into::into).collect()
+}
+
+#[test]
+fn a_lost_host_leaves_a_beginning_with_all_that_was_synced() {
+    require_labs!();
+    for fault in ["node", "shepherd"] {
+        let lab = lab();
+        let job = writer(&lab);
+        wait_for("some syncs", || (said(&lab).len() > 3).then_some(()));
+        match fault {
+            "node" => lab.verb("kill", &["node2"]).ok(),
+            _ => lab.sh("node2", "pkill -9 -f '[m]igd shepherd host'").ok(),
+        };
+        assert_eq!(job.end().status, 137, "{fault}");
+        let synced = said(&lab).iter().rev().find_map(|line| line.parse().ok()).expect("a length");
+        assert!(length_of_right_log(&lab) >= synced, "{fault}");
+    }
+}
+
+#[test]
+fn a_full_disk_has_every_byte_that_a_write_has_reported() {
+    require_labs!();
+    let lab = lab();
+    lab.sh("node1", "mount -t tmpfs -o size=9m small /srv/disk").ok();
+    writer(&lab).end().ok();
+    assert_eq!(said(&lab).last(), Some(&format!("ENOSPC {}", length_of_right_log(&lab))));
+    assert_eq!(length_of_right_log(&lab), 9 << 20);
+}
