@@ -42,6 +42,18 @@ pub fn bear_orphan(relative: &mut Tracee, pid: i32, exit_signal: i32) -> Result<
     Ok((born?, passing))
 }
 
+/// Makes an orphan under any PID that uses the memory of `relative`, and is to execute a program at once. That takes the
+/// same time whatever memory the relative retains.
+pub(super) fn bear_passing(relative: &mut Tracee) -> Result<Tracee, RestoreError> {
+    let sharing = Offspring { pid: 0, flags: libc::CLONE_VM as u64, exit_signal: 0 };
+    let mut between = relative.make_child(0, sharing)?;
+    let passing = between.pid();
+    let born = between.end_with_tracer().and_then(|()| between.make_child(0, sharing));
+    finish_off(between, 0)?;
+    forget(relative, passing)?;
+    Ok(born?)
+}
+
 /// Leaves the children that have ended and that the process has not waited for, as far as they are not there.
 pub fn leave_zombies(parent: &mut Tracee, zombies: &[ZombieImage]) -> Result<(), RestoreError> {
     let there = tree::children(parent.pid());

@@ -15,6 +15,7 @@ mod home_coming;
 mod locks;
 mod park;
 mod taken;
+mod witness;
 
 pub use crate::tracee::fds::{install_fds, pass_directly, pass_fds, pass_one, set_cloexec};
 pub use crate::tracee::siginfo::{SigInfo, requeue_signal, signal_number};
@@ -24,6 +25,7 @@ pub use home_coming::{
 };
 pub use locks::Locks;
 pub use taken::not_taken;
+pub use witness::{WITNESS_NAME, Witness, is_pending};
 
 use crate::tracee::{ALL_SIGNALS, STOP_LIMIT, Tracee, TraceeError, stub};
 use linux::file_lock::RANGE_BYTES;
@@ -55,6 +57,8 @@ pub struct Deputy {
     holding: bool,
     /// Signals caught while something else was done with the leader. The next calls of [`Deputy::poll`] report them.
     caught: VecDeque<SigInfo>,
+    /// Other events that [`Deputy::gather`] has met. They are reported before these signals.
+    noted: VecDeque<DeputyEvent>,
     stopped: bool,
     not_send: std::marker::PhantomData<*const ()>,
 }
@@ -94,6 +98,9 @@ impl Deputy {
 
     /// The next event, if there is one. This never blocks. A SIGCHLD tells that there may be an event.
     pub fn poll(&mut self) -> Result<Option<DeputyEvent>, TraceeError> {
+        if let Some(event) = self.noted.pop_front() {
+            return Ok(Some(event));
+        }
         if let Some(info) = self.caught.pop_front() {
             return Ok(Some(DeputyEvent::Signal(Box::new(info))));
         }

@@ -102,6 +102,7 @@ impl Deputy {
             mem,
             holding: false,
             caught: VecDeque::new(),
+            noted: VecDeque::new(),
             stopped,
             not_send: PhantomData,
         };

@@ -67,13 +67,17 @@ impl Tracee {
 
     /// Has a process that stands in its stub execute a program, before whose first instruction it then stands, without a
     /// stub. Its other threads must be gone. An error leaves it as it was.
-    pub fn execute(mut self, program: &[u8]) -> (Tracee, Result<(), TraceeError>) {
+    pub fn execute(self, program: &[u8]) -> (Tracee, Result<(), TraceeError>) {
+        self.execute_as(program, program)
+    }
+
+    /// Like [`Tracee::execute`], with `title` as the command line.
+    pub fn execute_as(mut self, program: &[u8], title: &[u8]) -> (Tracee, Result<(), TraceeError>) {
         let scratch = self.scratch();
-        // The name, an empty environment, and the name as the only argument.
+        // An empty environment, the only argument, and the texts.
         let name = scratch + 32;
-        let words: Vec<u8> = [0, name, 0].into_iter().flat_map(u64::to_le_bytes).collect();
-        let put =
-            self.write_mem(scratch, &words).and_then(|()| self.write_mem(name, &[program, &[0]].concat()));
+        let words = [0, name + program.len() as u64 + 1, 0, 0].map(u64::to_le_bytes).concat();
+        let put = self.write_mem(scratch, &[&words, program, &[0], title, &[0]].concat());
         let args = [name, scratch + 8, scratch, 0, 0, 0];
         let executed = put.and_then(|()| self.must(0, "executing its program", libc::SYS_execve, args));
         if let Err(error) = executed {

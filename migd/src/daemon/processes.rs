@@ -117,7 +117,8 @@ pub fn read(pid: i32, units: Units) -> Option<Stat> {
 fn read_into(path: &str, units: Units, buffer: &mut Vec<u8>) -> Option<Stat> {
     buffer.clear();
     fs::File::open(path).ok()?.take(4096).read_to_end(buffer).ok()?;
-    parse(buffer, units)
+    // A witness descends from a job, and is no part of it.
+    parse(buffer, units).filter(|stat| stat.comm != checkpoint::deputy::WITNESS_NAME)
 }
 
 /// Parses `/proc/PID/stat` (proc_pid_stat(5)). The name may hold anything, so it ends at the last `)`.

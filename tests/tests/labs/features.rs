@@ -68,6 +68,7 @@ const PROGRAMS: &str = "tests/programs/list.rs";
 const WALKERS: &str = "tests/tests/labs/walkers.rs";
 const TERMINAL: &str = "tests/tests/labs/terminal.rs";
 const FILES: &str = "checkpoint/src/inspect/files.rs";
+const GROUP_SIGNALS: &str = "tests/tests/labs/group_signals.rs";
 const NATIVES: &str = "tests/tests/labs/natives.rs";
 const LOOPBACK: &str = "tests/tests/labs/loopback.rs";
 const LOCKS: &str = "checkpoint/src/inspect/locks.rs";

@@ -17,6 +17,7 @@ mod features;
 mod file_cache;
 mod file_promises;
 mod file_suites;
+mod group_signals;
 mod guest_view;
 mod jobs;
 mod lab;

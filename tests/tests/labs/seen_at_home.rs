@@ -36,7 +36,10 @@ fn processes_born_away_have_their_names_groups_and_settings_at_home() {
     eventually(&lab, "pkill -HUP -x tail");
     await_step(&lab, "born");
     let user = lab.user();
-    eventually(&lab, &format!("test \"$(ps -o comm= -u {user} | xargs)\" = 'python3 python3'"));
+    eventually(
+        &lab,
+        &format!("test \"$(ps -o comm= -u {user} | grep -v witness | xargs)\" = 'python3 python3'"),
+    );
     let child = eventually(&lab, "pgrep -nx python3").trim().to_string();
     go_on(&lab, "born");
     eventually(&lab, &format!("pgrep -g {child}"));

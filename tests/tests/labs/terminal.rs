@@ -7,7 +7,7 @@ use systest::pty::{INTERRUPT, SUSPEND, Terminal};
 use systest::require_labs;
 
 /// A user who has logged in on node 1.
-fn login(lab: &Lab) -> Terminal {
+pub fn login(lab: &Lab) -> Terminal {
     // These signals may be ignored if the tests were started in the background, and a shell would pass that on.
     let mut command = Command::new("env");
     command.arg("--default-signal=HUP,INT,QUIT").arg(program("moslab"));

@@ -17,10 +17,13 @@ impl Home {
     pub(super) fn born(&mut self, kins: &[Kin]) {
         let Place::Away(away) = &mut self.place else { return };
         for kin in kins {
-            if away.member(kin.pid).is_none()
-                && let Err(error) = away.bear(*kin)
-            {
+            if away.member(kin.pid).is_some() {
+                continue;
+            }
+            if let Err(error) = away.bear(*kin) {
                 tracing::warn!(pid = kin.pid, %error, "a process that was born away cannot be seen at home");
+            } else if let Some(member) = away.member(kin.pid) {
+                self.witnesses.welcome(&mut member.deputy);
             }
         }
         let have = kins.iter().map(|kin| kin.pid).filter(|&pid| away.member(pid).is_some()).collect();

@@ -13,13 +13,13 @@ const THREADS_LIMIT: usize = 256;
 impl Home {
     /// Handles what has happened to the deputies; `true`: the shepherd's work is done.
     pub(super) fn attend_deputy(&mut self) -> anyhow::Result<bool> {
-        let Place::Away(away) = &self.place else { return Ok(false) };
-        for pid in away.pids() {
+        let pids = if let Place::Away(away) = &self.place { away.pids() } else { Vec::new() };
+        for pid in pids {
             if self.attend(pid)? {
                 return Ok(true);
             }
         }
-        Ok(false)
+        Ok(self.attend_witnesses())
     }
 
     /// The deputies whose parents are no deputies.
@@ -59,9 +59,21 @@ impl Home {
                 DeputyEvent::Signal(info) => {
                     // A file may have changed before the signal, and the guest may look at it at once.
                     self.view.iter().for_each(|view| view.tell_changes());
-                    member.pass_signal(host, &info)?;
+                    let is_passed = self.witnesses.pass_signal(away, pid, &info);
+                    let host = away.host.clone();
+                    match away.member(pid) {
+                        Some(member) if is_passed => member.deputy.resume()?,
+                        Some(member) => member.pass_signal(&host, &info)?,
+                        None => {}
+                    }
                 }
-                DeputyEvent::Stopped(signal) => member.stopped(host, signal),
+                DeputyEvent::Stopped(signal) => {
+                    let is_news = member.stopping != Some(signal);
+                    member.stopped(host, signal);
+                    if let Some(group) = crate::preflight::process_group(pid).filter(|_| is_news) {
+                        self.witnesses.pass_uncaught(away, group, libc::SIGSTOP);
+                    }
+                }
                 DeputyEvent::Continued => member.stopping = None,
                 DeputyEvent::Died(status) => {
                     let detail = format!("its deputy was killed (status {status:#x})");
@@ -116,6 +128,7 @@ impl Home {
     /// Somebody at home has killed a deputy: its guest dies too.
     fn deputy_died(&mut self, pid: i32, detail: &str) -> bool {
         if let Place::Away(away) = &mut self.place {
+            self.witnesses.pass_kills(away);
             away.members.retain(|member| member.deputy.pid() != pid);
             away.host.kill_guest(Some(pid));
         }

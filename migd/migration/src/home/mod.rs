@@ -12,6 +12,7 @@ mod carry;
 mod deputies;
 mod descriptors;
 mod directories;
+mod groups;
 mod limit;
 mod listen;
 mod locks;
@@ -229,6 +230,7 @@ pub(super) struct Home {
     /// Addresses that the job uses while it is away.
     addresses: Arc<Addresses>,
     mapped_files: mapped_files::MappedFiles,
+    witnesses: groups::Witnesses,
 }
 
 /// Runs the home shepherd until its work is done.
@@ -274,6 +276,7 @@ pub fn main(args: HomeArgs) -> anyhow::Result<()> {
         parent: None,
         addresses: Arc::default(),
         mapped_files: Default::default(),
+        witnesses: Default::default(),
     };
     home.run()?;
     home.control.flush();

@@ -118,9 +118,9 @@ pub(super) struct Frozen {
     /// The process was born on a host.
     born: bool,
     /// The deputy was made in this move, and the host does not know of it.
-    is_new: bool,
+    pub(super) is_new: bool,
     /// Signals that the deputy had caught, and that were not passed on.
-    queued: Vec<SigInfo>,
+    pub(super) queued: Vec<SigInfo>,
     /// The deputy was stopped, as its guest was.
     stopped: bool,
     /// The deputy was sent a SIGCONT because its guest goes on.
@@ -331,6 +331,7 @@ impl Homewards {
             return Some(HomeEvent::TargetFailed);
         }
         let result = self.freeze(&images);
+        self.hear_witnesses(&mut home.witnesses);
         let result = result.and_then(|()| {
             let all = self.frozen.iter_mut().zip(&mut images);
             all.into_iter().try_for_each(|(frozen, image)| home.enter_directory(&mut frozen.tracee, image))

@@ -72,6 +72,7 @@ impl Home {
                 {
                     tracing::debug!(pid, %error, "a deputy keeps its old name");
                 }
+                self.witnesses.look_again();
             }
             ToHome::Born { kins } => self.born(&kins),
             ToHome::Pulled { figures } => self.pulled = Some(figures),
@@ -177,13 +178,7 @@ impl Member {
 
     /// Passes a signal that the deputy has caught on to the guest.
     pub(super) fn pass_signal(&mut self, host: &Host, info: &SigInfo) -> anyhow::Result<()> {
-        let pid = self.deputy.pid();
-        let message = match signal_number(info) {
-            // SIGCONT is sent rather than queued, as it is the sending that lets the kernel continue a process.
-            libc::SIGCONT => ToHost::Kill { pid: Some(pid), signal: libc::SIGCONT },
-            _ => ToHost::Signal { pid, tid: None, info: info.to_vec() },
-        };
-        if host.tell(&message).is_ok() {
+        if host.tell(&signal_for(self.deputy.pid(), info)).is_ok() {
             self.deputy.resume()?;
         }
         Ok(())
@@ -218,7 +213,9 @@ impl Member {
 
     /// Whether a signal is the SIGCONT that was sent to continue the deputy after its guest.
     pub(super) fn is_own(&mut self, info: &SigInfo) -> bool {
-        signal_number(info) == libc::SIGCONT && std::mem::take(&mut self.continued)
+        // siginfo_t: si_signo, si_errno, si_code, padding, si_pid.
+        let is_ours = info[16..20] == std::process::id().to_le_bytes();
+        signal_number(info) == libc::SIGCONT && is_ours && std::mem::take(&mut self.continued)
     }
 
     fn stop_deputy(&mut self, signal: u8) -> anyhow::Result<()> {
@@ -227,6 +224,15 @@ impl Member {
             self.deputy.stop(signal)?;
         }
         Ok(())
+    }
+}
+
+/// The message that gives a guest a signal of its deputy's.
+pub(super) fn signal_for(pid: i32, info: &SigInfo) -> ToHost {
+    match signal_number(info) {
+        // SIGCONT is sent rather than queued, as it is the sending that lets the kernel continue a process.
+        libc::SIGCONT => ToHost::Kill { pid: Some(pid), signal: libc::SIGCONT },
+        _ => ToHost::Signal { pid, tid: None, info: info.to_vec() },
     }
 }
 

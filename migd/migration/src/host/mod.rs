@@ -8,6 +8,7 @@
 
 mod appearances;
 mod files;
+mod groups;
 mod handles;
 mod listen;
 mod natives;
@@ -195,8 +196,6 @@ struct Host {
     /// Home cannot be reached any more.
     is_cut: bool,
     last_stat: Instant,
-    /// When a guest last got a signal from its terminal's keyboard.
-    last_key: std::cell::Cell<Option<Instant>>,
 }
 
 /// The main loop's next step after an event.
@@ -282,7 +281,6 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
         why: String::new(),
         is_cut: false,
         last_stat: Instant::now(),
-        last_key: None.into(),
     };
     let detail = host.run()?;
     host.control.send(&HostEvent::Gone { detail });
@@ -352,6 +350,9 @@ impl Host {
             }
             Event::Message(ToHost::Move(step)) => return self.step(step),
             Event::Message(ToHost::Signal { pid, tid, info }) => self.pass_signal(pid, tid, &info),
+            Event::Message(ToHost::GroupSignal { group, info, spared }) => {
+                self.signal_group(group, &info, &spared)
+            }
             Event::Message(ToHost::Kill { pid, signal }) => self.kill(pid, signal),
             Event::Message(ToHost::Set { pid, setting }) => self.set(pid, &setting),
             Event::Message(ToHost::NothingKept) => self.forget_writes(),

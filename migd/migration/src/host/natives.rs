@@ -8,7 +8,6 @@ use super::{Guest, Host, Wiring, lock};
 use crate::messages::session::ToHome;
 use crate::preflight::{self, Usage};
 use crate::sandbox::Kin;
-use checkpoint::deputy::{SigInfo, signal_number};
 use checkpoint::inspect::tree;
 use linux::fd::pidfd_open;
 use linux::proc::status::Status;
@@ -17,8 +16,6 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// Signals from the terminal that guests get within this time come from one key.
-const SAME_KEY: Duration = Duration::from_millis(100);
 /// How old a native is when home hears of it.
 const STAYS: Duration = Duration::from_secs(1);
 /// How long home may take to make a deputy before it is asked again.
@@ -166,24 +163,6 @@ impl Host {
             |pid: &i32| staff.pids.contains(pid) || self.guests.iter().any(|guest| guest.pid == *pid);
         let all = tree::descendants(staff.init).into_iter().filter(|pid| !is_known(pid));
         all.filter(|&pid| tree::lives(pid)).filter_map(Found::of).collect()
-    }
-
-    /// Gives natives the signal of Ctrl-C or Ctrl-\ that a guest of their group gets. The terminal has sent it to the whole
-    /// group, but they have no deputies that could catch it.
-    pub(super) fn pass_key(&self, guest: &Guest, info: &SigInfo) {
-        let signal = signal_number(info);
-        // siginfo_t: si_signo, si_errno, si_code.
-        if !matches!(signal, libc::SIGINT | libc::SIGQUIT) || info[8..12] != libc::SI_KERNEL.to_le_bytes() {
-            return;
-        }
-        if self.last_key.replace(Some(Instant::now())).is_some_and(|last| last.elapsed() < SAME_KEY) {
-            return;
-        }
-        let group = Found::of(guest.pid).map(|found| found.kin.pgid);
-        for native in self.natives().into_iter().filter(|native| Some(native.kin.pgid) == group) {
-            // The native may have ended.
-            let _ = linux::wait::kill(native.pid, signal);
-        }
     }
 
     /// Natives whose parents have ended. No descent from another guest leads to them.

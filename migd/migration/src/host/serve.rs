@@ -29,7 +29,6 @@ impl Host {
             tracee.install_stub(&[])?;
             let thread = tid.and_then(|tid| crate::preflight::index_inside(&tracee, tid));
             deputy::requeue_signal(&mut tracee, thread, &info)?;
-            self.pass_key(guest, &info);
             tracee.thaw()
         };
         self.wiring.freezing.store(true, Ordering::Release);

@@ -82,6 +82,15 @@ pub enum ToHost {
         /// The answer itself.
         reply: Reply,
     },
+    /// Pass a signal on to all guests of a process group, those without a deputy too.
+    GroupSignal {
+        /// The group's number at home.
+        group: i32,
+        /// `siginfo_t`.
+        info: Vec<u8>,
+        /// PIDs at home of guests that are not to get the signal in this way.
+        spared: Vec<i32>,
+    },
 }
 
 /// The processes that come, and what their place must look like.

@@ -1,6 +1,6 @@
 //! Rows of the feature table about signals and time.
 
-use super::{CLOCKS, Feature, GUEST_VIEW, JOBS, Refused, Same, VICTIMS, WAITS, Yes};
+use super::{CLOCKS, Feature, GROUP_SIGNALS, GUEST_VIEW, Instead, JOBS, Refused, Same, VICTIMS, WAITS, Yes};
 
 pub const FEATURES: &[Feature] = &[
     (
@@ -10,6 +10,12 @@ pub const FEATURES: &[Feature] = &[
         "",
     ),
     ("a handler on an alternate stack", Yes(VICTIMS, "a_handler_on_an_alternate_stack"), Same, ""),
+    (
+        "signals to a process group",
+        Instead("nothing to carry"),
+        Yes(GROUP_SIGNALS, "a_signal_to_the_group_reaches_each_process_once_and_others_reach_one"),
+        "children that were just born away get them too",
+    ),
     (
         "signals to single threads",
         Yes(VICTIMS, "signals"),
