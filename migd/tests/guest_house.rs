@@ -39,9 +39,9 @@ impl SupervisorHooks for Home {
         Ok(i64::from(std::process::id()))
     }
 
-    fn terminal(&self, handle: u64, request: u64, value: u64, bytes: &[u8]) -> io::Result<Reply> {
+    fn terminal(&self, _: i32, handle: u64, request: u64, value: u64, bytes: &[u8]) -> io::Result<Reply> {
         let file = self.view.handle_file(handle).ok_or(io::ErrorKind::NotFound)?;
-        Ok(terminal::answer(file.as_fd(), self.deputy, request, value, bytes))
+        Ok(terminal::answer(file.as_fd(), (self.deputy, None), request, value, bytes))
     }
 
     fn retreat(&self, reason: String) {

@@ -33,7 +33,7 @@ impl SupervisorHooks for Home {
         })
     }
 
-    fn terminal(&self, _: u64, _: u64, _: u64, _: &[u8]) -> io::Result<Reply> {
+    fn terminal(&self, _: i32, _: u64, _: u64, _: u64, _: &[u8]) -> io::Result<Reply> {
         panic!("nothing here is a file of home's")
     }
 

@@ -4,10 +4,11 @@
 //! them. So no descriptor of a locked file may be opened and closed in the deputy, as a rebuild does with other files.
 
 use super::Deputy;
-use crate::image::{LockImage, LockKind};
+use crate::image::{FileKind, FilesImage, LockImage, LockKind};
 use crate::inspect::locks::parse_all;
 use crate::restore::locks::range;
-use crate::tracee::{Tracee, TraceeError};
+use crate::tracee::{Call, Tracee, TraceeError};
+use linux::file_lock::RANGE_BYTES;
 use linux::proc::{self, fdinfo::FdInfo};
 use nix::sys::stat::{FileStat, fstat, stat};
 use std::collections::BTreeSet;
@@ -75,6 +76,18 @@ impl Locks {
             .map(|locked| locked.fd)
     }
 
+    /// Ends the locks on files on which the guest has none: it has lost them a moment ago. `files`: the guest's.
+    pub fn keep_those_of(&mut self, tracee: &mut Tracee, files: &FilesImage) -> Result<(), TraceeError> {
+        let is_held = |fd: i32| posix_locks(files).any(|(held, _)| held == fd);
+        let held: BTreeSet<_> = self.0.iter().filter(|one| is_held(one.fd)).map(|one| one.file).collect();
+        for lost in self.0.extract_if(.., |one| !held.contains(&one.file)) {
+            let args = [lost.fd as u64, libc::F_SETLK as u64, 0, 0, 0, 0];
+            tracee
+                .must_all(0, &[Call::must("ending a lock", libc::SYS_fcntl, args).input(2, &unlock_all())])?;
+        }
+        Ok(())
+    }
+
     /// Takes all locks once more. Some are lost for a moment if their file had to be opened after all:
     /// [`Self::to_map`] had no descriptor.
     pub fn renew(&self, tracee: &mut Tracee) -> Result<(), TraceeError> {
@@ -94,7 +107,44 @@ impl Locks {
     }
 }
 
+/// The POSIX locks on home's files in a table of descriptors, each with a descriptor.
+fn posix_locks(files: &FilesImage) -> impl Iterator<Item = (i32, &LockImage)> {
+    let all = files.fds.iter().filter_map(|fd| Some((fd.fd, files.files.get(fd.file as usize)?)));
+    all.filter(|(_, file)| matches!(file.kind, FileKind::Foreign { .. }))
+        .flat_map(|(fd, file)| file.locks.iter().map(move |lock| (fd, lock)))
+        .filter(|(_, lock)| lock.kind == LockKind::Posix)
+}
+
+/// Has a guest take on its host the locks that its deputy holds, so that the host's kernel shows when they end.
+pub fn copy_locks(guest: &mut Tracee, files: &FilesImage) -> Result<(), TraceeError> {
+    let take = |(fd, lock): (i32, &LockImage)| {
+        let args = [fd as u64, libc::F_SETLK as u64, 0, 0, 0, 0];
+        Call::must("taking a lock", libc::SYS_fcntl, args).input(2, &range(lock))
+    };
+    let calls: Vec<Call> = posix_locks(files).map(take).collect();
+    if calls.is_empty() { Ok(()) } else { guest.must_all(0, &calls).map(drop) }
+}
+
+/// The `struct flock` that ends all locks on a file.
+fn unlock_all() -> [u8; RANGE_BYTES] {
+    let mut range = [0; RANGE_BYTES];
+    range[..2].copy_from_slice(&(libc::F_UNLCK as i16).to_le_bytes());
+    range
+}
+
 impl Deputy {
+    /// Ends the deputy's POSIX locks on the file of a descriptor. `false`: a stopped process makes no calls.
+    pub fn unlock(&mut self, fd: i32) -> Result<bool, TraceeError> {
+        Ok(self.lock(fd, libc::F_SETLK, &mut unlock_all())?.is_some())
+    }
+
+    /// Whether the deputy has POSIX locks on the file of `fd`, which it has taken through one of `fds`.
+    pub fn has_locks(&self, fd: i32, fds: &BTreeSet<i32>) -> bool {
+        let file = identity_of(self.pid, fd);
+        let alike = fds.iter().copied().filter(|&other| other == fd || identity_of(self.pid, other) == file);
+        !Locks::of(self.pid, &alike.collect()).is_empty()
+    }
+
     /// The descriptors of the deputy that lead to the same file as `fd` does, except `fd`.
     pub fn others_of_file(&self, fd: i32) -> Vec<i32> {
         let Some(file) = identity_of(self.pid, fd) else { return Vec::new() };

@@ -11,6 +11,7 @@
 
 mod appearance;
 pub mod births;
+mod errands;
 mod home_coming;
 mod locks;
 mod park;
@@ -23,7 +24,7 @@ pub use appearance::Appearance;
 pub use home_coming::{
     drain_pending, drop_thread_signals, reap_ended_children, reconcile_threads, take_slot,
 };
-pub use locks::Locks;
+pub use locks::{Locks, copy_locks};
 pub use taken::not_taken;
 pub use witness::{WITNESS_NAME, Witness, is_pending};
 
@@ -253,7 +254,10 @@ impl Deputy {
         self.interrupted()?;
         self.enter_park_loop()?;
         ptrace::detach(self.pid, 0).map_err(|e| self.kernel("PTRACE_DETACH", e))?;
-        Ok((Tracee::freeze(self.pid)?, self.caught.into()))
+        let mut tracee = Tracee::freeze(self.pid)?;
+        // The leader has run its park loop untraced for a moment, and may have caught one more.
+        self.caught.extend(take_slot(&mut tracee)?);
+        Ok((tracee, self.caught.into()))
     }
 
     /// Brings the leader to a stop. A signal that it catches on the way is kept for later.

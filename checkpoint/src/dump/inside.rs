@@ -53,6 +53,8 @@ pub struct ProcessAnswers {
     pub itimers: [(u64, u64); 3],
     /// CLOCK_MONOTONIC and CLOCK_BOOTTIME as the process sees them, ns.
     pub clocks: (u64, u64),
+    /// User and system time of the task, then those of its children, µs.
+    pub usage_us: [u64; 4],
     /// Host name and domain name that the process sees.
     pub utsname: (Vec<u8>, Vec<u8>),
     /// `PR_GET_THP_DISABLE`.
@@ -413,6 +415,11 @@ fn process_questions() -> Vec<Call> {
     calls.extend([libc::CLOCK_MONOTONIC, libc::CLOCK_BOOTTIME].map(|clock| {
         Call::must("clock_gettime", libc::SYS_clock_gettime, [clock as u64, 0, 0, 0, 0, 0]).output(1, 16)
     }));
+    calls.extend(
+        [libc::RUSAGE_SELF, libc::RUSAGE_CHILDREN].map(|who| {
+            Call::must("getrusage", libc::SYS_getrusage, [who as u64, 0, 0, 0, 0, 0]).output(1, 144)
+        }),
+    );
     // struct new_utsname: six fields of 65 bytes.
     calls.push(Call::must("uname", libc::SYS_uname, [0; 6]).output(0, 390));
     calls.extend([libc::PR_GET_THP_DISABLE, libc::PR_GET_SECUREBITS, libc::PR_GET_DUMPABLE].map(prctl));
@@ -472,6 +479,7 @@ impl ProcessAnswers {
         let itimers = itimers(replies);
         let mut clock = || one_time(next(replies).answer(0));
         let clocks = (clock(), clock());
+        let [own, children] = [(); 2].map(|()| two_times(next(replies).answer(0), 1_000_000));
         let uname = next(replies);
         let field = |n: usize| {
             let field = &uname.answer(0)[n * 65..(n + 1) * 65];
@@ -483,6 +491,7 @@ impl ProcessAnswers {
             limits,
             itimers,
             clocks,
+            usage_us: [own.0, own.1, children.0, children.1],
             utsname: (field(1), field(5)),
             thp_disable: next(replies).value,
             securebits: next(replies).value as u32,

@@ -155,7 +155,7 @@ fn read_state_of(
     let of_system = told.traits.clone();
     let contexts = inside.contexts(&vmas)?;
     let mm = MmImage { contexts, guards, ..read_mm(&inside, &stat, vmas, told)? };
-    let cpu_times = inside.cpu_times(&mm.auxv);
+    let (cpu_times, usage_us) = (inside.cpu_times(&mm.auxv), inside.process.usage_us);
     let mut timers = timers::read(&mut inside)?;
     let next_timer_id = timers::next_id(&mut inside)?;
     // Signals are read after the timers, so that the signal of a timer that goes off meanwhile is not lost.
@@ -194,7 +194,7 @@ fn read_state_of(
         shares: SharesImage::default(),
         report: ReportImage::default(),
         traits,
-        supplement: SupplementImage { cpu_times, next_timer_id, ..SupplementImage::default() },
+        supplement: SupplementImage { cpu_times, usage_us, next_timer_id, ..SupplementImage::default() },
     };
     if let Some(leader) = lost {
         add_lost_leader(leader, &mut image)?;

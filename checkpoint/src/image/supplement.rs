@@ -44,6 +44,9 @@ pub struct SupplementImage {
     // Directories.
     /// Directories of all processes, each once. Only the first process' image has them.
     pub places: Vec<PlaceMark>,
+    // CPU time.
+    /// The kernel's answers to getrusage(2): user and system time of the task, then those of its children, µs.
+    pub usage_us: [u64; 4],
 }
 
 /// CPU time as the clocks of a process have shown it, ns. All 0: not recorded.

@@ -16,8 +16,8 @@
 //! ```
 //!
 //! The added time shows in clock_gettime(2) of `CLOCK_PROCESS_CPUTIME_ID` and `CLOCK_THREAD_CPUTIME_ID`, of the clocks
-//! of clock_getcpuclockid(3) and pthread_getcpuclockid(3), and in clock(3). The kernel's own answers begin anew:
-//! times(2), getrusage(2), `/proc/PID/stat`, and the times that the parent gets by wait4(2).
+//! of clock_getcpuclockid(3) and pthread_getcpuclockid(3), and in clock(3). The kernel's own answers begin anew.
+//! [`super::cpu_usage`] adds to those of times(2) and getrusage(2).
 
 use super::Tracee;
 use crate::image::{CpuTimesImage, ProcessImage};

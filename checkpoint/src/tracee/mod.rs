@@ -20,6 +20,7 @@ pub mod aio;
 mod alongside;
 mod batch;
 pub mod cpu_clocks;
+pub mod cpu_usage;
 mod error;
 pub mod fds;
 mod inject;

@@ -235,6 +235,9 @@ impl InHeader {
 }
 
 impl InHeader {
+    /// A flag in [`InHeader::pid`] of a request on a stream: the number is the caller's process group at home.
+    pub const OF_GROUP: u32 = 1 << 31;
+
     /// The header of a message that is no request, and gets no answer.
     pub fn word(opcode: u32, nodeid: u64, pid: i32) -> InHeader {
         InHeader { len: IN_HEADER as u32, opcode, unique: 0, nodeid, uid: 0, gid: 0, pid: pid as u32 }

@@ -31,12 +31,16 @@
 
 mod descriptors;
 mod device;
+mod errands;
 mod file_system;
 mod filter;
+mod hooks;
 mod install;
 mod locks;
 mod memory;
 mod network;
+mod own_locks;
+mod pinned;
 mod policy;
 mod program;
 mod settings;
@@ -44,9 +48,12 @@ mod unix_sockets;
 mod vfork;
 mod watches;
 
+pub use errands::{AT_HOME_ONLY, Errand, NO_DEPUTY};
+pub use hooks::SupervisorHooks;
 pub use install::install;
 pub use locks::LockRequest;
 pub use network::{AddressRequest, Endpoint};
+pub use own_locks::OwnLocks;
 pub use watches::WatchRequest;
 
 use super::messages::session::{IdentityQuestion, Question, Reply};
@@ -77,59 +84,6 @@ const LOOK_EVERY_MS: u16 = 250;
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 /// Time after which a retreat that did not happen is asked for again.
 const RETREAT_AGAIN: Duration = Duration::from_secs(5);
-
-/// Functions of the host shepherd that the supervisor needs. They are called from several threads at a time,
-/// and may block for a round trip home.
-pub trait SupervisorHooks: Send + Sync {
-    /// Asks home about the guest's identity. An error: home cannot be asked now, and will be again.
-    fn identity(&self, question: IdentityQuestion) -> io::Result<i64>;
-    /// Makes a request (with its flags of [`super::terminal`]) on an open file of home's: see
-    /// [`super::terminal::answer`]. An error: home cannot be asked now, and will be again.
-    fn terminal(&self, handle: u64, request: u64, value: u64, bytes: &[u8]) -> io::Result<Reply>;
-    /// Locks an open file of home's, or unlocks it. An error: home cannot be asked now, and will be again.
-    fn lock(&self, _handle: u64, _request: &LockRequest) -> io::Result<Reply> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
-    /// Asks home any other question. An error: home cannot be asked now, and will be again.
-    fn ask(&self, _question: Question) -> io::Result<Reply> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
-    /// A guest maps a file of home's, whose pages are to be written back from here on.
-    fn has_mapped(&self) {}
-    /// Home is to make deputies for all processes that were born here.
-    fn wants_deputies(&self) {}
-    /// Whether this is the PID of a guest of the same house: calls that concern such a guest are made here.
-    fn is_relative(&self, _pid: i32) -> bool {
-        false
-    }
-    /// Whether a process group of the house stands for one that has another number at home.
-    fn is_stand_in(&self, _group: i32) -> bool {
-        false
-    }
-    /// The PID on this node of a guest, by its number in the house.
-    fn pid_here(&self, _pid: i32) -> Option<i32> {
-        None
-    }
-    /// Whether the process of this thread was born here, or runs a program that was started here.
-    fn is_native(&self, _tid: i32) -> bool {
-        false
-    }
-    /// Whether the process of this thread may run another program now. If so, it is a native from here on.
-    fn may_execute(&self, _tid: i32) -> bool {
-        true
-    }
-    /// Whether all of the guests' memory is here. Until then, no guest may make a child that would lack a part of it.
-    fn has_all_memory(&self) -> bool {
-        true
-    }
-    /// Whether home hears nothing when a copy of a guest's descriptor is closed.
-    fn closes_quietly(&self) -> bool {
-        false
-    }
-    /// Asks for the way home, as the guest wants something that it can have only there. Its thread waits, and
-    /// the supervisor asks again every few seconds meanwhile.
-    fn retreat(&self, reason: String);
-}
 
 /// The outcome of a look at a call.
 enum Outcome {
@@ -302,14 +256,20 @@ impl Drop for Freezing<'_> {
 
 impl Shared {
     fn take(self: &Arc<Self>, call: Call) {
+        if self.admit(&call) {
+            self.tell(call);
+        }
+    }
+
+    /// Notes that a call waits. `false`: a freeze has interrupted its thread, and the call is let go.
+    fn admit(&self, call: &Call) -> bool {
         let mut waiting = self.waiting();
         if waiting.interrupted.as_ref().is_some_and(|interrupted| interrupted.contains(&call.tid)) {
             let _ = seccomp::answer(self.listener.as_fd(), call.id, Answer::Repeat);
-            return;
+            return false;
         }
         waiting.calls.insert(call.tid, call.id);
-        drop(waiting);
-        self.tell(call);
+        true
     }
 
     /// Lets go the call of a thread that its tracer has interrupted.
@@ -337,6 +297,11 @@ impl Shared {
                 let outcome = self.clone3(&call, rule);
                 self.settle(call, outcome);
             }
+            What::OwnThread(_) | What::Settings
+                if settings::priority_of(&call).is_some_and(|pid| self.is_outside(&call, pid)) =>
+            {
+                self.ask(call, rule.what);
+            }
             What::OwnThread(arg) => {
                 let outcome = self.own_thread(&call, rule, arg);
                 self.settle(call, outcome);
@@ -358,19 +323,18 @@ impl Shared {
                 let is_own = wanted == 0 || own() == Some(wanted);
                 // setpgid(2) may also name a child, as shells with job control do.
                 let is_child = call.nr == libc::SYS_setpgid && !is_own && self.is_born_here(wanted);
-                let outcome = match is_child {
-                    true => Outcome::NATIVE,
-                    false => self.own(&call, rule, is_own),
-                };
-                self.settle(call, outcome);
+                match is_child {
+                    true => self.regroup_here(call, wanted),
+                    false => self.own(call, rule, is_own),
+                }
             }
-            What::OwnSelf => {
-                let outcome = self.own(&call, rule, true);
-                self.settle(call, outcome);
-            }
+            What::OwnSelf => self.own(call, rule, true),
             What::Settings => {
                 let is_right = || self.hooks.is_native(call.tid) || settings::is_allowed_alike(&call);
-                let outcome = match settings::is_own(&call) && is_right() {
+                let is_alike = || settings::is_for_relative(&call, |pid| self.hooks.is_relative(pid));
+                let outcome = match settings::may_be_native(&call)
+                    && (settings::is_own(&call) && is_right() || is_alike())
+                {
                     true => Outcome::NATIVE,
                     false => Outcome::Retreat(reason(rule)),
                 };
@@ -384,10 +348,8 @@ impl Shared {
                     _ => self.hooks.is_relative(wanted),
                 };
                 match is_here {
-                    true => self.settle(call, Outcome::NATIVE),
-                    // Home knows whether there is such a process at all.
-                    false if wanted > 0 => self.ask(call, rule.what),
-                    false => self.settle(call, Outcome::Retreat(reason(rule))),
+                    true => self.settle(call, self.signal_here(&call)),
+                    false => self.ask(call, rule.what),
                 }
             }
             // Its parent is here, or the process that has taken it when its parent had ended.
@@ -472,13 +434,9 @@ impl Shared {
         };
         let question = match what {
             What::ParentPid => IdentityQuestion::ParentPid,
-            What::Relative => {
-                return match self.hooks.identity(IdentityQuestion::ProcessGroup(call.args[0] as i32)) {
-                    Ok(value) if errno_of(value) == Errno::ESRCH => Outcome::NATIVE,
-                    Ok(_) => Outcome::Retreat(policy::rule(call.nr).map_or("kill".into(), reason)),
-                    Err(_) => Outcome::Again,
-                };
-            }
+            What::Relative => return self.signal_outside(call),
+            What::OwnThread(_) | What::Settings => return self.priority_outside(call),
+            What::Own(_) | What::OwnSelf => return self.regroup(call),
             What::ProcessGroup if call.nr == libc::SYS_getpgrp && leader.is_none() => {
                 IdentityQuestion::ProcessGroup(0)
             }
@@ -521,9 +479,9 @@ impl Shared {
             What::Network => network::decide(call, name, guest, hooks),
             What::Map => descriptors::map(call, guest, hooks),
             What::Splice => descriptors::splice(call, name, guest),
-            What::Lock => locks::lock(call, name, guest, hooks, waits, &self.askers),
+            What::Lock => locks::lock(self, call, name, guest),
             What::Watch => watches::decide(call, name, guest, hooks),
-            _ => device::request(call, guest, hooks, waits),
+            _ => device::request(self, call, guest, waits),
         }
     }
 
@@ -547,15 +505,26 @@ impl Shared {
         }
     }
 
-    /// Decides about a change that a process makes to itself, or to another one that was born here.
-    fn own(&self, call: &Call, rule: &Rule, is_own: bool) -> Outcome {
+    /// Decides about a change of group or session that a process makes to itself, or to another one that came from home.
+    fn own(self: &Arc<Self>, call: Call, rule: &Rule, is_own: bool) {
         // A process that leads a group only here could not leave it.
         let own = Status::read(process_of(call.tid)).ok().and_then(|status| status.inner_id());
-        match is_own && self.hooks.is_native(call.tid) && own.is_some_and(|own| !self.hooks.is_stand_in(own))
-        {
-            true => Outcome::NATIVE,
-            false => Outcome::Retreat(reason(rule)),
+        match own.filter(|&own| is_own && !self.hooks.is_stand_in(own)) {
+            Some(own) if self.hooks.is_native(call.tid) => self.regroup_here(call, own),
+            Some(_) => self.ask(call, rule.what),
+            None => self.settle(call, Outcome::Retreat(reason(rule))),
         }
+    }
+
+    /// Lets the kernel here change the group or session of the native `pid`. Its deputy follows later.
+    fn regroup_here(&self, call: Call, pid: i32) {
+        self.hooks.has_regrouped(pid);
+        self.settle(call, Outcome::NATIVE);
+    }
+
+    /// Whether a number in the house is that of no thread of a guest.
+    fn is_outside(&self, call: &Call, tid: i32) -> bool {
+        tid != 0 && !self.hooks.is_relative(tid) && !has_thread(process_of(call.tid), tid)
     }
 
     fn own_thread(&self, call: &Call, rule: &Rule, arg: u8) -> Outcome {
@@ -564,7 +533,7 @@ impl Shared {
             _ => true,
         };
         let wanted = call.args.get(usize::from(arg)).copied().unwrap_or(0) as i32;
-        if names_thread && has_thread(process_of(call.tid), wanted) {
+        if names_thread && !self.is_outside(call, wanted) {
             return Outcome::NATIVE;
         }
         Outcome::Retreat(format!("{} of another process", rule.name))

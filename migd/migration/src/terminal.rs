@@ -20,36 +20,39 @@ pub const IN_BACKGROUND: i64 = -512;
 
 const TIOCGPGRP: u32 = 0x540f;
 const TIOCGSID: u32 = 0x5429;
+const TIOCGDEV: u32 = 0x8004_5432;
 
-/// Makes the request on `file` for the process whose deputy is `deputy`.
-pub fn answer(file: BorrowedFd<'_>, deputy: i32, request: u64, value: u64, bytes: &[u8]) -> Reply {
-    let despite = request & DESPITE_BACKGROUND != 0;
-    match make(file, deputy, request as u32, despite, value, bytes) {
+/// A deputy, with the group and session of the caller if that is another process, or ahead of its deputy.
+pub type Caller = (i32, Option<(i32, i32)>);
+
+/// Makes the request on `file` for a guest.
+pub fn answer(file: BorrowedFd<'_>, caller: Caller, request: u64, value: u64, bytes: &[u8]) -> Reply {
+    match make(file, caller, request, value, bytes) {
         Ok((result, bytes)) => Reply { result, bytes },
-        Err(errno) => Reply { result: -i64::from(errno as i32), bytes: Vec::new() },
+        Err(errno) => Reply::refused(errno),
     }
 }
 
 fn make(
     file: BorrowedFd<'_>,
-    deputy: i32,
-    request: u32,
-    despite_background: bool,
+    caller: Caller,
+    request: u64,
     value: u64,
     bytes: &[u8],
 ) -> Result<(i64, Vec<u8>), Errno> {
-    let place = Place::of(deputy).filter(|place| place.controls(file));
-    match (request, place) {
+    match (request as u32, Place::on(file, caller)) {
         (TIOCGPGRP, Some(place)) => Ok((0, place.foreground.max(0).to_le_bytes().to_vec())),
         (TIOCGSID, Some(place)) => Ok((0, place.session.to_le_bytes().to_vec())),
-        (_, Some(place))
-            if terminal_ioctl::needs_foreground(request) && !despite_background && place.in_background() =>
-        {
-            kill(-place.group, libc::SIGTTOU)?;
+        (number, Some(place)) if terminal_ioctl::needs_foreground(number) && !place.may_change(request) => {
             Ok((IN_BACKGROUND, Vec::new()))
         }
-        _ => terminal_ioctl::call(file, request, value, bytes),
+        (number, _) => terminal_ioctl::call(file, number, value, bytes),
     }
+}
+
+/// Whether a guest may call tcsetpgrp(3) on `file` now. If not, its group has been sent SIGTTOU.
+pub fn may_set_foreground(file: BorrowedFd<'_>, caller: Caller, request: u64) -> Result<bool, Errno> {
+    Ok(Place::on(file, caller).ok_or(Errno::ENOTTY)?.may_change(request))
 }
 
 /// A process' place in its session (`/proc/PID/stat`, proc(5)).
@@ -64,6 +67,27 @@ struct Place {
 impl Place {
     fn of(pid: i32) -> Option<Place> {
         Place::parse(&fs::read(format!("/proc/{pid}/stat")).ok()?)
+    }
+
+    /// The place of a caller whose controlling terminal is `file`.
+    fn on(file: BorrowedFd<'_>, (deputy, own): Caller) -> Option<Place> {
+        let place = Place::of(deputy).filter(|place| place.controls(file))?;
+        let (group, session) = own.unwrap_or((place.group, place.session));
+        (session == place.session).then_some(Place { group, ..place })
+    }
+
+    /// Whether the process may change its terminal by this request. If not, its group is sent SIGTTOU.
+    fn may_change(&self, request: u64) -> bool {
+        let may = request & DESPITE_BACKGROUND != 0 || !self.in_background();
+        // The group's number may come from a host, which can say anything. A group that was just made there has no deputy
+        // yet: the guest asks again, and is stopped then.
+        let is_in_session = |pid| {
+            Place::of(pid).is_some_and(|place| (place.group, place.session) == (self.group, self.session))
+        };
+        if !may && self.group > 1 && linux::proc::pids().into_iter().any(is_in_session) {
+            let _ = kill(-self.group, libc::SIGTTOU);
+        }
+        may
     }
 
     fn parse(stat: &[u8]) -> Option<Place> {
@@ -89,6 +113,11 @@ impl Place {
         let (major, minor) = (nix::sys::stat::major(stat.st_rdev), nix::sys::stat::minor(stat.st_rdev));
         // new_encode_dev() (include/linux/kdev_t.h).
         let number = (minor & 0xff) | major << 8 | (minor & !0xff) << 12;
+        // `/dev/tty` tells for which terminal it stands.
+        let behind = || {
+            Some(u32::from_le_bytes(terminal_ioctl::call(file, TIOCGDEV, 0, &[]).ok()?.1.try_into().ok()?))
+        };
+        let number = if (major, minor) == (5, 0) { behind().map_or(0, u64::from) } else { number };
         let character = stat.st_mode & libc::S_IFMT == libc::S_IFCHR;
         character && self.terminal != 0 && number == self.terminal
     }
@@ -111,10 +140,10 @@ mod tests {
     fn a_foreign_terminal_is_asked_itself() {
         let pty = nix::pty::openpty(None, None).expect("a pty");
         let own = std::process::id() as i32;
-        let reply = answer(pty.slave.as_fd(), own, 0x5413, 0, &[]);
+        let reply = answer(pty.slave.as_fd(), (own, None), 0x5413, 0, &[]);
         assert_eq!((reply.result, reply.bytes.len()), (0, 8));
         // This is not our controlling terminal, so its foreground is not ours to know.
-        let reply = answer(pty.slave.as_fd(), own, TIOCGPGRP.into(), 0, &[]);
+        let reply = answer(pty.slave.as_fd(), (own, None), TIOCGPGRP.into(), 0, &[]);
         assert_eq!(reply.result, -i64::from(libc::ENOTTY));
     }
 }

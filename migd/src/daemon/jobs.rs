@@ -4,6 +4,7 @@
 //! keeps books: its callers hand in what `/proc` says.
 
 pub mod children;
+mod cpu_time;
 mod home_calls;
 mod process;
 
@@ -41,6 +42,9 @@ pub struct Job {
     pub spec: JobSpec,
     /// The owner's user id.
     pub uid: u32,
+    /// The CPU time that it has used on all nodes.
+    #[serde(default)]
+    pub cpu_time: cpu_time::CpuTime,
 }
 
 impl Job {
@@ -86,6 +90,8 @@ pub struct Jobs {
     next: u64,
     /// Processes that had ended at the last look at `/proc`. They may have left children that only the next look shows.
     departed: HashMap<i32, (Process, Job)>,
+    /// CPU time that processes have used away, until the next look at `/proc`.
+    unclaimed: HashMap<i32, migration::cpu_limit::Elsewhere>,
     users: HashMap<u32, String>,
     changed: bool,
     /// The CPU time that earlier runs of commands have needed, and their losses away from home.
@@ -110,7 +116,7 @@ impl Jobs {
         let number = self.next;
         let command = spec.command.join(" ");
         let locked = spec.locked || spec.home;
-        self.jobs.insert(number, Job { number, spec, uid });
+        self.jobs.insert(number, Job { number, spec, uid, cpu_time: Default::default() });
         self.add(home, stat, uid, number, locked, command);
         number
     }
@@ -126,6 +132,7 @@ impl Jobs {
             locked,
             last_freeze_ms: None,
             last_move_ms: None,
+            elsewhere: Default::default(),
         };
         let user = self.user(uid);
         let mut process = Process::new(kept, home, user, stat, command);
@@ -210,6 +217,7 @@ impl Jobs {
                 process.used(stat.cpu_ms, now);
             }
         }
+        self.count_cpu_time(home, stats);
         let used: std::collections::BTreeSet<u64> = self.processes.values().map(|p| p.kept.job).collect();
         self.jobs.retain(|number, _| used.contains(number));
         self.changed |= before != self.processes.len() || !look.is_empty();

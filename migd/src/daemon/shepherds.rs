@@ -519,6 +519,8 @@ fn home_event(daemon: &Arc<Daemon>, pid: i32, event: HomeEvent) {
                 process.wants(if uses > 1.0 { wants.max(uses.ceil()) } else { wants }, now);
             }
         }
+        HomeEvent::Used { cpu_ms } => state.jobs.used_away(pid, cpu_ms),
+        HomeEvent::UsedElsewhere { times } => state.jobs.used_elsewhere(times),
         HomeEvent::Gone { how, detail } => {
             tracing::debug!(pid, ?how, detail, "the shepherd has done its work");
             match how {

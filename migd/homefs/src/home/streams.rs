@@ -164,7 +164,7 @@ fn go_on(call: &Call<'_>, work: impl FnOnce(&mut Call<'_>) -> Answer<()> + Send 
 
 pub(super) fn read(call: &mut Call<'_>, handle: Arc<Handle>, size: usize, nonblock: bool) -> Answer<Done> {
     let size = if size > SPLIT_FROM { size - 1 } else { size };
-    if background(call.shared, &handle, Wants::Input).is_none() {
+    if background(call, &handle, Wants::Input).is_none() {
         match try_read(call, &handle, size) {
             Ok(()) => return Ok(Done::Reply),
             Err(Errno::EAGAIN) if !nonblock => {}
@@ -182,7 +182,7 @@ pub(super) fn write(
 ) -> Answer<Done> {
     let total = body.bytes().len();
     let mut written = 0;
-    if background(call.shared, &handle, Wants::Output).is_none() {
+    if background(call, &handle, Wants::Output).is_none() {
         match try_write(call.shared, &handle, body.bytes()) {
             Ok(n) => written = n,
             Err(Errno::EAGAIN) if !nonblock => {}
@@ -236,10 +236,9 @@ fn patiently(
         if call.wait.as_ref().is_some_and(|w| w.is_cancelled()) {
             return Err(Errno::EINTR);
         }
-        if let Some(group) = background(call.shared, handle, wants) {
+        if let Some(group) = background(call, handle, wants) {
             if !told {
-                terminal::refuse(group, wants);
-                told = true;
+                told = terminal::refuse(&call.shared.identity.family(), group, wants);
             }
             let own = PollFlags::empty();
             let _ = call.thread.wait_for(&call.shared.descriptors, own, Some(FOREGROUND_EVERY));
@@ -267,10 +266,11 @@ fn patiently(
     }
 }
 
-/// The deputy's group, if it is in the background of this terminal.
-fn background(shared: &Shared, handle: &Handle, wants: Wants) -> Option<i32> {
+/// The caller's group, if it is in the background of this terminal.
+fn background(call: &Call<'_>, handle: &Handle, wants: Wants) -> Option<i32> {
     let device = handle.stream()?.terminal?;
-    terminal::background_group(&shared.identity.family(), device, handle.file.as_fd(), wants)
+    let group = call.header.pid.checked_sub(InHeader::OF_GROUP).map(|group| group as i32);
+    terminal::background_group((&call.shared.identity.family(), group), device, handle.file.as_fd(), wants)
 }
 
 /// A way to do a call on a stream without waiting.

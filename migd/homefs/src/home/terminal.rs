@@ -20,10 +20,10 @@ pub enum Wants {
 }
 
 /// The process group of the deputies (the first one's, of several), if they are in the background of the terminal
-/// `device` and may therefore not do what they want. The terminal must be their controlling terminal. A request does
-/// not say which deputy it is made for, so one in the foreground is enough.
+/// `device` and may therefore not do what they want. The terminal must be their controlling terminal. Unless the
+/// request names the caller's group, one deputy in the foreground is enough.
 pub fn background_group(
-    deputies: &[i32],
+    (deputies, caller): (&[i32], Option<i32>),
     device: u64,
     terminal: BorrowedFd<'_>,
     wants: Wants,
@@ -34,8 +34,15 @@ pub fn background_group(
             return None;
         }
     }
+    let places: Vec<Place> = deputies.iter().filter_map(|&deputy| Place::of(deputy)).collect();
+    if let Some(group) = caller {
+        let foreground = places.iter().find(|place| place.terminal == device)?.foreground;
+        // A group in another session is not held up. One without a deputy waits until it has one.
+        let is_elsewhere = places.iter().any(|place| place.group == group && place.terminal != device);
+        return (foreground > 0 && foreground != group && !is_elsewhere).then_some(group);
+    }
     let mut groups = Vec::new();
-    for place in deputies.iter().filter_map(|&deputy| Place::of(deputy)) {
+    for place in places {
         if place.terminal == device && place.foreground > 0 {
             if place.foreground == place.group {
                 return None;
@@ -46,8 +53,14 @@ pub fn background_group(
     groups.first().copied()
 }
 
-/// Tells the group that it is in the background.
-pub fn refuse(group: i32, wants: Wants) {
+/// Tells the group that it is in the background. `false`: none of the deputies is in it yet.
+pub fn refuse(deputies: &[i32], group: i32, wants: Wants) -> bool {
+    // The number may come from a host, which can say anything.
+    if group <= 1
+        || !deputies.iter().filter_map(|&deputy| Place::of(deputy)).any(|place| place.group == group)
+    {
+        return false;
+    }
     let signal = match wants {
         Wants::Input => Signal::SIGTTIN,
         Wants::Output => Signal::SIGTTOU,
@@ -55,6 +68,7 @@ pub fn refuse(group: i32, wants: Wants) {
     if let Err(errno) = kill(Pid::from_raw(-group), signal) {
         tracing::debug!(%errno, group, "the background group could not be signalled");
     }
+    true
 }
 
 /// Device number of the deputy's controlling terminal, as in [`super::handles::Stream::terminal`].

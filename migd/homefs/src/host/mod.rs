@@ -77,6 +77,11 @@ pub trait HostHooks: Send + Sync {
         reply.interrupted();
     }
 
+    /// The process group at home of a thread that reads or writes a stream. `None`: that of the deputies.
+    fn group_at_home(&self, _tid: i32) -> Option<i32> {
+        None
+    }
+
     /// Whether guests run, so that answers of home's may be used again. While they are built, home leads their tasks to
     /// places that may have no name.
     fn may_remember(&self) -> bool {

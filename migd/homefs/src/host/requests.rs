@@ -275,6 +275,9 @@ impl HostView {
         let made = if header.opcode == op::LOOKUP { Vec::new() } else { request.names.clone() };
         table.requests.insert(header.unique, request);
         drop(table);
+        let group = (may_wait && opcode != op::OPEN).then(|| self.hooks.group_at_home(tid)).flatten();
+        let of_group = |group: i32| InHeader { pid: InHeader::OF_GROUP | group as u32, ..*header }.to_bytes();
+        let question = question.or_else(|| group.map(|group| [&of_group(group)[..], body].concat()));
         for (folder, name) in &made {
             self.listings.makes(*folder, name);
             self.removals.renamed(*folder, name);

@@ -61,7 +61,8 @@ impl Home {
             }
         }
         deputy::set_cloexec(tracee, &stay)?;
-        let locks = Locks::of(tracee.pid(), &(&carried.locked & &keep));
+        let mut locks = Locks::of(tracee.pid(), &(&carried.locked & &keep));
+        locks.keep_those_of(tracee, &image.files)?;
         let (locked, others): (Vec<_>, Vec<_>) =
             table.into_iter().partition(|(_, file, _)| locks.are_on(*file));
         deputy::install_fds(tracee, &keep, &others)?;

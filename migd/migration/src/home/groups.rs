@@ -10,6 +10,7 @@ use crate::messages::session::ToHost;
 use crate::preflight::{parent, process_group};
 use checkpoint::deputy::{Deputy, SigInfo, Witness, is_pending, signal_number};
 use checkpoint::tracee::TraceeError;
+use linux::proc::status::Stat;
 use linux::ptrace::SIGINFO_LEN;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -141,15 +142,20 @@ impl Witnesses {
         }
     }
 
-    /// Gives each group of the deputies a witness, and no other group.
-    fn complete(&mut self, away: &mut Away) {
+    /// Gives each group of the deputies a witness, and ends those that are not needed.
+    pub fn complete(&mut self, away: &mut Away) {
         let pids = away.pids();
         if self.looked_at == pids || self.failed.is_some_and(|failed| failed.elapsed() < TRY_AGAIN) {
             return;
         }
         let groups: Vec<(i32, i32)> =
             pids.iter().filter_map(|&pid| Some((pid, process_group(pid)?))).collect();
-        self.keep_only(&groups.iter().map(|&(_, group)| group).collect());
+        // The foreground group of a pipeline must outlast its leader, as the next program may still have to join it.
+        const FOREGROUND: usize = 8;
+        let foreground = pids.first().and_then(|&pid| Stat::read(pid).ok()?.number(FOREGROUND));
+        self.keep_only(
+            &groups.iter().map(|&(_, group)| group).chain(foreground.map(|group| group as i32)).collect(),
+        );
         for &(pid, group) in &groups {
             // A stopped deputy would run when it is parked again.
             let is_able = away.member(pid).is_some_and(|member| !member.deputy.is_stopped());

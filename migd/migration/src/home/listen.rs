@@ -116,8 +116,14 @@ impl Home {
                     }
                     return Some(Heard::failed(HomeEvent::SourceLost, error));
                 }
+                // The host has told its guest to ask again. No guest waits for question 0.
+                Event::Message(_, ToHome::Ask { id: 1.., question, .. })
+                    if parties.are_frozen && question.needs_deputy() => {}
                 Event::Message(from, ToHome::Ask { pid, id, question }) => {
                     self.answer(from, pid, id, question)
+                }
+                Event::Message(_, ToHome::Used { cpu_ms }) => {
+                    self.control.send(&crate::messages::control::HomeEvent::Used { cpu_ms });
                 }
                 event if parties.are_frozen || matches!(event, Event::Order(_)) => {
                     self.put_off.push_back(event)

@@ -39,6 +39,21 @@ pub(super) fn later() -> Reply {
 }
 
 impl Away {
+    /// Ends the locks that a deputy has taken through these descriptors, which lead to one file.
+    pub(super) fn unlock(&mut self, owner: i32, fds: &[i32]) -> Result<Reply, Errno> {
+        let member = self.member(owner).ok_or(Errno::ESRCH)?;
+        // A descriptor that the deputy has closed has taken the locks along.
+        for &fd in fds.iter().filter(|fd| member.carried.locked.contains(fd)) {
+            let done = member.deputy.unlock(fd);
+            let done =
+                done.inspect_err(|error| tracing::warn!(%error, owner, "a deputy could not end its locks"));
+            if !done.map_err(|_| Errno::ENOLCK)? {
+                return Ok(later());
+            }
+        }
+        Ok(Reply::number(0))
+    }
+
     /// Has a deputy set, clear or look for a lock of its own. The file is given by the guest's descriptor, its handle, and
     /// home's own descriptor.
     ///
@@ -85,20 +100,28 @@ impl Away {
             self.members[at].carried.locked.remove(&fd);
         }
         let member = &mut self.members[at];
-        if member.carried.locked.insert(fd) {
-            // The guest may have closed these long ago. Closing them at the home-coming would end the lock.
+        if member.deputy.is_stopped() {
+            return later();
+        }
+        let is_new = member.carried.locked.insert(fd);
+        if (is_new || member.carried.locked.len() > 1) && !member.deputy.has_locks(fd, &member.carried.locked)
+        {
+            // The guest may have closed these long ago, and a child's copy keeps them open. To close them later would end
+            // the new lock.
             let others = member.deputy.others_of_file(fd);
-            if !others.iter().any(|other| member.carried.locked.contains(other))
-                && member.deputy.close_fds(&others).is_ok()
-            {
+            if member.deputy.close_fds(&others).is_ok() {
                 member.carried.fds.retain(|fd, _| !others.contains(fd));
+                member.carried.locked.retain(|fd| !others.contains(fd));
             }
         }
         match member.deputy.lock(fd, command, &mut range) {
             Ok(Some(result)) if result >= 0 && command == libc::F_GETLK => {
                 Reply { result, bytes: range.to_vec() }
             }
-            Ok(Some(result)) => Reply { result, bytes: Vec::new() },
+            // The host learns whether there are locks left to be watched.
+            Ok(Some(result)) => {
+                Reply { result, bytes: vec![member.deputy.has_locks(fd, &member.carried.locked).into()] }
+            }
             Ok(None) => later(),
             Err(error) => {
                 tracing::warn!(%error, owner, "a deputy could not lock a file");

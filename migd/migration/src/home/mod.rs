@@ -12,6 +12,7 @@ mod carry;
 mod deputies;
 mod descriptors;
 mod directories;
+mod errands;
 mod groups;
 mod limit;
 mod listen;

@@ -215,6 +215,7 @@ impl Phases for Homewards {
         }
         preflight::await_clock(self.seen_ns, || preflight::clocks_of_ns(home.args.pid).0);
         home.stand_down();
+        self.keep_cpu_times(home);
         // A file that a process closes must be closed: a program that was just written could not be run otherwise.
         home.view.iter().for_each(|view| view.release_but(home.terminal));
         // Children are released first, so that a parent that waits for one finds it at work.

@@ -28,8 +28,8 @@ impl Home {
         let file = |handle| view.handle_file(handle).ok_or(Errno::EBADF);
         Ok(match question {
             Question::Identity(question) => Reply::number(identity(pid, question)?),
-            Question::Terminal { handle, request, value, bytes } => {
-                terminal::answer(file(handle)?.as_fd(), pid, request, value, &bytes)
+            Question::Terminal { handle, request, value, bytes, caller } => {
+                terminal::answer(file(handle)?.as_fd(), (pid, caller), request, value, &bytes)
             }
             Question::FileSystem(place) => {
                 Reply { result: 0, bytes: linux::file_system::describe(file(place)?.as_fd())?.to_vec() }
@@ -55,7 +55,13 @@ impl Home {
                     _ => return Err(Errno::EBADF),
                 }
             }
+            Question::Unlock { owner, fds } => match &mut self.place {
+                Place::Away(away) => away.unlock(owner, &fds)?,
+                Place::Home | Place::Gone => return Err(Errno::ESRCH),
+            },
             Question::Lock { handle, request } => locks::answer(file(handle)?.as_fd(), &request),
+            Question::Errand { owner, errand } => self.run_errand(pid, owner, &errand)?,
+            Question::HasStrangers(group) => Reply::number(self.has_strangers(group)),
             Question::MayMap(handle) => Reply::number(self.may_map(handle)),
             Question::PipeSize { handle, wanted, person } => {
                 let file = file(handle)?;

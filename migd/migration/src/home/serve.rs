@@ -1,7 +1,9 @@
 //! Serves a running guest: its questions, its reports, and the deputy's signals.
 
+use super::move_home::Homewards;
 use super::peer::Host;
 use super::{Event, Home, Member, Place, notice};
+use crate::cpu_limit::Elsewhere;
 use crate::messages::control::{Fate, HomeEvent, HomeOrder};
 use crate::messages::session::{ToHome, ToHost};
 use crate::messages::settings::Setting;
@@ -9,6 +11,7 @@ use crate::sandbox::HouseEvent;
 use api::move_options::Manner;
 use checkpoint::deputy::{Deputy, End, SigInfo, signal_number};
 use checkpoint::image::ProcessImage;
+use checkpoint::tracee::cpu_usage;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -74,6 +77,7 @@ impl Home {
                 }
                 self.witnesses.look_again();
             }
+            ToHome::Used { cpu_ms } => _ = self.control.send(&HomeEvent::Used { cpu_ms }),
             ToHome::Born { kins } => self.born(&kins),
             ToHome::Pulled { figures } => self.pulled = Some(figures),
             ToHome::Move(step) => tracing::debug!(epoch = step.epoch, "a step of no move under way"),
@@ -163,6 +167,16 @@ impl Home {
     /// Closes the link to a host that has nothing of ours any more.
     pub(super) fn retire(&self, host: Host) {
         host.link.close();
+    }
+}
+
+impl Homewards {
+    /// Lets the CPU times of the filled deputies go on. The daemon applies `ulimit -t` to them.
+    pub(super) fn keep_cpu_times(&self, home: &Home) {
+        let family = || self.frozen.iter().map(|frozen| (&frozen.tracee, &frozen.image));
+        cpu_usage::go_on(family());
+        let times = family().map(|(_, image)| (image.pid, Elsewhere::of(image.pid, image))).collect();
+        home.control.send(&HomeEvent::UsedElsewhere { times });
     }
 }
 

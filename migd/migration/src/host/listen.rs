@@ -56,7 +56,7 @@ impl Host {
                     // The thread is frozen, so its call has ended already.
                     Event::Interrupted(_, reply) => reply.interrupted(),
                     // A process that needs its deputy asks again.
-                    Event::WantsDeputies => {}
+                    Event::WantsDeputies | Event::Continues => {}
                     Event::Message(ToHost::Kill { pid, signal }) => self.kill(pid, signal),
                     Event::Message(ToHost::HaveDeputies { pids }) => self.new_deputies.extend(pids),
                     Event::Message(_) => {}

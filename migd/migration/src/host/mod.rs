@@ -7,6 +7,7 @@
 //! supervisor has its own. A thread that needs ptrace asks the main one.
 
 mod appearances;
+mod cpu_time;
 mod files;
 mod groups;
 mod handles;
@@ -102,6 +103,8 @@ enum Event {
     Pulled(Result<PulledFigures, String>),
     /// A process that was born here needs a deputy now.
     WantsDeputies,
+    /// A guest is about to send others SIGCONT.
+    Continues,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
@@ -196,6 +199,9 @@ struct Host {
     /// Home cannot be reached any more.
     is_cut: bool,
     last_stat: Instant,
+    /// When a guest last sent SIGCONT.
+    continued: Option<Instant>,
+    cpu_time: cpu_time::CpuTime,
 }
 
 /// The main loop's next step after an event.
@@ -235,6 +241,7 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
         has_mapped: AtomicBool::new(false),
         leaving: AtomicBool::new(false),
         questions: Mutex::default(),
+        own_locks: Arc::default(),
     });
     let stream = std::net::TcpStream::from(connection);
     let sink = Box::new(Sink(Arc::clone(&wiring)));
@@ -281,6 +288,8 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
         why: String::new(),
         is_cut: false,
         last_stat: Instant::now(),
+        continued: None,
+        cpu_time: Default::default(),
     };
     let detail = host.run()?;
     host.control.send(&HostEvent::Gone { detail });
@@ -335,10 +344,15 @@ impl Host {
             if !self.released && self.kept.is_none() && started.elapsed() > STEP_LIMIT {
                 return Ok("home began no move".into());
             }
+            // A deputy that is still stopped would miss the next Ctrl-Z.
+            let is_eager = self.continued.is_some_and(|at| at.elapsed() < Duration::from_millis(200));
+            if is_eager {
+                self.tell_stops();
+            }
             let house = self.house.as_ref().map(|house| house.as_fd());
             let ends = self.guests.iter().filter(|guest| !guest.top).map(|guest| guest.pidfd.as_fd());
             let more: Vec<BorrowedFd<'_>> = house.into_iter().chain(ends).collect();
-            self.inbox.wait(Instant::now() + Duration::from_millis(500), &more)?;
+            self.inbox.wait(Instant::now() + Duration::from_millis(if is_eager { 5 } else { 500 }), &more)?;
         }
     }
 
@@ -375,7 +389,11 @@ impl Host {
             // The guest has come back meanwhile.
             Event::Order(HostOrder::GiveBack) => {}
             Event::Interrupted(tid, reply) => self.repair_interrupted(tid, reply),
-            Event::WantsDeputies => self.tell_natives(true),
+            Event::WantsDeputies => {
+                self.tell_natives(true);
+                self.tell_appearances();
+            }
+            Event::Continues => self.continued = Some(Instant::now()),
             Event::Pulled(pulled) => self.pulled = Some(pulled),
             Event::Lost(why) => return self.home_lost(&why),
         }
@@ -525,6 +543,7 @@ impl Host {
         let guest = self.guests.remove(at);
         *self.told_ms.entry(guest.parent).or_default() += guest.cpu_ms;
         self.tell_natives(true);
+        self.tell_cpu_time();
         self.tell(&ToHome::Event(HouseEvent::Ended { pid: inside, status }));
         self.tell_daemon("running");
     }

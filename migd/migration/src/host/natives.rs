@@ -34,6 +34,10 @@ pub(super) struct Staff {
     /// home's can be made here.
     groups: HashMap<i32, i32>,
     sessions: HashMap<i32, i32>,
+    /// The guests are in several groups, or have been.
+    has_groups: bool,
+    /// PIDs in the house of guests from home that have changed their group or session here.
+    pub regrouped: BTreeSet<i32>,
 }
 
 /// A native of which home has not heard, or for which it has made no deputy yet.
@@ -81,8 +85,16 @@ impl Staff {
             let kin = Found::of(pid)?.kin;
             at_home.get(&kin.pid).map(|&(pgid, sid)| ((kin.pgid, pgid), (kin.sid, sid)))
         };
-        let (groups, sessions) = guests.iter().filter_map(both).unzip();
-        Staff { init, pids, inside, groups, sessions }
+        let (groups, sessions): (HashMap<_, _>, _) = guests.iter().filter_map(both).unzip();
+        Staff {
+            init,
+            pids,
+            inside,
+            has_groups: groups.len() > 1,
+            groups,
+            sessions,
+            regrouped: BTreeSet::new(),
+        }
     }
 }
 
@@ -104,6 +116,38 @@ impl Wiring {
     /// Whether a group of the house stands for one that has another number at home.
     pub fn is_stand_in(&self, group: i32) -> bool {
         lock(&self.staff).groups.get(&group).is_some_and(|&at_home| at_home != group)
+    }
+
+    /// Whether a living guest is in this group of the house.
+    pub fn has_group(&self, group: i32) -> bool {
+        let staff = lock(&self.staff);
+        let guests = tree::descendants(staff.init).into_iter().filter(|pid| !staff.pids.contains(pid));
+        guests.filter(|&pid| tree::lives(pid)).filter_map(Found::of).any(|found| found.kin.pgid == group)
+    }
+
+    /// Notes that a guest, given by its number in the house, changes its group or session.
+    pub fn has_regrouped(&self, inside: i32) {
+        let is_from_home = lock(&self.guests).get(&inside).is_some_and(|(_, is_native)| !is_native);
+        let mut staff = lock(&self.staff);
+        staff.has_groups = true;
+        staff.regrouped.extend(is_from_home.then_some(inside));
+    }
+
+    /// The group and session at home of a thread of this node.
+    pub fn relation_of(&self, tid: i32) -> Option<(i32, i32)> {
+        Found::of(tid).map(|found| self.relation(found.kin.pgid, found.kin.sid))
+    }
+
+    /// The group and session at home of a thread of this node, if the guests are not all in one group.
+    pub fn relation_among_groups(&self, tid: i32) -> Option<(i32, i32)> {
+        let has_groups = lock(&self.staff).has_groups;
+        has_groups.then(|| self.relation_of(tid))?
+    }
+
+    /// The numbers at home of a group and a session of the house.
+    fn relation(&self, pgid: i32, sid: i32) -> (i32, i32) {
+        let staff = lock(&self.staff);
+        (*staff.groups.get(&pgid).unwrap_or(&pgid), *staff.sessions.get(&sid).unwrap_or(&sid))
     }
 
     /// Lets a guest run another program here, and tells home. `false`: not now.
@@ -216,14 +260,8 @@ impl Host {
     /// How a native is related at home. The parent is 0 if it is no guest.
     fn at_home(&self, kin: Kin) -> Kin {
         let is_guest = self.wiring.is_relative(kin.ppid);
-        let (pgid, sid) = self.relation(kin.pgid, kin.sid);
+        let (pgid, sid) = self.wiring.relation(kin.pgid, kin.sid);
         Kin { ppid: if is_guest { kin.ppid } else { 0 }, pgid, sid, ..kin }
-    }
-
-    /// The group and session at home of a native.
-    pub(super) fn relation(&self, pgid: i32, sid: i32) -> (i32, i32) {
-        let staff = lock(&self.wiring.staff);
-        (*staff.groups.get(&pgid).unwrap_or(&pgid), *staff.sessions.get(&sid).unwrap_or(&sid))
     }
 
     /// The figures of each guest, with those of the natives that descend from it. Before them stand its PIDs at home and
@@ -265,7 +303,7 @@ impl Host {
 
     /// The group and session at home of the native `pid`.
     pub(super) fn relation_of(&self, pid: i32) -> (i32, i32) {
-        Found::of(pid).map_or((0, 0), |found| self.relation(found.kin.pgid, found.kin.sid))
+        self.wiring.relation_of(pid).unwrap_or_default()
     }
 
     /// Home has made deputies for these natives: they are known from here on.
@@ -276,8 +314,9 @@ impl Host {
             let Ok(pidfd) = pidfd_open(found.pid) else { continue };
             lock(&self.wiring.guests).insert(found.kin.pid, (found.pid, true));
             let (pid, inside) = (found.pid, found.kin.pid);
-            let stopped = preflight::usage(pid).is_some_and(|usage| usage.state == 'T');
-            let relation = self.relation(found.kin.pgid, found.kin.sid);
+            // A new deputy runs, so home is still to hear of a stop.
+            let stopped = false;
+            let relation = self.wiring.relation(found.kin.pgid, found.kin.sid);
             self.relations.insert(inside, relation);
             let (parent, cpu_ms) = (found.kin.ppid, 0);
             let guest =

@@ -189,6 +189,7 @@ impl Host {
         for built in &mut self.built {
             let (pid, inside) = (built.tracee.pid(), built.inside);
             let hooks = super::serve::hooks(&self.wiring, inside);
+            self.wiring.own_locks.watch(Arc::clone(&hooks));
             let listener = built.listener.take().context("there is no filter to listen to")?;
             let supervisor = Supervisor::start(listener, pid, hooks).context("supervising the guest")?;
             let pidfd = pidfd_open(pid).context("pidfd_open")?;
@@ -213,6 +214,7 @@ impl Host {
                 Err(error) => return Err(error).context("letting the guest run"),
             }
         }
+        self.tell_cpu_time();
         Ok(())
     }
 
@@ -333,6 +335,8 @@ impl Host {
         if vmas.any(|vma| named_and_written(vma).is_some()) {
             house.write_back().context("seeing to mapped files")?;
         }
+        self.wiring.own_locks.bring(family.0.iter().map(Tracee::process).zip(&images));
+        self.cpu_time = super::cpu_time::CpuTime::of(&family.0, &images);
         let tracees = std::mem::take(&mut family.0);
         let built = tracees.into_iter().zip(filled).zip(&images);
         Ok(built
@@ -616,6 +620,7 @@ fn fill(
                 .context("installing the filter")?
         }
     };
+    checkpoint::deputy::copy_locks(rebuild.tracee(), &image.files).context("taking its locks")?;
     rebuild.finish().context("rebuilding its state")?;
     Ok((listener, next))
 }

@@ -203,10 +203,12 @@ impl Host {
     }
 
     fn freeze_and_send(&mut self, epoch: u64) -> Result<SendFigures, MoveError> {
+        self.tell_cpu_time();
         let begun = Instant::now();
         let tree = self.freeze_all().map_err(|error| MoveError::while_("freezing the guest", error));
         let mut tree = tree?;
         let stop_us = begun.elapsed().as_micros() as u64;
+        self.tell_unlocks();
         let frozen: Vec<i32> = tree.tracees().map(|tracee| tracee.process()).collect();
         let is_there = |top: &i32| {
             self.new_deputies.contains(top)
@@ -245,9 +247,10 @@ impl Host {
         Ok(())
     }
 
-    /// Replaces groups and sessions by those at home, the only place where they can change.
+    /// Replaces groups and sessions by those at home.
     fn name_relations(&self, pid: i32, image: &mut ProcessImage) {
         let known = self.guests.iter().any(|guest| guest.inside == image.pid && !guest.born);
+        let known = known && !super::lock(&self.wiring.staff).regrouped.contains(&image.pid);
         let known = self.relations.get(&image.pid).copied().filter(|_| known);
         (image.pgid, image.sid) = known.unwrap_or_else(|| self.relation_of(pid));
         for zombie in &mut image.zombies {

@@ -4,7 +4,7 @@ use super::{Host, Wiring, lock};
 use crate::messages::session::{IdentityQuestion, Question, Reply, ToHome};
 use crate::preflight::Usage;
 use crate::sandbox::HouseEvent;
-use crate::syscalls::{LockRequest, SupervisorHooks};
+use crate::syscalls::{LockRequest, OwnLocks, SupervisorHooks};
 use checkpoint::deputy::{self, SigInfo};
 use checkpoint::tracee::{Tracee, TraceeError, restart};
 use homefs::InterruptReply;
@@ -65,6 +65,15 @@ impl Host {
         }
     }
 
+    /// Has home end the locks that frozen guests have just lost. Their next host would not know of these.
+    pub(super) fn tell_unlocks(&self) {
+        for question in self.wiring.own_locks.unlocks() {
+            // No thread waits for the answer to question 0.
+            let pid = self.guests.first().map_or(0, |guest| guest.inside);
+            self.tell(&ToHome::Ask { pid, id: 0, question });
+        }
+    }
+
     pub(super) fn tell_stat(&mut self) {
         if self.last_stat.elapsed() < STAT_EVERY {
             return;
@@ -73,27 +82,27 @@ impl Host {
         if self.released {
             self.tell_natives(false);
             self.tell_appearances();
+            self.tell_cpu_time();
+            self.cpu_time.enforce_limits();
         }
-        let mut stopped = Vec::new();
-        for (inside, pid, top, usage) in self.usage_of_all() {
-            let stops = crate::preflight::usage(pid).is_some_and(|own| own.state == 'T');
-            stopped.push((inside, stops, top, usage));
-        }
-        for (pid, stops, top, usage) in stopped {
-            let Usage { cpu_ms, rss_bytes, state, runnable, .. } = usage;
+        for (pid, .., Usage { cpu_ms, rss_bytes, state, runnable, .. }) in self.usage_of_all() {
             self.tell(&ToHome::Stat { pid, cpu_ms, rss_bytes, state, runnable });
-            // Only a parent hears that its child stops, and nobody else can ask by which signal.
-            let Some(guest) = self.guests.iter_mut().find(|guest| guest.inside == pid && !top) else {
-                continue;
+        }
+        self.tell_stops();
+    }
+
+    /// Tells home of guests that have stopped or go on, and whose parents are guests. Only a parent hears of that, and
+    /// nobody else can ask by which signal.
+    pub(super) fn tell_stops(&mut self) {
+        for guest in self.guests.iter_mut().filter(|guest| !guest.top) {
+            let (pid, Some(usage)) = (guest.inside, crate::preflight::usage(guest.pid)) else { continue };
+            let event = match std::mem::replace(&mut guest.stopped, usage.state == 'T') {
+                false if guest.stopped => HouseEvent::Stopped { pid, signal: libc::SIGSTOP as u8 },
+                true if !guest.stopped => HouseEvent::Continued { pid },
+                _ => continue,
             };
-            if std::mem::replace(&mut guest.stopped, stops) != stops {
-                match stops {
-                    true => {
-                        self.tell(&ToHome::Event(HouseEvent::Stopped { pid, signal: libc::SIGSTOP as u8 }))
-                    }
-                    false => self.tell(&ToHome::Event(HouseEvent::Continued { pid })),
-                }
-            }
+            // A lost link is reported by the link itself.
+            let _ = self.wiring.tell(&ToHome::Event(event));
         }
     }
 }
@@ -153,12 +162,17 @@ impl SupervisorHooks for Hooks {
         static SERIAL: AtomicU64 = AtomicU64::new(1);
         let id = SERIAL.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = mpsc::channel();
-        lock(&self.wiring.questions).insert(id, sender);
+        let mut questions = lock(&self.wiring.questions);
+        if questions.are_deputies_busy && question.needs_deputy() {
+            return Ok(Reply::refused(nix::errno::Errno::EINTR));
+        }
+        questions.waiting.insert(id, (sender, question.needs_deputy()));
+        drop(questions);
         let asked = self.wiring.tell(&ToHome::Ask { pid: self.asker(), id, question });
         let reply = asked.and_then(|()| {
             receiver.recv_timeout(ANSWER_LIMIT).map_err(|_| io::Error::from(io::ErrorKind::TimedOut))
         });
-        lock(&self.wiring.questions).remove(&id);
+        lock(&self.wiring.questions).waiting.remove(&id);
         reply
     }
 
@@ -166,8 +180,14 @@ impl SupervisorHooks for Hooks {
         self.ask(Question::Identity(question)).map(|reply| reply.result)
     }
 
-    fn terminal(&self, handle: u64, request: u64, value: u64, bytes: &[u8]) -> io::Result<Reply> {
-        self.ask(Question::Terminal { handle, request, value, bytes: bytes.to_vec() })
+    fn terminal(&self, tid: i32, handle: u64, request: u64, value: u64, bytes: &[u8]) -> io::Result<Reply> {
+        self.ask(Question::Terminal {
+            handle,
+            request,
+            value,
+            bytes: bytes.to_vec(),
+            caller: self.place_at_home(tid),
+        })
     }
 
     fn lock(&self, handle: u64, request: &LockRequest) -> io::Result<Reply> {
@@ -176,6 +196,14 @@ impl SupervisorHooks for Hooks {
             view.await_closes();
         }
         self.ask(Question::Lock { handle, request: request.clone() })
+    }
+
+    fn own_locks(&self) -> Option<&Arc<OwnLocks>> {
+        Some(&self.wiring.own_locks)
+    }
+
+    fn is_freezing(&self) -> bool {
+        self.wiring.freezing.load(Ordering::Acquire)
     }
 
     fn has_mapped(&self) {
@@ -192,6 +220,22 @@ impl SupervisorHooks for Hooks {
 
     fn is_stand_in(&self, group: i32) -> bool {
         self.wiring.is_stand_in(group)
+    }
+
+    fn has_group(&self, group: i32) -> bool {
+        self.wiring.has_group(group)
+    }
+
+    fn place_at_home(&self, tid: i32) -> Option<(i32, i32)> {
+        self.wiring.is_native(tid).then(|| self.wiring.relation_of(tid))?
+    }
+
+    fn has_regrouped(&self, pid: i32) {
+        self.wiring.has_regrouped(pid);
+    }
+
+    fn continues_guests(&self) {
+        self.wiring.sender.push(super::Event::Continues);
     }
 
     fn pid_here(&self, pid: i32) -> Option<i32> {

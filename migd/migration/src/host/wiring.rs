@@ -3,10 +3,12 @@
 use super::{Event, lock, natives};
 use crate::inbox::Sender;
 use crate::messages::session::{Reply, Step, StepKind, ToHome, ToHost};
+use crate::syscalls::OwnLocks;
 use crate::transport::link::{Channel, Credits, ImageQueue, Link, LinkSink};
 use crate::transport::page_streams::arrivals::Lanes;
 use checkpoint::image::codec;
 use homefs::{Hold, HostHooks, HostView, InterruptReply, Wire};
+use nix::errno::Errno;
 use std::collections::HashMap;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -35,8 +37,19 @@ pub(super) struct Wiring {
     pub has_mapped: AtomicBool,
     /// Some guests still miss a part of their memory.
     pub lacks_memory: AtomicBool,
-    /// Threads that wait for an answer of home's, by the question's number.
-    pub questions: Mutex<HashMap<u64, mpsc::Sender<Reply>>>,
+    /// Threads that wait for an answer of home's.
+    pub questions: Mutex<Questions>,
+    /// The POSIX locks that deputies hold for the guests.
+    pub own_locks: Arc<OwnLocks>,
+}
+
+/// Questions that home has not answered yet.
+#[derive(Default)]
+pub(super) struct Questions {
+    /// The threads that wait, by the question's number, each with whether a deputy makes a call for it.
+    pub waiting: HashMap<u64, (mpsc::Sender<Reply>, bool)>,
+    /// Home has ordered a freeze, and its deputies make no calls.
+    pub are_deputies_busy: bool,
 }
 
 /// Receives the frames of the link.
@@ -70,7 +83,7 @@ impl LinkSink for Sink {
         self.0.credits.end();
         self.0.lanes.end(None, &why);
         self.0.give_up_files();
-        lock(&self.0.questions).clear();
+        lock(&self.0.questions).waiting.clear();
         self.0.sender.push(Event::Lost(why));
     }
 }
@@ -79,11 +92,14 @@ impl Sink {
     fn control(&mut self, message: ToHost) {
         match message {
             ToHost::Answer { id, reply } => {
-                if let Some(waiter) = lock(&self.0.questions).remove(&id) {
+                if let Some((waiter, _)) = lock(&self.0.questions).waiting.remove(&id) {
                     let _ = waiter.send(reply);
                 }
             }
             message => {
+                if let ToHost::Move(Step { kind, .. }) = &message {
+                    lock(&self.0.questions).follow(kind);
+                }
                 if let ToHost::Move(Step { kind: StepKind::Abort { why }, epoch }) = &message {
                     self.0.queue.end(why);
                     self.0.credits.end();
@@ -92,6 +108,23 @@ impl Sink {
                 }
                 self.0.sender.push(Event::Message(message));
             }
+        }
+    }
+}
+
+impl Questions {
+    /// Follows the steps of a move. Home has answered all that its deputies did before the order to freeze. The threads
+    /// that still wait for a deputy are told to ask again.
+    fn follow(&mut self, step: &StepKind) {
+        match step {
+            StepKind::Freeze { .. } => {
+                self.are_deputies_busy = true;
+                for (_, (waiter, _)) in self.waiting.extract_if(|_, (_, needs_deputy)| *needs_deputy) {
+                    let _ = waiter.send(Reply::refused(Errno::EINTR));
+                }
+            }
+            StepKind::Abort { .. } | StepKind::Commit { .. } => self.are_deputies_busy = false,
+            _ => {}
         }
     }
 }
@@ -137,6 +170,10 @@ impl HostHooks for Wiring {
         } else {
             self.sender.push(Event::Interrupted(tid, reply));
         }
+    }
+
+    fn group_at_home(&self, tid: i32) -> Option<i32> {
+        self.relation_among_groups(tid).map(|(group, _)| group)
     }
 
     fn may_remember(&self) -> bool {

@@ -123,6 +123,16 @@ pub enum HomeEvent {
         #[serde(default)]
         home_bytes: u64,
     },
+    /// The guests have used more CPU time.
+    Used {
+        /// The time since the last such event, ms.
+        cpu_ms: u64,
+    },
+    /// Processes are about to run at home again.
+    UsedElsewhere {
+        /// The CPU time that the kernel here has not counted, by PID.
+        times: Vec<(i32, crate::cpu_limit::Elsewhere)>,
+    },
     /// The process is home for good or has ended; the shepherd exits now.
     Gone {
         /// The fate of the process.

@@ -53,7 +53,11 @@ impl ControlEvent for HomeEvent {
             }
             // Without a daemon, the shepherd orders the way home itself.
             HomeEvent::Retreat { .. } => Keep::Drop,
-            HomeEvent::MoveFailed { .. } | HomeEvent::Gone { .. } => Keep::Queue,
+            // These would crowd the other events out of the backlog.
+            HomeEvent::Used { .. } => Keep::Drop,
+            HomeEvent::MoveFailed { .. } | HomeEvent::UsedElsewhere { .. } | HomeEvent::Gone { .. } => {
+                Keep::Queue
+            }
         }
     }
 }

@@ -172,6 +172,11 @@ pub enum ToHome {
         /// Number of processes that want to run, those included that the guest has started on its host.
         runnable: u32,
     },
+    /// The guests, those that have ended included, have used more CPU time.
+    Used {
+        /// The time since the last such message, ms.
+        cpu_ms: u64,
+    },
 }
 
 /// A step of the move that has this `epoch`.
@@ -292,6 +297,8 @@ pub enum Question {
         value: u64,
         /// The bytes that the argument points to.
         bytes: Vec<u8>,
+        /// Group and session at home of a caller that was born away.
+        caller: Option<(i32, i32)>,
     },
     /// A lock on an open file of home's.
     Lock {
@@ -335,6 +342,34 @@ pub enum Question {
     },
     /// Whether home's CPU has protection keys (pkeys(7)): 1, or 0.
     HasProtectionKeys,
+    /// A process has lost its POSIX locks on a file.
+    Unlock {
+        /// The process' PID at home.
+        owner: i32,
+        /// The descriptors through which it had taken them.
+        fds: Vec<i32>,
+    },
+    /// A call that a deputy is to make.
+    Errand {
+        /// The caller's PID at home.
+        owner: i32,
+        /// The call.
+        errand: crate::syscalls::Errand,
+    },
+    /// Whether this process group has a process that is not of the job: 1, or 0.
+    HasStrangers(i32),
+}
+
+impl Question {
+    /// Whether a deputy makes a call for this. Deputies make none in the freeze of a move.
+    pub fn needs_deputy(&self) -> bool {
+        matches!(
+            self,
+            Question::Lock { request: LockRequest::Own(..), .. }
+                | Question::Unlock { .. }
+                | Question::Errand { .. }
+        )
+    }
 }
 
 /// A question about the identity of a process.

@@ -1,6 +1,6 @@
 //! ioctl(2) requests of a guest. Home answers those for its own files.
 
-use super::{Outcome, SupervisorHooks, errno_of, memory, process_of};
+use super::{Outcome, Shared, SupervisorHooks, errno_of, memory, process_of};
 use crate::terminal::{DESPITE_BACKGROUND, IN_BACKGROUND};
 use homefs;
 use linux::fd::{pidfd_getfd, pidfd_open};
@@ -16,10 +16,10 @@ const TERMINAL: u32 = 0x5400;
 
 /// Decides what becomes of the request. `waits` tells whether the call still waits: only then can memory be
 /// trusted that was read before.
-pub fn request(
+pub(super) fn request(
+    shared: &Shared,
     call: &Call,
     guest: BorrowedFd<'_>,
-    hooks: &dyn SupervisorHooks,
     waits: impl Fn() -> bool,
 ) -> Outcome {
     let request = call.args[1] as u32;
@@ -36,8 +36,12 @@ pub fn request(
     match (request & 0xff00 == TERMINAL, is_stream(&file)) {
         // For a plain file, the kernel answers what there is to answer (FIONREAD), and otherwise ENOTTY.
         (true, false) => Outcome::NATIVE,
+        (true, true) if u64::from(request) == libc::TIOCSPGRP => {
+            let despite = if unmoved_by_ttou(call.tid) { DESPITE_BACKGROUND } else { 0 };
+            shared.set_foreground(call, handle, libc::TIOCSPGRP | despite)
+        }
         (true, true) => match argument(request) {
-            Some(argument) => ask(call, handle, argument, hooks, waits),
+            Some(argument) => ask(call, handle, argument, &*shared.hooks, waits),
             None => Outcome::Retreat(format!("the terminal request {request:#x}")),
         },
         (false, _) => Outcome::Retreat(format!("the file request {request:#x}")),
@@ -89,7 +93,9 @@ fn ask(
     if needs_foreground(request as u32) && unmoved_by_ttou(call.tid) {
         request |= DESPITE_BACKGROUND;
     }
-    let Ok(reply) = hooks.terminal(handle, request, call.args[2], &bytes) else { return Outcome::Again };
+    let Ok(reply) = hooks.terminal(call.tid, handle, request, call.args[2], &bytes) else {
+        return Outcome::Again;
+    };
     if reply.result == IN_BACKGROUND {
         return Outcome::Again;
     }

@@ -1,17 +1,20 @@
 //! Locks on home's files. Those that belong to an open file (flock(2), `F_OFD_*` of fcntl(2)) are held by home, which has
-//! the file open. Those that belong to a process (`F_SETLK`) are held by its deputy.
+//! the file open. Those that belong to a process (`F_SETLK`) are held by its deputy ([`super::own_locks`]).
 //!
 //! Home never waits for a lock, as it has other guests to answer. It is asked again and again for a guest that waits.
 
 use super::descriptors;
-use super::{Outcome, SupervisorHooks, errno_of, memory, process_of};
+use super::own_locks::{Holder, info_of};
+use super::{Outcome, Shared, errno_of, memory, process_of};
+use crate::messages::session::Reply;
 use linux::file_lock::RANGE_BYTES;
 use linux::proc::status::Status;
-use linux::seccomp::{Answer, Call};
+use linux::seccomp::{self, Answer, Call};
 use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
-use std::os::fd::BorrowedFd;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -48,6 +51,7 @@ fn requested(call: &Call) -> Option<Result<(LockRequest, bool), Errno>> {
     if memory::read(call.tid, call.args[2], &mut bytes).is_err() {
         return Some(Err(Errno::EFAULT));
     }
+    count_from_start(call, &mut bytes);
     if is_own {
         let owner = Status::read(process_of(call.tid)).ok().and_then(|status| status.inner_id());
         let Some(owner) = owner else { return Some(Err(Errno::ENOLCK)) };
@@ -60,20 +64,49 @@ fn requested(call: &Call) -> Option<Result<(LockRequest, bool), Errno>> {
     Some(Ok((LockRequest::Range(command, bytes), waits)))
 }
 
-/// Decides what becomes of the call. `is_waiting` tells whether it still waits. `askers` counts this thread while it asks,
-/// and not while it waits: otherwise many that wait would keep the holder of the lock from asking for anything.
-pub fn lock(
-    call: &Call,
-    name: &str,
-    guest: BorrowedFd<'_>,
-    hooks: &dyn SupervisorHooks,
-    is_waiting: impl Fn() -> bool,
-    askers: &AtomicUsize,
-) -> Outcome {
+/// Makes a range that counts from the file's position, as those of lockf(3) do, count from its start. The position of
+/// most files is known only here.
+fn count_from_start(call: &Call, range: &mut [u8]) {
+    // struct flock: l_type, l_whence, padding, l_start.
+    let start = i64::from_le_bytes(range[8..16].try_into().expect("eight bytes"));
+    if range[2..4] == (libc::SEEK_CUR as i16).to_le_bytes()
+        && let Some(position) =
+            info_of(call.tid, call.args[0] as i32).map(|info| info.pos).filter(|&at| at > 0)
+        && let Some(start) = start.checked_add_unsigned(position)
+    {
+        range[2..4].copy_from_slice(&(libc::SEEK_SET as i16).to_le_bytes());
+        range[8..16].copy_from_slice(&start.to_le_bytes());
+    }
+}
+
+/// Asks home once. `Ok(None)`: the call waits no more.
+fn ask(shared: &Shared, call: &Call, handle: u64, request: &LockRequest) -> std::io::Result<Option<Reply>> {
+    let hooks = &shared.hooks;
+    let (Some(locks), &LockRequest::Own(owner, fd, command, _)) = (hooks.own_locks(), request) else {
+        return hooks.lock(handle, request).map(Some);
+    };
+    let pid = process_of(call.tid);
+    let Some(turn) = locks.turn(call.tid, pid, &**hooks) else {
+        return Ok(Some(Reply::refused(Errno::EINTR)));
+    };
+    let Some(pinned) = shared.pin(call) else { return Ok(None) };
+    let file = info_of(pid, fd).and_then(|info| info.number("ino", 10));
+    let reply = hooks.lock(handle, request)?;
+    let (libc::F_SETLK, 0, Some(file)) = (command, reply.result, file) else { return Ok(Some(reply)) };
+    let holder = Holder { owner, pid, file, fds: [fd].into() };
+    turn.granted(call.tid, holder, reply.bytes == [1], || pinned.answer(Answer::Continue));
+    locks.watch(Arc::clone(hooks));
+    Ok(None)
+}
+
+/// Decides what becomes of the call. This thread counts as an asker while it asks, and not while it waits: otherwise many
+/// that wait would keep the holder of the lock from asking for anything.
+pub(super) fn lock(shared: &Shared, call: &Call, name: &str, guest: BorrowedFd<'_>) -> Outcome {
+    let Shared { hooks, listener, askers, .. } = shared;
     let (request, waits) = match requested(call) {
         Some(Ok(requested)) => requested,
         Some(Err(errno)) => return Outcome::Answer(Answer::Error(errno)),
-        None => return descriptors::control(call, name, guest, hooks),
+        None => return descriptors::control(call, name, guest, &**hooks),
     };
     let handle = match descriptors::handle_of(guest, call.args[0]) {
         Ok(handle) => handle,
@@ -81,12 +114,18 @@ pub fn lock(
     };
     let (begun, mut pause) = (Instant::now(), FIRST_PAUSE);
     loop {
-        if !is_waiting() {
+        if !seccomp::is_waiting(listener.as_fd(), call.id) {
             return Outcome::Nothing;
         }
-        let Ok(reply) = hooks.lock(handle, &request) else { return Outcome::Again };
+        let reply = match ask(shared, call, handle, &request) {
+            Ok(Some(reply)) => reply,
+            Ok(None) => return Outcome::Answered,
+            Err(_) => return Outcome::Again,
+        };
         if reply.result >= 0 {
-            if !reply.bytes.is_empty() && memory::write(call.tid, call.args[2], &reply.bytes).is_err() {
+            if reply.bytes.len() == RANGE_BYTES
+                && memory::write(call.tid, call.args[2], &reply.bytes).is_err()
+            {
                 return Outcome::Answer(Answer::Error(Errno::EFAULT));
             }
             return Outcome::Answer(Answer::Value(reply.result));
@@ -98,11 +137,11 @@ pub fn lock(
             Errno::ESRCH if is_own && begun.elapsed() < DEPUTY_LIMIT => hooks.wants_deputies(),
             Errno::ESRCH if is_own => return Outcome::Retreat(name.into()),
             // Home moves the guests at this moment, or the deputy is stopped.
-            Errno::EINTR if is_own => {}
+            Errno::EINTR => {}
             Errno::EAGAIN | Errno::EACCES if waits => {}
             _ => return Outcome::Answer(Answer::Error(errno)),
         }
-        if has_signal(call.tid) {
+        if waits && has_signal(call.tid) {
             return Outcome::Answer(Answer::Interrupted);
         }
         askers.fetch_sub(1, Ordering::AcqRel);

@@ -76,7 +76,7 @@ pub enum What {
     /// execve(2), or execveat(2): see [`super::program`].
     Exec,
     /// Native for a process that was born here, if this argument is 0 or names the process itself, and if it names (in
-    /// setpgid(2)) a child that was born here; else [`What::Retreat`].
+    /// setpgid(2)) a child that was born here. A process from home changes itself together with its deputy.
     Own(u8),
     /// Like [`What::Own`], without an argument that names a process.
     OwnSelf,
@@ -88,11 +88,11 @@ pub enum What {
     Session,
     /// clone3(2): native for a thread, else like [`What::Fork`].
     Clone3,
-    /// Native if the argument is one of the guest's threads (and, for [`When::UnlessOwnProcess`], names
-    /// a thread at all), else [`What::Retreat`].
+    /// Native if the argument is a thread of the job (and, for [`When::UnlessOwnProcess`], names a thread at all).
+    /// Priorities of others are [`super::errands`]; the rest is [`What::Retreat`].
     OwnThread(u8),
     /// Native if the first argument is a process of the same subtree, or a group that was made here, else
-    /// [`What::Retreat`].
+    /// see [`super::errands`].
     Relative,
     /// A request of a file: see [`super::device`].
     Ioctl,
@@ -306,7 +306,7 @@ pub const RULES: &[Rule] = rules! {
     "setpriority" libc::SYS_setpriority, Always, Settings;
     "sched_setparam" libc::SYS_sched_setparam, Always, Retreat;
     "sched_getparam" libc::SYS_sched_getparam, UnlessSelfOrZero(0), OwnThread(0);
-    "sched_setscheduler" libc::SYS_sched_setscheduler, Always, Retreat;
+    "sched_setscheduler" libc::SYS_sched_setscheduler, Always, Settings;
     "sched_getscheduler" libc::SYS_sched_getscheduler, UnlessSelfOrZero(0), OwnThread(0);
     "sched_rr_get_interval" libc::SYS_sched_rr_get_interval, UnlessSelfOrZero(0), OwnThread(0);
     "vhangup" libc::SYS_vhangup, Always, Retreat;

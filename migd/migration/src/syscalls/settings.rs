@@ -1,4 +1,4 @@
-//! Limits and priorities that a process sets for itself. It has them here from then on, and brings them home
+//! Limits and priorities that a process sets for itself or for a relative. A guest has them here from then on, and brings them home
 //! (`home/move_home.rs`).
 
 use super::{memory, process_of};
@@ -11,16 +11,41 @@ const IOPRIO_WHO_PROCESS: u64 = 1;
 const IOPRIO_CLASS_RT: u64 = 1;
 const IOPRIO_CLASS_SHIFT: u64 = 13;
 
+/// The one process or thread whose priority a call sets or asks for; 0: the caller.
+pub fn priority_of(call: &Call) -> Option<i32> {
+    let is_of_one = match call.nr {
+        libc::SYS_getpriority | libc::SYS_setpriority => call.args[0] as u32 == libc::PRIO_PROCESS,
+        libc::SYS_ioprio_get | libc::SYS_ioprio_set => call.args[0] == IOPRIO_WHO_PROCESS,
+        _ => false,
+    };
+    is_of_one.then_some(call.args[1] as i32)
+}
+
+/// The one process or thread of which a call sets something; 0: the caller.
+fn target_of(call: &Call) -> Option<i32> {
+    match call.nr {
+        libc::SYS_setrlimit => Some(0),
+        libc::SYS_prlimit64 | libc::SYS_sched_setscheduler => Some(call.args[0] as i32),
+        _ => priority_of(call),
+    }
+}
+
+/// Whether a guest may have the setting. Real time would put it before the host's own work.
+pub fn may_be_native(call: &Call) -> bool {
+    let policy = call.args[1] as i32 & !libc::SCHED_RESET_ON_FORK;
+    call.nr != libc::SYS_sched_setscheduler
+        || [libc::SCHED_OTHER, libc::SCHED_BATCH, libc::SCHED_IDLE].contains(&policy)
+}
+
 /// Whether a call sets something of the calling process itself.
 pub fn is_own(call: &Call) -> bool {
-    let who = match call.nr {
-        libc::SYS_setrlimit => return true,
-        libc::SYS_prlimit64 => call.args[0],
-        libc::SYS_setpriority if call.args[0] as u32 == libc::PRIO_PROCESS => call.args[1],
-        libc::SYS_ioprio_set if call.args[0] == IOPRIO_WHO_PROCESS => call.args[1],
-        _ => return false,
-    } as i32;
-    who == 0 || Status::read(process_of(call.tid)).ok().and_then(|status| status.inner_id()) == Some(who)
+    let own = || Status::read(process_of(call.tid)).ok().and_then(|status| status.inner_id());
+    target_of(call).is_some_and(|who| who == 0 || own() == Some(who))
+}
+
+/// Whether an ordinary user sets something of another guest, which the kernel here judges as home's would.
+pub fn is_for_relative(call: &Call, is_relative: impl Fn(i32) -> bool) -> bool {
+    target_of(call).is_some_and(is_relative) && super::person_of(call.tid).0 != 0
 }
 
 /// Whether the kernel here allows just what home would allow. A guest has few of the superuser's rights: it can only lower
@@ -48,6 +73,7 @@ pub fn is_allowed_alike(call: &Call) -> bool {
             let nice = Stat::read(call.tid).ok().and_then(|stat| stat.field(NICE)?.parse::<i64>().ok());
             nice.is_some_and(|nice| i64::from(call.args[2] as i32) >= nice)
         }
+        libc::SYS_sched_setscheduler => true,
         _ => call.args[2] >> IOPRIO_CLASS_SHIFT != IOPRIO_CLASS_RT,
     }
 }

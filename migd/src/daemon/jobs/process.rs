@@ -33,6 +33,9 @@ pub struct Kept {
     /// Cost of the last move, ms: the freeze, and the CPU time of copying.
     #[serde(default)]
     pub last_move_ms: Option<f64>,
+    /// CPU time that the process has used away, for `ulimit -t`.
+    #[serde(default)]
+    pub elsewhere: migration::cpu_limit::Elsewhere,
 }
 
 /// The time that a move has taken, ms.

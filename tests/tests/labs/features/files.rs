@@ -2,7 +2,7 @@
 
 use super::{
     AIO, CHANGED_FILES, DUMPED_AIO, Feature, GONE_PROGRAMS, GUEST_VIEW, IN_SUBMISSION, INVENTORY, Instead,
-    JOBS, LOCKS, MAPPINGS, MOVED_TREES, NAMELESS, NATIVES, OBJECTS, OPEN_FILES, PROGRAMS, Refused, Same,
+    JOBS, LOCKS, MAPPINGS, MOVED_TREES, NAMELESS, OBJECTS, OPEN_FILES, POSIX_LOCKS, PROGRAMS, Refused, Same,
     TREES, VICTIMS, WALKERS, WATCHING, Yes,
 };
 
@@ -82,8 +82,8 @@ pub const FEATURES: &[Feature] = &[
     (
         "POSIX locks",
         Yes(OPEN_FILES, "locks_and_leases"),
-        Yes(NATIVES, "files_are_locked_at_home"),
-        "with migrate they end with the descriptor that has taken them, not with another one of the same file",
+        Yes(POSIX_LOCKS, "a_lock_ends_with_any_descriptor_of_its_process_and_with_no_other"),
+        "with migrate, others see the end of a lock up to 20 ms after the close",
     ),
     (
         "leases",

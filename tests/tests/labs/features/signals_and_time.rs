@@ -1,6 +1,8 @@
 //! Rows of the feature table about signals and time.
 
-use super::{CLOCKS, Feature, GROUP_SIGNALS, GUEST_VIEW, Instead, JOBS, Refused, Same, VICTIMS, WAITS, Yes};
+use super::{
+    CLOCKS, CPU_TIME, Feature, GROUP_SIGNALS, GUEST_VIEW, Instead, JOBS, Refused, Same, VICTIMS, WAITS, Yes,
+};
 
 pub const FEATURES: &[Feature] = &[
     (
@@ -75,6 +77,18 @@ pub const FEATURES: &[Feature] = &[
         "clocks of CPU time (clock, clock_gettime)",
         Yes(CLOCKS, "clocks_of_cpu_time_go_on"),
         Yes(GUEST_VIEW, "cpu_time_never_goes_back"),
-        "of up to 24 threads; times, getrusage and what the parent is told begin anew",
+        "of up to 24 threads",
+    ),
+    (
+        "times, getrusage, a shell's time",
+        Instead("begin anew"),
+        Yes(CPU_TIME, "a_shells_time_and_the_daemon_have_the_time_of_all_nodes"),
+        "in programs that are linked dynamically with glibc; wait4 and /proc/PID/stat tell the present node's part",
+    ),
+    (
+        "ulimit -t",
+        Instead("counts anew"),
+        Yes(CPU_TIME, "ulimit_counts_the_time_of_all_nodes_away_and_at_home"),
+        "up to a second late",
     ),
 ];

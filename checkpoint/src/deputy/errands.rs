@@ -1,0 +1,55 @@
+//! Calls that a deputy makes for its guest. Each returns the call's result, or `None` if the deputy is stopped: a stopped
+//! process makes no calls.
+
+use super::{Deputy, SigInfo};
+use crate::tracee::{TraceeError, stub};
+
+impl Deputy {
+    /// Makes a call whose arguments are plain numbers.
+    pub fn call(&mut self, nr: libc::c_long, [a, b, c]: [u64; 3]) -> Result<Option<i64>, TraceeError> {
+        self.unparked(&[], |deputy, _| deputy.inject(nr, [a, b, c, 0, 0, 0]))
+    }
+
+    /// Sends a signal with a siginfo (rt_sigqueueinfo(2)).
+    pub fn queue_signal(
+        &mut self,
+        pid: i32,
+        signal: i32,
+        info: &SigInfo,
+    ) -> Result<Option<i64>, TraceeError> {
+        self.unparked(info, |deputy, at| {
+            deputy.inject(libc::SYS_rt_sigqueueinfo, [pid as u64, signal as u64, at, 0, 0, 0])
+        })
+    }
+
+    /// Gives the deputy's controlling terminal to a group (tcsetpgrp(3)). The kernel allows that in the background too, as
+    /// the deputy blocks SIGTTOU.
+    pub fn set_foreground(&mut self, group: i32) -> Result<Option<i64>, TraceeError> {
+        self.unparked(&[&group.to_le_bytes()[..], b"/dev/tty\0"].concat(), |deputy, at| {
+            let flags = (libc::O_RDONLY | libc::O_NONBLOCK | libc::O_CLOEXEC) as u64;
+            let terminal = deputy.inject(libc::SYS_open, [at + 4, flags, 0, 0, 0, 0])?;
+            let Ok(fd) = u64::try_from(terminal) else { return Ok(terminal) };
+            let result = deputy.inject(libc::SYS_ioctl, [fd, libc::TIOCSPGRP, at, 0, 0, 0])?;
+            deputy.inject(libc::SYS_close, [fd, 0, 0, 0, 0, 0]).map(|_| result)
+        })
+    }
+
+    /// Takes the leader out of its park loop for `calls`, which get the address of a copy of `bytes`.
+    fn unparked(
+        &mut self,
+        bytes: &[u8],
+        calls: impl FnOnce(&mut Deputy, u64) -> Result<i64, TraceeError>,
+    ) -> Result<Option<i64>, TraceeError> {
+        // The interruption would hide a stop that has not been reported yet.
+        self.gather()?;
+        if self.stopped {
+            return Ok(None);
+        }
+        self.interrupted()?;
+        self.write(stub::SCRATCH, bytes)?;
+        let result = calls(self, self.stub + stub::SCRATCH)?;
+        self.enter_park_loop()?;
+        self.go(0)?;
+        Ok(Some(result))
+    }
+}

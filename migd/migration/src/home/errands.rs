@@ -1,0 +1,129 @@
+//! Has deputies run the errands of their guests ([`Errand`]).
+
+use super::{Away, Home, Member, Place};
+use crate::messages::session::Reply;
+use crate::preflight::process_group;
+use crate::syscalls::{AT_HOME_ONLY, Errand, NO_DEPUTY};
+use crate::terminal;
+use checkpoint::deputy::{Deputy, births};
+use checkpoint::inspect::tree;
+use checkpoint::tracee::TraceeError;
+use nix::errno::Errno;
+use std::os::fd::AsFd;
+
+/// The calls that a host may have a deputy make. None of them takes an address, or waits.
+const PLAIN: [i64; 8] = [
+    libc::SYS_kill,
+    libc::SYS_tgkill,
+    libc::SYS_getpriority,
+    libc::SYS_setpriority,
+    libc::SYS_ioprio_get,
+    libc::SYS_ioprio_set,
+    libc::SYS_setpgid,
+    libc::SYS_setsid,
+];
+
+impl Home {
+    /// Runs an errand of the guest `owner`. `asker` is a relative of it that has a deputy.
+    pub(super) fn run_errand(&mut self, asker: i32, owner: i32, errand: &Errand) -> Result<Reply, Errno> {
+        let Place::Away(away) = &mut self.place else { return Err(Errno::EINTR) };
+        match *errand {
+            Errand::Plain(nr, _) if !PLAIN.contains(&nr) => Err(Errno::ENOSYS),
+            Errand::Plain(libc::SYS_kill, [target, ..])
+                if Some((target as i32).wrapping_neg()) == process_group(owner) =>
+            {
+                Err(AT_HOME_ONLY)
+            }
+            Errand::Plain(nr, args) => {
+                if [libc::SYS_setpgid, libc::SYS_setsid].contains(&nr) {
+                    self.witnesses.look_again();
+                }
+                away.have_done(owner, |deputy| deputy.call(nr, args))
+            }
+            Errand::Queue(target, signal, ref info) => {
+                let info = info.as_slice().try_into().map_err(|_| Errno::EINVAL)?;
+                away.have_done(owner, |deputy| deputy.queue_signal(target, signal, info))
+            }
+            Errand::Foreground { handle, group, request, caller } => {
+                let file =
+                    self.view.as_ref().and_then(|view| view.handle_file(handle)).ok_or(Errno::EBADF)?;
+                // Any deputy of the terminal's session can make the call.
+                let maker = if away.member(owner).is_some() && caller.is_none() { owner } else { asker };
+                if !terminal::may_set_foreground(file.as_fd(), (maker, caller), request)? {
+                    return Ok(Reply::number(terminal::IN_BACKGROUND));
+                }
+                // Only a deputy passes the terminal's signals on.
+                if caller.is_some_and(|(own, _)| own == group) && away.member(owner).is_none() {
+                    return Err(NO_DEPUTY);
+                }
+                away.found_group(group);
+                let reply = away.have_done(maker, |deputy| deputy.set_foreground(group));
+                self.witnesses.look_again();
+                self.witnesses.complete(away);
+                reply
+            }
+        }
+    }
+
+    /// Whether a group has a process that is not of the job.
+    pub(super) fn has_strangers(&self, group: i32) -> bool {
+        let Place::Away(away) = &self.place else { return true };
+        let is_stranger =
+            |&pid: &i32| process_group(pid) == Some(group) && !away.family.contains(&pid) && tree::lives(pid);
+        linux::proc::pids().iter().any(is_stranger)
+    }
+}
+
+impl Away {
+    /// Makes a group at home whose leader had ended before it had a deputy, and puts the deputies of its members in.
+    fn found_group(&mut self, group: i32) {
+        let is_stray = |member: &Member| {
+            member.born && member.image.pgid == group && process_group(member.deputy.pid()) != Some(group)
+        };
+        let is_able = |member: &Member| is_stray(member) && !member.deputy.is_stopped();
+        let Some(at) = self.members.iter().position(is_able) else { return };
+        if group <= 1 || linux::wait::kill(-group, 0) != Err(Errno::ESRCH) {
+            return;
+        }
+        self.family.insert(group);
+        let pid = self.members[at].deputy.pid();
+        let member = self.members.remove(at).with_deputy(|deputy, image| {
+            let (mut tracee, caught) = deputy.freeze()?;
+            let founded = births::bear(&mut tracee, group, 0).and_then(|mut leader| {
+                births::relate(&mut leader, group, image.sid);
+                births::relate(&mut tracee, group, image.sid);
+                births::unmake(&mut tracee, leader)
+            });
+            if let Err(error) = founded {
+                tracing::warn!(group, %error, "a group that was made away cannot be made at home");
+            }
+            Deputy::park_prefilled(tracee, caught)
+        });
+        match member {
+            Ok(member) => self.members.insert(at, member),
+            Err(error) => {
+                tracing::error!(pid, %error, "a deputy cannot be handled");
+                self.host.kill_guest(Some(pid));
+            }
+        }
+        for member in self.members.iter_mut().filter(|member| is_stray(member)) {
+            // A deputy that cannot be handled shows that at its next turn.
+            let _ = member.deputy.call(libc::SYS_setpgid, [0, group as u64, 0]);
+        }
+    }
+
+    /// Has the deputy `pid` make a call. `EINTR`: the deputy is stopped.
+    fn have_done(
+        &mut self,
+        pid: i32,
+        call: impl FnOnce(&mut Deputy) -> Result<Option<i64>, TraceeError>,
+    ) -> Result<Reply, Errno> {
+        match call(&mut self.member(pid).ok_or(NO_DEPUTY)?.deputy) {
+            Ok(result) => result.map(Reply::number).ok_or(Errno::EINTR),
+            Err(error) => {
+                tracing::warn!(pid, %error, "a deputy could not make a call for its guest");
+                Err(AT_HOME_ONLY)
+            }
+        }
+    }
+}

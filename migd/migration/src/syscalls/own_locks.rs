@@ -1,0 +1,218 @@
+//! Finds out when the POSIX locks of a guest end, which its deputy holds at home.
+//!
+//! A process loses its locks on a file when it closes any descriptor of the file (fcntl_locking(2)). FUSE does not report
+//! most closes, and close(2) cannot be told to the supervisor, as it must not fail with `EINTR`. So the kernel here
+//! takes each lock too, after home has granted it, and ends it by its own rules. The locks that `fdinfo` shows are
+//! compared with those of the deputies before each request for a lock, and at short intervals.
+
+use super::SupervisorHooks;
+use crate::messages::session::Question;
+use checkpoint::image::{FileKind, LockKind, ProcessImage};
+use linux::proc::{self, fdinfo::FdInfo, status::Status};
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// How often locks are looked at.
+const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// CPU time after which a thread has surely left a call for a lock, ns.
+const CALL_NS: u64 = 1_000_000;
+/// How long a request waits until the kernel here has made the call before it.
+const CALL_LIMIT: Duration = Duration::from_secs(2);
+
+/// A process whose deputy has locks on a file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Holder {
+    /// The process' PID at home.
+    pub owner: i32,
+    /// Its PID on this node.
+    pub pid: i32,
+    /// The file's inode number on this node.
+    pub file: u64,
+    /// The descriptors through which the locks were taken. A lock shows at one of them.
+    pub fds: BTreeSet<i32>,
+}
+
+impl Holder {
+    /// The process' locks on the file as the kernel here has them, in the words of `fdinfo`.
+    fn locks_here(&self) -> Vec<String> {
+        let infos = self.fds.iter().filter_map(|&fd| info_of(self.pid, fd));
+        let of_file = infos.filter(|info| info.number("ino", 10) == Some(self.file));
+        let lines = |info: FdInfo| {
+            info.locks().filter(|line| line.contains("POSIX")).map(String::from).collect::<Vec<_>>()
+        };
+        of_file.flat_map(lines).collect()
+    }
+
+    fn is_like(&self, other: &Holder) -> bool {
+        (self.pid, self.file) == (other.pid, other.file)
+    }
+
+    /// The question by which home ends the locks.
+    fn unlock(&self) -> Question {
+        Question::Unlock { owner: self.owner, fds: self.fds.iter().copied().collect() }
+    }
+}
+
+/// Reads `fdinfo` of a descriptor of a process.
+pub fn info_of(pid: i32, fd: i32) -> Option<FdInfo> {
+    FdInfo::parse(&proc::read(proc::face(pid), &format!("fdinfo/{fd}")).ok()?)
+}
+
+/// A call that home has granted, and that the kernel here may not have made yet.
+struct Granted {
+    tid: i32,
+    holder: Holder,
+    before: Vec<String>,
+    used_ns: u64,
+}
+
+impl Granted {
+    fn is_made(&self) -> bool {
+        let runs = Status::read(self.tid).is_ok_and(|status| matches!(status.state(), 'R' | 'D'));
+        !runs || used_ns(self.tid) > self.used_ns + CALL_NS || self.holder.locks_here() != self.before
+    }
+}
+
+/// The time that a thread has been on a CPU (Documentation/scheduler/sched-stats.rst), ns.
+fn used_ns(tid: i32) -> u64 {
+    let text = proc::read(tid, "schedstat").unwrap_or_default();
+    String::from_utf8_lossy(&text).split(' ').next().and_then(|ns| ns.parse().ok()).unwrap_or(0)
+}
+
+/// The POSIX locks of all guests of a house.
+#[derive(Default)]
+pub struct OwnLocks {
+    /// The last call. Whoever has locked this may ask home.
+    last: Mutex<Option<Granted>>,
+    holders: Mutex<Holders>,
+}
+
+#[derive(Default)]
+struct Holders {
+    all: Vec<Holder>,
+    /// A thread looks at the locks.
+    are_watched: bool,
+}
+
+/// The right to ask home for a lock. One thread has it at a time, so that both kernels get the calls in the same order.
+pub struct Turn<'a> {
+    locks: &'a Arc<OwnLocks>,
+    last: MutexGuard<'a, Option<Granted>>,
+}
+
+impl OwnLocks {
+    /// Waits for the turn of thread `tid`, and has home end the locks that have ended here. `None`: that is not possible
+    /// at this moment for the process `pid`.
+    pub fn turn<'a>(
+        self: &'a Arc<Self>,
+        tid: i32,
+        pid: i32,
+        hooks: &dyn SupervisorHooks,
+    ) -> Option<Turn<'a>> {
+        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let begun = Instant::now();
+        while last.as_ref().is_some_and(|call| call.tid != tid && !call.is_made()) {
+            if begun.elapsed() > CALL_LIMIT {
+                return None;
+            }
+            thread::sleep(Duration::from_micros(100));
+        }
+        *last = None;
+        let mut is_clear = true;
+        for holder in self.ended() {
+            // A stopped deputy makes no calls.
+            match hooks.ask(holder.unlock()).is_ok_and(|reply| reply.result != -i64::from(libc::EINTR)) {
+                true => self.holders().all.retain(|other| !other.is_like(&holder)),
+                false => is_clear &= holder.pid != pid,
+            }
+        }
+        is_clear.then_some(Turn { locks: self, last })
+    }
+
+    /// Takes in the locks that processes have brought along, each given with its PID on this node. The kernel here has
+    /// these locks. The locks of earlier guests are forgotten.
+    pub fn bring<'a>(&self, processes: impl Iterator<Item = (i32, &'a ProcessImage)>) {
+        let mut holders = self.holders();
+        holders.all.clear();
+        for (pid, image) in processes {
+            let is_locked = |index: u32| {
+                image.files.files.get(index as usize).is_some_and(|file| {
+                    matches!(file.kind, FileKind::Foreign { .. })
+                        && file.locks.iter().any(|lock| lock.kind == LockKind::Posix)
+                })
+            };
+            for fd in image.files.fds.iter().filter(|fd| is_locked(fd.file)) {
+                if let Some(file) = info_of(pid, fd.fd).and_then(|info| info.number("ino", 10)) {
+                    holders.add(Holder { owner: image.pid, pid, file, fds: [fd.fd].into() });
+                }
+            }
+        }
+    }
+
+    /// The questions that end at home the locks that have ended here. The guests must be frozen.
+    pub fn unlocks(&self) -> Vec<Question> {
+        self.ended().iter().map(Holder::unlock).collect()
+    }
+
+    /// Looks at the locks in a thread of its own, as long as there are any.
+    pub fn watch(self: &Arc<Self>, hooks: Arc<dyn SupervisorHooks>) {
+        let mut holders = self.holders();
+        if holders.are_watched || holders.all.is_empty() {
+            return;
+        }
+        let locks = Arc::clone(self);
+        let started = thread::Builder::new().name("locks".into()).spawn(move || {
+            while locks.is_still_watched() {
+                thread::sleep(LOOK_EVERY);
+                if !hooks.is_freezing() && !locks.ended().is_empty() {
+                    locks.turn(0, 0, &*hooks);
+                }
+            }
+        });
+        // Without the thread, locks end with the next request, or with their open files.
+        holders.are_watched = started.is_ok();
+    }
+
+    fn is_still_watched(&self) -> bool {
+        let mut holders = self.holders();
+        holders.are_watched = !holders.all.is_empty();
+        holders.are_watched
+    }
+
+    fn ended(&self) -> Vec<Holder> {
+        let mut holders = self.holders();
+        // The deputy of a process that has ended ends too.
+        holders.all.retain(|holder| checkpoint::inspect::tree::lives(holder.pid));
+        holders.all.iter().filter(|holder| holder.locks_here().is_empty()).cloned().collect()
+    }
+
+    fn holders(&self) -> MutexGuard<'_, Holders> {
+        self.holders.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Holders {
+    /// Adds the descriptors of a holder, and returns it with all that it has.
+    fn add(&mut self, mut holder: Holder) -> Holder {
+        for known in self.all.extract_if(.., |known| known.is_like(&holder)).collect::<Vec<_>>() {
+            holder.fds.extend(known.fds);
+        }
+        self.all.push(holder.clone());
+        holder
+    }
+}
+
+impl Turn<'_> {
+    /// Notes a call that home has granted, which `make` lets the kernel here make. `holds`: the deputy has locks on the file.
+    pub fn granted(mut self, tid: i32, holder: Holder, holds: bool, make: impl FnOnce()) {
+        let mut holders = self.locks.holders();
+        let holder = holders.add(holder);
+        holders.all.retain(|other| holds || !other.is_like(&holder));
+        drop(holders);
+        let (before, used_ns) = (holder.locks_here(), used_ns(tid));
+        make();
+        *self.last = Some(Granted { tid, holder, before, used_ns });
+    }
+}

@@ -1,0 +1,106 @@
+//! The whole CPU time of a job, on all nodes and with all of its processes, as its parent's wait4(2) cannot tell it.
+//!
+//! Hosts report their part exactly. The part at home is the one of the last look at `/proc`, so up to a second of a
+//! process that ends there is missing.
+
+use super::{Jobs, Stat};
+use migration::cpu_limit::Elsewhere;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The CPU time of a job, ms.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct CpuTime {
+    /// Time on other nodes.
+    away_ms: u64,
+    /// Time at home of processes that have ended, and that no process of the job waits for.
+    ended_ms: u64,
+    /// By PID: the parent, and the time at home of the process and of the children that it has waited for.
+    living: BTreeMap<i32, (i32, u64)>,
+}
+
+impl CpuTime {
+    /// The time on all nodes.
+    pub fn whole_ms(&self) -> u64 {
+        self.away_ms + self.ended_ms + self.living.values().map(|&(_, ms)| ms).sum::<u64>()
+    }
+
+    /// Takes in the job's processes that live now, in the form of [`CpuTime::living`].
+    fn looked(&mut self, living: BTreeMap<i32, (i32, u64)>) {
+        let ended = self
+            .living
+            .iter()
+            .filter(|(pid, (parent, _))| !living.contains_key(pid) && !living.contains_key(parent));
+        self.ended_ms += ended.map(|(_, &(_, ms))| ms).sum::<u64>();
+        self.living = living;
+    }
+}
+
+impl Jobs {
+    /// Adds time that the subtree of the process `pid` has used on its host.
+    pub fn used_away(&mut self, pid: i32, cpu_ms: u64) {
+        let mut members = self.processes.values();
+        let member = members.find(|process| process.kept.pid == pid || process.with == Some(pid));
+        if let Some(job) = member.and_then(|process| self.jobs.get_mut(&process.kept.job)) {
+            job.cpu_time.away_ms = job.cpu_time.away_ms.saturating_add(cpu_ms);
+        }
+    }
+
+    /// Takes in what processes that have come home have used in other tasks.
+    pub fn used_elsewhere(&mut self, times: Vec<(i32, Elsewhere)>) {
+        for (pid, elsewhere) in times {
+            self.unclaimed.insert(pid, elsewhere);
+        }
+    }
+
+    /// Counts the time at home by a look at `/proc`, and applies `ulimit -t` to processes that have been away.
+    pub(super) fn count_cpu_time(&mut self, home: &str, stats: &BTreeMap<i32, Stat>) {
+        let mut living = BTreeMap::<u64, BTreeMap<_, _>>::new();
+        // A process that was born away may be shown only by the next look.
+        self.unclaimed.retain(|pid, elsewhere| match self.processes.get_mut(pid) {
+            Some(process) => {
+                (process.kept.elsewhere, self.changed) = (*elsewhere, true);
+                false
+            }
+            None => !stats.contains_key(pid) && checkpoint::inspect::tree::lives(*pid),
+        });
+        for (&pid, process) in &mut self.processes {
+            let Some(stat) = stats.get(&pid).filter(|stat| stat.start_time == process.kept.start_time) else {
+                continue;
+            };
+            living
+                .entry(process.kept.job)
+                .or_default()
+                .insert(pid, (stat.parent, stat.cpu_ms + stat.children_ms));
+            if process.node == home && process.moving.is_none() {
+                process.kept.elsewhere.enforce_limit(pid);
+            }
+        }
+        for (number, job) in &mut self.jobs {
+            job.cpu_time.looked(living.remove(number).unwrap_or_default());
+            if job.cpu_time.living.is_empty()
+                && !self.processes.values().any(|process| process.kept.job == *number)
+            {
+                let (cpu_ms, away_ms) = (job.cpu_time.whole_ms(), job.cpu_time.away_ms);
+                tracing::info!(job = job.label(), cpu_ms, away_ms, "a job has ended");
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_time_of_a_child_counts_once() {
+        let mut time = CpuTime { away_ms: 5000, ..CpuTime::default() };
+        time.looked([(10, (1, 100)), (11, (10, 700)), (12, (1, 30))].into());
+        assert_eq!(time.whole_ms(), 5830);
+        // The parent has waited for its child, and the orphan has ended.
+        time.looked([(10, (1, 900))].into());
+        assert_eq!(time.whole_ms(), 5930);
+        time.looked(BTreeMap::new());
+        assert_eq!(time.whole_ms(), 5930);
+    }
+}

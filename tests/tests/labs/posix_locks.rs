@@ -1,0 +1,75 @@
+//! Tests that the POSIX locks of a job that is away end just when they would at home.
+
+use crate::steps::{expect_at, go_on, lab, start, tour};
+use systest::lab::{Lab, wait_for};
+use systest::require_labs;
+
+/// Each file has the name of what happens to its lock. A child keeps copies of all descriptors.
+const LOCKER: &str = r#"
+import fcntl
+def opened(name): return os.open(name, os.O_RDWR | os.O_CREAT)
+def locked(name): fd = opened(name); fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB); return fd
+brought, kept = locked("brought"), locked("kept")
+wait("0")
+names = "closed", "read", "copied", "replaced", "again", "unlocked", "passed", "later", "last"
+fds = {name: locked(name) for name in names}
+part = opened("part"); os.write(part, b"12345"); os.lockf(part, os.F_LOCK, 0)
+fcntl.lockf(fds["unlocked"], fcntl.LOCK_UN)
+end, go = os.pipe(), os.pipe()
+if (child := os.fork()) == 0:
+    os.read(go[0], 1); locked("passed"); os.write(end[1], b"x")
+    os.read(go[0], 1); os._exit(0)
+os.close(fds["closed"]); open("read").close(); os.close(os.dup(fds["copied"])); os.dup2(0, fds["replaced"])
+os.close(os.dup(brought))
+for name in "again", "unlocked": os.close(fds[name]); os.open("/", os.O_RDONLY); locked(name)
+os.close(fds["passed"]); os.write(go[1], b"x"); os.read(end[0], 1)
+wait("at-closed")
+os.write(go[1], b"x"); os.waitpid(child, 0)
+wait("at-alone")
+open("later").close()
+wait("at-moved")
+open("last").close()
+wait("at-home")
+"#;
+
+const FREE: &str = r#"
+import fcntl, sys
+for name in sys.argv[1:]:
+    name, _, start = name.partition(":")
+    with open(name, "r+") as file:
+        try: fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, int(start or 0)); print(name, end=" ")
+        except BlockingIOError: pass
+"#;
+
+/// Waits until just these files can be locked at home.
+#[track_caller]
+fn await_free(lab: &Lab, wanted: &str) {
+    let all = "brought closed read copied replaced part passed later last kept again unlocked part:5";
+    let free = || lab.sh("node1", &format!("cd /srv/jobs; python3 -c '{FREE}' {all}")).ok();
+    wait_for(wanted, || {
+        let free = free();
+        assert!(free.split_whitespace().all(|name| wanted.contains(name)), "free are: {free}");
+        (free.trim() == wanted).then_some(())
+    });
+}
+
+#[test]
+fn a_lock_ends_with_any_descriptor_of_its_process_and_with_no_other() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, LOCKER);
+    tour(&lab, &["node2"]);
+    let closed = "brought closed read copied replaced part";
+    for (step, at, more, to) in [
+        ("at-closed", "node2", "", None),
+        ("at-alone", "node2", " passed", Some("node3")),
+        ("at-moved", "node3", " passed later", Some("home")),
+        ("at-home", "node1", " passed later last", None),
+    ] {
+        expect_at(&lab, step, at);
+        await_free(&lab, &format!("{closed}{more}"));
+        to.map(|to| lab.migrate("away", to));
+        go_on(&lab, step);
+    }
+    running.end().ok();
+}
