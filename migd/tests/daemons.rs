@@ -8,6 +8,8 @@ mod members;
 mod settings;
 #[path = "daemons/state_folder.rs"]
 mod state_folder;
+#[path = "daemons/watching.rs"]
+mod watching;
 
 use api::client::Client;
 use api::{ErrorKind, JobSpec, MigrateRequest, NodeSwitch, Request, Response, Snapshot};

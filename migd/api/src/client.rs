@@ -66,8 +66,8 @@ impl Client {
     }
 
     /// Sends a request and hands every line of the answer to `each` until that says `false`, or until the last
-    /// line. The last line is anything but [`Response::Progress`], [`Response::Snapshot`] and
-    /// [`Response::Decided`], and is returned.
+    /// line. The last line is anything but [`Response::Progress`], [`Response::Snapshot`],
+    /// [`Response::Cluster`], [`Response::Event`] and [`Response::Decided`], and is returned.
     pub fn stream(
         &mut self,
         request: &Request,
@@ -77,7 +77,11 @@ impl Client {
         loop {
             let response = self.receive()?;
             match response {
-                Response::Progress(_) | Response::Snapshot(_) | Response::Decided(_) => {
+                Response::Progress(_)
+                | Response::Snapshot(_)
+                | Response::Cluster(_)
+                | Response::Event(_)
+                | Response::Decided(_) => {
                     if !each(&response) {
                         return Ok(None);
                     }

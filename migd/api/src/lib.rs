@@ -2,8 +2,7 @@
 //!
 //! The tools are thin clients of this module; `--json` prints these very structures, so a field
 //! name here is part of the contract in the documentation. Every request gets exactly one
-//! [`Response`], except [`Request::Migrate`] with `progress` and [`Request::Watch`], which stream
-//! [`Response::Progress`] or [`Response::Snapshot`] lines before (or instead of) the last one.
+//! [`Response`], except those whose documentation names a stream of lines before (or instead of) the last one.
 //!
 //! The caller is known by `SO_PEERCRED`: nothing in a request is trusted to say who asks.
 
@@ -11,13 +10,17 @@
 
 pub mod advice;
 pub mod client;
+pub mod cluster;
 pub mod decisions;
+pub mod events;
+pub mod jobs;
 mod limits;
 pub mod move_options;
 pub mod spelling;
+mod text_only;
 
 use decisions::Record;
-pub use limits::{MAX_COMMAND, MAX_PLACES, MAX_TEXT, is_job_name, shortened_command};
+pub use limits::{MAX_COMMAND, MAX_PLACES, MAX_TEXT, is_job_name, program_of, shortened_command};
 use move_options::Manner;
 use serde::{Deserialize, Serialize};
 
@@ -127,6 +130,55 @@ pub enum Request {
     /// Read the settings file again, as at SIGHUP. Answered with [`Response::Reloaded`], or with an error if nothing
     /// was changed.
     Reload,
+    /// Asks for the processes and migrations of all homes. Answered with [`Response::Cluster`].
+    Cluster {
+        /// Period at which the answer is repeated until the client hangs up, milliseconds; absent: once.
+        #[serde(default)]
+        interval_ms: Option<u64>,
+    },
+    /// Has another node answer a request about its own processes, for the same user: [`Request::Migrate`] (without
+    /// progress), [`Request::Explain`], [`Request::Pin`], [`Request::Unpin`], [`Request::Why`], [`Request::Signal`],
+    /// [`Request::Jobs`] or [`Request::History`].
+    At {
+        /// The node: name, number, address or `here`.
+        node: String,
+        /// The request.
+        ask: Box<Request>,
+    },
+    /// Send a signal to a process, or to all processes of a job. Answered with [`Response::Signalled`].
+    Signal {
+        /// PID at home, or `job:NAME`.
+        what: String,
+        /// The signal's number.
+        signal: i32,
+    },
+    /// Asks for the jobs of this home. Answered with [`Response::Jobs`].
+    Jobs {
+        /// Only jobs that run, or have ended in the last so many seconds; absent: all of the last week.
+        since_secs: Option<u64>,
+        /// Other users' jobs too.
+        all: bool,
+        /// Only jobs of this name or number.
+        job: Option<String>,
+        /// Only the latest so many.
+        last: u32,
+    },
+    /// Asks for a stream of [`Response::Event`] lines.
+    Events {
+        /// Begin with the events of the last so many seconds; absent: with the next one.
+        since_secs: Option<u64>,
+        /// Go on until the client hangs up. Otherwise [`Response::Done`] follows the past events.
+        follow: bool,
+    },
+    /// Asks for a link that logs the caller in to the web page, once. Answered with [`Response::WebLogin`].
+    WebLogin,
+}
+
+impl Request {
+    /// This request, for the node `home` to answer.
+    pub fn at(self, home: &str) -> Request {
+        Request::At { node: home.to_string(), ask: Box::new(self) }
+    }
 }
 
 /// Switches of `mosctl`, with the meaning they had in openMosix.
@@ -262,6 +314,29 @@ pub enum Response {
     },
     /// One line of the answer to [`Request::Decisions`].
     Decided(Box<Record>),
+    /// Answers [`Request::Cluster`].
+    Cluster(cluster::Cluster),
+    /// Answers [`Request::Signal`].
+    Signalled {
+        /// The processes that got the signal, by their PIDs at home.
+        pids: Vec<i32>,
+    },
+    /// Answers [`Request::Jobs`].
+    Jobs {
+        /// The jobs: those that have ended, oldest first, then those that run.
+        jobs: Vec<jobs::JobInfo>,
+        /// Number of earlier jobs that are left out.
+        more: u32,
+    },
+    /// One line of the answer to [`Request::Events`].
+    Event(Box<events::Event>),
+    /// Answers [`Request::WebLogin`].
+    WebLogin {
+        /// The link.
+        url: String,
+        /// How long the link is valid, seconds.
+        valid_secs: u64,
+    },
     /// The request failed or was refused.
     Error(ApiError),
 }
@@ -418,6 +493,9 @@ pub struct NodeInfo {
     pub stay: bool,
     /// No process whose home is this node leaves by the balancer's choice.
     pub lstay: bool,
+    /// The node tells no load to the others.
+    #[serde(with = "text_only")]
+    pub quiet: bool,
     /// The node is being emptied of guests.
     pub draining: bool,
     /// The node takes only guests of jobs that name it.
@@ -440,6 +518,8 @@ pub struct NodeInfo {
 pub struct ProcessInfo {
     /// PID at home.
     pub pid: i32,
+    /// The parent's PID at home; 0: it is not known here.
+    pub ppid: i32,
     /// The job's name, or its number as text.
     pub job: String,
     /// Owner's user name.

@@ -23,7 +23,9 @@ impl Request {
             Request::Migrate(request) => longest(&[&request.what, &request.to]),
             Request::Explain { what, to } => longest(&[what, to]),
             Request::Pin { what, node } => longest(&[what, node.as_deref().unwrap_or_default()]),
-            Request::Unpin { what } | Request::Why { what } => what.len(),
+            Request::Unpin { what } | Request::Why { what } | Request::Signal { what, .. } => what.len(),
+            Request::At { node, ask } => node.len().max(ask.longest_text()),
+            Request::Jobs { job, .. } => job.as_ref().map_or(0, String::len),
             Request::Drain { node, .. } | Request::Undrain { node } => node.len(),
             Request::PolicySet { key, value } => longest(&[key, value]),
             Request::Hello
@@ -37,6 +39,9 @@ impl Request {
             | Request::PolicyShow
             | Request::Decisions { .. }
             | Request::History { .. }
+            | Request::Cluster { .. }
+            | Request::Events { .. }
+            | Request::WebLogin
             | Request::Reload => 0,
         }
     }
@@ -48,6 +53,12 @@ pub fn is_job_name(text: &str) -> bool {
     (1..=64).contains(&text.chars().count())
         && text.chars().all(fits)
         && !text.chars().all(|c| c.is_ascii_digit())
+}
+
+/// The name of the program in a command line: all of it that other users may read.
+pub fn program_of(command: &str) -> &str {
+    let path = command.split(' ').next().unwrap_or_default();
+    path.rsplit('/').next().unwrap_or_default()
 }
 
 /// The beginning of a command line, for lists: as many whole words as fit, and the part of the next one that fits.

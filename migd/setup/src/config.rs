@@ -3,8 +3,10 @@
 mod address;
 mod file;
 mod forget;
+mod web;
 
 pub use forget::forget_member;
+pub use web::Web;
 
 use api::DEFAULT_SOCKET;
 use cluster_key::DEFAULT_KEY;
@@ -83,6 +85,21 @@ pub struct Settings {
     /// Disk space for copies of files that guests have read, as 512M or 4G; 0: none (default 2G)
     #[arg(long, value_name = "SIZE")]
     pub file_cache: Option<String>,
+    /// Address of the web page and the metrics, such as 127.0.0.1:7780; any but loopback needs TLS (default: off)
+    #[arg(long, value_name = "ADDR")]
+    pub web: Option<String>,
+    /// The web page's certificate chain, PEM
+    #[arg(long, value_name = "FILE")]
+    pub web_cert: Option<PathBuf>,
+    /// The private key of that certificate, PEM
+    #[arg(long, value_name = "FILE")]
+    pub web_key: Option<PathBuf>,
+    /// A file with the bearer token that Prometheus must show (default: metrics on loopback only, without one)
+    #[arg(long, value_name = "FILE")]
+    pub metrics_token: Option<PathBuf>,
+    /// A program that is run for each event, with the event as JSON on its standard input (default: none)
+    #[arg(long, value_name = "FILE")]
+    pub event_hook: Option<PathBuf>,
     /// The balancer's settings, as `mosctl policy set` takes them (file only)
     #[arg(skip)]
     pub policy: BTreeMap<String, toml::Value>,
@@ -119,6 +136,10 @@ pub struct Config {
     pub stop_deadline_secs: u64,
     /// Most bytes of the copies of guests' files in the state directory.
     pub file_cache_bytes: u64,
+    /// The web page and the metrics, if they are on.
+    pub web: Option<Web>,
+    /// The program that is run for each event.
+    pub event_hook: Option<PathBuf>,
     /// The settings that `mosctl policy set` takes, as far as file and flags name them.
     pub policy: BTreeMap<String, String>,
 }
@@ -140,6 +161,8 @@ impl Config {
             ("guest_group", self.guest_group != other.guest_group),
             ("stop_deadline_secs", self.stop_deadline_secs != other.stop_deadline_secs),
             ("file_cache", self.file_cache_bytes != other.file_cache_bytes),
+            ("web", self.web != other.web),
+            ("event_hook", self.event_hook != other.event_hook),
         ];
         all.into_iter().filter_map(|(name, differs)| differs.then_some(name)).collect()
     }
@@ -211,6 +234,9 @@ impl Settings {
                 Some(_) => {}
             }
         }
+        if let Some(text) = self.web.as_deref().filter(|text| web::address(text).is_none()) {
+            return wrong("web", text, address);
+        }
         if let Some(seed) = self.join.iter().find(|seed| !is_seed(seed)) {
             return wrong("join", seed, "an IP address or a host name, with an optional port");
         }
@@ -251,6 +277,11 @@ impl Settings {
             balance: self.balance.or(below.balance),
             stop_deadline_secs: self.stop_deadline_secs.or(below.stop_deadline_secs),
             file_cache: self.file_cache.or(below.file_cache),
+            web: self.web.or(below.web),
+            web_cert: self.web_cert.or(below.web_cert),
+            web_key: self.web_key.or(below.web_key),
+            metrics_token: self.metrics_token.or(below.metrics_token),
+            event_hook: self.event_hook.or(below.event_hook),
             policy: below
                 .policy
                 .into_iter()
@@ -264,6 +295,7 @@ impl Settings {
     /// Fills in the defaults where nothing was said.
     pub fn resolve(self) -> Result<Config, ConfigError> {
         self.check()?;
+        let web = self.web()?;
         let name = match self.name {
             Some(name) => name,
             None => nix::unistd::gethostname().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default(),
@@ -301,6 +333,8 @@ impl Settings {
             guest_group: self.guest_group,
             stop_deadline_secs: self.stop_deadline_secs.unwrap_or(10),
             file_cache_bytes: self.file_cache.as_deref().and_then(parse_size).unwrap_or(2 << 30),
+            web,
+            event_hook: self.event_hook,
             policy,
         })
     }

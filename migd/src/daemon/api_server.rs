@@ -172,6 +172,12 @@ pub struct Answers {
 }
 
 impl Answers {
+    /// Answers for a client within the daemon, and their receiving end.
+    pub fn channel() -> (Answers, mpsc::Receiver<Response>) {
+        let (to_write, written) = mpsc::channel(ANSWERS);
+        (Answers { to_write, hung_up: Arc::default() }, written)
+    }
+
     /// Sends an answer. `false`: the client has hung up.
     pub async fn send(&self, response: Response) -> bool {
         self.to_write.send(response).await.is_ok()
@@ -195,9 +201,8 @@ async fn serve(
     long_lines: &Arc<Semaphore>,
 ) -> io::Result<()> {
     let (reader, writer) = stream.into_split();
-    let (answers, to_write) = mpsc::channel(ANSWERS);
+    let (answers, to_write) = Answers::channel();
     let writing = tokio::spawn(write(writer, to_write));
-    let answers = Answers { to_write: answers, hung_up: Arc::default() };
     let mut reader = BufReader::new(reader);
     let mut registered = None;
     // A client that has registered runs its program when the connection ends, for whatever reason.

@@ -92,6 +92,7 @@ impl State {
                 cpu_pct: asked.cpu_pct,
                 psi_cpu_some_pct: asked.psi_cpu_some_pct,
                 lstay: asked.lstay,
+                quiet: asked.quiet,
                 ..heard
             },
             (heard, asked) => {

@@ -145,6 +145,11 @@ impl Jobs {
         self.users.get(&uid).cloned().unwrap_or_else(|| uid.to_string())
     }
 
+    /// Whether the name of this user has been looked up.
+    pub fn has_name(&self, uid: u32) -> bool {
+        self.users.contains_key(&uid)
+    }
+
     /// User ids whose names are not known yet.
     pub fn nameless(&self) -> Vec<u32> {
         let mut uids: Vec<u32> = self.processes.values().map(|p| p.kept.uid).collect();
@@ -554,6 +559,7 @@ impl Jobs {
         let job = self.jobs.get(&process.kept.job);
         ProcessInfo {
             pid: process.kept.pid,
+            ppid: process.parent,
             job: job.map_or_else(String::new, Job::label),
             user: process.user.clone(),
             uid: process.kept.uid,

@@ -161,7 +161,9 @@ impl Daemon {
         tree.grow();
         // The process is a job's first one, whichever job its parent belongs to.
         tree.born.remove(&stat.pid);
-        state.jobs.register(&self.config.name, stat, uid, spec)
+        let number = state.jobs.register(&self.config.name, stat, uid, spec);
+        state.open_account(stat.pid);
+        number
     }
 
     /// New processes that no look at `/proc` has shown yet, each with its nearest ancestor that is a job's.

@@ -4,6 +4,7 @@
 use super::Daemon;
 use super::figures;
 use super::protocol::{Answer, PeerMessage, Question};
+use api::NodeInfo;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -97,18 +98,22 @@ pub async fn ask_hosts(daemon: &Arc<Daemon>) {
 }
 
 async fn ask(daemon: &Arc<Daemon>, nodes: Vec<SocketAddr>) {
-    let mut asking: JoinSet<Option<(SocketAddr, Answer)>> = JoinSet::new();
+    let mut asking: JoinSet<Option<(SocketAddr, NodeInfo)>> = JoinSet::new();
     for address in nodes.into_iter().take(MAX_ASKED) {
         let peers = Arc::clone(&daemon.peers);
         asking.spawn(async move {
-            let answer = peers.ask(address, Question::Figures, ASK_LIMIT).await.ok()?;
-            Some((address, answer))
+            let question = if peers.relays(address) { Question::AllFigures } else { Question::Figures };
+            match peers.ask(address, question, ASK_LIMIT).await.ok()? {
+                Answer::Figures(figures) => Some((address, *figures)),
+                Answer::AllFigures { figures, quiet } => Some((address, NodeInfo { quiet, ..*figures })),
+                _ => None,
+            }
         });
     }
     let all = async {
         while let Some(answered) = asking.join_next().await {
-            if let Ok(Some((address, Answer::Figures(info)))) = answered {
-                daemon.lock().asked.insert(address, (*info, Instant::now()));
+            if let Ok(Some((address, info))) = answered {
+                daemon.lock().asked.insert(address, (info, Instant::now()));
             }
         }
     };

@@ -14,17 +14,22 @@
 //! | `api_server`, `verbs` | the tools' socket |
 //! | `moves`, `shepherds` | migrations, and the processes that carry them out |
 //! | `policy` | asks `loadsched` what to do, and does it |
+//! | `page`, `hook` (a thread) | the web page with the metrics, and the administrator's program for events |
 //!
 //! No page of any process passes through the daemon, and a restart costs no job.
 
+mod accounts;
 mod admission;
 mod answers;
 mod api_server;
+mod cluster_view;
 mod doctor;
+mod events;
 mod eviction;
 mod figures;
 mod guest_priority;
 mod history;
+mod hook;
 mod jobs;
 mod joining;
 mod lineage;
@@ -33,17 +38,20 @@ mod load_gossip;
 mod membership;
 mod moves;
 mod names;
+mod page;
 mod peers;
 mod policy;
 mod processes;
 mod protocol;
 mod registry;
+mod relay;
 mod rescue;
 mod sampler;
 mod seeds;
 mod service_manager;
 mod settings;
 mod shepherds;
+mod signals;
 mod spreading;
 mod starting;
 mod state;
@@ -65,7 +73,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -100,6 +108,10 @@ pub struct Daemon {
     /// A task places the programs of jobs that are to be spread.
     is_spreading: AtomicBool,
     troubles: Arc<troubles::Troubles>,
+    relays: relay::Relays,
+    views: cluster_view::Views,
+    /// The web page, if it is served.
+    site: OnceLock<web::Site>,
     /// Reads flags and file again.
     read_settings: ReadSettings,
 }
@@ -182,9 +194,14 @@ async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()
         is_naming: AtomicBool::new(false),
         is_spreading: AtomicBool::new(false),
         troubles,
+        relays: relay::Relays::default(),
+        views: cluster_view::Views::default(),
+        site: OnceLock::new(),
         read_settings,
         config,
     });
+    hook::start(&daemon)?;
+    page::start(&daemon).await?;
     guest_priority::apply(&daemon).await?;
     daemon.lineage.prepare();
     registry::restore(&daemon);

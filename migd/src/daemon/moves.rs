@@ -238,7 +238,7 @@ async fn carry_out(daemon: &Arc<Daemon>, id: u64, root: i32, wish: Wish) -> Resu
     }
     let info = flight.info;
     if !wish.dry_run {
-        state.history.add(info.clone());
+        state.record(info.clone());
     }
     daemon.policy_now.notify_one();
     result.map(|_| info)
@@ -517,7 +517,6 @@ async fn prepare(daemon: &Arc<Daemon>, wish: &Wish, what: &str) -> Result<Target
         may_leave(daemon, &from, what).await?;
     }
     match daemon.peers.ask(address, question, ASK_LIMIT).await {
-        Ok(Answer::Ok | Answer::Figures(_)) => {}
         Ok(Answer::Refused { kind, reason }) if kind == "cpu" || kind == "kernel" => {
             daemon.lock().policy.refusals.node_cannot(&wish.to, &reason);
             let blocker = Blocker { kind, what: format!("node {}: {reason}", wish.to) };
@@ -528,6 +527,7 @@ async fn prepare(daemon: &Arc<Daemon>, wish: &Wish, what: &str) -> Result<Target
             let why = format!("node {} refuses it: {reason}", wish.to);
             return Err(error(ErrorKind::Refused, what, why, "name another node, or wait"));
         }
+        Ok(_) => {}
         Err(why) => {
             let next = "see `mosctl nodes`; is it up and reachable?";
             return Err(error(ErrorKind::NodeDown, what, format!("node {}: {why}", wish.to), next));

@@ -21,6 +21,9 @@ pub const MAX_FRAME: usize = 256 << 10;
 pub const VERSION: u32 = 2;
 /// The number of the answer that refuses a hello. Questions have larger numbers.
 pub const TO_HELLO: u64 = 0;
+/// The first message of a daemon that has accepted a hello, if it knows [`Question::Relay`]. An older daemon does not
+/// send it, and overlooks it as an answer that nobody waits for.
+pub const RELAYS: PeerMessage = PeerMessage::Answer { id: TO_HELLO, answer: Answer::Ok };
 const MAGIC: &[u8; 4] = b"mgP1";
 const HEADER: usize = 12;
 
@@ -81,6 +84,13 @@ pub enum Question {
     },
     /// Lets guests come to the node again.
     Undrain,
+    /// Asks as [`Question::Figures`] does, for [`Answer::AllFigures`]. Only for a daemon that has said [`RELAYS`].
+    AllFigures,
+    /// A request for a user ([`super::relay`]). Only for a daemon that has said [`RELAYS`].
+    Relay {
+        /// The user and the request.
+        json: String,
+    },
 }
 
 /// A guest that wants to come.
@@ -118,6 +128,15 @@ pub enum Answer {
         /// The reason in words.
         reason: String,
     },
+    /// The node's figures, and the switch that their binary form lacks.
+    AllFigures {
+        /// The figures.
+        figures: Box<NodeInfo>,
+        /// The node tells no load.
+        quiet: bool,
+    },
+    /// The answer to [`Question::Relay`]: JSON, compressed with zstd.
+    Relayed(Vec<u8>),
 }
 
 /// Writes one frame; does not flush.
@@ -183,6 +202,13 @@ mod tests {
             }
             assert!(read(&mut &bytes[..bytes.len() - 1]).await.is_err());
         });
+    }
+
+    #[test]
+    fn figures_have_the_length_that_older_daemons_read() {
+        let figures = NodeInfo { quiet: true, ..NodeInfo::default() };
+        assert_eq!(codec::encode(&figures).expect("encodes").len(), 200);
+        assert_eq!(serde_json::to_value(figures).expect("JSON")["quiet"], true);
     }
 
     proptest! {

@@ -10,6 +10,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 const FILE: &str = "jobs.json";
+/// The file in the runtime directory with the accounts of these jobs.
+const ACCOUNTS: &str = "accounts.json";
 /// The file in the state directory with the CPU time that commands have needed.
 const HABITS: &str = "habits.json";
 /// How often that file is written. What was learnt since is lost if the daemon is killed.
@@ -44,6 +46,9 @@ pub fn restore(daemon: &Daemon) {
         Ok(stats) => daemon.lock().jobs.restore(&daemon.config.name, saved, &stats),
         Err(error) => tracing::warn!(%error, "/proc cannot be read"),
     }
+    let accounts = read(&daemon.config.run_dir.join(ACCOUNTS)).unwrap_or_default();
+    let state = &mut *daemon.lock();
+    state.accounts.restore(accounts, &state.jobs);
 }
 
 /// Saves the jobs, and what commands have needed, if anything has changed.
@@ -53,6 +58,8 @@ pub fn save(daemon: &Daemon, with_habits: bool) {
     let _one = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
     let saved = daemon.lock().jobs.take_unsaved();
     write(&daemon.config.run_dir.join(FILE), saved);
+    let accounts = daemon.lock().accounts.open.clone();
+    write(&daemon.config.run_dir.join(ACCOUNTS), Some(accounts));
     if with_habits {
         let learnt = daemon.lock().jobs.take_learnt();
         write(&daemon.config.state_dir.join(HABITS), learnt);

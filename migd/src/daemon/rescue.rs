@@ -54,7 +54,7 @@ pub fn note_lost(state: &mut State, pid: i32, why: &str) {
         ..MigrationInfo::default()
     };
     state.next_migration += 1;
-    state.history.add(info);
+    state.record(info);
 }
 
 /// Lets a process go whose shepherd has died, or ends what is left of it.

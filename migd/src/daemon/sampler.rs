@@ -38,6 +38,9 @@ const OURS: &str = "migd";
 pub fn start(daemon: &Arc<Daemon>) -> io::Result<()> {
     let weak = Arc::downgrade(daemon);
     let machine = Machine::find(daemon.config.cpus, daemon.config.mem_bytes);
+    // The first sample takes most of a second. CPUs and memory are known before anybody can ask.
+    let rss = processes::scan(daemon.units).unwrap_or_default().values().map(|stat| stat.rss_bytes).sum();
+    offered(&mut daemon.lock(), &machine.offer(rss));
     std::thread::Builder::new().name("sampler".into()).spawn(move || run(&weak, &machine))?;
     Ok(())
 }
@@ -194,6 +197,9 @@ fn sample(
         let news = daemon.news_of_jobs(&state, stats);
         let mut look = state.jobs.inherit(&daemon.config.name, stats, &news.heirs);
         look.extend(state.jobs.scanned(&daemon.config.name, stats, now));
+        if state.settle_accounts(stats) {
+            daemon.save_now.notify_one();
+        }
         let families = seen.families();
         for process in state.jobs.processes.values_mut() {
             let Some(stat) = stats.get(&process.kept.pid) else { continue };

@@ -14,6 +14,9 @@ use std::time::Duration;
 /// costs least.
 const SETTLE: Duration = Duration::from_millis(30);
 
+/// How long a user's first job waits for the user's name. A slower directory service is left to the sampler.
+const NAME_LIMIT: Duration = Duration::from_millis(20);
+
 /// How often all nodes are asked before a job is refused because no node seems to have what it wants.
 const LATE_NEWS: u32 = 4;
 
@@ -56,6 +59,12 @@ pub async fn register(daemon: &Arc<Daemon>, caller: Caller, spec: JobSpec) -> Re
         }
     }
     let spec = placed.map_err(|error| ApiError { what: what.into(), why: error.to_string(), ..error })?;
+    let is_nameless = !daemon.lock().jobs.has_name(caller.uid);
+    if is_nameless
+        && let Ok(Some(name)) = tokio::time::timeout(NAME_LIMIT, daemon.relays.name(caller.uid)).await
+    {
+        daemon.lock().jobs.name_users(vec![(caller.uid, name)]);
+    }
     let is_spread = spec.spread;
     let mut state = daemon.lock();
     let number = daemon.register(&mut state, &stat, caller.uid, spec);

@@ -1,5 +1,7 @@
 //! The daemon's knowledge: the cluster as it was last heard of, jobs, guests and migrations.
 
+use super::accounts::Accounts;
+use super::events::Events;
 use super::history::History;
 use super::jobs::{Jobs, Process};
 use super::membership::Member;
@@ -122,6 +124,10 @@ pub struct State {
     pub next_migration: u64,
     /// Ended migrations.
     pub history: History,
+    /// The accounts of jobs.
+    pub accounts: Accounts,
+    /// The latest events.
+    pub events: Events,
     /// The balancer's memory.
     pub policy: Policy,
 }
@@ -167,6 +173,8 @@ impl State {
             migrations: BTreeMap::new(),
             next_migration: history.last_id() + 1,
             history,
+            accounts: Accounts::new(&config.state_dir),
+            events: Events::new(&config.name),
             policy: Policy::default(),
         };
         settings::load(&mut state, &config.policy)?;
@@ -192,7 +200,10 @@ impl State {
 
     /// Whether there is no process to look after: neither jobs nor guests.
     pub fn has_nobody(&self) -> bool {
-        self.jobs.is_empty() && self.guests.is_empty() && self.announced.is_empty()
+        self.jobs.is_empty()
+            && self.guests.is_empty()
+            && self.announced.is_empty()
+            && self.accounts.open.is_empty()
     }
 
     /// The processes of guests, by their PIDs here, with the CPU time that each had used before it came, ms.
@@ -223,6 +234,7 @@ impl State {
             blocked: self.switches.block,
             stay: self.switches.stay,
             lstay: self.switches.lstay,
+            quiet: self.switches.quiet,
             draining: self.switches.draining,
             reserved: self.limits.is_reserved,
             guests_yield: self.guests_yield,
@@ -331,7 +343,14 @@ impl Daemon {
             self.load_now.notify_one();
         }
         let doubled = state.doubled_names();
+        let names = |members: &[Member]| {
+            let up = members.iter().filter(|member| member.state != foca::State::Down);
+            up.map(|member| member.identity.name.clone()).collect()
+        };
+        let before = names(&state.members);
         state.members = members.iter().filter(|member| newest(member)).cloned().collect();
+        let after = names(&state.members);
+        state.events.members_changed(&before, &after);
         for (name, addresses) in state.doubled_names() {
             if !doubled.contains_key(&name) {
                 tracing::error!(name, ?addresses, "{DOUBLED}");

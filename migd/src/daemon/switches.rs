@@ -57,7 +57,7 @@ pub async fn order(
     daemon: &Arc<Daemon>,
     change: impl Fn(&mut Switches) + Send + 'static,
 ) -> Result<(), ApiError> {
-    change(&mut daemon.lock().switches);
+    daemon.lock().turn(&change);
     daemon.load_now.notify_one();
     keep(daemon, move |orders| change(&mut orders.switches)).await
 }

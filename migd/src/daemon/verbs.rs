@@ -4,7 +4,10 @@ use super::api_server::Answers;
 use super::moves::{self, Cause, Moving, Wish};
 use super::names::{Caller, Destination, error, find_node};
 use super::protocol::Question;
-use super::{Daemon, doctor, eviction, load_gossip, policy, registry, settings, starting, switches, views};
+use super::{
+    Daemon, accounts, cluster_view, doctor, events, eviction, load_gossip, page, policy, registry, relay,
+    settings, signals, starting, switches, views,
+};
 use api::move_options::Manner;
 use api::{ApiError, ErrorKind, Explanation, MigrateRequest, MigrationInfo, NodeSwitch, Request, Response};
 use checkpoint::inspect::tree;
@@ -23,7 +26,34 @@ type Answered = Result<Response, ApiError>;
 
 /// Answers a request; `false`: the client has hung up.
 pub async fn answer(daemon: &Arc<Daemon>, caller: Caller, request: Request, answers: &Answers) -> bool {
+    let request = match request {
+        Request::At { node, ask } => match relay::addressee(daemon, &node, &ask) {
+            Ok(None) => *ask,
+            Ok(Some(node)) => {
+                let answered = relay::request(daemon, caller, &node, *ask).await;
+                return answers.send(answered.unwrap_or_else(Response::Error)).await;
+            }
+            Err(error) => return answers.send(Response::Error(error)).await,
+        },
+        request => request,
+    };
     let answered = match request {
+        Request::Cluster { interval_ms: Some(interval_ms) } => {
+            cluster_view::watch(daemon, caller, period(interval_ms), answers).await;
+            return false;
+        }
+        Request::Cluster { interval_ms: None } => Ok(Response::Cluster(Arc::unwrap_or_clone(
+            cluster_view::look(daemon, caller, Duration::ZERO).await,
+        ))),
+        Request::Signal { what, signal } => signals::send(daemon, caller, &what, signal).await,
+        Request::Jobs { since_secs, all, job, last } => {
+            let choice = accounts::Choice { since_ms: since(since_secs), all, job, last: last as usize };
+            accounts::list(daemon, caller, choice).await
+        }
+        Request::Events { since_secs, follow } => {
+            events::stream(daemon, caller, since_secs.map(|secs| since(Some(secs))), follow, answers).await
+        }
+        Request::WebLogin => page::login(daemon, caller).await,
         Request::Watch { interval_ms } => return watch(daemon, caller, interval_ms, answers).await,
         Request::Migrate(request) => migrate(daemon, caller, request, answers).await,
         // The client wants to know whether the daemon hangs. So the answer takes the lock of the state, which has
@@ -67,6 +97,24 @@ pub async fn answer(daemon: &Arc<Daemon>, caller: Caller, request: Request, answ
         },
     };
     answers.send(answered.unwrap_or_else(Response::Error)).await
+}
+
+/// Answers a request that has one last answer, for another node or the web page. Progress is left out.
+pub async fn answer_once(daemon: &Arc<Daemon>, caller: Caller, request: Request) -> Response {
+    let (answers, mut written) = Answers::channel();
+    let answering = async move { answer(daemon, caller, request, &answers).await };
+    let reading = async {
+        let mut last = Response::Done;
+        while let Some(response) = written.recv().await {
+            last = response;
+        }
+        last
+    };
+    tokio::join!(answering, reading).1
+}
+
+fn period(interval_ms: u64) -> Duration {
+    Duration::from_millis(interval_ms).clamp(MIN_INTERVAL, Duration::from_secs(3600))
 }
 
 /// The Unix time so many seconds ago, ms; 0 if no number is given.
@@ -176,8 +224,7 @@ async fn decisions(daemon: &Daemon, caller: Caller, since_ms: u64, answers: &Ans
 }
 
 async fn watch(daemon: &Arc<Daemon>, caller: Caller, interval_ms: u64, answers: &Answers) -> bool {
-    let period = Duration::from_millis(interval_ms).clamp(MIN_INTERVAL, Duration::from_secs(3600));
-    let mut every = tokio::time::interval(period);
+    let mut every = tokio::time::interval(period(interval_ms));
     every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         every.tick().await;

@@ -2,23 +2,35 @@
 //! see its command line and what is said about its open files.
 
 use super::names::Caller;
+use super::processes::Stat;
 use super::state::DOUBLED;
 use super::{Daemon, processes};
 use api::decisions::Record;
 use api::{MigrationInfo, ProcessInfo, Snapshot};
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 /// The most processes that are looked at once more before a list is shown.
 const MAX_LOOKED: usize = 1024;
+/// The age up to which a process may have no measured use of the CPU yet, ms.
+const YOUNG_MS: u64 = 3000;
 /// The text that other users see in the place of what only the owner may read.
 const HIDDEN: &str = "its owner can see why";
 
 /// The whole state at this moment, as `caller` may see it.
 pub fn snapshot(daemon: &Daemon, caller: Caller) -> Snapshot {
-    let ended = ended(daemon);
+    let (looked, uptime_ms) = (look_again(daemon), processes::uptime_ms());
     let mut snapshot = daemon.lock().snapshot();
     let here = &snapshot.node;
-    snapshot.processes.retain(|process| process.home != *here || !ended.contains(&process.pid));
+    snapshot.processes.retain_mut(|process| {
+        match looked.get(&process.pid).filter(|_| process.home == *here) {
+            Some(Some(stat)) => {
+                fill_in(process, stat, stat.age_ms(daemon.units, uptime_ms));
+                true
+            }
+            Some(None) => false,
+            None => true,
+        }
+    });
     if !caller.is_root() {
         let others = snapshot.processes.iter_mut().filter(|process| process.uid != caller.uid);
         others.for_each(hide_command);
@@ -28,24 +40,36 @@ pub fn snapshot(daemon: &Daemon, caller: Caller) -> Snapshot {
     snapshot
 }
 
-/// Processes of jobs that have ended since the last look at `/proc`, which is up to a second old.
-fn ended(daemon: &Daemon) -> HashSet<i32> {
+/// Looks once more at the processes of jobs, as the last look at `/proc` is up to a second old. `None`: it has ended.
+fn look_again(daemon: &Daemon) -> HashMap<i32, Option<Stat>> {
     let known: Vec<(i32, u64)> = {
         let state = daemon.lock();
         let processes = state.jobs.processes.values().take(MAX_LOOKED);
         processes.map(|process| (process.kept.pid, process.kept.start_time)).collect()
     };
-    let is_gone = |&(pid, start_time): &(i32, u64)| {
+    let look = |(pid, start_time): (i32, u64)| {
         let found = processes::read(pid, daemon.units);
-        found.is_none_or(|stat| stat.has_ended() || stat.start_time != start_time)
+        (pid, found.filter(|stat| !stat.has_ended() && stat.start_time == start_time))
     };
-    known.into_iter().filter(is_gone).map(|(pid, _)| pid).collect()
+    known.into_iter().map(look).collect()
+}
+
+/// Fills in the figures of a process that is too young for the sampler to have compared two looks.
+fn fill_in(process: &mut ProcessInfo, stat: &Stat, age_ms: u64) {
+    if age_ms > YOUNG_MS || process.migrations > 0 || process.node != process.home {
+        return;
+    }
+    process.rss_bytes = stat.rss_bytes;
+    if process.cpu_pct == 0.0 {
+        // Both times count in ticks, so their quotient may be more than the threads can use.
+        let pct = (stat.cpu_ms * 100).checked_div(age_ms).unwrap_or(0);
+        process.cpu_pct = pct.min(u64::from(stat.threads) * 100) as f64;
+    }
 }
 
 /// Reduces a command line to the program's name.
 fn hide_command(process: &mut ProcessInfo) {
-    let program = process.command.split(' ').next().unwrap_or_default();
-    process.command = program.rsplit('/').next().unwrap_or_default().to_string();
+    process.command = api::program_of(&process.command).to_string();
     if process.cantmove.is_some() {
         process.cantmove = Some(HIDDEN.into());
     }

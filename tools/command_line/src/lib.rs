@@ -4,8 +4,10 @@
 
 pub mod arguments;
 pub mod call_off;
+pub mod cluster;
 pub mod moves;
 pub mod output;
 pub mod processes;
 pub mod progress;
 pub mod quantity;
+pub mod signal;

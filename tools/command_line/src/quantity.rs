@@ -79,6 +79,10 @@ pub fn millis(ms: f64) -> String {
         _ if ms < 100.0 => format!("{ms:.1} ms"),
         _ if ms < 1000.0 => format!("{ms:.0} ms"),
         _ if ms < 60_000.0 => format!("{:.2} s", ms / 1000.0),
+        _ if ms >= 3_600_000.0 => {
+            let minutes = (ms / 60_000.0) as u64;
+            format!("{} h {:02} m", minutes / 60, minutes % 60)
+        }
         _ => {
             let seconds = (ms / 1000.0) as u64;
             format!("{} m {:02} s", seconds / 60, seconds % 60)
@@ -99,8 +103,8 @@ mod tests {
             assert!(duration(wrong).is_err(), "{wrong}");
         }
         assert_eq!(
-            [0.25, 250.0, 1250.0, 125_000.0].map(millis),
-            ["0.2 ms", "250 ms", "1.25 s", "2 m 05 s"].map(String::from)
+            [0.25, 250.0, 1250.0, 125_000.0, 7_500_000.0].map(millis),
+            ["0.2 ms", "250 ms", "1.25 s", "2 m 05 s", "2 h 05 m"].map(String::from)
         );
     }
 

@@ -4,13 +4,15 @@
 
 mod cluster;
 mod decisions;
+mod jobs;
 mod show;
 
 use api::client::Client;
 use api::{ApiError, ErrorKind, NodeSwitch, Request, Response, Snapshot};
 use clap::{Parser, Subcommand};
 use command_line::output::unexpected;
-use command_line::{arguments, call_off, output, quantity};
+use command_line::{arguments, call_off, output, quantity, signal};
+use nix::sys::signal::Signal;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -62,6 +64,31 @@ enum Verb {
         /// PID on its home node
         pid: String,
     },
+    /// Send a signal to all processes of a job, wherever they run
+    Kill {
+        #[command(flatten)]
+        target: jobs::Target,
+        /// The signal's name or number
+        #[arg(short, long, default_value = "TERM", value_parser = signal::number)]
+        signal: i32,
+    },
+    /// Stop all processes of a job
+    Stop(jobs::Target),
+    /// Let a stopped job go on
+    Cont(jobs::Target),
+    /// The jobs of the last week: status, CPU time, nodes, and where their output went
+    Jobs(jobs::Listing),
+    /// What happens on this node, one JSON object a line, until interrupted
+    Events {
+        /// Begin with the events of this long
+        #[arg(long, value_name = "DUR", value_parser = quantity::duration)]
+        since: Option<Duration>,
+        /// Print past events only, and end
+        #[arg(long)]
+        no_follow: bool,
+    },
+    /// Print a link that opens the web page as you; it can be used once
+    Web,
     /// No process leaves this node by the balancer's choice
     Stay,
     /// Undo `stay`
@@ -178,6 +205,12 @@ fn run(args: &Args) -> Result<(), ApiError> {
             let request = Request::Pin { what: what.clone(), node: node.clone() };
             done(client.call(&request)?, json)
         }
+        Verb::Kill { target, signal } => jobs::send(&mut client, target, *signal, json),
+        Verb::Stop(target) => jobs::send(&mut client, target, Signal::SIGSTOP as i32, json),
+        Verb::Cont(target) => jobs::send(&mut client, target, Signal::SIGCONT as i32, json),
+        Verb::Jobs(listing) => jobs::list(&mut client, listing, json),
+        Verb::Events { since, no_follow } => jobs::events(&mut client, *since, !no_follow),
+        Verb::Web => show::link(client.call(&Request::WebLogin)?, json),
         Verb::Unpin { what } => done(client.call(&Request::Unpin { what: what.clone() })?, json),
         Verb::Expel { deadline } => {
             // If this fails, Ctrl-C ends the program without a word, as with any other verb.

@@ -71,6 +71,7 @@ fn switches(node: &NodeInfo) -> Vec<&'static str> {
         (node.blocked, "block"),
         (node.stay, "stay"),
         (node.lstay, "lstay"),
+        (node.quiet, "quiet"),
         (node.draining, "drain"),
         (node.reserved, "reserved"),
     ];
@@ -233,6 +234,22 @@ pub fn when(unix_ms: u64) -> String {
     format!("{text:>10}")
 }
 
+/// A Unix time as date and time of day in the user's zone.
+pub fn clock(unix_ms: u64) -> String {
+    linux::local_time::text((unix_ms / 1000) as i64).unwrap_or_else(|| "?".into())
+}
+
+/// Prints the link to the web page.
+pub fn link(answer: Response, json: bool) -> Result<(), ApiError> {
+    let Response::WebLogin { url, valid_secs } = answer else { return Err(unexpected(&answer)) };
+    if json {
+        output::json(&serde_json::json!({ "url": url, "valid_secs": valid_secs }));
+    } else {
+        output::line(&url);
+    }
+    Ok(())
+}
+
 /// Prints past migrations.
 pub fn history(client: &mut Client, since: Option<Duration>, json: bool) -> Result<(), ApiError> {
     let answer = client.call(&Request::History { since_secs: since.map(|d| d.as_secs()) })?;
@@ -241,9 +258,10 @@ pub fn history(client: &mut Client, since: Option<Duration>, json: bool) -> Resu
         output::json(&migrations);
         return Ok(());
     }
-    for migration in &migrations {
-        let when = when(migration.ended_unix_ms);
-        output::line(&format!("{when}  {:<9} {}", migration.cause, in_words(migration)));
-    }
+    let row = |one: &api::MigrationInfo| {
+        vec![clock(one.ended_unix_ms), one.job.clone(), one.cause.clone(), in_words(one)]
+    };
+    let rows: Vec<Vec<String>> = migrations.iter().map(row).collect();
+    output::raw(&output::table(&["ENDED", "JOB", "CAUSE", "MOVE"], &rows));
     Ok(())
 }

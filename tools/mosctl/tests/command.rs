@@ -228,3 +228,30 @@ fn without_a_daemon_it_says_how_to_start_one() {
 fn every_kind_of_refusal_has_its_exit_code() {
     refusals_have_their_exit_codes(MOSCTL, "mosctl", &[&["expel"], &["pin", "42"]]);
 }
+
+#[test]
+fn a_signal_goes_to_another_home_only_if_no_other_job_can_be_meant() {
+    let signalled = |homes: &'static [&str], silent: usize, what: &str| {
+        let daemon = Daemon::start(move |request| {
+            vec![match request["request"].as_str() {
+                Some("snapshot") => Response::Snapshot(Default::default()),
+                Some("cluster") => {
+                    let job = snapshot().processes.remove(0);
+                    let at = |home: &&str| api::ProcessInfo { home: home.to_string(), ..job.clone() };
+                    let snapshot = api::Snapshot { processes: homes.iter().map(at).collect(), ..snapshot() };
+                    let unanswered = vec![Default::default(); silent];
+                    Response::Cluster(api::cluster::Cluster { snapshot, unanswered, events: Vec::new() })
+                }
+                _ => Response::Signalled { pids: vec![42] },
+            }]
+        });
+        let status = daemon.run(MOSCTL, &["kill", what]).status.code().expect("a status");
+        (status, daemon.requests().pop().expect("a request"))
+    };
+    let ask = json!({"request": "signal", "what": "job:work", "signal": 15});
+    assert_eq!(signalled(&["n2"], 0, "job:work"), (0, json!({"request": "at", "node": "n2", "ask": ask})));
+    let looked = json!({"request": "cluster", "interval_ms": null});
+    assert_eq!(signalled(&["n2", "n3"], 0, "job:work"), (2, looked.clone()));
+    assert_eq!(signalled(&["n2"], 1, "job:work"), (5, looked));
+    assert_eq!(signalled(&["n2"], 0, "42").1["request"], "signal", "a PID is one of this node");
+}

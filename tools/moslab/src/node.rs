@@ -168,6 +168,8 @@ impl Node {
     fn start_daemon(&mut self, blocked: &SigSet) -> Result<()> {
         let mut command = Command::new(format!("{INSIDE}/bin/migd"));
         let address = format!("{}:{PORT}", self.config.address);
+        // The machine may have no /etc/migd for the node's own to cover.
+        let settings = format!("{INSIDE}/etc/migd.toml");
         let speed = EQUAL_SPEED.to_string();
         let cpus = self.config.cpus.map(|cpus| cpus.to_string());
         command
@@ -183,6 +185,7 @@ impl Node {
             )
             .args(["--key", &format!("{INSIDE}/etc/cluster.key")])
             .args(["--state-dir", &format!("{INSIDE}/state")])
+            .args(Path::new(&settings).exists().then_some(["--config", &settings]).into_iter().flatten())
             .args(self.config.join.iter().flat_map(|peer| ["--join", peer]))
             .env_clear()
             .env("PATH", super::login::PATH)

@@ -1,8 +1,11 @@
 //! The monitor's connections to the daemon, on threads of their own: a stream of snapshots that is resumed when it
 //! breaks, and requests, one at a time.
 
+use api::cluster::Cluster;
 use api::{ApiError, Request, Response, Snapshot};
 use command_line::arguments::Socket;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::time::Duration;
 
@@ -20,6 +23,8 @@ const WISHES: usize = 4;
 pub enum News {
     /// A new snapshot of the cluster.
     Snapshot(Box<Snapshot>),
+    /// A new view of the jobs of all nodes.
+    Cluster(Box<Cluster>),
     /// The stream broke, and is being resumed.
     Lost(ApiError),
     /// The answer to a request, with the request in words.
@@ -32,18 +37,25 @@ pub struct Feed {
     /// News in the order of their arrival.
     pub news: Receiver<News>,
     wishes: SyncSender<(Request, String)>,
+    whole: Arc<AtomicBool>,
 }
 
 impl Feed {
-    /// Starts both threads.
-    pub fn start(socket: &Socket) -> std::io::Result<Feed> {
+    /// Starts both threads. `whole`: the jobs of all nodes are wanted.
+    pub fn start(socket: &Socket, whole: bool) -> std::io::Result<Feed> {
         let (tell, news) = sync_channel(NEWS);
         let (wishes, to_do) = sync_channel(WISHES);
         let (own, answers) = (socket.clone(), tell.clone());
         std::thread::Builder::new().name("wishes".into()).spawn(move || fulfil(&own, &to_do, &answers))?;
-        let own = socket.clone();
-        std::thread::Builder::new().name("watch".into()).spawn(move || watch(&own, &tell))?;
-        Ok(Feed { news, wishes })
+        let whole = Arc::new(AtomicBool::new(whole));
+        let (own, wanted) = (socket.clone(), Arc::clone(&whole));
+        std::thread::Builder::new().name("watch".into()).spawn(move || watch(&own, &tell, &wanted))?;
+        Ok(Feed { news, wishes, whole })
+    }
+
+    /// Asks for the jobs of all nodes from the next snapshot on, or for those of this one.
+    pub fn widen(&self, whole: bool) {
+        self.whole.store(whole, Ordering::Relaxed);
     }
 
     /// Sends a request to the daemon; `false`: too many are waiting already.
@@ -61,20 +73,31 @@ fn fulfil(socket: &Socket, wishes: &Receiver<(Request, String)>, answers: &SyncS
     }
 }
 
-fn watch(socket: &Socket, tell: &SyncSender<News>) {
-    let request = Request::Watch { interval_ms: PERIOD.as_millis() as u64 };
+fn watch(socket: &Socket, tell: &SyncSender<News>, wanted: &AtomicBool) {
+    let interval_ms = PERIOD.as_millis() as u64;
     loop {
+        let whole = wanted.load(Ordering::Relaxed);
+        let request = if whole {
+            Request::Cluster { interval_ms: Some(interval_ms) }
+        } else {
+            Request::Watch { interval_ms }
+        };
         let mut listening = true;
         let ended = socket.connect().and_then(|mut client| {
             client.stream(&request, |answer| {
-                if let Response::Snapshot(snapshot) = answer {
-                    listening = tell.send(News::Snapshot(Box::new(snapshot.clone()))).is_ok();
-                }
+                let news = match answer {
+                    _ if wanted.load(Ordering::Relaxed) != whole => return false,
+                    Response::Snapshot(snapshot) => News::Snapshot(Box::new(snapshot.clone())),
+                    Response::Cluster(cluster) => News::Cluster(Box::new(cluster.clone())),
+                    _ => return true,
+                };
+                listening = tell.send(news).is_ok();
                 listening
             })
         });
         let error = match ended {
             Ok(Some(other)) => command_line::output::unexpected(&other),
+            Ok(None) if listening => continue,
             Ok(None) => return,
             Err(error) => error,
         };

@@ -7,11 +7,13 @@
 
 use api::{ApiError, NodeInfo, Request, Response, Snapshot};
 use clap::Parser;
-use command_line::{arguments, moves, output, processes, quantity};
+use command_line::{arguments, cluster, moves, output, processes, quantity};
 use std::process::ExitCode;
 
 mod feed;
+mod measures;
 mod monitor;
+mod order;
 mod screen;
 mod signals;
 mod view;
@@ -23,6 +25,9 @@ pub struct Args {
     /// Print one snapshot as text and end
     #[arg(long)]
     once: bool,
+    /// The jobs and migrations of all nodes, not only of this one (the key `c`)
+    #[arg(short = 'c', long)]
+    cluster: bool,
     #[command(flatten)]
     common: arguments::Common,
 }
@@ -31,12 +36,25 @@ pub struct Args {
 pub fn main() -> ExitCode {
     let args: Args = arguments::parse();
     // JSON is for programs, so it is one document, not a screen.
-    let result = if args.once || args.common.json { once(&args) } else { screen::run(&args.common.socket) };
+    let result = if args.once || args.common.json {
+        once(&args)
+    } else {
+        screen::run(&args.common.socket, args.cluster)
+    };
     output::end("mosmon", result)
 }
 
 fn once(args: &Args) -> Result<(), ApiError> {
     let mut client = args.common.socket.connect()?;
+    if args.cluster {
+        let found = cluster::look(&mut client)?;
+        if args.common.json {
+            output::json(&found);
+        } else {
+            output::raw(&text(&found.snapshot));
+        }
+        return cluster::is_whole(&found);
+    }
     let answer = client.call(&Request::Snapshot)?;
     let Response::Snapshot(snapshot) = answer else { return Err(output::unexpected(&answer)) };
     if args.common.json {

@@ -1,23 +1,13 @@
 //! The monitor's state, and what its keys do. This module has no terminal, no daemon and no clock.
 
+use crate::measures::{Bars, Past};
+use crate::order::{Listed, Order};
+use api::cluster::{Cluster, Unanswered};
 use api::{MigrateRequest, MigrationInfo, NodeInfo, ProcessInfo, Request, Response, Snapshot};
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
 /// Longest text that can be typed into a prompt.
 const MAX_TYPED: usize = 128;
-
-/// The quantity that the bars of the nodes show.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Bars {
-    /// Load.
-    Load,
-    /// Speed.
-    Speed,
-    /// Memory in use.
-    Memory,
-    /// CPU use.
-    Utilisation,
-}
 
 /// A pane of the screen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +26,42 @@ pub enum Prompt {
     /// A filter, which is applied at every key.
     Filter,
     /// The target for this process.
-    Move(i32),
+    Move(Subject),
+    /// The signal for this process or job.
+    Signal(Subject),
+}
+
+/// A process or job that a request is about.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Subject {
+    /// The PID at home, or `job:NAME`.
+    pub what: String,
+    /// The home, if it is another node.
+    home: Option<String>,
+}
+
+impl Subject {
+    /// Has the home answer a request.
+    fn ask(&self, request: Request, doing: String) -> Wish {
+        match &self.home {
+            Some(home) => Wish::Ask(request.at(home), doing),
+            None => Wish::Ask(request, doing),
+        }
+    }
+
+    fn move_to(&self, node: &str) -> Wish {
+        let request = MigrateRequest {
+            what: self.what.clone(),
+            to: node.to_string(),
+            dry_run: false,
+            manner: Default::default(),
+            // The progress of this home's moves is visible among the migrations.
+            no_wait: self.home.is_none(),
+            timeout_ms: None,
+            progress: false,
+        };
+        self.ask(Request::Migrate(request), format!("moving {} to {node}", self.what))
+    }
 }
 
 /// A box that lies over the panes.
@@ -57,6 +82,8 @@ pub enum Wish {
     Quit,
     /// The program stops, as by a shell's Ctrl-Z.
     Suspend,
+    /// From now on, snapshots are to be of the whole cluster, or of this node alone.
+    Scope(bool),
     /// A request goes to the daemon. The text says in words what is being done.
     Ask(Request, String),
 }
@@ -75,6 +102,16 @@ pub enum Link {
 pub struct Monitor {
     /// The last snapshot from the daemon.
     pub snapshot: Snapshot,
+    /// Whether the jobs of all nodes are shown.
+    pub whole: bool,
+    /// The nodes whose jobs are missing then.
+    pub unanswered: Vec<Unanswered>,
+    /// The order of the processes.
+    pub order: Order,
+    /// Whether a graph over time stands in the place of the bars.
+    pub graph: bool,
+    /// The values for that graph.
+    pub past: Past,
     /// Whether snapshots arrive.
     pub link: Link,
     /// The quantity that the bars show.
@@ -106,6 +143,11 @@ impl Monitor {
     pub fn new(snapshot: Snapshot) -> Monitor {
         Monitor {
             snapshot,
+            whole: false,
+            unanswered: Vec::new(),
+            order: Order::default(),
+            graph: false,
+            past: Past::default(),
             link: Link::Up,
             bars: Bars::Load,
             pane: Pane::Processes,
@@ -128,6 +170,11 @@ impl Monitor {
 
     /// The processes to show.
     pub fn processes(&self) -> Vec<&ProcessInfo> {
+        self.rows().into_iter().map(|row| row.process).collect()
+    }
+
+    /// The processes to show, with their places in the tree.
+    pub fn rows(&self) -> Vec<Listed<'_>> {
         let wanted = self.filter.to_lowercase();
         let has = |text: &str| text.to_lowercase().contains(&wanted);
         let matches = |p: &&ProcessInfo| {
@@ -135,7 +182,7 @@ impl Monitor {
                 || [&p.command, &p.job, &p.user, &p.node, &p.home, &p.state].into_iter().any(|text| has(text))
                 || has(&p.pid.to_string())
         };
-        self.snapshot.processes.iter().filter(matches).collect()
+        self.order.arrange(self.snapshot.processes.iter().filter(matches).collect())
     }
 
     /// The migrations that have not ended.
@@ -163,10 +210,18 @@ impl Monitor {
         self.chosen = chosen.map(|process| (process.home.clone(), process.pid));
     }
 
+    /// Takes in a new view of the whole cluster.
+    pub fn heard_of_all(&mut self, cluster: Cluster) {
+        self.heard(cluster.snapshot);
+        self.unanswered = cluster.unanswered;
+    }
+
     /// Takes in a new snapshot.
     pub fn heard(&mut self, snapshot: Snapshot) {
         // The chosen process stays chosen while it lives. After that, the process in its row is chosen.
         let row = self.row();
+        self.past.add(&snapshot.nodes);
+        self.unanswered.clear();
         self.snapshot = snapshot;
         self.link = Link::Up;
         let alive = self.chosen.as_ref().is_some_and(|(home, pid)| {
@@ -190,6 +245,9 @@ impl Monitor {
                 let mut lines = vec![format!("{}: {}", why.decision, why.reason), String::new()];
                 lines.extend(why.numbers.iter().map(|(name, value)| format!("{name:<28} {value:>14.3}")));
                 self.popup = Some(Popup::Text(doing.to_string(), lines));
+            }
+            Ok(Response::Signalled { pids }) => {
+                self.message = format!("{doing}: done, {} in all", pids.len())
             }
             Ok(_) => self.message = format!("{doing}: done"),
             Err(error) if error.blockers.is_empty() => {
@@ -225,8 +283,17 @@ impl Monitor {
             KeyCode::Char('u') => self.bars = Bars::Utilisation,
             KeyCode::Char('d') => self.dead = !self.dead,
             KeyCode::Char('t') => self.totals = !self.totals,
-            KeyCode::Char('v') => self.standing = true,
-            KeyCode::Char('w') => self.standing = false,
+            KeyCode::Char('v') => (self.standing, self.graph) = (true, false),
+            KeyCode::Char('w') => (self.standing, self.graph) = (false, false),
+            KeyCode::Char('g') => self.graph = !self.graph,
+            KeyCode::Char('<') => self.order.step(-1),
+            KeyCode::Char('>') => self.order.step(1),
+            KeyCode::Char('r') => self.order.reversed = !self.order.reversed,
+            KeyCode::Char('T') => self.order.tree = !self.order.tree,
+            KeyCode::Char('c') => {
+                self.whole = !self.whole;
+                return Wish::Scope(self.whole);
+            }
             KeyCode::Char('?') => self.popup = Some(Popup::Help),
             KeyCode::Char('/') => self.prompt = Some((Prompt::Filter, self.filter.clone())),
             KeyCode::Esc => {
@@ -241,7 +308,7 @@ impl Monitor {
             KeyCode::PageDown => self.step(10),
             KeyCode::Home => self.step(isize::MIN),
             KeyCode::End => self.step(isize::MAX),
-            KeyCode::Char(letter @ ('M' | 'H' | 'P' | 'e' | 'y')) => return self.act(letter),
+            KeyCode::Char(letter @ ('M' | 'H' | 'P' | 'K' | 'J' | 'e' | 'y')) => return self.act(letter),
             _ => {}
         }
         Wish::Draw
@@ -265,24 +332,41 @@ impl Monitor {
             self.message = "there is no process to act on".into();
             return Wish::Draw;
         };
-        if process.home != self.snapshot.node {
-            let (pid, home) = (process.pid, process.home.clone());
-            self.message = format!("{pid} is a guest here; it is told where to go at its home, {home}");
-            return Wish::Draw;
-        }
         let (pid, what, locked) = (process.pid, process.pid.to_string(), process.locked);
-        match letter {
-            'M' => {
-                self.prompt = Some((Prompt::Move(pid), String::new()));
-                Wish::Draw
+        let home = Some(process.home.clone()).filter(|home| *home != self.snapshot.node);
+        let (subject, job) = (Subject { what: what.clone(), home }, process.job.clone());
+        let prompt = match letter {
+            'M' => Prompt::Move(subject),
+            'K' => Prompt::Signal(subject),
+            'J' if job.is_empty() => {
+                self.message =
+                    format!("{pid} is a guest here, and only its home knows its job; `c` asks all homes");
+                return Wish::Draw;
             }
-            'H' => move_to(pid, "home"),
-            'P' if locked => Wish::Ask(Request::Unpin { what }, format!("unpinning {pid}")),
-            'P' => Wish::Ask(Request::Pin { what, node: None }, format!("pinning {pid}")),
-            'y' => Wish::Ask(Request::Why { what }, format!("why {pid} is where it is")),
+            'J' => Prompt::Signal(Subject { what: format!("job:{job}"), ..subject }),
+            'H' => return subject.move_to("home"),
+            'P' if locked => return subject.ask(Request::Unpin { what }, format!("unpinning {pid}")),
+            'P' => return subject.ask(Request::Pin { what, node: None }, format!("pinning {pid}")),
+            'y' => return subject.ask(Request::Why { what }, format!("why {pid} is where it is")),
             _ => {
                 let to = "best".to_string();
-                Wish::Ask(Request::Explain { what, to }, format!("what moving {pid} would take"))
+                return subject.ask(Request::Explain { what, to }, format!("what moving {pid} would take"));
+            }
+        };
+        self.prompt = Some((prompt, String::new()));
+        Wish::Draw
+    }
+
+    /// Sends the signal that was typed.
+    fn signal(&mut self, subject: &Subject, typed: &str) -> Wish {
+        match command_line::signal::number(typed) {
+            Ok(signal) => {
+                let doing = format!("sending SIG{} to {}", command_line::signal::name(signal), subject.what);
+                subject.ask(Request::Signal { what: subject.what.clone(), signal }, doing)
+            }
+            Err(why) => {
+                self.message = why;
+                Wish::Draw
             }
         }
     }
@@ -303,10 +387,13 @@ impl Monitor {
             KeyCode::Enter => {
                 let (prompt, text) = (prompt.clone(), text.trim().to_string());
                 self.prompt = None;
-                if let Prompt::Move(pid) = prompt {
-                    return move_to(pid, if text.is_empty() { "best" } else { &text });
-                }
-                return Wish::Draw;
+                return match prompt {
+                    Prompt::Move(subject) => subject.move_to(if text.is_empty() { "best" } else { &text }),
+                    Prompt::Signal(subject) => {
+                        self.signal(&subject, if text.is_empty() { "TERM" } else { &text })
+                    }
+                    Prompt::Filter => Wish::Draw,
+                };
             }
             _ => {}
         }
@@ -328,20 +415,6 @@ fn next(pane: Pane) -> Pane {
 /// Whether a migration has ended.
 pub fn ended(migration: &MigrationInfo) -> bool {
     matches!(migration.phase.as_str(), "done" | "failed" | "lost")
-}
-
-fn move_to(pid: i32, node: &str) -> Wish {
-    let request = MigrateRequest {
-        what: pid.to_string(),
-        to: node.to_string(),
-        dry_run: false,
-        manner: Default::default(),
-        // The progress is visible among the migrations.
-        no_wait: true,
-        timeout_ms: None,
-        progress: false,
-    };
-    Wish::Ask(Request::Migrate(request), format!("moving {pid} to {node}"))
 }
 
 #[cfg(test)]

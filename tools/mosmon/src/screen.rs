@@ -28,8 +28,8 @@ fn broken(error: io::Error) -> ApiError {
     output::error(ErrorKind::Failed, "the terminal failed", &error.to_string(), next)
 }
 
-/// Runs the monitor until `q` or a signal.
-pub fn run(socket: &Socket) -> Result<(), ApiError> {
+/// Runs the monitor until `q` or a signal. `whole`: it begins with the jobs of all nodes.
+pub fn run(socket: &Socket, whole: bool) -> Result<(), ApiError> {
     if !io::stdout().is_terminal() || !io::stdin().is_terminal() {
         let why = "standard input or output is not a terminal";
         return Err(output::error(ErrorKind::Failed, "nothing can be drawn", why, "use `mosmon --once`"));
@@ -40,10 +40,12 @@ pub fn run(socket: &Socket) -> Result<(), ApiError> {
     drop(client);
     // The signals are blocked before any other thread exists, so that they end none.
     let signals = signals::take().map_err(broken)?;
-    let feed = Feed::start(socket).map_err(broken)?;
+    let feed = Feed::start(socket, whole).map_err(broken)?;
     // This handles panics too: the terminal is given back before the message appears.
     let mut terminal = ratatui::try_init().map_err(broken)?;
-    let result = show(&mut terminal, Monitor::new(snapshot), &feed, &signals);
+    let mut monitor = Monitor::new(snapshot);
+    monitor.whole = whole;
+    let result = show(&mut terminal, monitor, &feed, &signals);
     // `ratatui::restore` would panic if standard error has gone with the terminal.
     let _ = ratatui::try_restore();
     if let Some(signal) = result.map_err(broken)? {
@@ -97,6 +99,7 @@ fn show(
                 Wish::Draw => {}
                 Wish::Quit => return Ok(None),
                 Wish::Suspend => suspend(terminal)?,
+                Wish::Scope(whole) => feed.widen(whole),
                 Wish::Ask(request, doing) => {
                     monitor.message = format!("{doing} …");
                     if !feed.ask(request, doing) {
@@ -109,6 +112,7 @@ fn show(
             quiet = 0;
             match news {
                 News::Snapshot(snapshot) => monitor.heard(*snapshot),
+                News::Cluster(cluster) => monitor.heard_of_all(*cluster),
                 News::Lost(error) => monitor.link = Link::Lost(error.why),
                 News::Answer(doing, answer) => monitor.answered(&doing, *answer),
             }

@@ -8,14 +8,16 @@ use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, BorderType, Clear, Paragraph};
 
+mod graph;
 mod migrations;
 mod nodes;
 mod processes;
 
 /// The list of keys that `?` shows.
-const KEYS: [(&str, &str); 19] = [
+const KEYS: [(&str, &str); 24] = [
     ("l s m u", "bars show load, speed, memory, utilisation"),
     ("v w", "bars stand, lie"),
+    ("g", "a graph of the last ten minutes instead"),
     ("d", "nodes that are down too"),
     ("t", "totals"),
     ("Tab", "next pane"),
@@ -24,9 +26,13 @@ const KEYS: [(&str, &str); 19] = [
     ("M", "move the chosen process; Enter alone: to the best node"),
     ("H", "move it home"),
     ("P", "pin it where it is, or unpin it"),
+    ("K J", "send a signal to it, or to its whole job"),
     ("e", "explain what moving it would take"),
     ("y", "why the balancer left or moved it"),
     ("", ""),
+    ("c", "the jobs of the whole cluster, or of this node"),
+    ("< > r", "sort by another column; reverse"),
+    ("T", "tree"),
     ("/", "filter: what contains this (job, command, user, node)"),
     ("Esc", "no filter"),
     ("", ""),
@@ -131,6 +137,12 @@ fn headline(monitor: &Monitor, palette: Palette) -> Line<'static> {
     if moving > 0 {
         spans.push(Span::styled(format!(", {moving} moving"), palette.busy()));
     }
+    if let Some(first) = monitor.unanswered.first() {
+        let others = monitor.unanswered.len() - 1;
+        let others = if others > 0 { format!(" and {others} more") } else { String::new() };
+        let text = format!(" · without {}{others}: {}", first.node, first.why);
+        spans.push(Span::styled(clean(&text), palette.bad()));
+    }
     if !monitor.filter.is_empty() {
         spans.push(Span::styled(format!(" · only “{}”", clean(&monitor.filter)), palette.busy()));
     }
@@ -149,7 +161,14 @@ fn plural_es(n: usize) -> String {
 fn footline(monitor: &Monitor, palette: Palette) -> Line<'static> {
     match &monitor.prompt {
         Some((Prompt::Filter, text)) => Line::from(format!(" /{}▏ Enter keeps, Esc clears", clean(text))),
-        Some((Prompt::Move(pid), text)) => {
+        Some((Prompt::Signal(subject), text)) => {
+            let ask = format!(" signal for {} [TERM]: {}▏", clean(&subject.what), clean(text));
+            let names =
+                Span::styled("  TERM KILL STOP CONT INT HUP USR1 … · Esc sends none", palette.faint());
+            Line::from(vec![Span::styled(ask, palette.head()), names])
+        }
+        Some((Prompt::Move(subject), text)) => {
+            let pid = &subject.what;
             let up = monitor.snapshot.nodes.iter().filter(|node| node.state == "up");
             let names: Vec<&str> = up.map(|node| node.name.as_str()).chain(["home", "best"]).collect();
             let ask = Span::styled(format!(" move {pid} to [best]: {}▏", clean(text)), palette.head());
@@ -166,10 +185,14 @@ fn footline(monitor: &Monitor, palette: Palette) -> Line<'static> {
                 ("M", "move"),
                 ("H", "home"),
                 ("P", "pin"),
-                ("e", "explain"),
+                ("K", "signal"),
                 ("/", "filter"),
+                ("c", "cluster"),
+                ("T", "tree"),
+                ("<>", "sort"),
+                ("g", "graph"),
+                ("e", "explain"),
                 ("lsmu", "bars"),
-                ("vw", "layout"),
             ];
             let spans = keys.into_iter().flat_map(|(key, what)| {
                 [Span::styled(format!(" {key} "), palette.head()), Span::styled(what, palette.faint())]

@@ -19,9 +19,15 @@ struct Screen {
 
 impl Screen {
     fn start(daemon: &Daemon) -> Screen {
+        Screen::start_with(daemon, "")
+    }
+
+    fn start_with(daemon: &Daemon, options: &str) -> Screen {
         // The shell writes down its own PID, which mosmon takes over.
-        let command =
-            format!("stty rows 30 cols 100; echo $$ > {}/pid; exec {MOSMON}", daemon.folder().display());
+        let command = format!(
+            "stty rows 30 cols 100; echo $$ > {}/pid; exec {MOSMON} {options}",
+            daemon.folder().display()
+        );
         let mut script = Command::new("script")
             .args(["-q", "-e", "-f", "-c", &command, "/dev/null"])
             .env("MIGD_SOCKET", &daemon.socket)
@@ -92,6 +98,11 @@ impl Drop for Screen {
 fn watching() -> Daemon {
     Daemon::start(|request| match request["request"].as_str() {
         Some("watch" | "snapshot") => vec![Response::Snapshot(snapshot())],
+        Some("cluster") => {
+            let mut snapshot = snapshot();
+            snapshot.processes[0].command = "ELSEWHERE".into();
+            vec![Response::Cluster(api::cluster::Cluster { snapshot, ..Default::default() })]
+        }
         _ => vec![Response::Done],
     })
 }
@@ -112,6 +123,15 @@ fn keys_reach_the_daemon_and_q_ends_it() {
         assert!(Instant::now() < until, "{:?}", daemon.requests());
         std::thread::sleep(Duration::from_millis(20));
     }
+    screen.press("q");
+    assert!(screen.end().success());
+}
+
+#[test]
+fn a_flag_brings_the_jobs_of_the_whole_cluster() {
+    let daemon = watching();
+    let mut screen = Screen::start_with(&daemon, "--cluster");
+    screen.wait_for("ELSEWHERE");
     screen.press("q");
     assert!(screen.end().success());
 }

@@ -5,7 +5,7 @@
 use api::{ApiError, ProcessInfo, Request, Response, Snapshot};
 use clap::Parser;
 use command_line::processes::{HEADINGS, row};
-use command_line::{arguments, output, quantity};
+use command_line::{arguments, cluster, output, quantity};
 use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -14,13 +14,16 @@ const SHORTEST_WATCH: Duration = Duration::from_millis(100);
 
 /// Who is where: a row per process of a job
 ///
-/// A node knows the processes whose home it is, and its guests.
+/// A node knows the processes whose home it is, and its guests. With --cluster it asks all other nodes.
 #[derive(Debug, Parser)]
 #[command(name = "mosps", version)]
 pub struct Args {
     /// Everybody's processes, not only your own (root sees all)
     #[arg(short = 'a', long)]
     all: bool,
+    /// The processes of all nodes
+    #[arg(short = 'c', long)]
+    cluster: bool,
     /// Only this job's: its name or number
     #[arg(short = 'J', long, value_name = "JOB")]
     job: Option<String>,
@@ -40,6 +43,11 @@ pub fn main() -> ExitCode {
 fn run(args: &Args) -> Result<(), ApiError> {
     let mut client = args.common.socket.connect()?;
     let Some(period) = args.watch else {
+        if args.cluster {
+            let found = cluster::look(&mut client)?;
+            print(args, &found.snapshot);
+            return cluster::is_whole(&found);
+        }
         return match client.call(&Request::Snapshot)? {
             Response::Snapshot(snapshot) => {
                 print(args, &snapshot);
@@ -50,13 +58,23 @@ fn run(args: &Args) -> Result<(), ApiError> {
     };
     let interval_ms = period.max(SHORTEST_WATCH).as_millis() as u64;
     let clear = !args.common.json && std::io::stdout().is_terminal();
-    let last = client.stream(&Request::Watch { interval_ms }, |answer| {
-        if let Response::Snapshot(snapshot) = answer {
-            if clear {
-                // The cursor goes home, and the rest is erased. Clearing the screen first would flicker.
-                output::raw("\x1b[H\x1b[J");
-            }
-            print(args, snapshot);
+    let request = match args.cluster {
+        true => Request::Cluster { interval_ms: Some(interval_ms) },
+        false => Request::Watch { interval_ms },
+    };
+    let last = client.stream(&request, |answer| {
+        let (snapshot, whole) = match answer {
+            Response::Snapshot(snapshot) => (snapshot, Ok(())),
+            Response::Cluster(found) => (&found.snapshot, cluster::is_whole(found)),
+            _ => return true,
+        };
+        if clear {
+            // The cursor goes home, and the rest is erased. Clearing the screen first would flicker.
+            output::raw("\x1b[H\x1b[J");
+        }
+        print(args, snapshot);
+        if let Err(error) = whole {
+            output::fail("mosps", &error);
         }
         true
     })?;

@@ -99,3 +99,19 @@ fn without_a_daemon_it_says_how_to_start_one() {
 fn every_kind_of_refusal_has_its_exit_code() {
     refusals_have_their_exit_codes(MOSPS, "mosps", &[&[], &["--watch", "0.1"]]);
 }
+
+#[test]
+fn a_list_that_lacks_a_node_is_printed_and_says_so() {
+    let daemon = Daemon::start(|_| {
+        let unanswered = vec![api::cluster::Unanswered { node: "node7".into(), why: "too old".into() }];
+        vec![Response::Cluster(api::cluster::Cluster {
+            snapshot: snapshot(),
+            unanswered,
+            events: Vec::new(),
+        })]
+    });
+    let output = daemon.run(MOSPS, &["--cluster"]);
+    assert_eq!(output.status.code(), Some(5));
+    assert_three_parts(&output, "mosps");
+    assert!(out(&output).contains("xz -9 big") && mock_daemon::err(&output).contains("node7: too old"));
+}

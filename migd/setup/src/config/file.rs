@@ -9,7 +9,7 @@ use std::path::Path;
 use toml::de::DeTable;
 
 /// The settings at the top of the file.
-const KEYS: [&str; 16] = [
+const KEYS: [&str; 21] = [
     "name",
     "listen",
     "advertise",
@@ -25,6 +25,11 @@ const KEYS: [&str; 16] = [
     "balance",
     "stop_deadline_secs",
     "file_cache",
+    "web",
+    "web_cert",
+    "web_key",
+    "metrics_token",
+    "event_hook",
     "policy",
 ];
 

@@ -100,8 +100,24 @@ fn the_chosen_process_is_moved_pinned_and_explained() {
 fn guests_are_their_homes_business() {
     let mut monitor = Monitor::new(cluster());
     monitor.snapshot.processes[0].home = "node2".into();
-    assert!(matches!(press(&mut monitor, KeyCode::Char('H')), Wish::Draw));
-    assert!(monitor.message.contains("guest"), "{}", monitor.message);
+    let home = asked(press(&mut monitor, KeyCode::Char('H')));
+    assert_eq!([&home["request"], &home["node"], &home["ask"]["what"]], ["at", "node2", "42"]);
+}
+
+#[test]
+fn a_signal_goes_to_the_process_or_its_job_and_only_when_confirmed() {
+    let mut monitor = Monitor::new(cluster());
+    let mut send = |keys: &str, last| {
+        types(&mut monitor, keys);
+        press(&mut monitor, last)
+    };
+    let one = asked(send("K", KeyCode::Enter));
+    assert_eq!((&one["what"], &one["signal"]), (&"42".into(), &15.into()));
+    let job = asked(send("Jstop", KeyCode::Enter));
+    assert_eq!((&job["what"], &job["signal"]), (&"job:work".into(), &19.into()));
+    assert!(matches!(send("Kkill", KeyCode::Esc), Wish::Draw));
+    assert!(matches!(send("Kdie", KeyCode::Enter), Wish::Draw));
+    assert!(monitor.message.contains("no signal"), "{}", monitor.message);
 }
 
 #[test]

@@ -1,8 +1,9 @@
 //! The pane of nodes, with a bar for each. Lying bars have figures beside them; standing bars are side by side, as in
 //! the old monitor.
 
-use super::{Palette, pane};
-use crate::monitor::{Bars, Monitor, Pane};
+use super::{Palette, graph, pane};
+use crate::measures::{Bars, measure, used};
+use crate::monitor::{Monitor, Pane};
 use api::NodeInfo;
 use command_line::output::clean;
 use command_line::quantity::bytes_short;
@@ -19,7 +20,7 @@ const EIGHTHS: [char; 8] = [' ', '▏', '▎', '▍', '▌', '▋', '▊', '▉'
 
 /// Height that the pane wants if there is `room`, in rows.
 pub fn height(monitor: &Monitor, room: u16) -> u16 {
-    if monitor.standing {
+    if monitor.standing || monitor.graph {
         return (room / 2).max(STANDING.min(room));
     }
     let rows = monitor.nodes().len().min(usize::from(u16::MAX / 2)) as u16;
@@ -50,31 +51,17 @@ pub fn draw(monitor: &Monitor, palette: Palette, frame: &mut Frame<'_>, area: Re
         Bars::Memory | Bars::Utilisation => 1.0,
         Bars::Speed => scale,
     };
-    if monitor.standing {
+    if monitor.graph {
+        graph::draw(monitor, palette, frame, inside, &nodes[from..]);
+    } else if monitor.standing {
         standing(monitor, palette, frame, inside, &nodes[from..], scale);
     } else {
         lying(monitor, palette, frame, inside, &nodes[from..], scale);
     }
 }
 
-/// The value that the bar shows.
-fn measure(bars: Bars, node: &NodeInfo) -> f64 {
-    let value = match bars {
-        // The last figures of a node that is down are of no interest.
-        _ if node.state == "down" => 0.0,
-        Bars::Load => node.load,
-        Bars::Speed => f64::from(node.speed),
-        Bars::Memory => used(node) as f64 / node.mem_total_bytes.max(1) as f64,
-        Bars::Utilisation => node.cpu_pct / 100.0,
-    };
-    if value.is_finite() { value.max(0.0) } else { 0.0 }
-}
-
-fn used(node: &NodeInfo) -> u64 {
-    node.mem_total_bytes.saturating_sub(node.mem_available_bytes)
-}
-
-fn in_words(bars: Bars, node: &NodeInfo) -> String {
+/// The value of a node's bar as text.
+pub fn in_words(bars: Bars, node: &NodeInfo) -> String {
     match bars {
         _ if node.state == "down" => "-".into(),
         Bars::Load => format!("{:.2}", node.load),
@@ -179,7 +166,8 @@ fn remarks(node: &NodeInfo) -> String {
     if node.blocked {
         words.push("block".to_string());
     }
-    let switches = [(node.stay, "stay"), (node.lstay, "lstay"), (node.draining, "drain")];
+    let switches =
+        [(node.stay, "stay"), (node.lstay, "lstay"), (node.quiet, "quiet"), (node.draining, "drain")];
     words.extend(switches.iter().filter(|(on, _)| *on).map(|(_, word)| word.to_string()));
     if node.state != "down" && node.age_ms > 10_000 {
         words.push("old".into());

@@ -41,11 +41,17 @@ fn freeze(process: &ProcessInfo) -> String {
 
 /// Draws the pane.
 pub fn draw(monitor: &Monitor, palette: Palette, frame: &mut Frame<'_>, area: Rect) {
-    let processes = monitor.processes();
+    let processes = monitor.rows();
     let all = monitor.snapshot.processes.len();
+    let scope = if monitor.whole { "processes of the cluster" } else { "processes" };
+    let sorted = match (monitor.order.heading(), monitor.order.reversed) {
+        ("", false) => String::new(),
+        ("", true) => "· reversed ".into(),
+        (heading, reversed) => format!("· by {heading}{} ", if reversed { ", reversed" } else { "" }),
+    };
     let title = match processes.len() {
-        n if n == all => format!(" processes · {n} "),
-        n => format!(" processes · {n} of {all} "),
+        n if n == all => format!(" {scope} · {n} {sorted}"),
+        n => format!(" {scope} · {n} of {all} {sorted}"),
     };
     let block = pane(monitor, palette, Pane::Processes, title);
     let inside = block.inner(area);
@@ -68,9 +74,12 @@ pub fn draw(monitor: &Monitor, palette: Palette, frame: &mut Frame<'_>, area: Re
         width => Constraint::Length(width),
     });
     let heads = columns.iter().map(|column| aligned(column.heading.to_string(), column.right));
-    let rows = processes.iter().map(|process| {
-        Row::new(columns.iter().map(|column| aligned(clean(&(column.cell)(process)), column.right)))
-            .style(style(process, palette))
+    let rows = processes.iter().map(|row| {
+        let cell = |column: &&Column| {
+            let branch = if column.heading == "COMMAND" { row.branch.as_str() } else { "" };
+            aligned(format!("{branch}{}", clean(&(column.cell)(row.process))), column.right)
+        };
+        Row::new(columns.iter().map(cell)).style(style(row.process, palette))
     });
     let table = Table::new(rows, widths)
         .header(Row::new(heads).style(palette.faint()))

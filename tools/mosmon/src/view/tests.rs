@@ -54,6 +54,24 @@ fn bars_stand_lie_and_show_what_was_asked() {
 }
 
 #[test]
+fn the_graph_has_the_past_and_the_tree_its_branches() {
+    let mut monitor = Monitor::new(cluster());
+    for second in 0..90 {
+        let mut snapshot = cluster();
+        snapshot.nodes[0].load = if second < 45 { 3.5 } else { 1.5 };
+        snapshot.processes[2].ppid = 42;
+        monitor.heard(snapshot);
+    }
+    "gT>".chars().for_each(|key| drop(press(&mut monitor, KeyCode::Char(key))));
+    let text = drawn(&monitor, 120, 40);
+    for wanted in ["● node1 1.50", "-2 min", "│4 ", "└─ python3 table.py", "by JOB"] {
+        assert!(text.contains(wanted), "{wanted} is missing:\n{text}");
+    }
+    let has_dots = |line: &&str| line.chars().any(|c| ('\u{2801}'..='\u{28ff}').contains(&c));
+    assert!(text.lines().filter(has_dots).count() > 5, "the line falls from 3.5 to 1.5:\n{text}");
+}
+
+#[test]
 fn a_bar_is_as_long_as_its_value() {
     let text = drawn(&Monitor::new(cluster()), 120, 30);
     let blocks = |name: &str| {
@@ -91,7 +109,7 @@ fn any_size_and_any_content_is_drawn() {
     }
     for snapshot in [Default::default(), cluster(), full] {
         let mut monitor = Monitor::new(snapshot);
-        for key in "vtdMwt?/".chars() {
+        for key in "vtdgT>gMwt?/".chars() {
             press(&mut monitor, KeyCode::Char(key));
             for (width, height) in [(1, 1), (2, 40), (5, 3), (20, 8), (79, 24), (300, 100), (400, 2)] {
                 drawn(&monitor, width, height);

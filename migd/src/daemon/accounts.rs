@@ -1,0 +1,349 @@
+//! The account of each job: its start, CPU time, nodes and moves while it runs, and its status when it has ended.
+//!
+//! The daemon is not the parent of a job, and nothing traces a job at home. So CPU time and memory come from the look at
+//! `/proc` of each second, and the status from [`exits`].
+
+mod exits;
+mod finished;
+
+use super::jobs::{Jobs, Process};
+use super::moves::unix_ms;
+use super::names::{Caller, error};
+use super::processes::Stat;
+use super::state::State;
+use super::{Daemon, sampler};
+use api::jobs::JobInfo;
+use api::{ApiError, ErrorKind, MigrationInfo, Response};
+use finished::Finished;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// The most jobs in one answer, and their most bytes of text. A client takes a line of 16 MiB.
+const MAX_LISTED: usize = 20_000;
+const MAX_LISTED_BYTES: usize = 2 << 20;
+/// The most nodes that an account names.
+const MAX_NODES: usize = 256;
+
+/// The accounts of this home's jobs.
+#[derive(Debug)]
+pub struct Accounts {
+    /// The accounts of jobs that run, by the job's number.
+    pub open: BTreeMap<u64, Account>,
+    finished: Finished,
+    exits: exits::Watcher,
+}
+
+/// The account of one job.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Account {
+    info: JobInfo,
+    /// The start time of the first process, which tells it from a later one with its PID.
+    start_time: u64,
+    /// The processes at the last look, by PID.
+    seen: BTreeMap<i32, Seen>,
+    /// CPU time at home of processes that have ended, as far as no living process of the job counts it, ms.
+    gone_ms: u64,
+    /// CPU time on other nodes, ms.
+    away_ms: u64,
+    /// The last look that found a process of the job, Unix time in ms.
+    alive_unix_ms: u64,
+    /// The first look that found none, Unix time in ms.
+    missed_unix_ms: Option<u64>,
+    is_lost: bool,
+    #[serde(skip)]
+    exit: Arc<Mutex<exits::Exit>>,
+    /// The wait status of the first process, as of the last look.
+    wait_status: Option<i32>,
+}
+
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+struct Seen {
+    parent: i32,
+    /// CPU time at home, with that of the children that the process has waited for, ms.
+    home_ms: u64,
+    /// The number of the process' moves when its host last told its CPU time, and that time, ms.
+    visit: (u32, u64),
+}
+
+impl Account {
+    fn exit(&self) -> exits::Exit {
+        *self.exit.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes in the job's processes, as a look at `/proc` has shown them.
+    fn look(&mut self, members: &[(&Process, &Stat)], now_ms: u64) {
+        let living: HashSet<i32> = members.iter().map(|(_, stat)| stat.pid).collect();
+        for (_, gone) in self.seen.iter().filter(|(pid, _)| !living.contains(pid)) {
+            // The kernel adds the time of a process to the parent that waits for it, and so on upwards.
+            let above = std::iter::successors(Some(gone.parent), |pid| Some(self.seen.get(pid)?.parent));
+            if !above.take(self.seen.len()).any(|pid| living.contains(&pid)) {
+                self.gone_ms += gone.home_ms;
+            }
+        }
+        self.seen.retain(|pid, _| living.contains(pid));
+        for (process, stat) in members {
+            let seen = self.seen.entry(stat.pid).or_default();
+            (seen.parent, seen.home_ms) = (stat.parent, stat.cpu_ms + stat.children_ms);
+            if process.kept.uid == self.info.uid {
+                self.info.user.clone_from(&process.user);
+            }
+            self.alive_unix_ms = now_ms;
+        }
+        let rss_bytes = members.iter().map(|(process, _)| process.rss_bytes).sum();
+        self.info.max_rss_bytes = self.info.max_rss_bytes.max(rss_bytes);
+        if !living.contains(&self.info.pid) {
+            self.wait_status = self.exit().wait_status().or(self.wait_status);
+        }
+    }
+
+    /// The job's row; `is_over`: it has no process any more.
+    fn row(&self, is_over: bool) -> JobInfo {
+        let home_ms: u64 = self.seen.values().map(|seen| seen.home_ms).sum();
+        let cpu_ms = self.gone_ms + self.away_ms + home_ms;
+        let mut info = JobInfo { state: "running".into(), cpu_ms, ..self.info.clone() };
+        if !is_over {
+            return info;
+        }
+        let exit = self.exit();
+        let last = exit.moment().filter(|at| *at >= self.alive_unix_ms);
+        info.ended_unix_ms = last.or(self.missed_unix_ms).unwrap_or_else(unix_ms);
+        if let Some(status) = exit.wait_status().or(self.wait_status) {
+            info.signal = Some(status & 0x7f).filter(|signal| *signal != 0);
+            info.status = Some(info.signal.map_or((status >> 8) & 0xff, |signal| 128 + signal));
+        }
+        let state = match (info.signal, info.status) {
+            _ if self.is_lost => "lost",
+            (Some(_), _) => "killed",
+            (None, Some(0)) => "done",
+            (None, Some(_)) => "failed",
+            (None, None) => "ended",
+        };
+        JobInfo { state: state.into(), ..info }
+    }
+}
+
+impl Accounts {
+    /// No open account yet; the finished ones are in the state directory.
+    pub fn new(state_dir: &Path) -> Accounts {
+        Accounts { open: BTreeMap::new(), finished: Finished::open(state_dir), exits: Default::default() }
+    }
+
+    /// Takes in the accounts that an earlier daemon has saved. The next looks close those whose jobs have ended since.
+    pub fn restore(&mut self, saved: BTreeMap<u64, Account>, jobs: &Jobs) {
+        for (number, mut account) in saved {
+            let first = jobs.processes.get(&account.info.pid);
+            if first.is_some_and(|first| first.kept.start_time == account.start_time) {
+                account.exit = self.exits.watch(account.info.pid);
+            }
+            self.open.insert(number, account);
+        }
+    }
+
+    /// Takes in the CPU time that a process has used on its present host, ms.
+    pub fn used_away(&mut self, process: &Process, cpu_ms: u64) {
+        let Some(account) = self.open.get_mut(&process.kept.job) else { return };
+        let seen = account
+            .seen
+            .entry(process.kept.pid)
+            .or_insert(Seen { parent: process.parent, ..Seen::default() });
+        let (moves, before_ms) = std::mem::replace(&mut seen.visit, (process.kept.migrations, cpu_ms));
+        // The count starts anew on each host. It falls when a child that was counted with its parent gets a deputy.
+        let before_ms = if moves == process.kept.migrations { before_ms } else { 0 };
+        account.away_ms = (account.away_ms + cpu_ms).saturating_sub(before_ms);
+    }
+
+    /// Takes in a move that has ended, or the loss of a process.
+    pub fn moved(&mut self, jobs: &Jobs, migration: &MigrationInfo) {
+        let pid = migration.pid;
+        let known = migration.pids.iter().chain([&pid]).find_map(|pid| jobs.processes.get(pid));
+        // The process may have ended, and be forgotten.
+        let began =
+            || self.open.values().rfind(|account| account.info.pid == pid).map(|account| account.info.id);
+        let number = known.map(|process| process.kept.job).or_else(began);
+        let Some(account) = number.and_then(|number| self.open.get_mut(&number)) else { return };
+        account.is_lost |= migration.phase == "lost";
+        if migration.phase == "done" {
+            let info = &mut account.info;
+            info.migrations += 1;
+            if !info.nodes.contains(&migration.to) && info.nodes.len() < MAX_NODES {
+                info.nodes.push(migration.to.clone());
+            }
+        }
+    }
+}
+
+impl State {
+    /// Opens the account of a job that has this process.
+    pub fn open_account(&mut self, pid: i32) {
+        let Some(process) = self.jobs.processes.get(&pid) else { return };
+        let Some(job) = self.jobs.jobs.get(&process.kept.job) else { return };
+        let link = |name: &str| {
+            let target = std::fs::read_link(format!("/proc/{pid}/{name}")).unwrap_or_default();
+            target.to_string_lossy().into_owned()
+        };
+        let info = JobInfo {
+            id: job.number,
+            job: job.label(),
+            user: process.user.clone(),
+            uid: job.uid,
+            home: self.own.name.clone(),
+            pid,
+            started_unix_ms: unix_ms().saturating_sub(process.age_ms),
+            nodes: vec![self.own.name.clone()],
+            command: job.spec.command.join(" "),
+            cwd: link("cwd"),
+            stdout: link("fd/1"),
+            stderr: link("fd/2"),
+            ..JobInfo::default()
+        };
+        let (start_time, exit) = (process.kept.start_time, self.accounts.exits.watch(pid));
+        let account = Account { info, start_time, exit, ..Account::default() };
+        self.events.job_started(account.row(false));
+        self.accounts.open.insert(job.number, account);
+    }
+
+    /// Takes in a look at `/proc` that [`Jobs::scanned`] has had, and closes the accounts of jobs that are over.
+    /// Returns whether it has closed any.
+    pub fn settle_accounts(&mut self, stats: &BTreeMap<i32, Stat>) -> bool {
+        // An earlier daemon may have saved a job, and not its account.
+        let without =
+            self.jobs.processes.values().filter(|one| !self.accounts.open.contains_key(&one.kept.job));
+        let without: BTreeMap<u64, i32> = without.rev().map(|one| (one.kept.job, one.kept.pid)).collect();
+        without.into_values().for_each(|pid| self.open_account(pid));
+        let mut members: HashMap<u64, Vec<(&Process, &Stat)>> = HashMap::new();
+        for process in self.jobs.processes.values() {
+            let stat = stats.get(&process.kept.pid).filter(|stat| stat.start_time == process.kept.start_time);
+            members.entry(process.kept.job).or_default().extend(stat.map(|stat| (process, stat)));
+        }
+        let now_ms = unix_ms();
+        let Accounts { open, finished, exits } = &mut self.accounts;
+        let before = open.len();
+        open.retain(|number, account| {
+            let members = members.get(number);
+            account.look(members.map_or(&[], Vec::as_slice), now_ms);
+            match (members, account.missed_unix_ms) {
+                (Some(_), _) => account.missed_unix_ms = None,
+                // The next look may show a child that the last process has left behind.
+                (None, None) => account.missed_unix_ms = Some(now_ms),
+                (None, Some(_)) => {
+                    let row = account.row(true);
+                    finished.add(&row);
+                    self.events.job_ended(row);
+                    return false;
+                }
+            }
+            true
+        });
+        exits.keep(|pid| self.jobs.knows(pid));
+        open.len() < before
+    }
+}
+
+/// The choice of jobs for a list, as [`api::Request::Jobs`] describes it.
+#[derive(Debug)]
+pub struct Choice {
+    /// The earliest end, Unix time in ms.
+    pub since_ms: u64,
+    /// Other users' jobs too.
+    pub all: bool,
+    /// The name or number of the jobs.
+    pub job: Option<String>,
+    /// The most jobs.
+    pub last: usize,
+}
+
+/// Lists the jobs that have ended and those that run, as `caller` may see them.
+pub async fn list(daemon: &Daemon, caller: Caller, choice: Choice) -> Result<Response, ApiError> {
+    let (mut open, folder) = {
+        let state = daemon.lock();
+        let row = |account: &Account| {
+            // The end of a job with one process is known before the next look.
+            let is_last =
+                account.exit().unix_ms.is_some() && account.seen.keys().all(|pid| *pid == account.info.pid);
+            account.row(is_last || account.missed_unix_ms.is_some())
+        };
+        (state.accounts.open.values().map(row).collect::<Vec<_>>(), state.accounts.finished.folder())
+    };
+    open.sort_by_key(|job| job.ended_unix_ms.wrapping_sub(1));
+    let listed = tokio::task::spawn_blocking(move || {
+        // An account may have been closed since the lock was released.
+        let known: HashSet<(u64, u64)> = open.iter().map(|job| (job.id, job.started_unix_ms)).collect();
+        let closed = finished::read(&folder).filter(|job| !known.contains(&(job.id, job.started_unix_ms)));
+        choose(closed.chain(open), caller, &choice)
+    });
+    listed.await.map_err(|why| {
+        error(ErrorKind::Failed, "the jobs could not be read", why.to_string(), "see the log of migd")
+    })
+}
+
+fn choose(all: impl Iterator<Item = JobInfo>, caller: Caller, choice: &Choice) -> Response {
+    let is_own = |job: &JobInfo| caller.is_root() || job.uid == caller.uid;
+    let is_wanted = |job: &JobInfo| {
+        (choice.all || is_own(job))
+            && (job.ended_unix_ms == 0 || job.ended_unix_ms >= choice.since_ms)
+            && choice.job.as_ref().is_none_or(|name| *name == job.job || *name == job.id.to_string())
+    };
+    let size = |job: &JobInfo| job.command.len() + job.cwd.len() + job.stdout.len() + job.stderr.len();
+    let (mut jobs, mut more, mut bytes) = (VecDeque::new(), 0, 0);
+    for mut job in all.filter(is_wanted) {
+        if !is_own(&job) {
+            job.hide();
+        }
+        bytes += size(&job);
+        jobs.push_back(job);
+        while jobs.len() > choice.last.min(MAX_LISTED) || bytes > MAX_LISTED_BYTES {
+            bytes -= jobs.pop_front().map_or(0, |job| size(&job));
+            more += 1;
+        }
+    }
+    // A short job may have ended before its user's name was looked up.
+    let mut names = HashMap::new();
+    for job in jobs.iter_mut().filter(|job| job.user == job.uid.to_string()) {
+        job.user.clone_from(names.entry(job.uid).or_insert_with(|| sampler::user_name(job.uid)));
+    }
+    Response::Jobs { jobs: jobs.into(), more }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Instant;
+
+    /// Shows an account a look at `/proc` with these processes: PID, parent, own CPU time, that of children.
+    fn look(jobs: &mut Jobs, account: &mut Account, shown: &[(i32, i32, u64, u64)]) -> u64 {
+        let stat = |&(pid, parent, cpu_ms, children_ms): &(i32, i32, u64, u64)| {
+            (pid, Stat { pid, parent, cpu_ms, children_ms, state: 'R', ..Stat::default() })
+        };
+        let stats: BTreeMap<i32, Stat> = shown.iter().map(stat).collect();
+        jobs.scanned("home", &stats, Instant::now());
+        let members: Vec<_> = jobs.processes.values().map(|one| (one, &stats[&one.kept.pid])).collect();
+        account.look(&members, 1);
+        account.row(false).cpu_ms
+    }
+
+    #[test]
+    fn the_time_of_each_process_counts_once() {
+        let (mut jobs, mut account) = (Jobs::default(), Account::default());
+        jobs.register("home", &Stat { pid: 10, ..Stat::default() }, 0, Default::default());
+        let mut look = |shown: &[_]| look(&mut jobs, &mut account, shown);
+        assert_eq!(look(&[(10, 1, 5, 0), (11, 10, 20, 0), (12, 11, 300, 0), (13, 10, 0, 0)]), 325);
+        assert_eq!(look(&[(10, 1, 5, 420), (13, 10, 1000, 0)]), 1425, "10 has waited for 11, and 11 for 12");
+        assert_eq!(look(&[(13, 1, 2000, 0)]), 2425, "13 goes on in the background");
+        assert_eq!(look(&[]), 2425);
+    }
+
+    #[test]
+    fn a_status_is_told_as_by_a_shell() {
+        let told = |wait_status| {
+            let row = Account { wait_status, ..Account::default() }.row(true);
+            format!("{} {:?} {:?}", row.state, row.status, row.signal)
+        };
+        assert_eq!(told(Some(0)), "done Some(0) None");
+        assert_eq!(told(Some(3 << 8)), "failed Some(3) None");
+        assert_eq!(told(Some(0x80 | 11)), "killed Some(139) Some(11)");
+        assert_eq!(told(None), "ended None None");
+    }
+}

@@ -1,0 +1,198 @@
+//! The node's events: the latest ones in memory, a stream for each listener, and the sums for the metrics.
+
+use super::api_server::Answers;
+use super::moves::unix_ms;
+use super::names::{Caller, error};
+use super::state::{State, Switches};
+use super::{Daemon, views};
+use api::events::Event;
+use api::jobs::JobInfo;
+use api::{ApiError, ErrorKind, MigrationInfo, Response};
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use tokio::sync::broadcast::{self, error::RecvError};
+use web::metrics::Tally;
+
+/// The most events that are remembered, and that may wait for a listener.
+const LIMIT: usize = 4096;
+
+/// The events since the daemon's start.
+#[derive(Debug)]
+pub struct Events {
+    node: String,
+    latest: VecDeque<Arc<Event>>,
+    listeners: broadcast::Sender<Arc<Event>>,
+    /// The sums of all events.
+    pub tally: Tally,
+}
+
+impl Events {
+    /// No events yet, on the node of this name.
+    pub fn new(node: &str) -> Events {
+        let listeners = broadcast::channel(LIMIT).0;
+        Events { node: node.into(), latest: VecDeque::new(), listeners, tally: Tally::default() }
+    }
+
+    fn add(&mut self, kind: &str, text: String, details: Event) {
+        let event =
+            Event { event: kind.into(), unix_ms: unix_ms(), node: self.node.clone(), text, ..details };
+        self.tally.count(&event);
+        let event = Arc::new(event);
+        if self.latest.len() == LIMIT {
+            self.latest.pop_front();
+        }
+        self.latest.push_back(Arc::clone(&event));
+        // An error only says that nobody listens.
+        let _ = self.listeners.send(event);
+    }
+
+    /// The events from now on.
+    pub fn listen(&self) -> broadcast::Receiver<Arc<Event>> {
+        self.listeners.subscribe()
+    }
+
+    /// The newest `count` events, newest first, without their jobs and moves. Every user may read the rest.
+    pub fn headlines(&self, count: usize) -> Vec<Event> {
+        let newest = self.latest.iter().rev().take(count);
+        newest.map(|event| Event { job: None, migration: None, ..Event::clone(event) }).collect()
+    }
+
+    /// Tells that a job has started.
+    pub fn job_started(&mut self, job: JobInfo) {
+        let text = format!("job {} started: {}", job.job, api::program_of(&job.command));
+        self.add("job_started", text, Event { job: Some(job), ..Event::default() });
+    }
+
+    /// Tells that the last process of a job has ended.
+    pub fn job_ended(&mut self, job: JobInfo) {
+        let how = match (job.state.as_str(), job.signal, job.status) {
+            ("lost", ..) => "was lost".to_string(),
+            (_, Some(signal), _) => format!("was ended by {}", signal_name(signal)),
+            (_, None, Some(status)) => format!("ended with status {status}"),
+            (_, None, None) => "ended".to_string(),
+        };
+        self.add("job_ended", format!("job {} {how}", job.job), Event { job: Some(job), ..Event::default() });
+    }
+
+    /// Tells that a user had the daemon send a signal.
+    pub fn signalled(&mut self, what: &str, signal: i32, uid: u32) {
+        let text = format!("{what} got {} from uid {uid}", signal_name(signal));
+        self.add("job_signalled", text, Event::default());
+    }
+
+    /// Tells which nodes have come and gone, from the names of those that were not down before and are not now.
+    pub fn members_changed(&mut self, before: &BTreeSet<String>, now: &BTreeSet<String>) {
+        for (kind, word, names) in
+            [("node_up", "up", now.difference(before)), ("node_down", "down", before.difference(now))]
+        {
+            for name in names {
+                self.add(
+                    kind,
+                    format!("{name} is {word}"),
+                    Event { peer: Some(name.clone()), ..Event::default() },
+                );
+            }
+        }
+    }
+}
+
+fn signal_name(signal: i32) -> String {
+    nix::sys::signal::Signal::try_from(signal)
+        .map_or_else(|_| format!("signal {signal}"), |known| known.to_string())
+}
+
+impl State {
+    /// Takes in a move that has ended, or the loss of a process: for the history, the job's account and the listeners.
+    pub fn record(&mut self, migration: MigrationInfo) {
+        self.accounts.moved(&self.jobs, &migration);
+        let MigrationInfo { pid, job, from, to, freeze_ms, cause, .. } = &migration;
+        let who = format!("process {pid} of job {job}");
+        // The reason of a failure may name the owner's files, so it is not in the text.
+        let (kind, text) = match migration.phase.as_str() {
+            "done" => {
+                ("moved", format!("{who} moved from {from} to {to} ({cause}), frozen {freeze_ms:.1} ms"))
+            }
+            "lost" => ("process_lost", format!("{who} was lost")),
+            _ => ("move_failed", format!("{who} was not moved from {from} to {to} ({cause})")),
+        };
+        self.events.add(kind, text, Event { migration: Some(migration.clone()), ..Event::default() });
+        self.history.add(migration);
+    }
+
+    /// Changes switches, and tells the listeners of each that has turned.
+    pub fn turn(&mut self, change: impl Fn(&mut Switches)) {
+        let positions = |all: Switches| [all.stay, all.lstay, all.block, all.quiet, all.draining];
+        let before = positions(self.switches);
+        change(&mut self.switches);
+        let turned = before.into_iter().zip(positions(self.switches));
+        for (name, (was, is)) in ["stay", "lstay", "block", "quiet", "drain"].into_iter().zip(turned) {
+            if was != is {
+                let text = format!("{name} is {} on {}", if is { "on" } else { "off" }, self.own.name);
+                self.events.add("switch", text, Event::default());
+            }
+        }
+    }
+}
+
+/// Sends a client the events from the time `since_ms` on, and with `follow` all further ones.
+pub async fn stream(
+    daemon: &Daemon,
+    caller: Caller,
+    since_ms: Option<u64>,
+    follow: bool,
+    answers: &Answers,
+) -> Result<Response, ApiError> {
+    // One lock for both, so that no event is missed or told twice.
+    let (past, mut coming) = {
+        let events = &daemon.lock().events;
+        let past = events.latest.iter().filter(|event| since_ms.is_some_and(|since| event.unix_ms >= since));
+        (past.cloned().collect::<Vec<_>>(), events.listen())
+    };
+    let mut past = past.into_iter();
+    loop {
+        let event = match past.next() {
+            Some(event) => event,
+            None if !follow => break,
+            None => match coming.recv().await {
+                Ok(event) => event,
+                Err(RecvError::Closed) => break,
+                Err(RecvError::Lagged(missed)) => {
+                    let (what, why) =
+                        (format!("{missed} events were missed"), "they came faster than they were read");
+                    return Err(error(ErrorKind::Failed, what, why, "read faster, or send them to a file"));
+                }
+            },
+        };
+        if !answers.send(Response::Event(Box::new(seen_by(&event, caller)))).await {
+            break;
+        }
+    }
+    Ok(Response::Done)
+}
+
+fn seen_by(event: &Event, caller: Caller) -> Event {
+    let mut event = event.clone();
+    if let Some(job) = event.job.as_mut().filter(|job| !caller.is_root() && job.uid != caller.uid) {
+        job.hide();
+    }
+    if let Some(migration) = &mut event.migration {
+        views::hide_reason(migration, caller);
+    }
+    event
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_owner_and_root_read_what_was_typed() {
+        let mut events = Events::new("n1");
+        let (command, stdout) = ("/bin/mysql -psecret".into(), "/home/ada/secret".into());
+        events.job_started(JobInfo { uid: 7, command, stdout, ..JobInfo::default() });
+        let shown = |event: &Event| serde_json::to_string(event).expect("JSON").contains("secret");
+        let seen = [0, 7, 8].map(|uid| shown(&seen_by(&events.latest[0], Caller { uid, pid: 1 })));
+        assert_eq!(seen, [true, true, false]);
+        assert!(!shown(&events.headlines(1)[0]));
+    }
+}

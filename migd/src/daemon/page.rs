@@ -1,0 +1,76 @@
+//! Connects the web page and the metrics (the crate `web`) to the daemon. The page's requests are those of the API, with
+//! the same rights.
+
+use super::names::{Caller, error};
+use super::relay::STRANGER;
+use super::{Daemon, cluster_view, verbs};
+use api::cluster::Cluster;
+use api::{ApiError, ErrorKind, NodeInfo, Request, Response};
+use std::sync::Arc;
+use std::time::Duration;
+use web::metrics::Figures;
+use web::{Backend, Later, Site, User};
+
+/// How old a view of the cluster may be that another page of the same user has asked for.
+const SHARED: Duration = Duration::from_millis(200);
+
+struct Page(Arc<Daemon>);
+
+fn caller(uid: Option<u32>) -> Caller {
+    Caller { uid: uid.unwrap_or(STRANGER), pid: 0 }
+}
+
+impl Backend for Page {
+    fn cluster(&self, uid: Option<u32>) -> Later<'_, Arc<Cluster>> {
+        Box::pin(cluster_view::look(&self.0, caller(uid), SHARED))
+    }
+
+    fn act(&self, uid: u32, request: Request) -> Later<'_, Response> {
+        Box::pin(verbs::answer_once(&self.0, caller(Some(uid)), request))
+    }
+
+    fn changed(&self) -> Later<'_, ()> {
+        Box::pin(async move {
+            let mut events = self.0.lock().events.listen();
+            let _ = events.recv().await;
+        })
+    }
+
+    fn nodes(&self) -> Vec<NodeInfo> {
+        self.0.lock().nodes()
+    }
+
+    fn figures(&self) -> Figures {
+        let state = self.0.lock();
+        Figures {
+            own: state.own_info(),
+            nodes: state.nodes(),
+            jobs: state.jobs.jobs.len(),
+            processes: state.jobs.processes.len(),
+            moving: state.migrations.len(),
+            tally: state.events.tally.clone(),
+        }
+    }
+}
+
+/// Begins to serve the page, if the settings ask for it.
+pub async fn start(daemon: &Arc<Daemon>) -> anyhow::Result<()> {
+    let Some(web) = daemon.config.web.clone() else { return Ok(()) };
+    let options = web::Options { listen: web.listen, tls: web.tls, metrics_token: web.metrics_token };
+    let site = web::serve(Box::new(Page(Arc::clone(daemon))), options).await?;
+    tracing::info!(address = %site.address(), "the web page is served; `mosctl web` logs in");
+    let _ = daemon.site.set(site);
+    Ok(())
+}
+
+/// Carries out [`Request::WebLogin`].
+pub async fn login(daemon: &Daemon, caller: Caller) -> Result<Response, ApiError> {
+    let site: &Site = daemon.site.get().ok_or_else(|| {
+        let next =
+            "as root, put `web = \"127.0.0.1:7780\"` at the top of /etc/migd/migd.toml, and restart migd";
+        error(ErrorKind::Failed, "there is no link to the web page", "this node does not serve it", next)
+    })?;
+    let name = daemon.relays.name(caller.uid).await.unwrap_or_else(|| caller.uid.to_string());
+    let url = site.link(User { uid: caller.uid, name }, daemon.address.ip());
+    Ok(Response::WebLogin { url, valid_secs: web::LINK_VALID.as_secs() })
+}

@@ -1,0 +1,261 @@
+//! Requests that one daemon puts to another for a user: to look at the processes of that home, or to act on them.
+//!
+//! They travel as JSON within [`Question::Relay`], so that they can grow without a new version of the protocol. A daemon
+//! that does not know this question would close its connection at it, and so is never asked.
+//!
+//! A user is the same on two nodes if both number and name agree. Root is root everywhere: it holds the cluster key.
+
+use super::names::{Caller, error, find_node};
+use super::peers::{PeerError, Peers};
+use super::protocol::{Answer, MAX_FRAME, Question};
+use super::{Daemon, cluster_view, moves, sampler, signals, verbs};
+use api::{ApiError, ErrorKind, MAX_TEXT, Request, Response};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::Semaphore;
+
+/// The user id of a user who is not known here, and so owns nothing. No process can have it (setuid(2)).
+pub const STRANGER: u32 = u32::MAX;
+/// The limit of an answer before it is compressed, bytes.
+const MAX_UNPACKED: usize = 16 << 20;
+/// The most relayed requests of one node that are answered at a time: those that may wait for a move, and the others.
+/// Together they stay below the questions that a connection takes before it holds up gossip.
+const SLOW_AT_ONCE: usize = 4;
+const QUICK_AT_ONCE: usize = 8;
+/// How long the name of a user is used again, and how long a directory service may take to tell it.
+const NAME_KEPT: Duration = Duration::from_secs(60);
+const NAME_LIMIT: Duration = Duration::from_secs(1);
+
+/// A request of one daemon to another.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Errand {
+    /// Asks for the node's part of the cluster: a [`cluster_view::Part`].
+    Part,
+    /// A request of the API. The answer is a [`Response`].
+    Request(Request),
+    /// Signals the guests of one subtree. The answer is their PIDs at home.
+    SignalGuests(signals::ToGuests),
+}
+
+/// The user for whom a daemon asks.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Asker {
+    uid: u32,
+    name: String,
+}
+
+/// The reason why an errand has no answer.
+#[derive(Debug, thiserror::Error)]
+pub enum RelayError {
+    /// The node was not asked.
+    #[error("its migd is too old to be asked")]
+    Older,
+    /// The node may or may not have done the errand.
+    #[error(transparent)]
+    Silent(#[from] PeerError),
+    /// The node has said no, or something that cannot be read.
+    #[error("{0}")]
+    Refused(String),
+}
+
+/// The names of users, and the requests that are being answered.
+#[derive(Debug, Default)]
+pub struct Relays {
+    names: Mutex<HashMap<u32, (String, Instant)>>,
+    seats: Mutex<HashMap<(String, bool), Arc<Semaphore>>>,
+}
+
+impl Relays {
+    /// The user of this id. If the name cannot be had in time, other nodes take the user for a stranger.
+    pub async fn asker(&self, uid: u32) -> Asker {
+        Asker { uid, name: self.name(uid).await.unwrap_or_default() }
+    }
+
+    /// The name of a user of this node.
+    pub async fn name(&self, uid: u32) -> Option<String> {
+        let names = || self.names.lock().unwrap_or_else(PoisonError::into_inner);
+        names().retain(|_, (_, at)| at.elapsed() < NAME_KEPT);
+        if let Some((name, _)) = names().get(&uid) {
+            return Some(name.clone());
+        }
+        let lookup = tokio::task::spawn_blocking(move || sampler::user_name(uid));
+        let name = tokio::time::timeout(NAME_LIMIT, lookup).await.ok()?.ok()?;
+        names().insert(uid, (name.clone(), Instant::now()));
+        Some(name)
+    }
+
+    async fn caller(&self, asker: &Asker) -> Caller {
+        let is_known = asker.uid == 0 || self.name(asker.uid).await.is_some_and(|name| name == asker.name);
+        Caller { uid: if is_known { asker.uid } else { STRANGER }, pid: 0 }
+    }
+
+    fn seats(&self, from: &str, is_slow: bool) -> Arc<Semaphore> {
+        let mut seats = self.seats.lock().unwrap_or_else(PoisonError::into_inner);
+        let new = || Arc::new(Semaphore::new(if is_slow { SLOW_AT_ONCE } else { QUICK_AT_ONCE }));
+        Arc::clone(seats.entry((from.to_string(), is_slow)).or_insert_with(new))
+    }
+}
+
+/// Has the daemon at `address` do an errand.
+pub async fn ask<T: DeserializeOwned>(
+    peers: &Arc<Peers>,
+    address: SocketAddr,
+    asker: &Asker,
+    errand: &Errand,
+    limit: Duration,
+) -> Result<T, RelayError> {
+    let unreadable =
+        |why: &dyn std::fmt::Display| RelayError::Refused(format!("its answer is not readable: {why}"));
+    // A daemon that relays says so before its first answer.
+    if !peers.relays(address) {
+        peers.ask(address, Question::Figures, limit).await?;
+        if !peers.relays(address) {
+            return Err(RelayError::Older);
+        }
+    }
+    let json = serde_json::to_string(&(asker, errand)).map_err(|why| unreadable(&why))?;
+    match peers.ask(address, Question::Relay { json }, limit).await? {
+        Answer::Relayed(packed) => {
+            let mut json = Vec::new();
+            let reader = zstd::Decoder::with_buffer(packed.as_slice()).map_err(|why| unreadable(&why))?;
+            let mut reader = std::io::Read::take(reader, MAX_UNPACKED as u64);
+            std::io::copy(&mut reader, &mut json).map_err(|why| unreadable(&why))?;
+            serde_json::from_slice(&json).map_err(|why| unreadable(&why))
+        }
+        Answer::Refused { kind, .. } if kind == "version" => Err(RelayError::Older),
+        Answer::Refused { reason, .. } => Err(RelayError::Refused(reason)),
+        _ => Err(unreadable(&"it belongs to another question")),
+    }
+}
+
+/// Answers a [`Question::Relay`] of the node `from`.
+pub async fn serve(daemon: &Arc<Daemon>, from: &str, json: &str) -> Answer {
+    let refused = |kind: &str, reason: &str| Answer::Refused { kind: kind.into(), reason: reason.into() };
+    let Ok((asker, errand)) = serde_json::from_str::<(Asker, Errand)>(json) else {
+        return refused("version", "the request is not known here");
+    };
+    let is_slow =
+        matches!(errand, Errand::Request(Request::Migrate(_) | Request::Pin { .. } | Request::Signal { .. }));
+    let Ok(_seat) = daemon.relays.seats(from, is_slow).try_acquire_owned() else {
+        return refused("policy", "it is busy with other requests of this node");
+    };
+    let caller = daemon.relays.caller(&asker).await;
+    let packed = match errand {
+        Errand::Part => pack(&cluster_view::part(daemon, caller)),
+        // Guests run under their home's numbers, whatever names these have here.
+        Errand::SignalGuests(order) => {
+            pack(&signals::to_guests(daemon, from, Caller { uid: asker.uid, pid: 0 }, order).await)
+        }
+        Errand::Request(request) if time_for(&request).is_some() && request.longest_text() <= MAX_TEXT => {
+            pack(&verbs::answer_once(daemon, caller, request).await)
+        }
+        Errand::Request(_) => return refused("version", "the request is not relayed"),
+    };
+    packed.map_or_else(|| refused("policy", "its answer is too long to be passed on"), Answer::Relayed)
+}
+
+fn pack<T: Serialize>(value: &T) -> Option<Vec<u8>> {
+    let json = serde_json::to_vec(value).ok().filter(|json| json.len() <= MAX_UNPACKED)?;
+    // The frame has some bytes of its own.
+    zstd::bulk::compress(&json, 1).ok().filter(|packed| packed.len() + 64 <= MAX_FRAME)
+}
+
+/// How long another node may take for a request; `None`: it is not one that is relayed.
+fn time_for(request: &Request) -> Option<Duration> {
+    const QUICK: Duration = Duration::from_secs(20);
+    match request {
+        Request::Migrate(_) | Request::Pin { .. } => Some(moves::MOVE_LIMIT + QUICK),
+        Request::Signal { .. } => Some(signals::SETTLE_LIMIT + QUICK),
+        Request::Explain { .. }
+        | Request::Unpin { .. }
+        | Request::Why { .. }
+        | Request::Jobs { .. }
+        | Request::History { .. } => Some(QUICK),
+        _ => None,
+    }
+}
+
+/// The name of the node that is to answer `request`, if it is not this one.
+pub fn addressee(daemon: &Daemon, node: &str, request: &Request) -> Result<Option<String>, ApiError> {
+    if time_for(request).is_none() {
+        let (what, why) = ("the request was not passed on", "only requests about processes and jobs are");
+        return Err(error(ErrorKind::Usage, what, why, "run the command on that node"));
+    }
+    let nodes = daemon.lock().nodes();
+    let found = find_node(&nodes, &daemon.config.name, node)?;
+    Ok((found.name != daemon.config.name).then(|| found.name.clone()))
+}
+
+/// Has another node answer a request of the API.
+pub async fn request(
+    daemon: &Daemon,
+    caller: Caller,
+    node: &str,
+    request: Request,
+) -> Result<Response, ApiError> {
+    let what = format!("node {node} has not answered the request");
+    let address = moves::address_of(daemon, node, &what)?;
+    let (limit, asker) = (time_for(&request).unwrap_or_default(), daemon.relays.asker(caller.uid).await);
+    ask(&daemon.peers, address, &asker, &Errand::Request(request), limit).await.map_err(|why| {
+        let (kind, next) = match why {
+            RelayError::Older => (ErrorKind::Failed, format!("update migd on {node}")),
+            RelayError::Silent(_) => {
+                (ErrorKind::NodeDown, "see `mosctl nodes`; is it up and reachable?".into())
+            }
+            RelayError::Refused(_) => (ErrorKind::Failed, format!("try again, or run the command on {node}")),
+        };
+        error(kind, what, why.to_string(), next)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::daemon::protocol::{self, PeerMessage};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    #[tokio::test]
+    async fn an_older_daemon_gets_no_question_that_it_cannot_read() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let path = folder.path().join("key");
+        let key =
+            cluster_key::create(&path).and_then(|()| cluster_key::ClusterKey::load(&path)).expect("a key");
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("listens");
+        let address = listener.local_addr().expect("an address");
+        let acceptor = tokio_rustls::TlsAcceptor::from(key.server_config().expect("TLS"));
+        let older = tokio::spawn(async move {
+            let (mut stream, _) = listener.accept().await.expect("dialled");
+            stream.read_exact(&mut [0; cluster_key::preamble::PREAMBLE_LEN]).await.expect("a preamble");
+            let mut stream = acceptor.accept(stream).await.expect("a handshake");
+            while let Ok(message) = protocol::read(&mut stream).await {
+                let PeerMessage::Ask { id, question } = message else { continue };
+                assert!(matches!(question, Question::Figures), "{question:?}");
+                let answer = PeerMessage::Answer { id, answer: Answer::Figures(Box::default()) };
+                protocol::write(&mut stream, &answer).await.and(stream.flush().await).expect("answered");
+            }
+        });
+        let peers = Arc::new(Peers::new(key.client_config().expect("TLS"), "new", address, Arc::default()));
+        let (asker, limit) = (Asker { uid: 0, name: "root".into() }, Duration::from_secs(60));
+        for _ in 0..2 {
+            let answer = ask::<Response>(&peers, address, &asker, &Errand::Part, limit).await;
+            assert!(matches!(answer, Err(RelayError::Older)), "{answer:?}");
+        }
+        assert!(!older.is_finished(), "the connection holds");
+    }
+
+    #[tokio::test]
+    async fn a_number_with_another_name_is_a_stranger() {
+        let relays = Relays::default();
+        relays.names.lock().expect("free").insert(1000, ("ada".into(), Instant::now()));
+        for (uid, name, wanted) in
+            [(1000, "ada", 1000), (1000, "bob", STRANGER), (1000, "", STRANGER), (0, "", 0)]
+        {
+            assert_eq!(relays.caller(&Asker { uid, name: name.into() }).await.uid, wanted, "{name}");
+        }
+    }
+}

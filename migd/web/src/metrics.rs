@@ -1,0 +1,229 @@
+//! One node's metrics in Prometheus' text format. They name no user, job or process.
+
+use api::NodeInfo;
+use api::events::Event;
+use std::collections::BTreeMap;
+use std::fmt::Write;
+
+/// The upper bounds of the histograms' buckets, seconds.
+const BUCKETS: [f64; 12] = [0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 5.0, 20.0, 60.0];
+/// The values of labels. Each series is there from the start, so that a rate shows its first step.
+const CAUSES: [&str; 5] = ["balancer", "user", "retreat", "expel", "placement"];
+const ENDS: [&str; 5] = ["done", "failed", "killed", "lost", "ended"];
+
+/// What the metrics tell of a node.
+#[derive(Debug, Clone, Default)]
+pub struct Figures {
+    /// The node itself.
+    pub own: NodeInfo,
+    /// All nodes that it knows.
+    pub nodes: Vec<NodeInfo>,
+    /// Number of jobs whose home it is.
+    pub jobs: usize,
+    /// Number of their processes.
+    pub processes: usize,
+    /// Number of their moves that are under way.
+    pub moving: usize,
+    /// The sums of its events.
+    pub tally: Tally,
+}
+
+#[derive(Debug, Clone, Default)]
+struct Histogram {
+    at_most: [u64; BUCKETS.len()],
+    count: u64,
+    sum_secs: f64,
+}
+
+impl Histogram {
+    fn add(&mut self, ms: f64) {
+        let secs = ms / 1000.0;
+        self.at_most.iter_mut().zip(BUCKETS).for_each(|(count, bound)| *count += u64::from(secs <= bound));
+        self.count += 1;
+        self.sum_secs += secs;
+    }
+
+    fn samples(&self) -> Vec<(String, f64)> {
+        let bounds = BUCKETS.iter().map(f64::to_string).chain(["+Inf".into()]);
+        let buckets = bounds.zip(self.at_most.into_iter().chain([self.count]));
+        let buckets = buckets.map(|(bound, count)| (format!("_bucket{{le=\"{bound}\"}}"), count as f64));
+        buckets.chain([("_sum".into(), self.sum_secs), ("_count".into(), self.count as f64)]).collect()
+    }
+}
+
+/// The sums of a node's events since the daemon's start.
+#[derive(Debug, Clone, Default)]
+pub struct Tally {
+    /// Moves, by cause and outcome.
+    moves: BTreeMap<(String, String), u64>,
+    /// Jobs that have ended, by state.
+    ends: BTreeMap<String, u64>,
+    started: u64,
+    lost: u64,
+    bytes: u64,
+    wire_bytes: u64,
+    freezes: Histogram,
+    durations: Histogram,
+}
+
+impl Tally {
+    /// Adds an event.
+    pub fn count(&mut self, event: &Event) {
+        match (event.event.as_str(), &event.job, &event.migration) {
+            ("job_started", ..) => self.started += 1,
+            ("job_ended", Some(job), _) => *self.ends.entry(job.state.clone()).or_default() += 1,
+            ("process_lost", ..) => self.lost += 1,
+            (kind, _, Some(migration)) => {
+                *self.moves.entry((migration.cause.clone(), migration.phase.clone())).or_default() += 1;
+                if kind == "moved" {
+                    self.bytes += migration.bytes;
+                    self.wire_bytes += migration.wire_bytes;
+                    self.freezes.add(migration.freeze_ms);
+                    self.durations.add(migration.total_ms);
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Writes one metric. Each sample has the text that follows the name, and its value. All labels are constants of this
+/// module, so none needs escaping.
+fn family(
+    text: &mut String,
+    name: &str,
+    kind: &str,
+    help: &str,
+    samples: impl IntoIterator<Item = (String, f64)>,
+) {
+    let _ = writeln!(text, "# HELP migd_{name} {help}\n# TYPE migd_{name} {kind}");
+    for (rest, value) in samples {
+        let _ = writeln!(text, "migd_{name}{rest} {value}");
+    }
+}
+
+fn labelled(label: &str, value: &str, number: f64) -> (String, f64) {
+    (format!("{{{label}=\"{value}\"}}"), number)
+}
+
+/// The metrics as Prometheus reads them.
+pub fn text(figures: &Figures) -> String {
+    let mut text = String::new();
+    let version = [labelled("version", env!("CARGO_PKG_VERSION"), 1.0)];
+    family(&mut text, "build_info", "gauge", "The daemon's version.", version);
+    gauges(&mut text, figures);
+    counters(&mut text, &figures.tally);
+    text
+}
+
+fn gauges(text: &mut String, figures: &Figures) {
+    let own = &figures.own;
+    for (name, help, value) in [
+        ("load", "Runnable threads for each CPU of standard speed.", own.load),
+        ("cpus", "CPUs that the node may use.", own.cpus),
+        ("cpu_use_ratio", "The share of these CPUs that is used.", own.cpu_pct / 100.0),
+        ("speed", "The node's speed; 10000 is the standard node.", own.speed.into()),
+        ("memory_bytes", "The node's memory.", own.mem_total_bytes as f64),
+        ("memory_available_bytes", "Memory that is available.", own.mem_available_bytes as f64),
+        ("guest_memory_bytes", "Resident memory of the guests.", own.guest_mem_bytes as f64),
+        ("guests", "Subtrees of other homes that run here.", own.guests_in.into()),
+        ("jobs", "Jobs whose home is this node.", figures.jobs as f64),
+        ("processes", "Processes of these jobs.", figures.processes as f64),
+        ("processes_away", "Processes of these jobs that run on other nodes.", own.guests_out.into()),
+        ("migrations_in_flight", "Moves of these jobs that are under way.", figures.moving as f64),
+    ] {
+        family(text, name, "gauge", help, [(String::new(), value)]);
+    }
+    let count = |state| figures.nodes.iter().filter(|node| node.state == state).count() as f64;
+    let nodes = ["up", "suspect", "down"].map(|state| labelled("state", state, count(state)));
+    family(text, "nodes", "gauge", "Nodes of the cluster, as this one sees them.", nodes);
+    let switches = [
+        ("block", own.blocked),
+        ("stay", own.stay),
+        ("lstay", own.lstay),
+        ("quiet", own.quiet),
+        ("drain", own.draining),
+    ];
+    let switches = switches.map(|(name, on)| labelled("switch", name, u8::from(on).into()));
+    family(text, "switch", "gauge", "Whether a switch of mosctl is on.", switches);
+}
+
+fn counters(text: &mut String, tally: &Tally) {
+    for (name, help, value) in [
+        ("jobs_started_total", "Jobs that were started here.", tally.started),
+        ("processes_lost_total", "Subtrees that were lost with their host or shepherd.", tally.lost),
+        ("migration_memory_bytes_total", "Memory that moves have carried.", tally.bytes),
+        ("migration_wire_bytes_total", "Bytes that moves have sent over the network.", tally.wire_bytes),
+    ] {
+        family(text, name, "counter", help, [(String::new(), value as f64)]);
+    }
+    let ends =
+        ENDS.map(|state| labelled("state", state, tally.ends.get(state).map_or(0.0, |count| *count as f64)));
+    family(text, "jobs_ended_total", "counter", "Jobs that have ended.", ends);
+    let moves = CAUSES.into_iter().flat_map(|cause| {
+        ["done", "failed"].map(|outcome| {
+            let count = tally.moves.get(&(cause.into(), outcome.into())).copied().unwrap_or(0);
+            (format!("{{cause=\"{cause}\",outcome=\"{outcome}\"}}"), count as f64)
+        })
+    });
+    family(text, "migrations_total", "counter", "Moves of this home's processes.", moves);
+    let help = "Time in which a process that moved stood still.";
+    family(text, "migration_freeze_seconds", "histogram", help, tally.freezes.samples());
+    family(
+        text,
+        "migration_duration_seconds",
+        "histogram",
+        "Time of a whole move.",
+        tally.durations.samples(),
+    );
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use api::MigrationInfo;
+
+    #[test]
+    fn moves_are_counted_and_only_those_that_were_done_are_timed() {
+        let mut figures = Figures::default();
+        for (event, phase, freeze_ms) in
+            [("moved", "done", 4.0), ("moved", "done", 1e5), ("move_failed", "failed", 0.0)]
+        {
+            let migration =
+                MigrationInfo { phase: phase.into(), cause: "user".into(), freeze_ms, ..Default::default() };
+            figures.tally.count(&Event {
+                event: event.into(),
+                migration: Some(migration),
+                ..Event::default()
+            });
+        }
+        let text = text(&figures);
+        for wanted in [
+            r#"migd_migrations_total{cause="user",outcome="done"} 2"#,
+            r#"migd_migrations_total{cause="user",outcome="failed"} 1"#,
+            r#"migd_migration_freeze_seconds_bucket{le="0.002"} 0"#,
+            r#"migd_migration_freeze_seconds_bucket{le="60"} 1"#,
+            r#"migd_migration_freeze_seconds_bucket{le="+Inf"} 2"#,
+            "migd_migration_freeze_seconds_sum 100.004",
+        ] {
+            assert!(text.lines().any(|line| line == wanted), "{wanted} is missing:\n{text}");
+        }
+    }
+
+    #[test]
+    fn the_dashboard_asks_only_for_metrics_that_exist() {
+        let dashboard: serde_json::Value =
+            serde_json::from_str(include_str!("../grafana.json")).expect("JSON");
+        let text = text(&Figures::default());
+        let panels = dashboard["panels"].as_array().expect("panels");
+        let queries = panels.iter().flat_map(|panel| panel["targets"].as_array().expect("targets"));
+        let words = queries.flat_map(|query| {
+            query["expr"].as_str().expect("a query").split(|c: char| !c.is_alphanumeric() && c != '_')
+        });
+        let names: Vec<&str> = words.filter(|word| word.starts_with("migd_")).collect();
+        assert!(names.len() > 10, "{names:?}");
+        for name in names {
+            assert!(text.lines().any(|line| line.split(['{', ' ']).next() == Some(name)), "{name}");
+        }
+    }
+}
