@@ -29,7 +29,7 @@ pub struct JobInfo {
     pub started_unix_ms: u64,
     /// The end of the last process, Unix time in milliseconds; 0: the job runs.
     pub ended_unix_ms: u64,
-    /// CPU time of all processes on all nodes, milliseconds. It is sampled each second.
+    /// CPU time of all processes on all nodes, milliseconds. The last second at home may be missing.
     pub cpu_ms: u64,
     /// The most resident memory that all processes had together, bytes. It is sampled each second.
     pub max_rss_bytes: u64,

@@ -1,7 +1,7 @@
 //! The account of each job: its start, CPU time, nodes and moves while it runs, and its status when it has ended.
 //!
-//! The daemon is not the parent of a job, and nothing traces a job at home. So CPU time and memory come from the look at
-//! `/proc` of each second, and the status from [`exits`].
+//! The daemon is not the parent of a job, and nothing traces a job at home. So memory comes from the look at `/proc` of
+//! each second, and the status from [`exits`].
 
 mod exits;
 mod finished;
@@ -42,12 +42,8 @@ pub struct Account {
     info: JobInfo,
     /// The start time of the first process, which tells it from a later one with its PID.
     start_time: u64,
-    /// The processes at the last look, by PID.
-    seen: BTreeMap<i32, Seen>,
-    /// CPU time at home of processes that have ended, as far as no living process of the job counts it, ms.
-    gone_ms: u64,
-    /// CPU time on other nodes, ms.
-    away_ms: u64,
+    /// The PIDs of the processes at the last look.
+    living: HashSet<i32>,
     /// The last look that found a process of the job, Unix time in ms.
     alive_unix_ms: u64,
     /// The first look that found none, Unix time in ms.
@@ -59,15 +55,6 @@ pub struct Account {
     wait_status: Option<i32>,
 }
 
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-struct Seen {
-    parent: i32,
-    /// CPU time at home, with that of the children that the process has waited for, ms.
-    home_ms: u64,
-    /// The number of the process' moves when its host last told its CPU time, and that time, ms.
-    visit: (u32, u64),
-}
-
 impl Account {
     fn exit(&self) -> exits::Exit {
         *self.exit.lock().unwrap_or_else(PoisonError::into_inner)
@@ -75,18 +62,8 @@ impl Account {
 
     /// Takes in the job's processes, as a look at `/proc` has shown them.
     fn look(&mut self, members: &[(&Process, &Stat)], now_ms: u64) {
-        let living: HashSet<i32> = members.iter().map(|(_, stat)| stat.pid).collect();
-        for (_, gone) in self.seen.iter().filter(|(pid, _)| !living.contains(pid)) {
-            // The kernel adds the time of a process to the parent that waits for it, and so on upwards.
-            let above = std::iter::successors(Some(gone.parent), |pid| Some(self.seen.get(pid)?.parent));
-            if !above.take(self.seen.len()).any(|pid| living.contains(&pid)) {
-                self.gone_ms += gone.home_ms;
-            }
-        }
-        self.seen.retain(|pid, _| living.contains(pid));
-        for (process, stat) in members {
-            let seen = self.seen.entry(stat.pid).or_default();
-            (seen.parent, seen.home_ms) = (stat.parent, stat.cpu_ms + stat.children_ms);
+        self.living = members.iter().map(|(_, stat)| stat.pid).collect();
+        for (process, _) in members {
             if process.kept.uid == self.info.uid {
                 self.info.user.clone_from(&process.user);
             }
@@ -94,16 +71,14 @@ impl Account {
         }
         let rss_bytes = members.iter().map(|(process, _)| process.rss_bytes).sum();
         self.info.max_rss_bytes = self.info.max_rss_bytes.max(rss_bytes);
-        if !living.contains(&self.info.pid) {
+        if !self.living.contains(&self.info.pid) {
             self.wait_status = self.exit().wait_status().or(self.wait_status);
         }
     }
 
     /// The job's row; `is_over`: it has no process any more.
     fn row(&self, is_over: bool) -> JobInfo {
-        let home_ms: u64 = self.seen.values().map(|seen| seen.home_ms).sum();
-        let cpu_ms = self.gone_ms + self.away_ms + home_ms;
-        let mut info = JobInfo { state: "running".into(), cpu_ms, ..self.info.clone() };
+        let mut info = JobInfo { state: "running".into(), ..self.info.clone() };
         if !is_over {
             return info;
         }
@@ -140,19 +115,6 @@ impl Accounts {
             }
             self.open.insert(number, account);
         }
-    }
-
-    /// Takes in the CPU time that a process has used on its present host, ms.
-    pub fn used_away(&mut self, process: &Process, cpu_ms: u64) {
-        let Some(account) = self.open.get_mut(&process.kept.job) else { return };
-        let seen = account
-            .seen
-            .entry(process.kept.pid)
-            .or_insert(Seen { parent: process.parent, ..Seen::default() });
-        let (moves, before_ms) = std::mem::replace(&mut seen.visit, (process.kept.migrations, cpu_ms));
-        // The count starts anew on each host. It falls when a child that was counted with its parent gets a deputy.
-        let before_ms = if moves == process.kept.migrations { before_ms } else { 0 };
-        account.away_ms = (account.away_ms + cpu_ms).saturating_sub(before_ms);
     }
 
     /// Takes in a move that has ended, or the loss of a process.
@@ -223,6 +185,7 @@ impl State {
         let before = open.len();
         open.retain(|number, account| {
             let members = members.get(number);
+            account.info.cpu_ms = self.jobs.cpu_ms_of(*number).unwrap_or(account.info.cpu_ms);
             account.look(members.map_or(&[], Vec::as_slice), now_ms);
             match (members, account.missed_unix_ms) {
                 (Some(_), _) => account.missed_unix_ms = None,
@@ -262,8 +225,9 @@ pub async fn list(daemon: &Daemon, caller: Caller, choice: Choice) -> Result<Res
         let row = |account: &Account| {
             // The end of a job with one process is known before the next look.
             let is_last =
-                account.exit().unix_ms.is_some() && account.seen.keys().all(|pid| *pid == account.info.pid);
-            account.row(is_last || account.missed_unix_ms.is_some())
+                account.exit().unix_ms.is_some() && account.living.iter().all(|pid| *pid == account.info.pid);
+            let row = account.row(is_last || account.missed_unix_ms.is_some());
+            JobInfo { cpu_ms: state.jobs.cpu_ms_of(row.id).unwrap_or(row.cpu_ms), ..row }
         };
         (state.accounts.open.values().map(row).collect::<Vec<_>>(), state.accounts.finished.folder())
     };
@@ -310,30 +274,6 @@ fn choose(all: impl Iterator<Item = JobInfo>, caller: Caller, choice: &Choice) -
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Instant;
-
-    /// Shows an account a look at `/proc` with these processes: PID, parent, own CPU time, that of children.
-    fn look(jobs: &mut Jobs, account: &mut Account, shown: &[(i32, i32, u64, u64)]) -> u64 {
-        let stat = |&(pid, parent, cpu_ms, children_ms): &(i32, i32, u64, u64)| {
-            (pid, Stat { pid, parent, cpu_ms, children_ms, state: 'R', ..Stat::default() })
-        };
-        let stats: BTreeMap<i32, Stat> = shown.iter().map(stat).collect();
-        jobs.scanned("home", &stats, Instant::now());
-        let members: Vec<_> = jobs.processes.values().map(|one| (one, &stats[&one.kept.pid])).collect();
-        account.look(&members, 1);
-        account.row(false).cpu_ms
-    }
-
-    #[test]
-    fn the_time_of_each_process_counts_once() {
-        let (mut jobs, mut account) = (Jobs::default(), Account::default());
-        jobs.register("home", &Stat { pid: 10, ..Stat::default() }, 0, Default::default());
-        let mut look = |shown: &[_]| look(&mut jobs, &mut account, shown);
-        assert_eq!(look(&[(10, 1, 5, 0), (11, 10, 20, 0), (12, 11, 300, 0), (13, 10, 0, 0)]), 325);
-        assert_eq!(look(&[(10, 1, 5, 420), (13, 10, 1000, 0)]), 1425, "10 has waited for 11, and 11 for 12");
-        assert_eq!(look(&[(13, 1, 2000, 0)]), 2425, "13 goes on in the background");
-        assert_eq!(look(&[]), 2425);
-    }
 
     #[test]
     fn a_status_is_told_as_by_a_shell() {

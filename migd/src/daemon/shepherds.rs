@@ -508,9 +508,7 @@ fn home_event(daemon: &Arc<Daemon>, pid: i32, event: HomeEvent) {
             moves::retreat(daemon, pid);
         }
         HomeEvent::GuestStat { pid, cpu_ms, rss_bytes, state: letter, runnable, home_calls, home_bytes } => {
-            let state = &mut *state;
             if let Some(process) = state.jobs.processes.get_mut(&pid) {
-                state.accounts.used_away(process, cpu_ms);
                 process.rss_bytes = rss_bytes;
                 process.state = letter;
                 process.used(cpu_ms, now);

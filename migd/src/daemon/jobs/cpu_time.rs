@@ -27,16 +27,24 @@ impl CpuTime {
 
     /// Takes in the job's processes that live now, in the form of [`CpuTime::living`].
     fn looked(&mut self, living: BTreeMap<i32, (i32, u64)>) {
-        let ended = self
-            .living
-            .iter()
-            .filter(|(pid, (parent, _))| !living.contains_key(pid) && !living.contains_key(parent));
+        // The kernel adds the time of a process to the parent that waits for it, and so on upwards.
+        let is_counted = |pid: i32| {
+            let upwards = std::iter::successors(Some(pid), |pid| Some(self.living.get(pid)?.0));
+            upwards.take(self.living.len() + 1).any(|pid| living.contains_key(&pid))
+        };
+        let ended = self.living.iter().filter(|(pid, _)| !is_counted(**pid));
         self.ended_ms += ended.map(|(_, &(_, ms))| ms).sum::<u64>();
         self.living = living;
     }
 }
 
 impl Jobs {
+    /// The time on all nodes of a job that runs, or that had ended at the last look.
+    pub fn cpu_ms_of(&self, number: u64) -> Option<u64> {
+        let ended = || self.departed.values().map(|(_, job)| job).find(|job| job.number == number);
+        self.jobs.get(&number).or_else(ended).map(|job| job.cpu_time.whole_ms())
+    }
+
     /// Adds time that the subtree of the process `pid` has used on its host.
     pub fn used_away(&mut self, pid: i32, cpu_ms: u64) {
         let mut members = self.processes.values();
@@ -95,9 +103,9 @@ mod tests {
     #[test]
     fn the_time_of_a_child_counts_once() {
         let mut time = CpuTime { away_ms: 5000, ..CpuTime::default() };
-        time.looked([(10, (1, 100)), (11, (10, 700)), (12, (1, 30))].into());
+        time.looked([(10, (1, 100)), (11, (10, 200)), (12, (1, 30)), (13, (11, 500))].into());
         assert_eq!(time.whole_ms(), 5830);
-        // The parent has waited for its child, and the orphan has ended.
+        // 10 has waited for 11, and 11 for 13. The orphan has ended.
         time.looked([(10, (1, 900))].into());
         assert_eq!(time.whole_ms(), 5930);
         time.looked(BTreeMap::new());
