@@ -113,7 +113,7 @@ fn a_long_cut_ends_a_guest_and_the_user_learns_why() {
 }
 
 /// Kills a node's daemon. Its shepherds stay.
-const KILL_DAEMON: &str = "kill -9 $(ps -eo pid,args | awk '/[m]igd/ && !/ shepherd / && !/awk/ {print $1}')";
+const KILL_DAEMON: &str = "pkill -9 -f '[m]igd --name'";
 
 #[test]
 fn a_guest_that_forks_comes_home_without_daemons() {
