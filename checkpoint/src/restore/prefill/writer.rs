@@ -74,14 +74,17 @@ impl Writer {
     }
 
     fn write(&self, addr: u64, bytes: &[u8]) -> Result<(), RestoreError> {
-        if process_vm::write(self.pid, addr, bytes).is_ok() {
-            return Ok(());
-        }
+        let Err(errno) = process_vm::write(self.pid, addr, bytes) else { return Ok(()) };
         process_vm::fault_in(self.pid, addr, bytes.len() as u64);
         // `/proc/PID/mem` writes to read-only pages too (`FOLL_FORCE`, fs/proc/base.c).
-        self.mem
-            .write_all_at(bytes, addr)
-            .map_err(|source| RestoreError::File { what: format!("placing memory at {addr:#x}"), source })
+        match self.mem.write_all_at(bytes, addr) {
+            // The task has ended, as a child may while its family is copied. A step that needs the task finds that out.
+            Err(error) if errno == Errno::ESRCH && error.kind() == std::io::ErrorKind::WriteZero => Ok(()),
+            written => written.map_err(|source| RestoreError::File {
+                what: format!("placing memory at {addr:#x}"),
+                source,
+            }),
+        }
     }
 }
 
