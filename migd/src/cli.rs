@@ -89,7 +89,7 @@ fn why(error: &anyhow::Error) -> String {
     }
 }
 
-/// What to do about a daemon that has not started.
+/// Advice for a daemon that has not started.
 fn next(error: &anyhow::Error) -> String {
     if let Some(error) = error.downcast_ref::<KeyError>() {
         return error.next();

@@ -1,4 +1,4 @@
-//! What happens on a node: the lines of `mosctl events`, and the input of the hook.
+//! The events of a node: the lines of `mosctl events`, and the input of the hook.
 
 use crate::MigrationInfo;
 use crate::jobs::JobInfo;

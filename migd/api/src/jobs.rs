@@ -1,4 +1,4 @@
-//! What a job has done: the rows of `mosctl jobs`.
+//! The accounts of jobs: the rows of `mosctl jobs`.
 
 use serde::{Deserialize, Serialize};
 

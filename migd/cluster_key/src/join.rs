@@ -67,7 +67,7 @@ impl ClusterKey {
         hash(&self.root)
     }
 
-    /// What a member needs to let new nodes in.
+    /// The state that a member needs to let new nodes in.
     pub fn welcome(&self) -> Result<Welcome, KeyError> {
         let mut tls = rustls::ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])?

@@ -1,6 +1,6 @@
 //! Requests that one daemon puts to another for a user: to look at the processes of that home, or to act on them.
 //!
-//! They travel as JSON within [`Question::Relay`], so that they can grow without a new version of the protocol. A daemon
+//! Requests travel as JSON in [`Question::Relay`], so that they can grow without a new version of the protocol. A daemon
 //! that does not know this question would close its connection at it, and so is never asked.
 //!
 //! A user is the same on two nodes if both number and name agree. Root is root everywhere: it holds the cluster key.

@@ -1,4 +1,4 @@
-//! What the daemon tells systemd (sd_notify(3)): that it is ready, that it stops, and that it still works.
+//! The daemon's notices to systemd (sd_notify(3)): that it is ready, that it stops, and that it still works.
 
 use super::Daemon;
 use std::os::linux::net::SocketAddrExt;

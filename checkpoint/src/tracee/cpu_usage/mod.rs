@@ -40,7 +40,7 @@ struct Added {
 /// A process of a family that has moved.
 struct Moved<'a> {
     image: &'a ProcessImage,
-    /// What the kernel has counted for its new task.
+    /// The kernel's counters for its new task.
     here: Usage,
 }
 

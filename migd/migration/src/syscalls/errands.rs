@@ -22,7 +22,7 @@ const DEPUTY_LIMIT: Duration = Duration::from_secs(10);
 const FIRST_PAUSE: Duration = Duration::from_micros(500);
 const LONGEST_PAUSE: Duration = Duration::from_millis(30);
 
-/// What a deputy does for its guest.
+/// A call that a deputy makes for its guest.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Errand {
     /// A call whose arguments are plain numbers: its number, and these.
