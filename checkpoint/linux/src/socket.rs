@@ -120,12 +120,6 @@ pub fn delivered_per_sec(socket: BorrowedFd<'_>) -> Option<u64> {
     info(socket, 160).map(u64::from_ne_bytes).filter(|rate| *rate > 0)
 }
 
-/// Time since the peer of a TCP connection last acknowledged anything, ms. Keepalive probes count too
-/// (`tcpi_last_ack_recv`, include/uapi/linux/tcp.h).
-pub fn since_answer_ms(socket: BorrowedFd<'_>) -> Option<u32> {
-    info(socket, 56).map(u32::from_ne_bytes)
-}
-
 /// A field of `struct tcp_info`.
 fn info<const N: usize>(socket: BorrowedFd<'_>, at: usize) -> Option<[u8; N]> {
     let info = option(socket, libc::IPPROTO_TCP, libc::TCP_INFO, at + N).ok()?;

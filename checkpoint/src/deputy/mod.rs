@@ -228,6 +228,11 @@ impl Deputy {
         ptrace::detach(self.pid, 0).map_err(|e| self.kernel("PTRACE_DETACH", e))
     }
 
+    /// Ends a parked process that has lost its tracer, with this exit code.
+    pub fn end_forsaken(pid: i32, code: u8) -> Result<(), TraceeError> {
+        Deputy::park_prefilled(Tracee::freeze(pid)?, Vec::new())?.end(End::Exited(code))
+    }
+
     /// Sends a signal to the deputy by kill(2).
     pub fn kill(&self, signal: i32) {
         let _ = nix::sys::signal::kill(

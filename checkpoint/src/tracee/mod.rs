@@ -29,6 +29,7 @@ mod naps;
 mod new_threads;
 mod offspring;
 mod one_thread;
+mod pause;
 pub mod restart;
 pub mod siginfo;
 mod stops;
@@ -42,6 +43,7 @@ pub use error::TraceeError;
 pub use install::install_stubs;
 pub use new_threads::NewThread;
 pub use offspring::Offspring;
+pub use pause::Pause;
 pub use vdso::mark_copy as mark_copy_of_vdso;
 
 use crate::image::RseqImage;

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 pub const LOCK_FILE: &str = "migd.lock";
 /// How long a daemon may be silent before the client asks whether it still works, and how long it may take
 /// to answer that.
-const SILENCE: Duration = Duration::from_secs(8);
+const SILENCE: Duration = Duration::from_millis(4500);
 /// How long the socket of a daemon that has run here may be missing before the daemon counts as stopped.
 const RESTART: Duration = Duration::from_secs(2);
 

@@ -16,6 +16,7 @@ pub mod events;
 pub mod jobs;
 mod limits;
 pub mod move_options;
+pub mod quantity;
 pub mod spelling;
 mod text_only;
 
@@ -28,6 +29,8 @@ use serde::{Deserialize, Serialize};
 pub const DEFAULT_SOCKET: &str = "/run/migd/migd.sock";
 /// The environment variable that names another socket.
 pub const SOCKET_ENV: &str = "MIGD_SOCKET";
+/// The exit status of a process that was lost with the node on which it ran (`EREMOTEIO`).
+pub const LOST: u8 = 121;
 /// Longest line either side accepts, bytes.
 pub const MAX_LINE: usize = 4 << 20;
 
@@ -228,6 +231,8 @@ pub struct JobSpec {
     pub command: Vec<String>,
     /// The device and inode of the job's standard error. If a process of the job is lost, a message is written there.
     pub stderr: Option<(u64, u64)>,
+    /// How long the job waits for a link that is cut, milliseconds; absent: as long as the node's setting says.
+    pub patience_ms: Option<u64>,
 }
 
 /// The wishes of `migrate` for a move.
@@ -530,7 +535,8 @@ pub struct ProcessInfo {
     pub home: String,
     /// The node on which the process runs.
     pub node: String,
-    /// `running`, `sleeping`, `stopped`, `moving`, …
+    /// `running`, `sleeping`, `stopped`, `moving`, `cut off` (it waits for its link), `lost` (it has just ended with its
+    /// node), …
     pub state: String,
     /// CPU use, per cent of one CPU.
     pub cpu_pct: f64,

@@ -60,7 +60,7 @@ use super::messages::session::{IdentityQuestion, Question, Reply};
 use crate::priority;
 use checkpoint::image::cpu::CpuImage;
 use checkpoint::restore::has_protection_keys;
-use checkpoint::tracee::{Tracee, TraceeError};
+use checkpoint::tracee::{Pause, Tracee, TraceeError};
 use linux::fd::pidfd_open;
 use linux::proc::status::Status;
 use linux::seccomp::{self, ARCH_X86_64, Answer, Call};
@@ -194,8 +194,20 @@ pub fn freeze<'a>(
         supervisors.map(|supervisor| Freezing::begin(&supervisor.shared)).collect();
     let mut let_go = |tid| freezing.iter().for_each(|freezing| freezing.0.let_go(tid));
     let mut tracee = Tracee::freeze_with(pid, &mut let_go)?;
-    tracee.repeat_undecided(|nr| policy::rule(nr).is_some_and(policy::Rule::never_waits_here));
+    tracee.repeat_undecided(is_told);
     Ok(tracee)
+}
+
+/// Holds the threads of these processes, like [`freeze`].
+pub fn pause<'a>(pause: &mut Pause, pids: &[i32], supervisors: impl Iterator<Item = &'a Supervisor>) {
+    let freezing: Vec<Freezing<'_>> =
+        supervisors.map(|supervisor| Freezing::begin(&supervisor.shared)).collect();
+    pause.hold(pids, &mut |tid| freezing.iter().for_each(|freezing| freezing.0.let_go(tid)));
+}
+
+/// Whether a supervisor decides on the call with this number, which would never wait by itself.
+pub fn is_told(number: i64) -> bool {
+    policy::rule(number).is_some_and(policy::Rule::never_waits_here)
 }
 
 impl Drop for Supervisor {

@@ -1,15 +1,18 @@
 //! The values of all settings that can change while the daemon runs, by name and as text.
 
 use super::limits::{Limits, switch};
-use api::spelling;
+use api::{quantity, spelling};
 use loadsched::SettingsError;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// The values of all settings that can change while the daemon runs.
 #[derive(Debug, Clone)]
 pub struct Values {
     /// Whether the balancer moves processes.
     pub balance: bool,
+    /// How long this node's jobs wait for a link that is cut.
+    pub patience: Duration,
     /// The owner's limits on guests.
     pub limits: Limits,
     /// The policy's own settings.
@@ -18,7 +21,13 @@ pub struct Values {
 
 impl Default for Values {
     fn default() -> Values {
-        Values { balance: true, limits: Limits::default(), balancer: loadsched::Settings::default() }
+        let patience = Duration::from_secs(300);
+        Values {
+            balance: true,
+            patience,
+            limits: Limits::default(),
+            balancer: loadsched::Settings::default(),
+        }
     }
 }
 
@@ -27,6 +36,7 @@ impl Values {
     pub fn show(&self) -> BTreeMap<String, String> {
         let mut all = self.balancer.show();
         all.insert("balance".into(), self.balance.to_string());
+        all.insert("patience".into(), format!("{}s", self.patience.as_secs_f64()));
         all.extend(self.limits.show());
         all
     }
@@ -41,6 +51,10 @@ impl Values {
         let wrong = |wanted: &str| Err(format!("`{key}`: `{}` is not {wanted}", shortened(value)));
         if let Some(result) = self.limits.set(key, value) {
             return result.or_else(wrong);
+        }
+        if key == "patience" {
+            let read = quantity::patience(value).map(|patience| self.patience = patience);
+            return read.or_else(|_| wrong("a time between 3s and 1d, such as 5m"));
         }
         if key == "balance" {
             return match switch(value) {

@@ -321,7 +321,7 @@ impl Jobs {
             return;
         }
         process.node = node.to_string();
-        process.moved_at = Some(now);
+        (process.moved_at, process.is_cut_off) = (Some(now), false);
         process.recount();
         if process.kept.visited.last().map(String::as_str) != Some(node)
             && process.kept.visited.len() < MAX_VISITED
@@ -547,6 +547,7 @@ impl Jobs {
     /// Describes a process for lists.
     pub fn info(&self, home: &str, process: &Process) -> ProcessInfo {
         let state = match process.state {
+            _ if process.is_cut_off => "cut off",
             _ if process.moving.is_some() => "moving",
             'R' => "running",
             'T' => "stopped",

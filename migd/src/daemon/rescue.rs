@@ -6,7 +6,8 @@
 
 use super::state::State;
 use super::{Daemon, moves, shepherds};
-use api::MigrationInfo;
+use api::{MigrationInfo, ProcessInfo};
+use checkpoint::deputy::Deputy;
 use checkpoint::inspect::tree::descendants;
 use checkpoint::tracee::{Recovered, TraceeError, recover};
 use linux::proc::status::Status;
@@ -32,7 +33,10 @@ const TRACER_LIMIT: Duration = Duration::from_secs(5);
 /// The reason that is given for a process whose shepherd was killed while it was away.
 const WITH_SHEPHERD: &str = "its home shepherd was killed while it was away, and its guest ended with that";
 
-/// Adds the loss of a process to the history, for `mosctl history`.
+/// How long `mosps` shows a process that was lost.
+pub const LISTED_FOR: Duration = Duration::from_secs(60);
+
+/// Notes the loss of a process, for `mosctl history` and `mosps`.
 pub fn note_lost(state: &mut State, pid: i32, why: &str) {
     tracing::error!(pid, why, "a process was lost");
     let process = state.jobs.processes.get(&pid);
@@ -54,6 +58,15 @@ pub fn note_lost(state: &mut State, pid: i32, why: &str) {
         ..MigrationInfo::default()
     };
     state.next_migration += 1;
+    let listed = process.map(|process| ProcessInfo {
+        state: "lost".into(),
+        cpu_pct: 0.0,
+        rss_bytes: 0,
+        cantmove: Some(why.into()),
+        ..state.jobs.info(&state.own.name, process)
+    });
+    state.lost.retain(|(at, _)| at.elapsed() < LISTED_FOR);
+    state.lost.extend(listed.map(|listed| (Instant::now(), listed)));
     state.record(info);
 }
 
@@ -150,6 +163,9 @@ fn settle(pid: i32, record: Option<&Record>, stderr: Option<FileId>) -> Result<F
     }
     if record.is_none_or(|record| record.pid == pid) {
         notice::lost(pid, stderr, WITH_SHEPHERD);
+        if !deputy && Deputy::end_forsaken(pid, api::LOST).is_ok() {
+            return Ok(Finding::Lost);
+        }
     }
     // The process may have ended by itself.
     let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);

@@ -13,11 +13,14 @@ use std::sync::Arc;
 
 fn values_of(state: &State) -> Values {
     let (limits, balancer) = (state.limits.clone(), state.policy.settings.clone());
-    Values { balance: state.balance, limits, balancer }
+    Values { balance: state.balance, patience: state.patience, limits, balancer }
 }
 
 fn put(values: Values, state: &mut State) {
     (state.balance, state.limits, state.policy.settings) = (values.balance, values.limits, values.balancer);
+    if std::mem::replace(&mut state.patience, values.patience) != values.patience {
+        state.homes.iter().for_each(|(&pid, shepherd)| shepherd.instruct(state, pid));
+    }
 }
 
 /// The settings in force, with remarks about those that should be and are not.

@@ -10,7 +10,7 @@ use super::moves;
 use super::processes::Stat;
 use super::rescue;
 use super::state::{InFlight, State};
-use api::{MAX_LINE, ProcessInfo};
+use api::{JobSpec, MAX_LINE, ProcessInfo};
 use linux::fd::pidfd_open;
 use migration::fork_server::ForkServer;
 use migration::home::notice::FileId;
@@ -103,6 +103,12 @@ impl HomeShepherd {
     /// Hands an order to the shepherd. `false`: it takes none.
     pub fn order(&self, order: HomeOrder) -> bool {
         self.orders.try_send(order).is_ok()
+    }
+
+    /// Tells the shepherd of a process what its job and this node's settings want.
+    pub fn instruct(&self, state: &State, pid: i32) {
+        let patience_ms = spec_of(state, pid).and_then(|spec| spec.patience_ms);
+        self.order(HomeOrder::Patience { ms: patience_ms.unwrap_or(state.patience.as_millis() as u64) });
     }
 }
 
@@ -320,10 +326,16 @@ pub async fn ensure_home(daemon: &Arc<Daemon>, pid: i32) -> io::Result<()> {
     Ok(())
 }
 
+/// The wishes of the job whose subtree has the shepherd with this number. The subtree's first process may have ended.
+pub fn spec_of(state: &State, root: i32) -> Option<&JobSpec> {
+    let processes = &state.jobs.processes;
+    let process = processes.get(&root).or_else(|| processes.values().find(|one| one.with == Some(root)))?;
+    state.jobs.jobs.get(&process.kept.job).map(|job| &job.spec)
+}
+
 /// The standard error that the job of a process had when it was started.
 pub fn stderr_of(state: &State, pid: i32) -> Option<FileId> {
-    let job = state.jobs.processes.get(&pid)?.kept.job;
-    state.jobs.jobs.get(&job)?.spec.stderr
+    spec_of(state, pid)?.stderr
 }
 
 /// Starts the shepherd of an arriving guest, with the connection of its session.
@@ -416,7 +428,11 @@ fn attach_home(daemon: &Arc<Daemon>, pid: i32, stream: UnixStream) {
     let (reader, writer) = stream.into_split();
     let (orders, to_write) = mpsc::channel(ORDERS);
     let ours = orders.clone();
-    daemon.lock().homes.insert(pid, HomeShepherd { orders });
+    {
+        let (mut state, shepherd) = (daemon.lock(), HomeShepherd { orders });
+        shepherd.instruct(&state, pid);
+        state.homes.insert(pid, shepherd);
+    }
     tokio::spawn(write_orders(writer, to_write));
     let daemon = Arc::clone(daemon);
     tokio::spawn(async move {
@@ -518,6 +534,10 @@ fn home_event(daemon: &Arc<Daemon>, pid: i32, event: HomeEvent) {
                 let uses = process.cpu_pct / 100.0;
                 process.wants(if uses > 1.0 { wants.max(uses.ceil()) } else { wants }, now);
             }
+        }
+        HomeEvent::CutOff { is_cut_off } => {
+            let away = state.jobs.processes.values_mut().filter(|process| process.with == Some(pid));
+            away.for_each(|process| process.is_cut_off = is_cut_off);
         }
         HomeEvent::Used { cpu_ms } => state.jobs.used_away(pid, cpu_ms),
         HomeEvent::UsedElsewhere { times } => state.jobs.used_elsewhere(times),

@@ -84,6 +84,10 @@ pub struct State {
     pub refused_settings: Option<String>,
     /// Whether the balancer moves processes.
     pub balance: bool,
+    /// How long jobs wait for a link that is cut, unless they say otherwise.
+    pub patience: Duration,
+    /// Processes that were lost a moment ago, each with the time.
+    pub lost: Vec<(Instant, api::ProcessInfo)>,
     /// The other members, as the membership protocol sees them.
     pub members: Vec<Member>,
     down_since: HashMap<SocketAddr, Instant>,
@@ -146,6 +150,8 @@ impl State {
             loaded: BTreeMap::new(),
             refused_settings: None,
             balance: true,
+            patience: setup::values::Values::default().patience,
+            lost: Vec::new(),
             members: Vec::new(),
             down_since: HashMap::new(),
             gossip: Gossip::new(address, birth / 1000),

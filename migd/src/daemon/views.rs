@@ -4,7 +4,7 @@
 use super::names::Caller;
 use super::processes::Stat;
 use super::state::DOUBLED;
-use super::{Daemon, processes};
+use super::{Daemon, processes, rescue};
 use api::decisions::Record;
 use api::{MigrationInfo, ProcessInfo, Snapshot};
 use std::collections::{HashMap, HashSet};
@@ -31,6 +31,10 @@ pub fn snapshot(daemon: &Daemon, caller: Caller) -> Snapshot {
             None => true,
         }
     });
+    for (_, lost) in daemon.lock().lost.iter().filter(|(at, _)| at.elapsed() < rescue::LISTED_FOR) {
+        snapshot.processes.retain(|process| (process.pid, &process.home) != (lost.pid, &lost.home));
+        snapshot.processes.push(lost.clone());
+    }
     if !caller.is_root() {
         let others = snapshot.processes.iter_mut().filter(|process| process.uid != caller.uid);
         others.for_each(hide_command);

@@ -1,10 +1,11 @@
-//! Tests cuts of the network at any moment of a job's life. A cut of up to ten seconds does no harm. The user learns
-//! what a longer one has ended.
+//! Tests cuts of the network at any moment of a job's life. A cut is a pause. The user learns what has ended because
+//! its patience was over.
 //!
 //! `CUTS=N` makes N cuts instead of a few, and `CUTS_SEED=N` makes other ones.
 
 use std::fs;
-use std::time::Duration;
+use std::io::Write;
+use std::time::{Duration, Instant};
 use systest::lab::{Lab, wait_for};
 use systest::require_labs;
 
@@ -91,17 +92,100 @@ fn short_cuts_at_any_moment_do_no_harm() {
     assert_eq!((ran.status, ran.stdout), (0, format!("True True 0 {signals}\n")), "{}", ran.stderr);
 }
 
+/// Threads and processes that compute, sleep, wait for a pipe of home's and ask for files, until their input ends. None
+/// of them may be interrupted, see a stop, or get a wrong device number.
+const FAMILY: &str = r#"
+import ctypes, os, select, signal, sys, threading
+seen, device = [], os.stat("/srv").st_dev
+signal.signal(signal.SIGCHLD, lambda *_: seen.append("SIGCHLD"))
+signal.signal(signal.SIGCONT, lambda *_: seen.append("SIGCONT"))
+child = os.fork()
+while child == 0:
+    pass
+def waits():
+    poll, events = select.epoll(), ctypes.create_string_buffer(64)
+    seen.append(ctypes.CDLL(None).epoll_wait(poll.fileno(), events, 1, -1))
+def asks():
+    while os.stat("/srv").st_dev == device:
+        select.select([], [], [], 0.01)
+    seen.append("another device")
+for work in waits, asks:
+    threading.Thread(target=work, daemon=True).start()
+for line in sys.stdin:
+    print(line.strip(), seen, flush=True)
+os.kill(child, 9)
+"#;
+
 #[test]
-fn a_long_cut_ends_a_guest_and_the_user_learns_why() {
+fn a_cut_is_a_pause_that_no_program_notices() {
     require_labs!();
     let lab = Lab::up(2);
-    let job = lab.start("node1", "mosrun -J l sleep 1000; echo $?");
+    lab.sh("node1", "mosctl policy set balance=off; mkfifo /srv/in").ok();
+    fs::write(lab.srv("node1", "family.py"), FAMILY).expect("written");
+    let job = lab.start("node1", "exec mosrun -J f python3 /srv/family.py </srv/in");
+    let mut input = fs::File::create(lab.srv("node1", "in")).expect("opens");
+    let count = || lab.processes("node1").iter().filter(|process| process["job"] == "f").count();
+    wait_for("both processes", || (count() == 2).then_some(()));
+    lab.migrate("f", "node2");
+    let used = || {
+        lab.sh("node2", "for pid in $(pgrep -f '[f]amily.py'); do cat /proc/$pid/task/*/schedstat; done").ok()
+    };
+    let state = || lab.job("node1", "f").expect("it lives")["state"].clone();
+    // The first cut is longer than any limit of a move, and the daemon that takes new connections is started anew in it.
+    for (seconds, restarts) in [(number("CUT_SECONDS", 16), true), (0, false)] {
+        let begun = Instant::now();
+        lab.verb("partition", &["node2"]).ok();
+        writeln!(input, "{seconds}").expect("written");
+        wait_for("home to tell of the cut", || (state() == "cut off").then_some(()));
+        wait_for("all threads to stand", || {
+            let before = used();
+            std::thread::sleep(Duration::from_millis(500));
+            (used() == before).then_some(())
+        });
+        if restarts {
+            lab.sh("node2", KILL_DAEMON).ok();
+            lab.verb("restart", &["--daemon", "node2"]).ok();
+        }
+        std::thread::sleep(Duration::from_secs(seconds).saturating_sub(begun.elapsed()));
+        let paused = used();
+        lab.verb("heal", &[]).ok();
+        wait_for("it to go on", || (state() != "cut off" && used() != paused).then_some(()));
+    }
+    writeln!(input, "end").expect("written");
+    drop(input);
+    assert_eq!(job.end().ok(), format!("{} []\n0 []\nend []\n", number("CUT_SECONDS", 16)));
+}
+
+#[test]
+fn a_job_that_ends_in_a_cut_keeps_its_status_and_its_last_bytes() {
+    require_labs!();
+    let lab = Lab::up(2);
+    let script = "$| = 1; open LOG, q(>/srv/log); $SIG{USR1} = sub { sleep 1; syswrite LOG, q(last); POSIX::_exit(7) }; \
+                  syswrite LOG, q(.) and select undef, undef, undef, 0.1 for 1..9999";
+    let job =
+        lab.start("node1", &format!("mosrun -J e perl -MPOSIX -e '{script}'; echo $?; tr -d . </srv/log"));
+    let pid = lab.await_job("node1", "e");
+    wait_for("it to be at work", || lab.srv("node1", "log").exists().then_some(()));
+    lab.migrate("e", "node2");
+    lab.sh("node1", &format!("sleep 0.5; kill -USR1 {pid}")).ok();
+    lab.verb("partition", &["node2"]).ok();
+    std::thread::sleep(Duration::from_secs(6));
+    lab.verb("heal", &[]).ok();
+    assert_eq!(job.end().ok(), "7\nlast");
+}
+
+#[test]
+fn a_cut_beyond_the_patience_ends_a_guest_and_the_user_learns_why() {
+    require_labs!();
+    let lab = Lab::up(2);
+    let job = lab.start("node1", "mosrun -J l --patience 4s sleep 1000; echo $?");
     lab.await_job("node1", "l");
     lab.migrate("l", "node2");
     lab.verb("partition", &["node2"]).ok();
     let ran = job.end();
-    assert_eq!(ran.stdout, "137\n");
-    assert!(ran.stderr.contains("node2") && ran.stderr.contains("next:"), "{}", ran.stderr);
+    assert_eq!(ran.stdout, "121\n");
+    assert!(["(sleep)", "node2", "next:"].iter().all(|word| ran.stderr.contains(word)), "{}", ran.stderr);
+    wait_for("mosps to say so", || (lab.job("node1", "l")?["state"] == "lost").then_some(()));
     wait_for("the history to have it", || {
         let said = lab.sh("node1", "mosctl history").stdout;
         said.lines().any(|line| line.contains("lost") && line.contains("node2")).then_some(())

@@ -118,7 +118,7 @@ fn homes_shepherd_is_killed_while_the_job_is_away() {
     lab.migrate("away", "node2");
     lab.sh("node1", &format!("pkill -9 -f '[s]hepherd home.*--pid {pid} '")).ok();
     // The guest cannot outlive home's shepherd, and nobody must wait for a guest that is gone.
-    assert_eq!(job.end().ok(), "137\n");
+    assert_eq!(job.end().ok(), "121\n");
     let rid = |node: &str, of: &str| !lab.sh(node, "ps -eo args").stdout.contains(of);
     wait_for("the guest's end", || rid("node2", "sleep 1000").then_some(()));
     wait_for("the shepherds' end", || {
@@ -150,7 +150,9 @@ fn in_post_copy(lab: &Lab, from: &str, to: &str, during: impl FnOnce(i64)) {
     during(pid);
     // No second copy could go on, so the parent learns that the job is dead.
     let ran = job.end();
-    assert!(ran.stdout.ends_with("137\n"), "{}{}", ran.stdout, ran.stderr);
+    // A process that lacks memory can make no call, so at home it is killed.
+    let status = if to == "node1" { "137\n" } else { "121\n" };
+    assert!(ran.stdout.ends_with(status), "{}{}", ran.stdout, ran.stderr);
     let _ = moving.end();
 }
 

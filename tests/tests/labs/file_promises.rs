@@ -63,7 +63,7 @@ fn a_lost_host_leaves_a_beginning_with_all_that_was_synced() {
             "node" => lab.verb("kill", &["node2"]).ok(),
             _ => lab.sh("node2", "pkill -9 -f '[m]igd shepherd host'").ok(),
         };
-        assert_eq!(job.end().status, 137, "{fault}");
+        assert_eq!(job.end().status, 121, "{fault}");
         let synced = said(&lab).iter().rev().find_map(|line| line.parse().ok()).expect("a length");
         assert!(length_of_right_log(&lab) >= synced, "{fault}");
     }

@@ -282,7 +282,7 @@ fn the_host_is_lost_with_a_mapped_file() {
     std::thread::sleep(Duration::from_millis(1000));
     lab.sh("node3", "pkill -9 -f '[s]hepherd host'").ok();
     assert_ne!(moving.end().status, 0);
-    assert_eq!(running.end().ok(), "137\n");
+    assert_eq!(running.end().ok(), "121\n");
     check_counts(&contents(&lab, "counts"), &before);
 }
 
@@ -291,6 +291,7 @@ fn the_link_is_cut_from_a_mapped_file() {
     require_labs!();
     let lab = lab(2, &["--bandwidth", "400mbit"]);
     lab.sh("node1", "mosctl policy set keep_memory_ms=0").ok();
+    lab.sh("node1", "mosctl policy set patience=4s").ok();
     let running = start(&lab, "counts", &format!("{MAPPING}{COUNTING}"));
     lab.migrate("counts", "node2");
     let before = contents(&lab, "counts");
@@ -298,7 +299,7 @@ fn the_link_is_cut_from_a_mapped_file() {
     std::thread::sleep(Duration::from_millis(1000));
     lab.verb("partition", &["node2"]).ok();
     assert_ne!(moving.end().status, 0);
-    assert_eq!(running.end().ok(), "137\n");
+    assert_eq!(running.end().ok(), "121\n");
     let after = contents(&lab, "counts");
     check_counts(&after, &before);
     lab.verb("heal", &[]).ok();

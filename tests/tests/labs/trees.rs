@@ -373,7 +373,7 @@ fn the_host_is_lost_with_a_subtree() {
     lab.migrate("lost", "node2");
     lab.sh("node2", "pkill -9 -f '[s]hepherd host'").ok();
     // No process is left on either side, and nobody waits for one.
-    assert_eq!(running.end().ok(), "137\n");
+    assert_eq!(running.end().ok(), "121\n");
     wait_for("all of it to be gone", || {
         let rid = |node: &str| {
             let shown = lab.sh(node, "ps -eo args").stdout;

@@ -9,5 +9,6 @@ pub mod moves;
 pub mod output;
 pub mod processes;
 pub mod progress;
-pub mod quantity;
 pub mod signal;
+
+pub use api::quantity;

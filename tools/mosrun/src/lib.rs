@@ -34,8 +34,8 @@ const NOT_FOUND: u8 = 127;
     disable_help_flag = true,
     trailing_var_arg = true,
     override_usage = "mosrun [OPTIONS] [--] COMMAND [ARG...]",
-    after_help = "The exit status is the command's; 128+N if it dies of signal N; 125 if mosrun itself \
-                  fails, 126 if the command cannot be executed, 127 if it is not found; 2 if the options \
+    after_help = "The exit status is the command's; 128+N if it dies of signal N; 121 if it was lost with \
+                  its node; 125 if mosrun itself fails, 126 if the command cannot be executed, 127 if it is not found; 2 if the options \
                   are wrong."
 )]
 pub struct Args {
@@ -81,6 +81,9 @@ pub struct Args {
     /// Longest freeze the balancer may cause, such as 500ms
     #[arg(long, value_name = "DUR", value_parser = quantity::duration)]
     max_downtime: Option<Duration>,
+    /// How long it waits for a link that is cut, instead of the node's `patience`
+    #[arg(long, value_name = "DUR", value_parser = quantity::patience)]
+    patience: Option<Duration>,
     #[command(flatten)]
     socket: command_line::arguments::Socket,
     #[command(flatten)]
@@ -146,6 +149,7 @@ fn register(args: &Args) -> Result<Client, ApiError> {
         spread: args.spread,
         home: args.home,
         max_downtime_ms: args.max_downtime.map(|limit| limit.as_millis() as u64),
+        patience_ms: args.patience.map(|patience| patience.as_millis() as u64),
         // The command line is for lists only. The exec uses the arguments as they were typed.
         command: shortened_command(args.command.iter().map(|word| word.to_string_lossy().into_owned())),
         stderr: fstat(std::io::stderr()).ok().map(|found| (found.st_dev, found.st_ino)),

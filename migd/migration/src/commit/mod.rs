@@ -24,14 +24,15 @@
 //!
 //! **One runner.** The target runs only after the commit. The source is told to forget only after the target
 //! has said that it runs. A target that loses home before the commit throws its copy away. A target that
-//! loses home after the commit stops its guest at once, and throws it away when its lease is over. Home,
-//! whose own limits are longer, waits until that is surely so before it lets a frozen source run on.
+//! hears nothing after the commit pauses its guest ([`lease`]), and only a word of home's ends the pause. Home closes
+//! the link, and waits until the pause has surely begun, before it lets a frozen source run on.
 //!
 //! The machines rely on three promises of their caller: a host hears `LinkLost` after a silence shorter than
 //! home's limit; home's `LeaseExpired` comes after its own `TargetLost` and later than the host's
 //! `LeaseExpired` by more than the clocks can drift; nothing from a link is delivered after it was told lost.
 
 mod home;
+pub mod lease;
 mod source;
 mod target;
 

@@ -1,7 +1,9 @@
-//! A simulation of the three machines, with delays, cuts, crashes and clocks that drift.
+//! A simulation of the three machines, with delays, cuts that heal or last, crashes and clocks that drift. A process
+//! that is lost starts again from a checkpoint. `COMMIT_SEEDS` is the number of runs that get every fault at every step.
 
 use super::*;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// A small random generator (xorshift64*). The same seed gives the same run.
 struct Dice(u64);
@@ -32,10 +34,14 @@ enum Event {
     SourceSelf(SourceEvent),
     TargetSelf(TargetEvent),
     Cut(Party),
+    /// A cut that heals after so many ticks.
+    CutFor(Party, u64),
     Heal(Party),
     Crash(Party),
-    HomeLost(Party),
-    HostLost(Party),
+    /// A host, or home, notices the silence that began at this tick.
+    HostPauses(Party, u64),
+    HomeLost(Party, u64),
+    HostLost(Party, u64),
     HostLease(Party),
     HomeLease,
 }
@@ -44,16 +50,23 @@ enum Event {
 enum Copy {
     None,
     Runs,
+    /// It runs on when its host hears home again.
+    Paused,
     Stands,
 }
 
-/// Limits in ticks: a host notices silence before home does, whatever the drift.
-const HOST_SILENCE: u64 = 1000;
-const HOME_SILENCE: u64 = 1500;
+const TICK: Duration = Duration::from_millis(10);
+/// A job's patience, ticks.
+const PATIENCE: u64 = 1000;
 const LEASE: u64 = 200;
-const DRIFT: u64 = 40;
+/// By so many ticks a side may be early or late: it has heard its last word before the cut, and looks now and then.
+const DRIFT: u64 = 60;
 /// Ticks until TCP sends again what a cut has swallowed.
 const RESEND: u64 = 25;
+
+fn ticks(time: Duration) -> u64 {
+    time.div_duration_f64(TICK) as u64
+}
 
 struct World {
     now: u64,
@@ -65,6 +78,8 @@ struct World {
     target: Target,
     at_source: Copy,
     at_target: Copy,
+    /// The copy that was made from a checkpoint.
+    restarted: Copy,
     /// When the link was cut.
     cut: BTreeMap<Party, u64>,
     /// Links that were told lost: nothing more is delivered on them.
@@ -75,7 +90,7 @@ struct World {
     steps: u64,
     /// Makes home deliberately wrong, to see that the checks find it.
     forgets_early: bool,
-    no_fence: bool,
+    skips_lease: bool,
 }
 
 /// A fault, and the step at which it happens.
@@ -97,6 +112,7 @@ impl World {
             target: Target::default(),
             at_source: Copy::Runs,
             at_target: Copy::None,
+            restarted: Copy::None,
             cut: BTreeMap::new(),
             home_has_lost: BTreeMap::new(),
             host_has_lost: BTreeMap::new(),
@@ -104,7 +120,7 @@ impl World {
             outcome: None,
             steps: 0,
             forgets_early: false,
-            no_fence: false,
+            skips_lease: false,
         }
     }
 
@@ -128,7 +144,9 @@ impl World {
                 self.handle(fault.what);
             }
             self.handle(event);
-            let runners = [self.at_source, self.at_target].iter().filter(|&&c| c == Copy::Runs).count();
+            // A paused copy counts, as nothing but time keeps it from running.
+            let copies = [self.at_source, self.at_target, self.restarted];
+            let runners = copies.iter().filter(|copy| matches!(copy, Copy::Runs | Copy::Paused)).count();
             assert!(runners <= 1, "two copies run at step {} after {event:?}", self.steps);
         }
     }
@@ -140,6 +158,25 @@ impl World {
 
     fn is_cut(&self, party: Party) -> bool {
         self.cut.contains_key(&party)
+    }
+
+    fn is_cut_since(&self, party: Party, since: u64) -> bool {
+        self.cut.get(&party) == Some(&since)
+    }
+
+    fn turn_copy(&mut self, party: Party, from: Copy, to: Copy) {
+        let copy = match party {
+            Party::Source => &mut self.at_source,
+            Party::Target => &mut self.at_target,
+        };
+        if *copy == from {
+            *copy = to;
+        }
+    }
+
+    fn restart(&mut self) {
+        self.outcome = Some(Outcome::Lost);
+        self.restarted = Copy::Runs;
     }
 
     fn handle(&mut self, event: Event) {
@@ -170,13 +207,21 @@ impl World {
             Event::TargetSelf(event) if !self.dead.contains_key(&Party::Target) => self.target_step(event),
             Event::SourceSelf(_) | Event::TargetSelf(_) => {}
             Event::Cut(party) => self.cut_link(party),
+            Event::CutFor(party, time) => {
+                self.cut_link(party);
+                self.at(time, Event::Heal(party));
+            }
             Event::Heal(party) => {
-                // The cut heals too late if a side has told the link lost. A lost link does not come back; a
-                // new one would.
-                if !self.home_has_lost.contains_key(&party) && !self.host_has_lost.contains_key(&party) {
+                // The link has a new connection, unless a side has given it up.
+                if !self.is_broken(party) && !self.dead.contains_key(&party) {
                     self.cut.remove(&party);
+                    self.turn_copy(party, Copy::Paused, Copy::Runs);
                 }
             }
+            Event::HostPauses(party, since) if self.is_cut_since(party, since) => {
+                self.turn_copy(party, Copy::Runs, Copy::Paused);
+            }
+            Event::HostPauses(..) => {}
             Event::Crash(party) => {
                 self.dead.insert(party, true);
                 match party {
@@ -185,8 +230,8 @@ impl World {
                 }
                 self.cut_link(party);
             }
-            Event::HomeLost(party) => {
-                if self.is_cut(party) && self.home_has_lost.insert(party, true).is_none() {
+            Event::HomeLost(party, since) => {
+                if self.is_cut_since(party, since) && self.home_has_lost.insert(party, true).is_none() {
                     let lost = match party {
                         Party::Source => HomeEvent::SourceLost,
                         Party::Target => HomeEvent::TargetLost,
@@ -198,13 +243,16 @@ impl World {
                         Party::Target => Some(Outcome::Moved),
                     };
                     if self.outcome == there {
-                        self.outcome = Some(Outcome::Lost);
+                        self.restart();
                     }
                 }
             }
-            Event::HostLost(party) => {
+            Event::HostLost(party, since) => {
                 let alive = !self.dead.contains_key(&party);
-                if alive && self.is_cut(party) && self.host_has_lost.insert(party, true).is_none() {
+                if alive
+                    && self.is_cut_since(party, since)
+                    && self.host_has_lost.insert(party, true).is_none()
+                {
                     match party {
                         Party::Source => self.source_step(SourceEvent::LinkLost),
                         Party::Target => self.target_step(TargetEvent::LinkLost),
@@ -219,11 +267,16 @@ impl World {
     }
 
     fn cut_link(&mut self, party: Party) {
+        if self.is_cut(party) {
+            return;
+        }
         self.cut.insert(party, self.now);
         let drift = self.dice.below(DRIFT);
-        self.at(HOST_SILENCE + drift, Event::HostLost(party));
+        self.at(ticks(lease::PAUSE_AFTER) + drift, Event::HostPauses(party, self.now));
+        self.at(PATIENCE + drift, Event::HostLost(party, self.now));
+        let at_home = if self.skips_lease { PATIENCE } else { ticks(lease::at_home(TICK * PATIENCE as u32)) };
         let drift = self.dice.below(DRIFT);
-        self.at(HOME_SILENCE - drift, Event::HomeLost(party));
+        self.at(at_home - drift, Event::HomeLost(party, self.now));
     }
 
     fn home_step(&mut self, event: HomeEvent) {
@@ -248,12 +301,15 @@ impl World {
                     self.at(delay, Event::Home(result));
                 }
                 HomeAction::AwaitLease => {
-                    let delay = if self.no_fence { 0 } else { LEASE };
+                    let delay = if self.skips_lease { 0 } else { LEASE };
                     self.at(delay, Event::HomeLease);
                 }
                 HomeAction::Finish(outcome) => {
                     assert_eq!(self.outcome, None, "a move ends once");
                     self.outcome = Some(outcome);
+                    if outcome == Outcome::Lost {
+                        self.restart();
+                    }
                 }
                 HomeAction::Ignore(_) => {}
             }
@@ -329,7 +385,7 @@ impl World {
         }
     }
 
-    /// Checks that exactly one copy runs at rest, where home believes it, or that the loss was told.
+    /// Checks that exactly one copy runs at rest, where home believes it.
     fn check_rest(&self) {
         let outcome = self.outcome.expect("every move ends");
         let wanted = match outcome {
@@ -338,6 +394,7 @@ impl World {
             Outcome::Lost => (Copy::None, Copy::None),
         };
         assert_eq!((self.at_source, self.at_target), wanted, "at rest after {outcome:?}");
+        assert_eq!(self.restarted == Copy::Runs, outcome == Outcome::Lost);
         if outcome == Outcome::Lost {
             assert!(!self.cut.is_empty(), "lost without a cause");
         }
@@ -361,9 +418,12 @@ fn every_fault(seeds: u64, change: fn(&mut World)) {
                 for what in [Event::Cut(party), Event::Crash(party)] {
                     run(seed, &[Fault { step, what }], change);
                 }
-                // A short cut heals; a second one follows.
-                let heal = Fault { step: step + 1, what: Event::Heal(party) };
-                run(seed, &[Fault { step, what: Event::Cut(party) }, heal], change);
+                // A cut within the patience costs nothing. One that ends as the patience does may go either way.
+                let time = Dice(seed * 1000 + step).below(PATIENCE - DRIFT);
+                let healed = run(seed, &[Fault { step, what: Event::CutFor(party, time) }], change);
+                assert_eq!(healed.restarted, Copy::None, "after a cut of {time} ticks");
+                let time = PATIENCE - DRIFT + time % (2 * LEASE);
+                run(seed, &[Fault { step, what: Event::CutFor(party, time) }], change);
             }
         }
     }
@@ -377,7 +437,8 @@ fn most_moves_without_faults_succeed() {
 
 #[test]
 fn a_fault_at_every_step() {
-    every_fault(60, |_| {});
+    let seeds = std::env::var("COMMIT_SEEDS").map_or(500, |seeds| seeds.parse().expect("a number"));
+    every_fault(seeds, |_| {});
 }
 
 #[test]
@@ -386,7 +447,9 @@ fn two_faults_anywhere() {
     for seed in 1..=20_000 {
         let mut fault = || {
             let party = if dice.below(2) == 0 { Party::Source } else { Party::Target };
-            let what = if dice.below(2) == 0 { Event::Cut(party) } else { Event::Crash(party) };
+            let kinds =
+                [Event::Cut(party), Event::Crash(party), Event::CutFor(party, dice.below(2 * PATIENCE))];
+            let what = kinds[dice.below(3) as usize];
             Fault { step: 1 + dice.below(30), what }
         };
         let faults = [fault(), fault()];
@@ -399,6 +462,12 @@ fn two_faults_anywhere() {
 #[should_panic(expected = "at rest")]
 fn a_source_forgotten_too_early_is_found() {
     every_fault(60, |world| world.forgets_early = true);
+}
+
+#[test]
+#[should_panic(expected = "two copies run")]
+fn a_home_that_skips_the_lease_is_found() {
+    every_fault(60, |world| world.skips_lease = true);
 }
 
 #[test]

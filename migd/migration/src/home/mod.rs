@@ -35,6 +35,7 @@ mod serve;
 mod visited;
 mod watches;
 
+use super::commit::lease;
 use super::inbox::{Inbox, Sender};
 use super::messages::control::{Fate, HomeEvent, HomeOrder, PulledFigures};
 use super::messages::control_socket::ControlServer;
@@ -63,8 +64,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use visited::Visited;
 
-/// Silence after which a host counts as lost. Longer than what the host itself allows
-/// ([`super::host::SILENCE_LIMIT`]), so that a guest cut off is stopped before home acts.
+/// Silence after which a host counts as lost that has no guests of the job. Longer than what the host itself allows
+/// ([`super::host::SILENCE_LIMIT`]).
 pub const SILENCE_LIMIT: Duration = Duration::from_secs(15);
 /// How long one step of a move may take without progress.
 const STEP_LIMIT: Duration = Duration::from_secs(20);
@@ -232,6 +233,10 @@ pub(super) struct Home {
     addresses: Arc<Addresses>,
     mapped_files: mapped_files::MappedFiles,
     witnesses: groups::Witnesses,
+    /// How long guests wait for a silent home.
+    patience: Duration,
+    /// The daemon has been told that the host is silent.
+    is_cut_off: bool,
 }
 
 /// Runs the home shepherd until its work is done.
@@ -278,6 +283,8 @@ pub fn main(args: HomeArgs) -> anyhow::Result<()> {
         addresses: Arc::default(),
         mapped_files: Default::default(),
         witnesses: Default::default(),
+        patience: super::host::SILENCE_LIMIT,
+        is_cut_off: false,
     };
     home.run()?;
     home.control.flush();
@@ -300,6 +307,7 @@ impl Home {
                 return Ok(());
             }
             self.attend_surroundings();
+            self.attend_silence();
             self.attend_addresses();
             self.attend_kept();
             if self.attend_visited() {
@@ -345,6 +353,23 @@ impl Home {
         let _ = away.host.tell(&ToHost::Parent { pid: now });
     }
 
+    /// Tells the daemon when the guests begin to wait for their link, and when they go on.
+    fn attend_silence(&mut self) {
+        let is_silent = |away: &Away| away.host.link.silence() >= lease::PAUSE_AFTER;
+        let is_cut_off = matches!(&self.place, Place::Away(away) if is_silent(away));
+        if std::mem::replace(&mut self.is_cut_off, is_cut_off) != is_cut_off {
+            self.control.send(&HomeEvent::CutOff { is_cut_off });
+        }
+    }
+
+    fn set_patience(&mut self, patience: Duration) {
+        self.patience = patience;
+        if let Place::Away(away) = &self.place {
+            away.host.tell_patience(patience);
+            away.host.outwait(patience);
+        }
+    }
+
     /// Handles one event; `true`: the shepherd's work is done.
     fn handle(&mut self, event: Event) -> anyhow::Result<bool> {
         match event {
@@ -360,6 +385,7 @@ impl Home {
                 return Ok(true);
             }
             Event::Order(HomeOrder::LetGo) => {}
+            Event::Order(HomeOrder::Patience { ms }) => self.set_patience(Duration::from_millis(ms)),
             Event::Closed(handle) => self.handle_closed(handle),
             Event::Wanted(reason) if matches!(self.place, Place::Away(_)) => self.retreat(reason),
             Event::Wanted(_) => {}

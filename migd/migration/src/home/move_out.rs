@@ -215,7 +215,8 @@ impl Phases for Out {
         self.host.name.clone()
     }
 
-    fn prepare(&mut self, _: &mut Home) -> Vec<HomeEvent> {
+    fn prepare(&mut self, home: &mut Home) -> Vec<HomeEvent> {
+        self.host.tell_patience(home.patience);
         self.course.tell_target(&self.host, StepKind::Prepare)
     }
 
@@ -244,7 +245,8 @@ impl Phases for Out {
         told
     }
 
-    fn forget(&mut self, _: &mut Home) -> Vec<HomeEvent> {
+    fn forget(&mut self, home: &mut Home) -> Vec<HomeEvent> {
+        self.host.outwait(home.patience);
         self.park();
         // A parked process has given back its memory, so there are no pages left to disarm. With
         // post-copy, requests for pages would have to wait until its pages are disarmed.

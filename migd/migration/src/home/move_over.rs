@@ -142,7 +142,8 @@ impl Phases for Over<'_> {
         self.target.name.clone()
     }
 
-    fn prepare(&mut self, _: &mut Home) -> Vec<HomeEvent> {
+    fn prepare(&mut self, home: &mut Home) -> Vec<HomeEvent> {
+        self.target.tell_patience(home.patience);
         self.course.tell_target(self.target, StepKind::Prepare)
     }
 
@@ -176,6 +177,7 @@ impl Phases for Over<'_> {
     }
 
     fn forget(&mut self, home: &mut Home) -> Vec<HomeEvent> {
+        self.target.outwait(home.patience);
         home.silence(self.source);
         self.course.tell_source(home, self.source, StepKind::Forget { keep: false })
     }

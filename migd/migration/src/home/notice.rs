@@ -25,10 +25,15 @@ pub fn parse(text: &str) -> Result<FileId, String> {
 /// goes to the deputy's descriptor 2. `stderr`: the file that the job began with. Any other file there,
 /// unless it is a terminal, may be one that the program has opened itself, and is not written to.
 pub fn lost(pid: i32, stderr: Option<FileId>, why: &str) {
-    let text = format!(
-        "mosrun: process {pid} is lost, and was ended\n  why:  {why}\n  next: start it again; `mosctl nodes` tells which nodes are up\n"
-    );
-    if let Err(error) = write(pid, stderr, &text) {
+    let next = "start it again; `mosctl nodes` tells which nodes are up; `mosrun -A 30s` keeps a job through such a loss";
+    tell(pid, stderr, &format!("is lost, and was ended\n  why:  {why}\n  next: {next}"));
+}
+
+/// Tells the user what has become of a process. Its program is named, as it may be one member of a pipeline.
+pub fn tell(pid: i32, stderr: Option<FileId>, news: &str) {
+    let name = linux::proc::read(pid, "comm").unwrap_or_default();
+    let name = String::from_utf8_lossy(name.trim_ascii_end()).escape_debug().to_string();
+    if let Err(error) = write(pid, stderr, &format!("mosrun: process {pid} ({name}) {news}\n")) {
         tracing::warn!(pid, %error, "its user was not told");
     }
 }
@@ -73,7 +78,7 @@ mod tests {
         child.kill().and_then(|()| child.wait()).expect("ends");
         let said = std::fs::read_to_string(&path).expect("is there");
         assert!(
-            said.starts_with(&format!("mosrun: process {pid} ")) && said.contains("n2 was lost"),
+            said.starts_with(&format!("mosrun: process {pid} (sleep) ")) && said.contains("n2 was lost"),
             "{said}"
         );
         assert_eq!(parse(&format!("{}:{}", id.0, id.1)), Ok(id));

@@ -1,10 +1,11 @@
 //! A host as the home shepherd sees it: its link, and what arrives on it.
 
 use super::{Event, MoveError, SILENCE_LIMIT};
+use crate::commit::lease;
 use crate::inbox::Sender;
 use crate::messages::control::TargetNode;
-use crate::messages::session::{Reply, Step, StepKind, ToHome, ToHost, Welcome};
-use crate::transport::link::{Channel, Credits, Errand, ImageQueue, Keepalive, Link, LinkSink, endure};
+use crate::messages::session::{OLDEST, Reply, Step, StepKind, ToHome, ToHost, Welcome};
+use crate::transport::link::{Channel, Credits, DIAL_EVERY, Errand, ImageQueue, Link, LinkSink};
 use crate::transport::page_streams::{self, TlsStream};
 use checkpoint::image::codec;
 use cluster_key::ClusterKey;
@@ -13,10 +14,9 @@ use homefs::home::Work;
 use homefs::{HomeView, Wire};
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const CONNECT_LIMIT: Duration = Duration::from_secs(3);
 
@@ -55,30 +55,19 @@ struct Dial {
 }
 
 impl Dial {
-    fn dial(&self, kind: PreambleKind) -> io::Result<TcpStream> {
-        let mut stream = TcpStream::connect_timeout(&self.address, CONNECT_LIMIT)?;
+    fn dial(&self, kind: PreambleKind, limit: Duration) -> io::Result<TcpStream> {
+        let mut stream = TcpStream::connect_timeout(&self.address, limit)?;
         stream.write_all(&Preamble { kind, token: self.token }.to_bytes())?;
         Ok(stream)
     }
 
     fn lane(&self, epoch: u64, sender: page_streams::Sender) -> io::Result<TlsStream> {
-        let stream = self.dial(PreambleKind::Lane)?;
+        let stream = self.dial(PreambleKind::Lane, CONNECT_LIMIT)?;
         let name = cluster_key::server_name();
         let mut lane = TlsStream::connect(stream, Arc::clone(&self.config), name)?;
         page_streams::greet(&mut lane, epoch, sender)?;
         Ok(lane)
     }
-}
-
-/// Makes the second connection of a link while the move goes on.
-fn watch(dial: Arc<Dial>, keepalive: Arc<Keepalive>) {
-    let begin = move || {
-        let begun = dial.lane(0, page_streams::Sender::Nobody).and_then(|lane| keepalive.begin(lane));
-        if let Err(error) = begun {
-            tracing::warn!(%error, "a cut of the link may end a guest sooner than is promised");
-        }
-    };
-    drop(std::thread::Builder::new().name("keepalive".into()).spawn(begin));
 }
 
 /// The links to which image frames and credits are forwarded. Without one, they are for home itself.
@@ -203,7 +192,10 @@ impl Host {
         let token = parse_token(&node.token).ok_or_else(|| down(&"the session's token is malformed"))?;
         let config = key.client_config().map_err(|e| down(&e))?;
         let dial = Dial { address, token, config: Arc::clone(&config) };
-        let stream = dial.dial(PreambleKind::Session).map_err(|e| down(&e))?;
+        let begun = Instant::now();
+        let stream = dial.dial(PreambleKind::Session, CONNECT_LIMIT).map_err(|e| down(&e))?;
+        // A far node needs longer for a connection than the time between two attempts.
+        let redial_limit = (4 * begun.elapsed()).clamp(DIAL_EVERY, CONNECT_LIMIT);
 
         let (queue, credits, relay) =
             (Arc::<ImageQueue>::default(), Arc::<Credits>::default(), Arc::<Relay>::default());
@@ -220,17 +212,13 @@ impl Host {
             traffic: Arc::clone(&traffic),
         };
         let name = cluster_key::server_name();
-        let repeats_soon = endure(stream.as_fd());
-        let keepalive = Arc::<Keepalive>::default();
-        let beside = Arc::clone(&keepalive);
-        let link = Link::connect(stream, config, name, SILENCE_LIMIT, keepalive, Box::new(sink))
-            .map_err(|e| down(&e))?;
+        let link =
+            Link::connect(stream, config, name, SILENCE_LIMIT, Box::new(sink)).map_err(|e| down(&e))?;
         let connection = view.connect(Arc::new(LinkWire(link.clone(), Arc::clone(&traffic))));
         let _ = view_connection.set(connection);
         let (name, dial) = (node.name.clone(), Arc::new(dial));
-        if !repeats_soon {
-            watch(Arc::clone(&dial), beside);
-        }
+        let again = Arc::clone(&dial);
+        link.redial_by(Box::new(move || again.dial(PreambleKind::Lane, redial_limit)));
         Ok(Host { name, number, view_connection: connection, link, queue, credits, relay, dial, traffic })
     }
 
@@ -302,7 +290,22 @@ impl Host {
     }
 
     pub fn welcome(&self, welcome: Welcome) -> Result<(), MoveError> {
-        self.tell(&ToHost::Welcome(Box::new(welcome)))
+        self.tell(&ToHost::Welcome(Box::new(Welcome { version: self.link.version(), ..welcome })))
+    }
+
+    /// Tells the host how long its guests are to wait for a silent home.
+    pub fn tell_patience(&self, patience: Duration) {
+        if self.link.version() > OLDEST {
+            // If the host is lost, its link tells that.
+            let _ = self.tell(&ToHost::Patience { ms: patience.as_millis() as u64 });
+        }
+    }
+
+    /// Waits for a silent host until its guests, which have this patience, have surely been ended.
+    pub fn outwait(&self, patience: Duration) {
+        if self.link.version() > OLDEST {
+            self.link.set_patience(lease::at_home(patience));
+        }
     }
 
     /// Sends a step of a move.

@@ -198,8 +198,7 @@ impl Home {
                     HomeAction::Record => events.push_back(self.record_commit(phases)),
                     HomeAction::AwaitLease => {
                         phases.cut_target();
-                        // The target hears nothing from home from here on. It stops its guest, and throws its
-                        // copy away.
+                        // The target hears nothing from home from here on, and pauses its guest for good.
                         std::thread::sleep(host::SILENCE_LIMIT + host::LEASE_LIMIT);
                         events.push_back(HomeEvent::LeaseExpired);
                     }

@@ -132,8 +132,7 @@ impl Home {
         true
     }
 
-    /// Gives up a process whose only copy is lost. Its deputy is killed, so that the parent sees a death that
-    /// no program gives itself.
+    /// Gives up a process whose only copy is lost. Its deputy ends with a status of its own.
     pub(super) fn lost(&mut self, detail: &str) {
         let Place::Away(away) = std::mem::replace(&mut self.place, Place::Gone) else { return };
         tracing::error!(pid = self.args.pid, %detail, "a process was lost");
@@ -143,7 +142,7 @@ impl Home {
         notice::lost(self.args.pid, self.args.stderr, detail);
         // Children end first: nobody can then wait for a child that only seems to live.
         for member in away.members.into_iter().rev() {
-            member.deputy.kill_and_reap();
+            end_deputy(member.deputy, libc::W_EXITCODE(api::LOST.into(), 0));
         }
         self.gone(Fate::Lost, detail);
     }

@@ -29,6 +29,7 @@ impl Home {
     /// Remembers the host from which the process has come home, with its pages armed.
     pub(super) fn remember(&mut self, host: Host, tracking: Tracking, manner: Manner) {
         let pid = self.args.pid;
+        host.link.set_patience(super::SILENCE_LIMIT);
         let until = Instant::now() + Duration::from_millis(manner.keep_ms);
         match Identity::of(pid) {
             Ok(program) => self.visited = Some(Visited { host, tracking, program, until }),

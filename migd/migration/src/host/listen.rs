@@ -84,6 +84,7 @@ impl Host {
                 event => drop(self.handle(event).map_err(io::Error::other)?),
             }
         }
+        self.attend_silence();
         let gone = self.attend_house().map_err(io::Error::other)?;
         self.attend_ends();
         self.tell_stat();

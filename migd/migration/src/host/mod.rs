@@ -14,6 +14,7 @@ mod handles;
 mod listen;
 mod natives;
 mod objects;
+mod pause;
 mod receive;
 mod retained_memory;
 mod send;
@@ -38,7 +39,7 @@ use checkpoint::image::MmImage;
 use checkpoint::live;
 use checkpoint::restore::NativeVdso;
 use checkpoint::restore::memory_holder::Keeper;
-use checkpoint::tracee::{Tracee, TraceeError};
+use checkpoint::tracee::{Pause, Tracee, TraceeError};
 use cluster_key::ClusterKey;
 use homefs::InterruptReply;
 use linux::userfaultfd::Tracking;
@@ -54,18 +55,13 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use wiring::{Sink, Wiring};
 
-/// A cut of the link that is no longer than this does no harm.
-pub const CUT_LIMIT: Duration = Duration::from_secs(10);
-/// Silence after which home counts as lost. The silence may begin a moment before the cut, and ends a second
-/// after it. Shorter than home's own limit for this host.
-pub const SILENCE_LIMIT: Duration = CUT_LIMIT.saturating_add(Duration::from_secs(2));
-/// How long a guest stands still after home was lost, before it is thrown away. Home waits as long, after its
-/// own silence limit, before it lets another copy run.
+/// Silence after which home counts as lost while no guest runs here. A move outlasts a cut of 10 s: the silence may begin
+/// a moment before the cut, and ends a second after it. Shorter than home's own limit for this host.
+pub const SILENCE_LIMIT: Duration = Duration::from_secs(12);
+/// Home waits so much longer than [`SILENCE_LIMIT`] for a target of which it does not know whether it runs.
 pub const LEASE_LIMIT: Duration = Duration::from_secs(2);
 /// Most attempts to freeze all guests at the same time.
 const FREEZE_ROUNDS: u32 = 20;
-/// How long home may take to read the last messages.
-const LEAVE_LIMIT: Duration = Duration::from_secs(3);
 /// How long home may take between its steps of a move.
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 
@@ -202,6 +198,9 @@ struct Host {
     /// When a guest last sent SIGCONT.
     continued: Option<Instant>,
     cpu_time: cpu_time::CpuTime,
+    /// How long guests wait for a silent home.
+    patience: Duration,
+    pause: Pause,
 }
 
 /// The main loop's next step after an event.
@@ -245,8 +244,8 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
     });
     let stream = std::net::TcpStream::from(connection);
     let sink = Box::new(Sink(Arc::clone(&wiring)));
-    let keepalive = Arc::clone(&wiring.lanes.keepalive);
-    let link = Link::accept(stream, key.server_config()?, SILENCE_LIMIT, keepalive, sink)?;
+    let link = Link::accept(stream, key.server_config()?, SILENCE_LIMIT, sink)?;
+    let _ = wiring.lanes.link.set(link.clone());
     let _ = wiring.link.set(link.clone());
     let control_path = args.control.clone();
     let mut host = Host {
@@ -290,6 +289,8 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
         last_stat: Instant::now(),
         continued: None,
         cpu_time: Default::default(),
+        patience: SILENCE_LIMIT,
+        pause: Pause::default(),
     };
     let detail = host.run()?;
     host.control.send(&HostEvent::Gone { detail });
@@ -298,11 +299,12 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
         // Guests that wait for home end when they have an answer.
         house.end_by_force();
         host.wiring.view.get().inspect(|view| view.stop());
+        host.pause.end(|_| false);
     }
     drop(host.house.take());
     link.close();
     // Home must have read how the guests ended.
-    link.await_end(LEAVE_LIMIT);
+    link.await_end(host.patience);
     let _ = std::fs::remove_file(arrivals::path(&control_path));
     let _ = std::fs::remove_file(control_path);
     Ok(())
@@ -324,6 +326,7 @@ impl Host {
                     return Ok(why);
                 }
             }
+            self.attend_silence();
             if let Some(why) = self.attend_house()? {
                 return Ok(why);
             }
@@ -352,11 +355,15 @@ impl Host {
             let house = self.house.as_ref().map(|house| house.as_fd());
             let ends = self.guests.iter().filter(|guest| !guest.top).map(|guest| guest.pidfd.as_fd());
             let more: Vec<BorrowedFd<'_>> = house.into_iter().chain(ends).collect();
-            self.inbox.wait(Instant::now() + Duration::from_millis(if is_eager { 5 } else { 500 }), &more)?;
+            let rest = if is_eager { Duration::from_millis(5) } else { self.next_look() };
+            self.inbox.wait(Instant::now() + rest, &more)?;
         }
     }
 
     fn handle(&mut self, event: Event) -> anyhow::Result<Next> {
+        if matches!(event, Event::Message(_)) {
+            self.end_pause();
+        }
         match event {
             Event::Message(ToHost::Welcome(welcome)) => {
                 self.welcome = Some(*welcome);
@@ -380,6 +387,10 @@ impl Host {
                 if let Some(house) = &mut self.house {
                     house.replace_parent(pid)?;
                 }
+            }
+            Event::Message(ToHost::Patience { ms }) => {
+                self.patience = Duration::from_millis(ms);
+                self.apply_patience();
             }
             // The link's sink has taken the answer.
             Event::Message(ToHost::Answer { .. }) => {}
@@ -429,7 +440,7 @@ impl Host {
         }
     }
 
-    /// Handles the loss of the link: the guest stands still at once, and is thrown away when its lease is over.
+    /// Handles the loss of the link, for which nobody waits any more: the guest is thrown away.
     fn home_lost(&mut self, why: &str) -> anyhow::Result<Next> {
         self.why = format!("home was lost: {why}");
         self.is_cut = true;
@@ -441,7 +452,6 @@ impl Host {
             return self.as_target(0, TargetEvent::LinkLost);
         }
         self.as_source(0, SourceEvent::LinkLost)?;
-        // A lost link does not come back in this version, so the lease has nothing more to wait for.
         self.as_source(0, SourceEvent::LeaseExpired)
     }
 

@@ -65,7 +65,7 @@ impl Host {
             return Ok(());
         }
         let welcome = self.welcome.clone().context("home has not said who comes")?;
-        if welcome.version != crate::messages::session::VERSION {
+        if Some(welcome.version) != self.wiring.link.get().map(Link::version) {
             bail!("home speaks version {} of the session protocol", welcome.version);
         }
         let here = clocks_ns();
@@ -205,6 +205,7 @@ impl Host {
         self.thawed();
         self.released = true;
         self.wiring.released.store(true, Ordering::Release);
+        self.apply_patience();
         self.reply(epoch, StepKind::Running);
         // Children are released first, so that a parent that waits for one finds it at work.
         for built in std::mem::take(&mut self.built).into_iter().rev() {

@@ -41,6 +41,7 @@ impl Host {
         // The process is no guest any more. Files that it closes are home's affair, as long as home is there.
         self.released = false;
         self.wiring.released.store(false, Ordering::Release);
+        self.apply_patience();
         lock(&self.wiring.guests).clear();
         self.guests.clear();
         self.supervisors.clear();

@@ -155,6 +155,22 @@ impl Hooks {
         let known = guests.contains_key(&self.pid).then_some(self.pid);
         known.or_else(|| guests.keys().copied().min()).unwrap_or(self.pid)
     }
+
+    /// Waits for home's answer. The time of a cut does not count: the question is on its way, and must not go twice.
+    fn await_answer(&self, answer: &mpsc::Receiver<Reply>) -> io::Result<Reply> {
+        const STEP: Duration = Duration::from_secs(1);
+        let mut waited = Duration::ZERO;
+        while waited < ANSWER_LIMIT {
+            match answer.recv_timeout(STEP) {
+                Err(mpsc::RecvTimeoutError::Timeout) => {}
+                other => return other.map_err(|_| io::ErrorKind::NotConnected.into()),
+            }
+            if self.wiring.link.get().is_some_and(|link| link.silence().is_zero()) {
+                waited += STEP;
+            }
+        }
+        Err(io::ErrorKind::TimedOut.into())
+    }
 }
 
 impl SupervisorHooks for Hooks {
@@ -169,9 +185,7 @@ impl SupervisorHooks for Hooks {
         questions.waiting.insert(id, (sender, question.needs_deputy()));
         drop(questions);
         let asked = self.wiring.tell(&ToHome::Ask { pid: self.asker(), id, question });
-        let reply = asked.and_then(|()| {
-            receiver.recv_timeout(ANSWER_LIMIT).map_err(|_| io::Error::from(io::ErrorKind::TimedOut))
-        });
+        let reply = asked.and_then(|()| self.await_answer(&receiver));
         lock(&self.wiring.questions).waiting.remove(&id);
         reply
     }

@@ -42,6 +42,11 @@ pub enum HomeOrder {
     },
     /// Let go of a process that has come home, and end: another shepherd is to move the process, with its parent.
     LetGo,
+    /// Set how long the guests wait for a silent home.
+    Patience {
+        /// The time, ms.
+        ms: u64,
+    },
 }
 
 /// A node that has agreed to take the guest.
@@ -132,6 +137,11 @@ pub enum HomeEvent {
     UsedElsewhere {
         /// The CPU time that the kernel here has not counted, by PID.
         times: Vec<(i32, crate::cpu_limit::Elsewhere)>,
+    },
+    /// The host has fallen silent, or is heard again.
+    CutOff {
+        /// The guests are paused.
+        is_cut_off: bool,
     },
     /// The process is home for good or has ended; the shepherd exits now.
     Gone {

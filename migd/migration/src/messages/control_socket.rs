@@ -47,6 +47,7 @@ impl ControlEvent for HomeEvent {
         match self {
             HomeEvent::Ready => Keep::Latest("0 ready"),
             HomeEvent::Moved { .. } => Keep::Latest("1 moved"),
+            HomeEvent::CutOff { .. } => Keep::Latest("2 cut off"),
             // The next event of this kind comes soon.
             HomeEvent::GuestStat { .. } | HomeEvent::Progress { .. } | HomeEvent::Arrived { .. } => {
                 Keep::Drop

@@ -23,8 +23,11 @@ use crate::syscalls::{AddressRequest, LockRequest, WatchRequest};
 use api::move_options::Manner;
 use serde::{Deserialize, Serialize};
 
-/// Version of these messages; both shepherds must have the same.
-pub const VERSION: u32 = 23;
+/// Version of these messages. Two shepherds speak the newest that both know ([`crate::transport::link::Link::version`]).
+/// So a new version adds messages at the ends of the lists, and changes none.
+pub const VERSION: u32 = 24;
+/// The oldest version that is spoken. It has no patience, no new connections and no checkpoints.
+pub const OLDEST: u32 = 23;
 
 /// A message from the home shepherd to a host shepherd.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -91,12 +94,17 @@ pub enum ToHost {
         /// PIDs at home of guests that are not to get the signal in this way.
         spared: Vec<i32>,
     },
+    /// How long guests are to wait for a silent home.
+    Patience {
+        /// The time, ms.
+        ms: u64,
+    },
 }
 
 /// The processes that come, and what their place must look like.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Welcome {
-    /// [`VERSION`].
+    /// The version that the link has agreed on.
     pub version: u32,
     /// The home node's name.
     pub home: String,

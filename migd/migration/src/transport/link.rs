@@ -10,31 +10,41 @@
 //!
 //! A guest waits for nearly every frame, and waking a thread takes longer than the frame itself. So the sender
 //! writes a frame to the socket (`link/outgoing.rs`), and the thread that reads the socket hands each frame to the
-//! [`LinkSink`] (`link/readers.rs`). Frames arrive in the order in which they were sent. A peer that is silent for
-//! longer than the limit given is lost: both sides send a frame twice a second.
+//! [`LinkSink`] (`link/readers.rs`). Frames arrive in the order in which they were sent. Both sides send a frame twice a
+//! second, and a peer that is silent for longer than the link's patience is lost. Until then, a cut loses no frame
+//! (`link/cable.rs`).
 
+mod cable;
 mod endurance;
 mod image;
 mod incoming;
+mod mending;
 mod outgoing;
 mod readers;
 
-pub use endurance::{Keepalive, endure};
+pub use cable::RESET_LIMIT;
+pub use endurance::endure;
 pub use image::{Credits, ImageQueue, ImageReader, ImageWriter, Pulse, tell_placed};
+pub use mending::{DIAL_EVERY, Dial, GONE, is_for_mending};
 
+use self::cable::{Cable, Counts};
 use self::incoming::Incoming;
+use self::mending::Mending;
 use self::outgoing::Outgoing;
 use self::readers::Readers;
-use std::io;
+use crate::messages::session::{OLDEST, VERSION};
+use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::os::fd::AsFd;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 /// Largest body of a frame, bytes.
 pub const MAX_FRAME: usize = 2 << 20;
 /// How long the handshake may take: the other side may have to start its shepherd first, on a busy machine.
 pub const HANDSHAKE_LIMIT: Duration = Duration::from_secs(30);
+/// The reason for the loss of a link whose peer is gone.
+const ENDED: &str = "the shepherd on the other side has ended";
 const MAGIC: &[u8; 4] = b"mgL1";
 const HEADER: usize = 16;
 
@@ -49,7 +59,7 @@ pub enum Channel {
     Image,
     /// The number of image bytes that were taken (u32): the sender may send as many more.
     Credit,
-    /// A frame without contents, which shows that the sender is alive.
+    /// Shows that the sender is alive. The frame has the number of bytes that the sender has read of the link (u64).
     Alive,
     /// A round of a move's pages has been placed. The frame has the number of the move (u64) and that of the
     /// round (u32).
@@ -91,13 +101,13 @@ pub struct Link(Arc<End>);
 
 struct End {
     out: Arc<Outgoing>,
-    keepalive: Arc<Keepalive>,
+    mending: Arc<Mending>,
+    version: u32,
 }
 
 impl Drop for End {
     fn drop(&mut self) {
         self.out.close();
-        self.keepalive.end();
     }
 }
 
@@ -122,7 +132,33 @@ impl Link {
     /// gets `lost`.
     pub fn close(&self) {
         self.0.out.close();
-        self.0.keepalive.end();
+    }
+
+    /// The newest version of the session's messages that both ends know.
+    pub fn version(&self) -> u32 {
+        self.0.version
+    }
+
+    /// Sets after how much silence the peer is lost.
+    pub fn set_patience(&self, patience: Duration) {
+        self.0.out.cable().set_patience(patience);
+    }
+
+    /// For how long the peer has been waited for in vain.
+    pub fn silence(&self) -> Duration {
+        self.0.out.cable().silence()
+    }
+
+    /// Has this end make a new connection whenever the peer is silent.
+    pub fn redial_by(&self, dial: Dial) {
+        if self.version() > OLDEST {
+            let _ = self.0.mending.dial.set(dial);
+        }
+    }
+
+    /// Goes on with a new connection that the peer has made, if the peer proves to be that of this link.
+    pub fn mend(&self, connection: TcpStream) -> io::Result<()> {
+        self.0.mending.answer(connection)
     }
 
     /// Waits until a link that was closed here is closed by the peer too, which the peer does when it has
@@ -137,32 +173,57 @@ impl Link {
         stream: TcpStream,
         config: Arc<rustls::ClientConfig>,
         name: rustls::pki_types::ServerName<'static>,
-        silence_limit: Duration,
-        keepalive: Arc<Keepalive>,
+        patience: Duration,
         sink: Box<dyn LinkSink>,
     ) -> io::Result<Link> {
-        let tls = rustls::ClientConnection::new(config, name).map_err(io::Error::other)?;
-        start(stream, tls.into(), silence_limit, keepalive, sink)
+        let mut config = Arc::unwrap_or_clone(config);
+        config.alpn_protocols = protocols().map(|(_, name)| name).collect();
+        let tls = rustls::ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)?;
+        start(stream, tls.into(), patience, sink)
     }
 
     /// Makes a link as the TLS server.
     pub fn accept(
         stream: TcpStream,
         config: Arc<rustls::ServerConfig>,
-        silence_limit: Duration,
-        keepalive: Arc<Keepalive>,
+        patience: Duration,
         sink: Box<dyn LinkSink>,
     ) -> io::Result<Link> {
-        let tls = rustls::ServerConnection::new(config).map_err(io::Error::other)?;
-        start(stream, tls.into(), silence_limit, keepalive, sink)
+        let mut config = Arc::unwrap_or_clone(config);
+        config.alpn_protocols = protocols().map(|(_, name)| name).collect();
+        let tls = rustls::ServerConnection::new(Arc::new(config)).map_err(io::Error::other)?;
+        start(stream, tls.into(), patience, sink)
+    }
+}
+
+/// The versions that this program speaks, the newest first, each with its name in the handshake (RFC 7301).
+fn protocols() -> impl Iterator<Item = (u32, Vec<u8>)> {
+    (OLDEST..=VERSION).rev().map(|version| (version, format!("migd-session/{version}").into_bytes()))
+}
+
+/// A connection during the handshake, whose bytes count like all later ones.
+struct Counted<'a>(&'a TcpStream, Counts);
+
+impl Read for Counted<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.read(buffer).inspect(|&count| self.1.read += count as u64)
+    }
+}
+
+impl Write for Counted<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write(bytes).inspect(|&count| self.1.written += count as u64)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 
 fn start(
-    mut stream: TcpStream,
+    stream: TcpStream,
     mut tls: rustls::Connection,
-    silence_limit: Duration,
-    keepalive: Arc<Keepalive>,
+    patience: Duration,
     sink: Box<dyn LinkSink>,
 ) -> io::Result<Link> {
     stream.set_nonblocking(false)?;
@@ -170,18 +231,24 @@ fn start(
     endure(stream.as_fd());
     stream.set_read_timeout(Some(HANDSHAKE_LIMIT))?;
     stream.set_write_timeout(Some(HANDSHAKE_LIMIT))?;
+    let mut counted = Counted(&stream, Counts::default());
     while tls.is_handshaking() {
-        tls.complete_io(&mut stream)?;
+        tls.complete_io(&mut counted)?;
     }
-    stream.set_write_timeout(None)?;
+    let so_far = counted.1;
     tls.set_buffer_limit(None);
+    // The oldest version names none.
+    let agreed = protocols().find(|(_, name)| tls.alpn_protocol() == Some(name));
+    let version = agreed.map_or(OLDEST, |(version, _)| version);
     let tls = Arc::new(Mutex::new(tls));
-    let out = Outgoing::new(stream.try_clone()?, Arc::clone(&tls));
-    let incoming = Incoming::new(stream.try_clone()?, tls, silence_limit, Arc::clone(&keepalive))?;
+    let out = Outgoing::new(Cable::new(stream, so_far, patience, version > OLDEST)?, Arc::clone(&tls));
+    let mending = Mending::new(&tls.lock().unwrap_or_else(PoisonError::into_inner), Arc::clone(&out));
+    let mending = Arc::new(mending?);
+    let incoming = Incoming::new(Arc::clone(&out), tls, Arc::clone(&mending));
     let writer = Arc::clone(&out);
     std::thread::Builder::new().name("link-out".into()).spawn(move || writer.run())?;
-    let link = Link(Arc::new(End { out: Arc::clone(&out), keepalive: Arc::clone(&keepalive) }));
-    Readers::start(stream, incoming, sink, out, keepalive)?;
+    let link = Link(Arc::new(End { out: Arc::clone(&out), mending, version }));
+    Readers::start(incoming, sink, out)?;
     Ok(link)
 }
 

@@ -77,6 +77,8 @@ pub struct Process {
     pub with: Option<i32>,
     /// The number of the migration that the process is in.
     pub moving: Option<u64>,
+    /// The process is paused, as its host and its home do not hear each other.
+    pub is_cut_off: bool,
     /// The process is still `mosrun`, with its connection to the daemon, and not yet the program of the job.
     pub starting: bool,
     /// The reason why the process cannot move, as last found.
@@ -146,6 +148,7 @@ impl Process {
             parent: stat.parent,
             with: None,
             moving: None,
+            is_cut_off: false,
             starting: false,
             cantmove: None,
             moved_at: None,

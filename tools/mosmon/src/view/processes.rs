@@ -98,7 +98,7 @@ fn aligned(text: String, right: bool) -> Cell<'static> {
 
 fn style(process: &ProcessInfo, palette: Palette) -> Style {
     match process {
-        _ if process.state == "moving" => palette.busy(),
+        _ if ["moving", "cut off", "lost"].contains(&process.state.as_str()) => palette.busy(),
         _ if process.home != process.node => palette.away(),
         _ => Style::new(),
     }

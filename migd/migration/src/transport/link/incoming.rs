@@ -1,72 +1,53 @@
-//! The receiving side of a link: the contents of TLS records, and how long the peer has been silent.
+//! The receiving side of a link: the contents of TLS records.
 
-use super::endurance::Keepalive;
+use super::mending::Mending;
+use super::outgoing::Outgoing;
 use std::io::{self, Read};
-use std::net::TcpStream;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
 
 /// How much is read from the socket at once, bytes.
 const AT_ONCE: usize = 256 << 10;
-/// How often the reader looks whether a silent peer is lost.
-pub const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// After so many bytes the peer is told that they have come, so that it need not keep them.
+const CONFIRM_EVERY: usize = 256 << 10;
 
-/// The receiving end of a connection. The reader holds the connection's state only while it decrypts, so it never keeps a sender
+/// The receiving end of a link. The reader holds the state of TLS only while it decrypts, so it never keeps a sender
 /// waiting.
 pub struct Incoming {
-    socket: TcpStream,
+    out: Arc<Outgoing>,
     tls: Arc<Mutex<rustls::Connection>>,
-    silence_limit: Duration,
-    beside: Arc<Keepalive>,
-    /// When something was last heard.
-    heard: Instant,
+    mending: Arc<Mending>,
     records: Vec<u8>,
-    /// The part of `records` that has not been decrypted: from here to `to`.
-    from: usize,
-    to: usize,
+    /// The part of `records` that has not been decrypted.
+    unread: Range<usize>,
+    unconfirmed: usize,
 }
 
 impl Incoming {
-    /// `beside` tells a peer that is gone from one whose words are still on their way.
-    pub fn new(
-        socket: TcpStream,
-        tls: Arc<Mutex<rustls::Connection>>,
-        silence_limit: Duration,
-        beside: Arc<Keepalive>,
-    ) -> io::Result<Incoming> {
-        socket.set_read_timeout(Some(LOOK_EVERY))?;
-        let (heard, records) = (Instant::now(), vec![0; AT_ONCE]);
-        Ok(Incoming { socket, tls, silence_limit, beside, heard, records, from: 0, to: 0 })
+    pub fn new(out: Arc<Outgoing>, tls: Arc<Mutex<rustls::Connection>>, mending: Arc<Mending>) -> Incoming {
+        Incoming { out, tls, mending, records: vec![0; AT_ONCE], unread: 0..0, unconfirmed: 0 }
     }
 
     /// Whether everything that was taken from the socket has been read, except for a part of a record.
     pub fn is_drained(&self) -> bool {
-        self.from == self.to && self.tls.lock().unwrap_or_else(PoisonError::into_inner).wants_read()
+        self.unread.is_empty() && self.tls.lock().unwrap_or_else(PoisonError::into_inner).wants_read()
     }
 
-    /// Reads what the socket has; 0: the peer has closed. The peer counts as lost when nothing comes within the limit
-    /// and its kernel does not answer either. If only its kernel answers, the peer has stopped, or what it sends does
-    /// not arrive: it is lost after twice the limit.
-    fn fill(&mut self) -> io::Result<usize> {
+    /// Waits for more records, for as long as the link's patience lasts.
+    fn fill(&mut self) -> io::Result<()> {
         loop {
-            match self.socket.read(&mut self.records) {
-                Ok(n) => {
-                    self.heard = Instant::now();
-                    (self.from, self.to) = (0, n);
-                    return Ok(n);
-                }
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    let silent = self.heard.elapsed();
-                    let is_late = silent >= self.silence_limit;
-                    if is_late && (!self.beside.is_answered() || silent > 2 * self.silence_limit) {
-                        let why = format!("nothing was heard from there for {} s", silent.as_secs());
-                        return Err(io::Error::new(io::ErrorKind::TimedOut, why));
-                    }
-                }
-                Err(error) => return Err(error),
+            self.unread = self.out.cable().read(&mut self.records)?;
+            if !self.unread.is_empty() {
+                break;
             }
+            self.mending.attend();
         }
+        self.unconfirmed += self.unread.len();
+        if self.unconfirmed >= CONFIRM_EVERY {
+            self.unconfirmed = 0;
+            self.out.confirm();
+        }
+        Ok(())
     }
 }
 
@@ -80,18 +61,14 @@ impl Read for Incoming {
                         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                         read => return read,
                     }
-                    if self.from == self.to {
+                    if self.unread.is_empty() {
                         break;
                     }
-                    let mut records = &self.records[self.from..self.to];
-                    let taken = tls.read_tls(&mut records)?;
-                    self.from += taken;
+                    self.unread.start += tls.read_tls(&mut &self.records[self.unread.clone()])?;
                     tls.process_new_packets().map_err(io::Error::other)?;
                 }
             }
-            if self.fill()? == 0 {
-                return Ok(0);
-            }
+            self.fill()?;
         }
     }
 }

@@ -3,14 +3,11 @@
 //! A sender writes its frame to the socket, as far as the socket takes it at once. The rest, and frames that are sent
 //! meanwhile, are left to the link's own thread. So are frames that were held back, if no other one follows them in time.
 
+use super::cable::Cable;
 use super::{Channel, header_of};
-use nix::errno::Errno;
-use nix::sys::socket::{MsgFlags, send};
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::io::{self, Write};
-use std::net::{Shutdown, TcpStream};
-use std::os::fd::AsRawFd;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -25,8 +22,6 @@ const SMALL: usize = 4096;
 /// Most bytes of frames that are held back, and for how long.
 const MOST_HELD: usize = 16 << 10;
 const HELD_FOR: Duration = Duration::from_millis(1);
-/// How long to wait for the peer's last words when nothing more can be sent.
-const LAST_WORDS_LIMIT: Duration = Duration::from_secs(2);
 
 thread_local! {
     static NEVER_WAITS: Cell<bool> = const { Cell::new(false) };
@@ -44,8 +39,8 @@ struct State {
     /// Frames with their headers that are held back, and since when. They come before those of the queue.
     held: Vec<u8>,
     held_since: Option<Instant>,
-    /// Encrypted bytes that the socket did not take at once.
-    rest: Vec<u8>,
+    /// The socket did not take all encrypted bytes at once.
+    has_rest: bool,
     /// The link's own thread is writing, so everything else has to wait.
     is_writing: bool,
     last: Option<Instant>,
@@ -61,7 +56,7 @@ struct State {
 
 impl State {
     fn waits(&self) -> bool {
-        !self.queue.is_empty() || !self.rest.is_empty()
+        !self.queue.is_empty() || self.has_rest
     }
 
     fn take_held(&mut self) -> Vec<u8> {
@@ -84,15 +79,42 @@ impl State {
 
 /// The sending end of a connection.
 pub struct Outgoing {
-    socket: TcpStream,
+    cable: Cable,
     tls: Arc<Mutex<rustls::Connection>>,
     state: Mutex<State>,
     changed: Condvar,
 }
 
 impl Outgoing {
-    pub fn new(socket: TcpStream, tls: Arc<Mutex<rustls::Connection>>) -> Arc<Outgoing> {
-        Arc::new(Outgoing { socket, tls, state: Mutex::default(), changed: Condvar::new() })
+    pub fn new(cable: Cable, tls: Arc<Mutex<rustls::Connection>>) -> Arc<Outgoing> {
+        Arc::new(Outgoing { cable, tls, state: Mutex::default(), changed: Condvar::new() })
+    }
+
+    pub fn cable(&self) -> &Cable {
+        &self.cable
+    }
+
+    /// A frame that shows that this end is alive, and how far it has read.
+    fn alive(&self) -> (Channel, Vec<u8>) {
+        (Channel::Alive, self.cable.position().to_le_bytes().to_vec())
+    }
+
+    /// Tells the peer how far its stream has come.
+    pub fn confirm(&self) {
+        let (channel, body) = self.alive();
+        // The peer of a closed link sends no more for long.
+        let _ = self.send(channel, body);
+    }
+
+    /// Has the link's own thread write on a new connection. The peer takes any frame for the end of the cut.
+    pub fn speak_now(&self) {
+        let alive = self.alive();
+        let mut state = self.lock();
+        state.has_rest = true;
+        if !state.is_closed {
+            state.queue.push_back(alive);
+        }
+        self.changed.notify_all();
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -128,32 +150,16 @@ impl Outgoing {
             state.queue.push_back((channel, body));
             return Ok(());
         }
-        let mut bytes = std::mem::take(&mut state.rest);
-        self.encrypt(state.take_held(), &[(channel, body)], &mut bytes)?;
+        state.has_rest = !self.encrypt(state.take_held(), &[(channel, body)])?;
         state.last = Some(Instant::now());
-        let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
-        let sent = match send(self.socket.as_raw_fd(), &bytes, flags) {
-            Ok(sent) => sent,
-            Err(Errno::EAGAIN | Errno::EINTR | Errno::ENOBUFS) => 0,
-            Err(errno) => return Err(errno.into()),
-        };
-        if sent == bytes.len() {
-            bytes.clear();
-            state.rest = bytes;
-        } else {
-            state.rest = bytes.split_off(sent);
+        if state.has_rest {
             self.changed.notify_all();
         }
         Ok(())
     }
 
-    /// Appends to `bytes` the TLS records of frames that were `held`, and of further ones.
-    fn encrypt(
-        &self,
-        mut held: Vec<u8>,
-        frames: &[(Channel, Vec<u8>)],
-        bytes: &mut Vec<u8>,
-    ) -> io::Result<()> {
+    /// Sends frames that were `held`, and further ones. Returns whether the socket has taken all of them at once.
+    fn encrypt(&self, mut held: Vec<u8>, frames: &[(Channel, Vec<u8>)]) -> io::Result<bool> {
         let mut tls = self.tls.lock().unwrap_or_else(PoisonError::into_inner);
         let mut writer = tls.writer();
         // Each write makes a record of its own, which costs more than to copy a small frame.
@@ -167,10 +173,17 @@ impl Outgoing {
             }
         }
         writer.write_all(&held)?;
-        while tls.wants_write() {
-            tls.write_tls(bytes)?;
-        }
-        Ok(())
+        self.send_records(tls)
+    }
+
+    fn send_records(&self, mut tls: MutexGuard<'_, rustls::Connection>) -> io::Result<bool> {
+        // The reader may decrypt again while the socket is written.
+        self.cable.send(move |backlog| {
+            while tls.wants_write() {
+                tls.write_tls(backlog)?;
+            }
+            Ok(())
+        })
     }
 
     /// Closes the link after everything that waits has been sent.
@@ -190,8 +203,7 @@ impl Outgoing {
         (state.is_closed, state.is_over) = (true, true);
         drop(state);
         self.changed.notify_all();
-        // The link's own thread may be in a write that the peer will never take.
-        let _ = self.socket.shutdown(Shutdown::Both);
+        self.cable.end(super::ENDED);
     }
 
     /// Waits until nothing more can come from the peer. Returns whether it is so.
@@ -202,20 +214,13 @@ impl Outgoing {
 
     /// The link's own thread.
     pub fn run(&self) {
-        if let Err(error) = self.write_on() {
-            tracing::debug!(%error, "a link takes no more");
-            self.lock().is_closed = true;
-            self.changed.notify_all();
-        }
-        // A peer that has said everything closes, and nothing can be sent to it any more: its last words are still to
-        // be read. And if the link was closed here, the peer's close means that it has read everything.
-        if !self.await_end(LAST_WORDS_LIMIT) {
-            let _ = self.socket.shutdown(Shutdown::Both);
+        if let Err(error) = self.write_on().and_then(|()| self.write_end()) {
+            self.cable.end(&error.to_string());
         }
     }
 
+    /// Writes until the link is closed and nothing waits, or until it is over.
     fn write_on(&self) -> io::Result<()> {
-        let mut bytes = Vec::new();
         loop {
             let mut state = self.lock();
             let rest = state.rest_time();
@@ -230,36 +235,41 @@ impl Outgoing {
             let is_due = state.held_since.is_some_and(|since| state.is_closed || since.elapsed() >= HELD_FOR);
             if !state.waits() && !is_due {
                 match (state.is_closed, state.last) {
-                    (true, _) => break,
+                    (true, _) => return Ok(()),
                     (false, Some(last)) if last.elapsed() < ALIVE_EVERY => continue,
-                    _ => state.queue.push_back((Channel::Alive, Vec::new())),
+                    _ => state.queue.push_back(self.alive()),
                 }
+                self.cable.shrink();
             }
-            let held = state.take_held();
-            std::mem::swap(&mut bytes, &mut state.rest);
-            let mut frames = Vec::new();
-            let mut size = bytes.len();
+            let (held, mut frames, mut size) = (state.take_held(), Vec::new(), 0);
             while size < AT_ONCE
                 && let Some(frame) = state.queue.pop_front()
             {
                 size += frame.1.len();
                 frames.push(frame);
             }
-            (state.is_writing, state.last) = (true, Some(Instant::now()));
+            (state.is_writing, state.has_rest, state.last) = (true, false, Some(Instant::now()));
             drop(state);
-            self.encrypt(held, &frames, &mut bytes)?;
-            (&self.socket).write_all(&bytes)?;
-            bytes.clear();
+            if !self.encrypt(held, &frames)? && !self.cable.flush() {
+                return Ok(());
+            }
             self.lock().is_writing = false;
             self.changed.notify_all();
         }
+    }
+
+    /// Ends the stream. Its last bytes may have to go again on a new connection, until the peer has closed too.
+    fn write_end(&self) -> io::Result<()> {
         let mut tls = self.tls.lock().unwrap_or_else(PoisonError::into_inner);
         tls.send_close_notify();
-        while tls.wants_write() {
-            tls.write_tls(&mut bytes)?;
+        self.send_records(tls)?;
+        self.cable.finish();
+        while self.cable.flush() {
+            let is_idle = |state: &mut State| !state.is_over && !std::mem::take(&mut state.has_rest);
+            if self.changed.wait_while(self.lock(), is_idle).unwrap_or_else(PoisonError::into_inner).is_over {
+                break;
+            }
         }
-        drop(tls);
-        (&self.socket).write_all(&bytes)?;
-        self.socket.shutdown(Shutdown::Write)
+        Ok(())
     }
 }

@@ -4,12 +4,11 @@
 //! nothing else has come. Meanwhile a second thread stands by, and wakes only if more comes: the work may wait for a disk,
 //! or for a later frame. Whichever thread has the *turn* reads, so frames stay in their order.
 
-use super::incoming::{Incoming, LOOK_EVERY};
+use super::incoming::Incoming;
 use super::outgoing::{self, Outgoing};
-use super::{Channel, Errand, HEADER, Keepalive, LinkSink, parse_header};
-use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
+use super::{Channel, ENDED, Errand, HEADER, LinkSink, parse_header};
+use nix::sys::epoll::EpollFlags;
 use std::io::{self, Read};
-use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, TryLockError};
 
@@ -19,31 +18,19 @@ type Turn = Option<(Incoming, Box<dyn LinkSink>)>;
 /// The receiving side of a link.
 pub struct Readers {
     turn: Mutex<Turn>,
-    socket: TcpStream,
-    /// Wakes the thread that stands by. It watches the socket only while no thread has the turn.
-    bell: Epoll,
     /// Whether the second thread could be started. A link without errands never needs it.
     has_second: OnceLock<bool>,
     /// One thread is on an errand, so the other one has to go on reading.
     is_one_away: AtomicBool,
     out: Arc<Outgoing>,
-    keepalive: Arc<Keepalive>,
 }
 
 impl Readers {
     /// Begins to read, and hands all frames to `sink`.
-    pub fn start(
-        socket: TcpStream,
-        incoming: Incoming,
-        sink: Box<dyn LinkSink>,
-        out: Arc<Outgoing>,
-        keepalive: Arc<Keepalive>,
-    ) -> io::Result<()> {
-        let bell = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
-        bell.add(&socket, EpollEvent::new(EpollFlags::EPOLLONESHOT, 0))?;
+    pub fn start(incoming: Incoming, sink: Box<dyn LinkSink>, out: Arc<Outgoing>) -> io::Result<()> {
         let (turn, has_second) = (Mutex::new(Some((incoming, sink))), OnceLock::new());
         let is_one_away = AtomicBool::new(false);
-        Arc::new(Readers { turn, socket, bell, has_second, is_one_away, out, keepalive }).add_thread()
+        Arc::new(Readers { turn, has_second, is_one_away, out }).add_thread()
     }
 
     fn add_thread(self: &Arc<Self>) -> io::Result<()> {
@@ -62,7 +49,7 @@ impl Readers {
             };
             self.is_one_away.store(true, Ordering::SeqCst);
             drop(turn);
-            self.set_bell(EpollFlags::EPOLLIN);
+            self.out.cable().set_bell(EpollFlags::EPOLLIN);
             outgoing::set_never_waits(false);
             errand();
             self.is_one_away.store(false, Ordering::SeqCst);
@@ -75,26 +62,22 @@ impl Readers {
                 Ok(turn) => turn,
                 Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
                 Err(TryLockError::WouldBlock) => {
-                    // The limit lets this thread notice a silent peer while the other one is on a long errand.
-                    let limit = EpollTimeout::try_from(LOOK_EVERY).unwrap_or(EpollTimeout::MAX);
-                    let _ = self.bell.wait(&mut [EpollEvent::empty()], limit);
+                    self.out.cable().await_bell();
                     continue;
                 }
             };
-            self.set_bell(EpollFlags::empty());
+            self.out.cable().set_bell(EpollFlags::empty());
             return turn;
         }
-    }
-
-    fn set_bell(&self, events: EpollFlags) {
-        // Without the bell, the other thread comes at its next look.
-        let _ = self.bell.modify(&self.socket, &mut EpollEvent::new(events | EpollFlags::EPOLLONESHOT, 0));
     }
 
     /// Hands frames to the sink until it has an errand for this thread.
     fn receive(self: &Arc<Self>, incoming: &mut Incoming, sink: &mut dyn LinkSink) -> io::Result<Errand> {
         loop {
             let (channel, body) = read_frame(incoming)?;
+            if let (Channel::Alive, Ok(position)) = (channel, body.as_slice().try_into()) {
+                self.out.cable().confirm(u64::from_le_bytes(position));
+            }
             // After the link was closed here, the peer is not heard any more.
             if channel == Channel::Alive || self.out.is_closed() {
                 continue;
@@ -114,11 +97,10 @@ impl Readers {
     fn end(&self, mut turn: MutexGuard<'_, Turn>, error: &io::Error) {
         let ended = turn.take();
         drop(turn);
-        self.keepalive.end();
         self.out.end();
-        self.set_bell(EpollFlags::EPOLLIN);
+        self.out.cable().set_bell(EpollFlags::EPOLLIN);
         let why = match error.kind() {
-            io::ErrorKind::UnexpectedEof => "the shepherd on the other side has ended".into(),
+            io::ErrorKind::UnexpectedEof => ENDED.into(),
             _ => error.to_string(),
         };
         if let Some((_, mut sink)) = ended {

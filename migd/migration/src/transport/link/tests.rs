@@ -25,21 +25,31 @@ impl LinkSink for Collector {
 
 /// Two ends of a link, with these sinks.
 fn pair(near: Box<dyn LinkSink>, far: Box<dyn LinkSink>) -> (Link, Link) {
+    pair_on(connection(), near, far)
+}
+
+/// Both ends of a new connection.
+fn connection() -> (TcpStream, TcpStream) {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("listens");
+    let dialled = TcpStream::connect(listener.local_addr().expect("an address")).expect("connects");
+    (dialled, listener.accept().expect("a connection").0)
+}
+
+fn pair_on(
+    (dialled, accepted): (TcpStream, TcpStream),
+    near: Box<dyn LinkSink>,
+    far: Box<dyn LinkSink>,
+) -> (Link, Link) {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("key");
     cluster_key::create(&path).expect("a key");
     let key = cluster_key::ClusterKey::load(&path).expect("a key");
     let (client, server) =
         (key.client_config().expect("a configuration"), key.server_config().expect("a configuration"));
-    let listener = TcpListener::bind("127.0.0.1:0").expect("listens");
-    let dialled = TcpStream::connect(listener.local_addr().expect("an address")).expect("connects");
-    let accepted = listener.accept().expect("a connection").0;
     let limit = Duration::from_secs(10);
-    let accepting = std::thread::spawn(move || {
-        Link::accept(accepted, server, limit, Arc::default(), far).expect("a link")
-    });
+    let accepting = std::thread::spawn(move || Link::accept(accepted, server, limit, far).expect("a link"));
     let name = cluster_key::server_name();
-    let near = Link::connect(dialled, client, name, limit, Arc::default(), near).expect("a link");
+    let near = Link::connect(dialled, client, name, limit, near).expect("a link");
     (near, accepting.join().expect("a link"))
 }
 
@@ -208,4 +218,80 @@ fn frames_that_are_held_back_keep_their_place_and_go_by_themselves() {
     host.send_soon(Channel::Control, body(5000)).expect("is sent");
     host.close();
     expect(5000);
+}
+
+/// A connection that carries so many bytes each way, and swallows the rest without a word.
+fn failing_connection(bytes: u64) -> (TcpStream, TcpStream) {
+    let ((dialled, near), (far, accepted)) = (connection(), connection());
+    let copies = [(near.try_clone().expect("a copy"), far.try_clone().expect("a copy")), (far, near)];
+    for (mut from, mut to) in copies {
+        std::thread::spawn(move || {
+            let _ = io::copy(&mut (&from).take(bytes), &mut to);
+            let _ = io::copy(&mut from, &mut io::sink());
+        });
+    }
+    (dialled, accepted)
+}
+
+/// Passes on the first word of each frame.
+struct Firsts(std_mpsc::Sender<u32>);
+
+impl LinkSink for Firsts {
+    fn frame(&mut self, _: Channel, body: Vec<u8>) {
+        let _ = self.0.send(u32::from_le_bytes(*body.first_chunk().expect("a number")));
+    }
+
+    fn lost(&mut self, _: String) {}
+}
+
+#[test]
+fn no_frame_is_lost_or_comes_twice_when_connections_fall_silent() {
+    const FRAMES: u32 = 600;
+    let ((at_home, home_hears), (at_host, host_hears)) = (std_mpsc::channel(), std_mpsc::channel());
+    let (home, host) =
+        pair_on(failing_connection(1_000_003), Box::new(Firsts(at_home)), Box::new(Firsts(at_host)));
+    let (mended, dials) = (host.clone(), std::sync::atomic::AtomicU64::new(0));
+    home.redial_by(Box::new(move || {
+        // Some connections fail within the words that mend the link.
+        let carries = [30, 1_500_007, 61, u64::MAX];
+        let dial = dials.fetch_add(1, std::sync::atomic::Ordering::SeqCst) as usize;
+        let ((dialled, accepted), host) = (failing_connection(carries[dial.min(3)]), mended.clone());
+        std::thread::spawn(move || host.mend(accepted));
+        Ok(dialled)
+    }));
+    for link in [home.clone(), host] {
+        link.set_patience(Duration::from_secs(120));
+        let frame = |number: u32| number.to_le_bytes().repeat(1 + number as usize * 7);
+        std::thread::spawn(move || {
+            (0..FRAMES).try_for_each(|number| link.send(Channel::Home, frame(number)))
+        });
+    }
+    for hears in [home_hears, host_hears] {
+        assert!(hears.iter().take(FRAMES as usize).eq(0..FRAMES));
+    }
+    home.close();
+}
+
+#[test]
+fn only_the_peer_mends_a_link_and_each_of_its_words_counts_once() {
+    let (home, host) = pair_on(failing_connection(20_000), collector().0, collector().0);
+    let (overheard, words) = std_mpsc::channel();
+    home.redial_by(Box::new(move || {
+        let (dialled, accepted) = connection();
+        overheard.send(accepted).map_err(io::Error::other).map(|()| dialled)
+    }));
+    host.send(Channel::Home, vec![0; 30_000]).expect("is sent");
+    let mut word = [0; 60];
+    words.recv().expect("home dials").read_exact(&mut word).expect("home speaks");
+    let says = |word: &[u8]| {
+        let (mut dialled, accepted) = connection();
+        dialled.write_all(word).expect("is written");
+        host.mend(accepted).map_err(|error| error.kind())
+    };
+    for at in [4, 20, 59] {
+        let mut changed = word;
+        changed[at] ^= 1;
+        assert_eq!(says(&changed), Err(io::ErrorKind::PermissionDenied));
+    }
+    assert_eq!((says(&word), says(&word)), (Ok(()), Err(io::ErrorKind::InvalidData)));
 }

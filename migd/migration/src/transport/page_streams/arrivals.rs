@@ -1,19 +1,19 @@
 //! Page streams on their way to a host shepherd: the daemon accepts them on its port, and hands them on by a
-//! socket of their own.
+//! socket of their own. A new connection for the link itself comes the same way.
 
-use super::super::link::Keepalive;
+use super::super::link::{GONE, Link, is_for_mending};
 use super::inbound::Inbound;
 use super::{LANES, Sender, TlsStream, greeted};
 use crate::sandbox::{receive_files, send_files};
 use std::collections::BTreeMap;
 use std::fs;
-use std::io;
+use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 /// How long page streams that home has dialled may take to arrive.
@@ -27,9 +27,17 @@ pub fn path(control: &Path) -> PathBuf {
 }
 
 /// Hands a connection on to a host shepherd. Called by the daemon.
-pub fn hand_on(path: &Path, connection: &TcpStream) -> io::Result<()> {
-    let socket = UnixStream::connect(path)?;
-    send_files(&socket, &[connection.as_fd()])
+pub fn hand_on(path: &Path, mut connection: &TcpStream) -> io::Result<()> {
+    const READ_WITHIN: Duration = Duration::from_secs(1);
+    match UnixStream::connect(path) {
+        Ok(socket) => send_files(&socket, &[connection.as_fd()]),
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => {
+            // A close with unread bytes would be a reset, which may overtake the answer.
+            connection.set_read_timeout(Some(READ_WITHIN))?;
+            connection.read(&mut [0; 4096]).and_then(|_| connection.write_all(GONE))
+        }
+        Err(error) => Err(error),
+    }
 }
 
 #[derive(Default)]
@@ -47,8 +55,8 @@ struct State {
 pub struct Lanes {
     state: Mutex<State>,
     changed: Condvar,
-    /// The keepalive of the link beside which the page streams are.
-    pub keepalive: Arc<Keepalive>,
+    /// The link beside which the page streams are.
+    pub link: OnceLock<Link>,
 }
 
 impl Lanes {
@@ -85,11 +93,13 @@ impl Lanes {
     }
 
     fn welcome(&self, connection: TcpStream, config: Arc<rustls::ServerConfig>) -> io::Result<()> {
+        if is_for_mending(&connection)? {
+            return self.link.get().ok_or(io::ErrorKind::NotConnected)?.mend(connection);
+        }
         let mut lane = TlsStream::accept(connection, config)?;
         let (epoch, sender) = greeted(&mut lane)?;
         match sender {
             Sender::Home => self.inbound(epoch).add(lane),
-            Sender::Nobody => self.keepalive.begin(lane),
             Sender::Asked | Sender::Asks => {
                 let mut state = self.lock();
                 if state.ended.is_none() {

@@ -28,8 +28,7 @@
 //! 0..4   b"mgLN"
 //! 4      version (2)
 //! 5      0: the dialling side sends, 1: the accepting side sends,
-//!        2: the accepting side asks for pages ([`asking`]), 3: the dialling side does,
-//!        4: neither side ever sends ([`super::link::Keepalive`])
+//!        2: the accepting side asks for pages ([`asking`]), 3: the dialling side does
 //! 6..8   0
 //! 8..16  number of the move, little-endian
 //! ```
@@ -46,8 +45,6 @@ mod tls;
 
 pub use frame::Pages;
 pub use tls::TlsStream;
-#[cfg(test)]
-pub use tls::tests::pair as tls_pair;
 
 use std::io::{self, Read, Write};
 
@@ -69,8 +66,6 @@ pub enum Sender {
     Asked,
     /// The accepting side, which sends only pages that it is asked for.
     Asks,
-    /// Neither side: the connection only shows that the peer is there.
-    Nobody,
 }
 
 /// Says what a new page stream is for.
@@ -91,7 +86,6 @@ pub fn greeted(lane: &mut impl Read) -> io::Result<(u64, Sender)> {
         1 => Sender::Host,
         2 => Sender::Asked,
         3 => Sender::Asks,
-        4 => Sender::Nobody,
         _ => return Err(io::ErrorKind::InvalidData.into()),
     };
     if &hello[..4] != MAGIC || hello[4] != VERSION || hello[6..8] != [0; 2] {

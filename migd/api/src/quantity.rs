@@ -32,6 +32,13 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     Duration::try_from_secs_f64(seconds).map_err(|_| format!("`{text}` is out of range"))
 }
 
+/// Reads how long a job waits for a link that is cut.
+pub fn patience(text: &str) -> Result<Duration, String> {
+    const ALLOWED: std::ops::RangeInclusive<Duration> = Duration::from_secs(3)..=Duration::from_secs(86_400);
+    let time = duration(text)?;
+    if ALLOWED.contains(&time) { Ok(time) } else { Err(format!("`{text}` is not between 3s and 1d")) }
+}
+
 /// Reads a size such as `512M` or `2GiB`, in powers of 1024. A bare number is bytes.
 pub fn size(text: &str) -> Result<u64, String> {
     let (number, unit) = split(text, "a size (like 512M, 2G)")?;

@@ -1,0 +1,90 @@
+//! Keeps processes from running, unseen by them and by their parents.
+//!
+//! Unlike a freeze, a pause does not wait until the threads stand. A thread that waits for a file's server cannot stop
+//! before it has its answer, but it stops before it runs its program again.
+
+use super::naps::Naps;
+use super::{STOP_LIMIT, restart, tasks};
+use linux::ptrace::{self, Stop};
+use std::collections::BTreeSet;
+use std::marker::PhantomData;
+use std::time::{Duration, Instant};
+
+/// How often threads are looked for that could not be held before.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// Threads that this OS thread holds.
+#[derive(Debug, Default)]
+pub struct Pause {
+    held: BTreeSet<i32>,
+    /// The time of the last look, if it has found no new thread.
+    complete: Option<Instant>,
+    not_send: PhantomData<*const ()>,
+}
+
+impl Pause {
+    /// Whether there is no pause.
+    pub fn is_empty(&self) -> bool {
+        self.held.is_empty() && self.complete.is_none()
+    }
+
+    /// Whether it is time for [`Pause::hold`].
+    pub fn is_due(&self) -> bool {
+        self.complete.is_none_or(|at| at.elapsed() >= LOOK_EVERY)
+    }
+
+    /// Holds the threads of these processes that are not held yet. `interrupted` is called with the TID of each.
+    pub fn hold(&mut self, pids: &[i32], interrupted: &mut dyn FnMut(i32)) {
+        self.complete = Some(Instant::now());
+        for &pid in pids {
+            let tids = tasks::list(pid).unwrap_or_default();
+            // No thread can be seized while execve(2) waits for its file (`cred_guard_mutex`, fs/exec.c).
+            let executes = |&tid: &i32| {
+                let call = (!self.held.contains(&tid)).then(|| linux::proc::call_of(tid)).flatten();
+                matches!(call, Some((libc::SYS_execve | libc::SYS_execveat, _)))
+            };
+            if tids.iter().any(executes) {
+                continue;
+            }
+            for tid in tids {
+                // A refusal: the thread has ended, or somebody else holds it.
+                if !self.held.contains(&tid) && ptrace::seize(tid, ptrace::O_TRACESYSGOOD).is_ok() {
+                    let _ = ptrace::interrupt(tid);
+                    interrupted(tid);
+                    self.held.insert(tid);
+                    self.complete = None;
+                }
+            }
+        }
+    }
+
+    /// Lets each thread go on as soon as it has stopped, with the call that the pause has interrupted. `is_told`: see
+    /// [`super::Tracee::repeat_undecided`].
+    pub fn end(&mut self, is_told: impl Fn(i64) -> bool) {
+        let (deadline, mut naps) = (Instant::now() + STOP_LIMIT, Naps::default());
+        while !self.held.is_empty() && Instant::now() < deadline {
+            self.held.retain(|&tid| !let_go(tid, &is_told));
+            naps.nap();
+        }
+        std::mem::take(&mut self.held).into_iter().for_each(tasks::let_go);
+        self.complete = None;
+    }
+}
+
+/// Lets a thread go if it stands. Returns whether it is not held any more.
+fn let_go(tid: i32, is_told: &dyn Fn(i64) -> bool) -> bool {
+    let signal = match ptrace::wait(tid, false) {
+        Ok(None) => return false,
+        Ok(Some(Stop::Gone(_))) | Err(_) => return true,
+        Ok(Some(Stop::Signal(signal))) => signal,
+        Ok(Some(_)) => 0,
+    };
+    // An error: the thread has been killed.
+    let _ = ptrace::regs(tid).and_then(|mut regs| {
+        let is_amended = restart::hide_interrupt(&mut regs)
+            || restart::repeat_stat(&mut regs)
+            || is_told(regs.orig_rax() as i64) && restart::repeat_undecided(&mut regs);
+        if is_amended { ptrace::set_regs(tid, &regs) } else { Ok(()) }
+    });
+    ptrace::detach(tid, signal).is_ok()
+}
