@@ -12,4 +12,5 @@ pub mod live;
 pub mod page_set;
 pub mod ranges;
 pub mod restore;
+pub mod series;
 pub mod tracee;

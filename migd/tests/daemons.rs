@@ -245,8 +245,8 @@ fn jobs_are_known_and_survive_the_daemon() {
     let mut client = node.client();
     let spec =
         JobSpec { name: Some("nap".into()), command: vec!["nap".into()], locked: true, ..JobSpec::default() };
-    let registered = client.call(&Request::Register(spec)).expect("registered");
-    assert!(matches!(registered, Response::Registered { job: 1 }), "{registered:?}");
+    let registered = client.call(&Request::Register(Box::new(spec))).expect("registered");
+    assert!(matches!(registered, Response::Registered { job: 1, .. }), "{registered:?}");
     let mut sleeper = Command::new("sleep").arg("60").spawn().expect("sleeps");
     let own = std::process::id() as i32;
     let child = sleeper.id() as i32;
@@ -303,7 +303,7 @@ fn what_a_script_leaves_in_the_background_is_the_jobs() {
     let node = Node::start(folder.path(), "n1", free_port(), &key, None);
     let mut client = node.client();
     let spec = |name: &str| JobSpec { name: Some(name.into()), ..JobSpec::default() };
-    client.call(&Request::Register(spec("solver"))).expect("registered");
+    client.call(&Request::Register(Box::new(spec("solver")))).expect("registered");
     // The shell has ended before anybody could look, and its child has another parent then.
     let script = "sleep 60 >/dev/null 2>&1 </dev/null & echo $!";
     let output = Command::new("sh").args(["-c", script]).output().expect("sh runs");
@@ -329,11 +329,11 @@ fn what_a_script_leaves_in_the_background_is_the_jobs() {
         (spec(&"x".repeat(100)), "no name for a job"),
         (spec(&"x".repeat(1 << 20)), "bytes"),
     ] {
-        let error = client.call(&Request::Register(spec)).expect_err("refused");
+        let error = client.call(&Request::Register(Box::new(spec))).expect_err("refused");
         assert!(error.why.contains(wanted), "{error:?}");
     }
     let long = JobSpec { command: vec!["x".repeat(100); 20_000], ..JobSpec::default() };
-    client.call(&Request::Register(long)).expect("a long command line is no fault");
+    client.call(&Request::Register(Box::new(long))).expect("a long command line is no fault");
     let saved = || fs::read_to_string(node.folder.join("run/jobs.json")).ok();
     let saved = await_some("the saved jobs", || saved().filter(|text| text.contains("xxx")));
     assert!(saved.len() < 20_000, "{} bytes", saved.len());

@@ -170,9 +170,12 @@ impl Lab {
 
     /// Starts a shell script in a node, and keeps its output.
     pub fn start(&self, node: &str, script: &str) -> Running {
-        let mut command = self.command(node, script);
-        command.stdout(Stdio::piped()).stderr(Stdio::piped());
-        Running { child: Some(command.spawn().expect("moslab can be run")) }
+        Running::of(self.command(node, script))
+    }
+
+    /// Starts a shell script in a node as the given user, and keeps its output.
+    pub fn start_as(&self, user: &str, node: &str, script: &str) -> Running {
+        Running::of(self.command_as(user, node, script))
     }
 
     fn state(&self) -> Value {
@@ -268,6 +271,11 @@ pub struct Running {
 }
 
 impl Running {
+    fn of(mut command: Command) -> Running {
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        Running { child: Some(command.spawn().expect("moslab can be run")) }
+    }
+
     /// PID of the `moslab exec` outside of the lab.
     pub fn pid(&self) -> i32 {
         self.child.as_ref().map_or(0, |child| child.id() as i32)

@@ -13,6 +13,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::thread;
 
+use super::fscred::set_thread_groups;
 use super::statx::statx;
 
 /// A user, with the primary group.
@@ -29,6 +30,15 @@ impl Person {
     pub fn act<T: Send>(self, work: impl FnOnce() -> T + Send) -> io::Result<T> {
         thread::scope(|scope| {
             let acting = move || self.become_him().map(|()| work());
+            let acting = thread::Builder::new().name("in-person".into()).spawn_scoped(scope, acting)?;
+            acting.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
+    }
+
+    /// Like [`Person::act`], with these supplementary groups.
+    pub fn act_in<T: Send>(self, groups: &[u32], work: impl FnOnce() -> T + Send) -> io::Result<T> {
+        thread::scope(|scope| {
+            let acting = move || set_thread_groups(groups).and_then(|()| self.become_him()).map(|()| work());
             let acting = thread::Builder::new().name("in-person".into()).spawn_scoped(scope, acting)?;
             acting.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })

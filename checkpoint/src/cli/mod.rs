@@ -5,6 +5,7 @@
 //! not migratable.
 
 mod away;
+mod checkpoints;
 mod dump;
 mod inspect;
 mod interrupt;
@@ -44,6 +45,8 @@ enum Verb {
     Inspect(inspect::InspectArguments),
     /// Read an image to its end and check every frame of it
     Verify(verify::VerifyArguments),
+    /// List, check or remove the checkpoints of jobs (mosrun -A)
+    Checkpoints(checkpoints::CheckpointsArguments),
     /// Keep the connections of a process that was saved (started by dump --tcp-keep)
     #[command(name = holder::VERB, hide = true)]
     Hold {
@@ -61,6 +64,7 @@ pub fn main() -> ExitCode {
         Verb::Recover(arguments) => recover::run(&arguments).map(|()| ExitCode::SUCCESS),
         Verb::Inspect(arguments) => inspect::run(&arguments).map(|()| ExitCode::SUCCESS),
         Verb::Verify(arguments) => verify::run(&arguments).map(|()| ExitCode::SUCCESS),
+        Verb::Checkpoints(arguments) => checkpoints::run(&arguments).map(|()| ExitCode::SUCCESS),
         Verb::Hold { pid } => holder::run().map(|()| ExitCode::SUCCESS).map_err(|error| {
             let what = format!("the connections of process {pid} are not kept");
             Failure::new(FAILED, what, error, "migckpt dump --tcp-keep starts this program")

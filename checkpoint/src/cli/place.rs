@@ -5,6 +5,7 @@
 use super::interrupt::Interrupt;
 use super::{FAILED, Failure, Location, REFUSED, USAGE};
 use crate::image::stream::{Item, StreamReader};
+use crate::series::store::{self, Checkpoint};
 use linux::proc;
 use linux::proc::status::Status;
 use linux::rw_flags;
@@ -28,7 +29,9 @@ pub fn was_restored(location: &Location) -> bool {
 
 /// Marks the image as restored. If the directory cannot be written, there is no mark.
 pub fn mark_restored(location: &Location) {
-    if let Location::Directory(path) = location {
+    if let Location::Directory(path) = location
+        && path.join(FILE).exists()
+    {
         let _ =
             OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path.join(RESTORED));
     }
@@ -207,11 +210,19 @@ pub fn other_image(location: &Location, pid: i32) -> Option<OtherImage> {
     (!is_same).then(|| OtherImage { kept: path.join(format!("process-{}.img", image.pid)), of })
 }
 
-/// Opens an image for reading. Also returns the size, if the image is a file.
-pub fn open(location: &Location) -> Result<(Box<dyn Read>, Option<u64>), Failure> {
+/// An image that is being read, and its size if it is on a disk.
+type Opened = (Box<dyn Read>, Option<u64>);
+
+/// Opens an image, or the newest checkpoint at its place.
+pub fn open(location: &Location) -> Result<Opened, Failure> {
     let Location::Directory(path) = location else {
         return Ok((Box::new(io::stdin().lock()), None));
     };
+    if !path.join(FILE).exists()
+        && let Some(found) = open_checkpoint(path)
+    {
+        return found;
+    }
     let file = image_file(path);
     let opened = File::open(&file).and_then(|opened| Ok((opened.metadata()?.len(), opened)));
     let (length, opened) = opened.map_err(|error| {
@@ -219,6 +230,25 @@ pub fn open(location: &Location) -> Result<(Box<dyn Read>, Option<u64>), Failure
         Failure::new(exit_of(&error), what, error, "name a directory made by migckpt dump --to DIR")
     })?;
     Ok((Box::new(BufReader::with_capacity(1 << 18, opened)), Some(length)))
+}
+
+/// `None`: there is no checkpoint at the path.
+fn open_checkpoint(path: &Path) -> Option<Result<Opened, Failure>> {
+    let found = store::manifests(path).ok()?;
+    let next = "name another one; `mosctl checkpoints list DIR` shows them";
+    if found.len() > 1 {
+        let what = format!("cannot tell which checkpoint in {} is meant", path.display());
+        let next = "name one; `mosctl checkpoints list DIR` shows them";
+        return Some(Err(Failure::new(USAGE, what, format!("it has those of {} jobs", found.len()), next)));
+    }
+    let manifest = found.first()?.last()?;
+    let open = || -> io::Result<Opened> {
+        let chain = Checkpoint::at(manifest)?.open()?;
+        let image = chain.standing_alone()?;
+        Ok((Box::new(image), Some(chain.0.iter().map(|(entry, _)| entry.bytes).fold(0, u64::saturating_add))))
+    };
+    let what = format!("cannot open the checkpoint {}", manifest.display());
+    Some(open().map_err(|error| Failure::new(exit_of(&error), what, error, next)))
 }
 
 /// Reads the rest of an image into a temporary file. That is needed if the image comes through a pipe from `migckpt

@@ -8,11 +8,12 @@ use crate::image::{FileKind, FilesImage, LockImage, LockKind};
 use crate::inspect::locks::parse_all;
 use crate::restore::locks::range;
 use crate::tracee::{Call, Tracee, TraceeError};
-use linux::file_lock::RANGE_BYTES;
+use linux::file_lock::{self, RANGE_BYTES};
 use linux::proc::{self, fdinfo::FdInfo};
+use nix::errno::Errno;
 use nix::sys::stat::{FileStat, fstat, stat};
 use std::collections::BTreeSet;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsRawFd, BorrowedFd};
 
 /// The descriptors through which a process holds POSIX locks.
 #[derive(Debug)]
@@ -123,6 +124,28 @@ pub fn copy_locks(guest: &mut Tracee, files: &FilesImage) -> Result<(), TraceeEr
     };
     let calls: Vec<Call> = posix_locks(files).map(take).collect();
     if calls.is_empty() { Ok(()) } else { guest.must_all(0, &calls).map(drop) }
+}
+
+/// The locks that belong to an open file description of this program: those of flock(2), and OFD locks.
+pub fn locks_of_description(file: BorrowedFd<'_>) -> Vec<LockImage> {
+    let text = proc::read(std::process::id() as i32, &format!("fdinfo/{}", file.as_raw_fd()));
+    let mut locks =
+        text.ok().and_then(|text| Some(parse_all(FdInfo::parse(&text)?.locks()))).unwrap_or_default();
+    locks.retain(|lock| matches!(lock.kind, LockKind::Flock | LockKind::Description));
+    locks
+}
+
+/// Ends the locks of an open file description that it is not to have, and takes the `wanted` ones without waiting.
+pub fn set_locks_of_description(file: BorrowedFd<'_>, wanted: &[LockImage]) -> Result<(), Errno> {
+    if locks_of_description(file) == wanted {
+        return Ok(());
+    }
+    file_lock::whole(file, libc::LOCK_UN)?;
+    file_lock::set_range(file, &unlock_all())?;
+    wanted.iter().try_for_each(|lock| match lock.kind {
+        LockKind::Flock => file_lock::whole(file, if lock.exclusive { libc::LOCK_EX } else { libc::LOCK_SH }),
+        _ => file_lock::set_range(file, &range(lock)),
+    })
 }
 
 /// The `struct flock` that ends all locks on a file.

@@ -311,6 +311,11 @@ impl<W: Write> StreamWriter<W> {
         Ok(())
     }
 
+    /// The output. It may lack the last small frames.
+    pub fn output(&mut self) -> &mut W {
+        &mut self.out
+    }
+
     /// Ends and flushes the stream. Returns the output and the figures.
     pub fn finish(mut self) -> Result<(W, StreamStats), StreamError> {
         let totals = [self.sequence, self.stats.raw_bytes, self.stats.pages];

@@ -168,6 +168,11 @@ impl Tracker {
         self.pid
     }
 
+    /// Whether the process has ended, or runs another program than in the last round.
+    pub fn is_outdated(&self) -> bool {
+        Identity::of(self.pid).map_or(true, |now| now != self.watch.identity)
+    }
+
     /// Number of looks so far, including those at the frozen process.
     pub fn rounds(&self) -> u32 {
         self.rounds

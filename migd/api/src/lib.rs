@@ -42,7 +42,7 @@ pub enum Request {
     Hello,
     /// `mosrun`: the calling process (by its credentials) becomes a job and will exec next.
     /// The daemon sees the exec as the end of the connection (the descriptor is close-on-exec).
-    Register(JobSpec),
+    Register(Box<JobSpec>),
     /// Asks for everything known: nodes, processes, migrations in flight and recent.
     Snapshot,
     /// Asks for a [`Response::Snapshot`] every `interval_ms` until the client hangs up.
@@ -173,6 +173,15 @@ pub enum Request {
         /// Go on until the client hangs up. Otherwise [`Response::Done`] follows the past events.
         follow: bool,
     },
+    /// Take a checkpoint of a process with its descendants, or of a job. Answered with [`Response::Checkpointed`].
+    Checkpoint {
+        /// PID at home, or `job:NAME`.
+        what: String,
+        /// The folder, by its absolute path.
+        folder: String,
+        /// The user has named the folder. Otherwise a job's own comes first.
+        is_named: bool,
+    },
     /// Asks for a link that logs the caller in to the web page, once. Answered with [`Response::WebLogin`].
     WebLogin,
 }
@@ -233,6 +242,39 @@ pub struct JobSpec {
     pub stderr: Option<(u64, u64)>,
     /// How long the job waits for a link that is cut, milliseconds; absent: as long as the node's setting says.
     pub patience_ms: Option<u64>,
+    /// The job's regular checkpoints (`-A`).
+    pub checkpoints: Option<Checkpointing>,
+}
+
+/// The wishes of `mosrun` for a job's checkpoints.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Checkpointing {
+    /// Time between two of them, milliseconds.
+    pub every_ms: u64,
+    /// How many of them stay.
+    pub keep: u32,
+    /// The folder in which they get one of their own, by its absolute path.
+    pub folder: String,
+    /// The job starts again from the last one when its node is lost.
+    pub restarts: bool,
+}
+
+/// A checkpoint that was taken.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CheckpointInfo {
+    /// PID at home of its first process.
+    pub pid: i32,
+    /// Its path, for `mosrun -R`.
+    pub path: String,
+    /// The node where the processes ran.
+    pub node: String,
+    /// Their number.
+    pub processes: u32,
+    /// Bytes that it has added on the disk.
+    pub bytes: u64,
+    /// How long the processes stood, milliseconds.
+    pub freeze_ms: f64,
 }
 
 /// The wishes of `migrate` for a move.
@@ -278,6 +320,14 @@ pub enum Response {
     Registered {
         /// The job's number on this node.
         job: u64,
+        /// The daemon has understood that the job wants checkpoints. An older one does not.
+        #[serde(default)]
+        has_checkpoints: bool,
+    },
+    /// Answers [`Request::Checkpoint`].
+    Checkpointed {
+        /// One checkpoint for each subtree.
+        checkpoints: Vec<CheckpointInfo>,
     },
     /// Answers [`Request::Snapshot`] and [`Request::Watch`].
     Snapshot(Snapshot),

@@ -18,10 +18,12 @@ impl Request {
             Request::Register(spec) => {
                 let one = |text: &Option<String>| text.as_ref().map_or(0, String::len);
                 let places = spec.any_of.iter().map(String::len).max().unwrap_or(0);
-                one(&spec.name).max(one(&spec.start_on)).max(places)
+                let folder = spec.checkpoints.as_ref().map_or(0, |wish| wish.folder.len());
+                one(&spec.name).max(one(&spec.start_on)).max(places).max(folder)
             }
             Request::Migrate(request) => longest(&[&request.what, &request.to]),
             Request::Explain { what, to } => longest(&[what, to]),
+            Request::Checkpoint { what, folder, .. } => longest(&[what, folder]),
             Request::Pin { what, node } => longest(&[what, node.as_deref().unwrap_or_default()]),
             Request::Unpin { what } | Request::Why { what } | Request::Signal { what, .. } => what.len(),
             Request::At { node, ask } => node.len().max(ask.longest_text()),
@@ -108,7 +110,7 @@ mod tests {
     #[test]
     fn the_longest_text_is_found() {
         let spec = JobSpec { any_of: vec!["x".repeat(9)], ..JobSpec::default() };
-        assert_eq!(Request::Register(spec).longest_text(), 9);
+        assert_eq!(Request::Register(Box::new(spec)).longest_text(), 9);
         assert_eq!(Request::Pin { what: "12".into(), node: Some("node1".into()) }.longest_text(), 5);
     }
 }

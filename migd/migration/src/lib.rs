@@ -16,6 +16,7 @@ pub mod messages;
 mod move_error;
 pub mod preflight;
 pub mod priority;
+pub mod relay;
 mod room;
 pub mod sandbox;
 pub mod source;

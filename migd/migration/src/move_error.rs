@@ -49,6 +49,16 @@ impl MoveError {
         }
     }
 
+    /// The reason in words.
+    pub(crate) fn why(&self) -> String {
+        match self {
+            MoveError::Blocked(blockers) => {
+                blockers.iter().map(|b| b.what.as_str()).collect::<Vec<_>>().join("; ")
+            }
+            other => other.to_string(),
+        }
+    }
+
     pub(crate) fn to_api(&self, pid: i32, to: &str) -> ApiError {
         let (kind, next, blockers) = match self {
             MoveError::Blocked(blockers) => (
@@ -76,13 +86,13 @@ impl MoveError {
                 (ErrorKind::Failed, "start it anew; the log of migd says more".into(), Vec::new())
             }
         };
-        let why = match self {
-            MoveError::Blocked(blockers) => {
-                blockers.iter().map(|b| b.what.as_str()).collect::<Vec<_>>().join("; ")
-            }
-            other => other.to_string(),
-        };
-        ApiError { kind, what: format!("process {pid} could not be moved to {to}"), why, next, blockers }
+        ApiError {
+            kind,
+            what: format!("process {pid} could not be moved to {to}"),
+            why: self.why(),
+            next,
+            blockers,
+        }
     }
 }
 

@@ -15,9 +15,11 @@ use checkpoint::image::stream::{Item, StreamReader};
 use checkpoint::image::{ProcessImage, Vma};
 use checkpoint::restore::prefill::{self, Prefill};
 use checkpoint::restore::{FileSource, Rebuild, RebuildOptions, RestoreError};
+use checkpoint::series::Merged;
 use checkpoint::tracee::Tracee;
 use shared_memory::WithShared;
 use std::collections::BTreeMap;
+use std::io::Read;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -145,6 +147,24 @@ impl Pages {
     }
 }
 
+/// The source of an image: a link, or a checkpoint.
+pub(crate) trait ImageInput: Read {
+    /// Shared memory that has come ahead of the image.
+    fn shared_ahead(&self) -> Arc<SharedAhead>;
+}
+
+impl ImageInput for ImageReader {
+    fn shared_ahead(&self) -> Arc<SharedAhead> {
+        Arc::clone(self.shared())
+    }
+}
+
+impl ImageInput for Merged {
+    fn shared_ahead(&self) -> Arc<SharedAhead> {
+        Arc::default()
+    }
+}
+
 /// How a task is to be filled.
 pub(crate) struct Filling {
     pub options: RebuildOptions,
@@ -162,10 +182,10 @@ impl Filling {
         tracee: &'a mut Tracee,
         image: &'a ProcessImage,
         files: &mut dyn FileSource,
-        stream: &mut StreamReader<ImageReader>,
+        stream: &mut StreamReader<impl ImageInput>,
         goes_on: &dyn Fn() -> Result<(), MoveError>,
     ) -> Result<(Rebuild<'a>, Option<usize>), MoveError> {
-        let mut files = WithShared { files, ahead: &Arc::clone(stream.input().shared()) };
+        let mut files = WithShared { files, ahead: &stream.input().shared_ahead() };
         let rebuild = match self.prefill {
             Some(prefill) => Rebuild::begin_prefilled(tracee, image, prefill, &mut files, self.options),
             None => Rebuild::begin(tracee, image, &mut files, self.options),

@@ -79,7 +79,7 @@ pub struct Settings {
     /// Whether the balancer moves processes by itself (default true)
     #[arg(long, value_name = "BOOL")]
     pub balance: Option<bool>,
-    /// At SIGTERM, how long to try to bring processes home, seconds (default 10)
+    /// At SIGTERM, how long to try to bring processes home, seconds (default: what their size needs)
     #[arg(long, value_name = "SECS")]
     pub stop_deadline_secs: Option<u64>,
     /// Disk space for copies of files that guests have read, as 512M or 4G; 0: none (default 2G)
@@ -132,8 +132,8 @@ pub struct Config {
     pub speed: Option<u32>,
     /// The control group that guests run in, if not the daemon's own.
     pub guest_group: Option<PathBuf>,
-    /// How long the daemon tries to bring processes home after SIGTERM, seconds.
-    pub stop_deadline_secs: u64,
+    /// How long the daemon tries to bring processes home after SIGTERM, seconds; absent: what their size needs.
+    pub stop_deadline_secs: Option<u64>,
     /// Most bytes of the copies of guests' files in the state directory.
     pub file_cache_bytes: u64,
     /// The web page and the metrics, if they are on.
@@ -331,7 +331,7 @@ impl Settings {
             mem_bytes: self.mem.as_deref().and_then(parse_size),
             speed: self.speed,
             guest_group: self.guest_group,
-            stop_deadline_secs: self.stop_deadline_secs.unwrap_or(10),
+            stop_deadline_secs: self.stop_deadline_secs,
             file_cache_bytes: self.file_cache.as_deref().and_then(parse_size).unwrap_or(2 << 30),
             web,
             event_hook: self.event_hook,

@@ -230,10 +230,10 @@ async fn serve(
         };
         drop((line, permit));
         if let Request::Register(spec) = request {
-            let response = match starting::register(daemon, caller, spec).await {
-                Ok(job) => {
+            let response = match starting::register(daemon, caller, *spec).await {
+                Ok(response) => {
                     registered = Some(caller.pid);
-                    Response::Registered { job }
+                    response
                 }
                 Err(error) => Response::Error(error),
             };

@@ -113,6 +113,9 @@ impl State {
                 ("moved", format!("{who} moved from {from} to {to} ({cause}), frozen {freeze_ms:.1} ms"))
             }
             "lost" => ("process_lost", format!("{who} was lost")),
+            "restarted" => {
+                ("process_restarted", format!("{who} was lost on {from}, and goes on from a checkpoint"))
+            }
             _ => ("move_failed", format!("{who} was not moved from {from} to {to} ({cause})")),
         };
         self.events.add(kind, text, Event { migration: Some(migration.clone()), ..Event::default() });

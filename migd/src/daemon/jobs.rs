@@ -45,6 +45,9 @@ pub struct Job {
     /// The CPU time that it has used on all nodes.
     #[serde(default)]
     pub cpu_time: cpu_time::CpuTime,
+    /// The user with whose rights its checkpoints are written.
+    #[serde(default)]
+    pub owner: Option<migration::messages::control::Owner>,
 }
 
 impl Job {
@@ -116,7 +119,7 @@ impl Jobs {
         let number = self.next;
         let command = spec.command.join(" ");
         let locked = spec.locked || spec.home;
-        self.jobs.insert(number, Job { number, spec, uid, cpu_time: Default::default() });
+        self.jobs.insert(number, Job { number, spec, uid, cpu_time: Default::default(), owner: None });
         self.add(home, stat, uid, number, locked, command);
         number
     }

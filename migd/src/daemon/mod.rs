@@ -13,6 +13,7 @@
 //! | `load_gossip` | tells our load, and hears of the others' |
 //! | `api_server`, `verbs` | the tools' socket |
 //! | `moves`, `shepherds` | migrations, and the processes that carry them out |
+//! | `checkpoints` | keeps a shepherd with each job that has checkpoints |
 //! | `policy` | asks `loadsched` what to do, and does it |
 //! | `page`, `hook` (a thread) | the web page with the metrics, and the administrator's program for events |
 //!
@@ -22,6 +23,7 @@ mod accounts;
 mod admission;
 mod answers;
 mod api_server;
+mod checkpoints;
 mod cluster_view;
 mod doctor;
 mod events;
@@ -107,6 +109,8 @@ pub struct Daemon {
     is_naming: AtomicBool,
     /// A task places the programs of jobs that are to be spread.
     is_spreading: AtomicBool,
+    /// Held while the shepherd of a job with checkpoints starts, which a move may want at the same time.
+    starts_shepherd: tokio::sync::Mutex<()>,
     troubles: Arc<troubles::Troubles>,
     relays: relay::Relays,
     views: cluster_view::Views,
@@ -193,6 +197,7 @@ async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()
         lineage: lineage::Lineage::default(),
         is_naming: AtomicBool::new(false),
         is_spreading: AtomicBool::new(false),
+        starts_shepherd: tokio::sync::Mutex::default(),
         troubles,
         relays: relay::Relays::default(),
         views: cluster_view::Views::default(),
@@ -212,6 +217,7 @@ async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()
     tokio::spawn(seeds::run(Arc::clone(&daemon)));
     tokio::spawn(load_gossip::run(Arc::clone(&daemon)));
     tokio::spawn(policy::run(Arc::clone(&daemon)));
+    tokio::spawn(checkpoints::run(Arc::clone(&daemon)));
     tokio::spawn(registry::run(Arc::clone(&daemon)));
     tokio::spawn(guest_priority::run(Arc::clone(&daemon)));
     tokio::spawn(api_server::run(Arc::clone(&daemon), api));
@@ -230,13 +236,17 @@ async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()
     Ok(())
 }
 
-/// Brings processes home and sends guests home as far as time allows, and leaves the cluster.
+/// Brings processes home and sends guests home as far as time allows, takes last checkpoints, and leaves the cluster.
 async fn stop(daemon: &Arc<Daemon>) {
-    tracing::info!("stopping");
-    service_manager::tell("STOPPING=1");
-    let limit = Duration::from_secs(daemon.config.stop_deadline_secs);
+    let limit = switches::time_to_stop(daemon);
+    tracing::info!(?limit, "stopping");
+    // Moves and checkpoints each have that time.
+    service_manager::tell(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={}", (3 * limit).as_micros()));
     if tokio::time::timeout(limit, switches::clear(daemon, limit)).await.is_err() {
         tracing::warn!("not everything was brought home in time; the rest goes on under its shepherds");
+    }
+    if tokio::time::timeout(limit, checkpoints::take_all(daemon)).await.is_err() {
+        tracing::warn!("not all checkpoints were written in time; their shepherds go on with them");
     }
     registry::save(daemon, true);
     let (done, told) = oneshot::channel();

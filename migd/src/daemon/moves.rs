@@ -141,14 +141,32 @@ fn begin_within(daemon: &Arc<Daemon>, wish: Wish, within: Option<u64>) -> Result
         let why = "its program is being started";
         return Err(error(ErrorKind::Failed, what, why, "try again"));
     }
+    let first = state.jobs.checkpointed_with(process.kept.pid).filter(|_| process.with.is_none());
+    if first.is_some_and(|first| first != pid) && wish.cause == Cause::Balancer {
+        return Err(error(
+            ErrorKind::Refused,
+            what,
+            "its job has checkpoints, and moves as a whole",
+            "nothing",
+        ));
+    }
+    let process = first.and_then(|first| state.jobs.processes.get(&first)).unwrap_or(process);
     let wish = Wish { pid: process.kept.pid, ..wish };
     let root = process.with.unwrap_or(wish.pid);
     let family = state.jobs.moves_with(wish.pid);
+    let is_apart = |pid: &i32| *pid != root && process.with.is_none() && family.contains(pid);
+    if let Some(other) =
+        state.jobs.checkpointed().into_iter().find(is_apart).filter(|_| process.node != wish.to)
+    {
+        let why = format!("process {other} of its tree has checkpoints, and moves by itself");
+        return Err(error(ErrorKind::Refused, what, why, format!("move that one: `migrate {other} NODE`")));
+    }
     if let Some((who, other)) = state.jobs.moving_near(wish.pid, within) {
         let flight = state.migrations.get(&other);
         let to = flight.map_or("", |flight| flight.info.to.as_str());
         let who = if who == pid { "it".to_string() } else { format!("process {who} of its tree") };
         let why = match flight.is_some_and(|flight| flight.arrived) {
+            _ if flight.is_none() => format!("a checkpoint of {who} is being taken"),
             true => {
                 format!("{who} runs on {to} since a moment ago, and a part of its memory is still on its way")
             }
@@ -320,7 +338,7 @@ async fn gather(daemon: &Arc<Daemon>, id: u64, wish: &Wish) {
 /// Lets the shepherds end whose processes have been away by themselves and are to move with `root`. Such a shepherd
 /// notes what its process writes, in case that it goes back. Two shepherds that do so in one memory would each miss
 /// what the other has seen.
-async fn be_let_go(daemon: &Daemon, root: i32) {
+pub async fn be_let_go(daemon: &Daemon, root: i32) {
     let members = daemon.lock().jobs.moves_with(root);
     let others = || {
         let state = daemon.lock();

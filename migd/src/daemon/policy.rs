@@ -116,6 +116,13 @@ impl Policy {
         bytes as f64 * self.settings.move_cpu_ms_per_gib as f64 / (1u64 << 30) as f64
     }
 
+    /// The least that a move is expected to carry, bytes a second.
+    pub fn slowest_rate(&self) -> f64 {
+        let set = [self.settings.bytes_per_sec, self.settings.migration_bandwidth].into_iter();
+        let set = set.filter(|rate| *rate > 0).map(|rate| rate as f64);
+        set.chain(self.experience.slowest_rate()).fold(f64::MAX, f64::min)
+    }
+
     /// The settings, with the measured cost of moves.
     fn measured(&self) -> Settings {
         let fixed = self.settings.move_fixed_ms.max(self.freeze_ms as u64);

@@ -5,7 +5,7 @@
 //! move, which is let go; or the deputy of a lost guest, which is ended, so that its parent learns of it.
 
 use super::state::State;
-use super::{Daemon, moves, shepherds};
+use super::{Daemon, checkpoints, moves, shepherds};
 use api::{MigrationInfo, ProcessInfo};
 use checkpoint::deputy::Deputy;
 use checkpoint::inspect::tree::descendants;
@@ -28,6 +28,12 @@ enum Finding {
     Lost,
 }
 
+/// Where and what the user of a lost process is told.
+struct User {
+    stderr: Option<FileId>,
+    advice: Option<String>,
+}
+
 /// How long the tracer of the processes may take to be gone after its connection has ended.
 const TRACER_LIMIT: Duration = Duration::from_secs(5);
 /// The reason that is given for a process whose shepherd was killed while it was away.
@@ -36,28 +42,43 @@ const WITH_SHEPHERD: &str = "its home shepherd was killed while it was away, and
 /// How long `mosps` shows a process that was lost.
 pub const LISTED_FOR: Duration = Duration::from_secs(60);
 
-/// Notes the loss of a process, for `mosctl history` and `mosps`.
-pub fn note_lost(state: &mut State, pid: i32, why: &str) {
-    tracing::error!(pid, why, "a process was lost");
+/// The line in the history for what a fault has done to a process.
+fn fault(state: &mut State, pid: i32, phase: &str, why: &str) -> MigrationInfo {
+    state.next_migration += 1;
     let process = state.jobs.processes.get(&pid);
     // The process may be forgotten already. The reason names the node, too.
     let node = process.map_or_else(String::new, |process| process.node.clone());
     let job = process.and_then(|process| state.jobs.jobs.get(&process.kept.job));
-    let info = MigrationInfo {
-        id: state.next_migration,
+    MigrationInfo {
+        id: state.next_migration - 1,
         pid,
         pids: state.jobs.together(pid),
         job: job.map_or_else(String::new, |job| job.label()),
         uid: process.map_or(0, |process| process.kept.uid),
         from: node.clone(),
         to: node,
-        phase: "lost".into(),
+        phase: phase.into(),
         cause: "fault".into(),
         error: Some(why.into()),
         ended_unix_ms: moves::unix_ms(),
         ..MigrationInfo::default()
-    };
-    state.next_migration += 1;
+    }
+}
+
+/// Notes that a job has started again from a checkpoint. `stderr`: its standard error from now on.
+pub fn note_restarted(state: &mut State, pid: i32, why: &str, stderr: Option<FileId>) {
+    let info = MigrationInfo { to: state.own.name.clone(), ..fault(state, pid, "restarted", why) };
+    if let Some(job) = state.jobs.processes.get(&pid).and_then(|one| state.jobs.jobs.get_mut(&one.kept.job)) {
+        job.spec.stderr = stderr;
+    }
+    state.record(info);
+}
+
+/// Notes the loss of a process, for `mosctl history` and `mosps`.
+pub fn note_lost(state: &mut State, pid: i32, why: &str) {
+    tracing::error!(pid, why, "a process was lost");
+    let info = fault(state, pid, "lost", why);
+    let process = state.jobs.processes.get(&pid);
     let listed = process.map(|process| ProcessInfo {
         state: "lost".into(),
         cpu_pct: 0.0,
@@ -86,7 +107,8 @@ pub async fn rescue(daemon: Arc<Daemon>, pid: i32) {
     }
     let all = pids.clone();
     let stderr = shepherds::stderr_of(&daemon.lock(), pid);
-    let task = tokio::task::spawn_blocking(move || settle_all(&all, record.as_ref(), &home, stderr));
+    let user = User { stderr, advice: checkpoints::advice(&daemon.lock(), pid) };
+    let task = tokio::task::spawn_blocking(move || settle_all(&all, record.as_ref(), &home, &user));
     let what = match task.await {
         Ok(Ok(Finding::Runs)) => {
             tracing::info!(pid, "it runs on, here");
@@ -119,7 +141,7 @@ fn settle_all(
     pids: &[i32],
     record: Option<&Record>,
     here: &str,
-    stderr: Option<FileId>,
+    user: &User,
 ) -> Result<Finding, TraceeError> {
     let mut pids = pids.to_vec();
     // A shepherd's connection ends a moment before the shepherd stops being the tracer (do_exit, kernel/exit.c).
@@ -138,7 +160,7 @@ fn settle_all(
                 .filter(|&pid| Status::read(pid).is_ok_and(|status| status.decimal("TracerPid") == Some(0))),
         );
     }
-    let found: Vec<_> = pids.iter().rev().map(|&pid| settle(pid, record, stderr)).collect();
+    let found: Vec<_> = pids.iter().rev().map(|&pid| settle(pid, record, user)).collect();
     let mut all = Err(TraceeError::Died { tid: pids.first().copied().unwrap_or(0) });
     for finding in found {
         match (&all, finding) {
@@ -155,14 +177,14 @@ fn is_traced(pid: i32) -> bool {
     Status::read(pid).is_ok_and(|status| status.decimal("TracerPid").is_some_and(|tracer| tracer != 0))
 }
 
-fn settle(pid: i32, record: Option<&Record>, stderr: Option<FileId>) -> Result<Finding, TraceeError> {
+fn settle(pid: i32, record: Option<&Record>, user: &User) -> Result<Finding, TraceeError> {
     // The process itself stands here, unless its deputy was being filled again and still lacks something.
     let deputy = record.is_some_and(|record| record.refilling);
     if !deputy && recover(pid)? != Recovered::Parked {
         return Ok(Finding::Runs);
     }
     if record.is_none_or(|record| record.pid == pid) {
-        notice::lost(pid, stderr, WITH_SHEPHERD);
+        notice::lost(pid, user.stderr, WITH_SHEPHERD, user.advice.clone());
         if !deputy && Deputy::end_forsaken(pid, api::LOST).is_ok() {
             return Ok(Finding::Lost);
         }

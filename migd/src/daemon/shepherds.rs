@@ -4,6 +4,7 @@
 //! connects to it. A shepherd outlives the daemon. The daemon learns of a shepherd's end by the end of the connection.
 
 use super::Daemon;
+use super::checkpoints;
 use super::guest_priority;
 use super::jobs::Took;
 use super::moves;
@@ -107,8 +108,16 @@ impl HomeShepherd {
 
     /// Tells the shepherd of a process what its job and this node's settings want.
     pub fn instruct(&self, state: &State, pid: i32) {
-        let patience_ms = spec_of(state, pid).and_then(|spec| spec.patience_ms);
-        self.order(HomeOrder::Patience { ms: patience_ms.unwrap_or(state.patience.as_millis() as u64) });
+        let spec = spec_of(state, pid);
+        let usual = checkpoints::patience(spec.and_then(|spec| spec.checkpoints.as_ref()), state.patience);
+        let ms = spec.and_then(|spec| spec.patience_ms).unwrap_or(usual.as_millis() as u64);
+        self.order(HomeOrder::Patience { ms });
+        checkpoints::order_for(state, pid).into_iter().for_each(|order| _ = self.order(order));
+    }
+
+    /// Whether both stand for the same connection.
+    pub fn is(&self, other: &HomeShepherd) -> bool {
+        self.orders.same_channel(&other.orders)
     }
 }
 
@@ -306,6 +315,8 @@ async fn connect(path: &Path, process: &OwnedFd) -> io::Result<UnixStream> {
 
 /// Makes sure that this process has a home shepherd.
 pub async fn ensure_home(daemon: &Arc<Daemon>, pid: i32) -> io::Result<()> {
+    let has_checkpoints = daemon.lock().jobs.checkpointed_with(pid).is_some();
+    let _alone = if has_checkpoints { Some(daemon.starts_shepherd.lock().await) } else { None };
     if daemon.lock().homes.get(&pid).is_some_and(|shepherd| !shepherd.orders.is_closed()) {
         return Ok(());
     }
@@ -539,6 +550,13 @@ fn home_event(daemon: &Arc<Daemon>, pid: i32, event: HomeEvent) {
             let away = state.jobs.processes.values_mut().filter(|process| process.with == Some(pid));
             away.for_each(|process| process.is_cut_off = is_cut_off);
         }
+        HomeEvent::Checkpointed { id, result } => {
+            state.jobs.processes.entry(pid).and_modify(|process| process.checkpointed = now);
+            if let Some(waiting) = id.and_then(|id| state.checkpoints.remove(&id)) {
+                let _ = waiting.send(result);
+            }
+        }
+        HomeEvent::Restarted { detail, stderr } => rescue::note_restarted(&mut state, pid, &detail, stderr),
         HomeEvent::Used { cpu_ms } => state.jobs.used_away(pid, cpu_ms),
         HomeEvent::UsedElsewhere { times } => state.jobs.used_elsewhere(times),
         HomeEvent::Gone { how, detail } => {

@@ -3,9 +3,9 @@
 use super::moves::{self, Cause, Wish};
 use super::names::{Caller, Destination, error};
 use super::state::State;
-use super::{Daemon, load_gossip, policy, processes, spreading};
+use super::{Daemon, checkpoints, load_gossip, policy, processes, spreading};
 use api::move_options::Manner;
-use api::{ApiError, ErrorKind, JobSpec, MAX_PLACES, is_job_name, shortened_command};
+use api::{ApiError, ErrorKind, JobSpec, MAX_PLACES, Response, is_job_name, shortened_command};
 use checkpoint::inspect::tree;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ const LATE_NEWS: u32 = 4;
 
 /// Carries out `mosrun`: the caller becomes a job. This takes one small read of `/proc`. Other nodes are asked only if
 /// the job wants something that no node is known to have.
-pub async fn register(daemon: &Arc<Daemon>, caller: Caller, spec: JobSpec) -> Result<u64, ApiError> {
+pub async fn register(daemon: &Arc<Daemon>, caller: Caller, spec: JobSpec) -> Result<Response, ApiError> {
     let what = "the job was not taken in";
     if let Some(name) = spec.name.as_deref().filter(|name| !is_job_name(name)) {
         let why = format!("`{}` is no name for a job", name.chars().take(64).collect::<String>());
@@ -33,6 +33,9 @@ pub async fn register(daemon: &Arc<Daemon>, caller: Caller, spec: JobSpec) -> Re
         let why = format!("it names {} nodes; {MAX_PLACES} are the most", spec.any_of.len());
         return Err(error(ErrorKind::Usage, what, why, "name ranges or classes"));
     }
+    let owner =
+        spec.checkpoints.as_ref().map(|wish| checkpoints::admit(caller, wish, spec.spread)).transpose();
+    let owner = owner.map_err(|why| error(ErrorKind::Usage, what, why, "see `mosrun --help`"))?;
     // The caller waits for our answer, so its PID cannot have been reused.
     let Some(stat) = processes::read(caller.pid, daemon.units) else {
         let why = format!("process {} cannot be seen from the daemon", caller.pid);
@@ -65,9 +68,10 @@ pub async fn register(daemon: &Arc<Daemon>, caller: Caller, spec: JobSpec) -> Re
     {
         daemon.lock().jobs.name_users(vec![(caller.uid, name)]);
     }
-    let is_spread = spec.spread;
+    let (is_spread, has_checkpoints) = (spec.spread, owner.is_some());
     let mut state = daemon.lock();
     let number = daemon.register(&mut state, &stat, caller.uid, spec);
+    state.jobs.jobs.entry(number).and_modify(|job| job.owner = owner);
     if let Some(process) = state.jobs.processes.get_mut(&caller.pid) {
         process.starting = true;
     }
@@ -76,7 +80,7 @@ pub async fn register(daemon: &Arc<Daemon>, caller: Caller, spec: JobSpec) -> Re
     if is_spread {
         spreading::begin(daemon);
     }
-    Ok(number)
+    Ok(Response::Registered { job: number, has_checkpoints })
 }
 
 /// Places a job whose program runs: the registered process has closed its connection.

@@ -88,6 +88,8 @@ pub struct State {
     pub patience: Duration,
     /// Processes that were lost a moment ago, each with the time.
     pub lost: Vec<(Instant, api::ProcessInfo)>,
+    /// Tells the outcomes of checkpoints to the tasks that wait for them, by numbers that are counted with those of moves.
+    pub checkpoints: HashMap<u64, oneshot::Sender<super::checkpoints::Outcome>>,
     /// The other members, as the membership protocol sees them.
     pub members: Vec<Member>,
     down_since: HashMap<SocketAddr, Instant>,
@@ -152,6 +154,7 @@ impl State {
             balance: true,
             patience: setup::values::Values::default().patience,
             lost: Vec::new(),
+            checkpoints: HashMap::new(),
             members: Vec::new(),
             down_since: HashMap::new(),
             gossip: Gossip::new(address, birth / 1000),

@@ -6,6 +6,7 @@
 
 use super::moves::{self, Cause, Wish};
 use super::names::error;
+use super::shepherds::Guest;
 use super::state::Switches;
 use super::{Daemon, eviction};
 use api::{ApiError, ErrorKind, NodeSwitch};
@@ -156,6 +157,23 @@ pub async fn bring(daemon: &Arc<Daemon>) -> Result<(), ApiError> {
         }
         _ => Ok(()),
     }
+}
+
+/// How long a daemon that stops may take to clear its node. Unless the administrator has set that, it fits the memory that
+/// has to move, at the speed that moves have had.
+pub fn time_to_stop(daemon: &Daemon) -> Duration {
+    const LEAST: Duration = Duration::from_secs(10);
+    const MOST_SECS: f64 = 1800.0;
+    /// Memory changes while it moves, and all moves share one link.
+    const MARGIN: f64 = 3.0;
+    let fitting = || {
+        let state = daemon.lock();
+        let own = state.jobs.processes.values().filter(|one| one.node != daemon.config.name);
+        let bytes =
+            own.map(|one| one.rss_bytes).chain(state.guests.values().map(Guest::rss_bytes)).sum::<u64>();
+        LEAST + Duration::from_secs_f64((MARGIN * bytes as f64 / state.policy.slowest_rate()).min(MOST_SECS))
+    };
+    daemon.config.stop_deadline_secs.map_or_else(fitting, Duration::from_secs)
 }
 
 /// Brings this node's processes home and sends its guests home, before the daemon ends at the deadline.

@@ -5,8 +5,8 @@ use super::moves::{self, Cause, Moving, Wish};
 use super::names::{Caller, Destination, error, find_node};
 use super::protocol::Question;
 use super::{
-    Daemon, accounts, cluster_view, doctor, events, eviction, load_gossip, page, policy, registry, relay,
-    settings, signals, starting, switches, views,
+    Daemon, accounts, checkpoints, cluster_view, doctor, events, eviction, load_gossip, page, policy,
+    registry, relay, settings, signals, starting, switches, views,
 };
 use api::move_options::Manner;
 use api::{ApiError, ErrorKind, Explanation, MigrateRequest, MigrationInfo, NodeSwitch, Request, Response};
@@ -64,8 +64,9 @@ pub async fn answer(daemon: &Arc<Daemon>, caller: Caller, request: Request, answ
             pid: std::process::id() as i32,
         }),
         // The API server answers this request itself, so none gets here.
-        Request::Register(spec) => {
-            starting::register(daemon, caller, spec).await.map(|job| Response::Registered { job })
+        Request::Register(spec) => starting::register(daemon, caller, *spec).await,
+        Request::Checkpoint { what, folder, is_named } => {
+            checkpoints::take(daemon, caller, &what, (&folder, is_named)).await
         }
         Request::Snapshot => {
             load_gossip::refresh(daemon).await;

@@ -5,7 +5,7 @@ import { setAttribute, setBar, setText } from "./elements.js";
 
 /** The bar of a freeze is full at this time, ms. It is logarithmic, from 1 ms. */
 const LONG_FREEZE_MS = 1000;
-const BAD_EVENTS = ["node_down", "process_lost", "move_failed"];
+const BAD_EVENTS = ["node_down", "process_lost", "process_restarted", "move_failed"];
 
 const sum = (items, of) => items.reduce((total, item) => total + of(item), 0);
 

@@ -8,9 +8,9 @@ use std::process::Stdio;
 use systest::lab::{Ran, moslab, unique_name, wait_for};
 use systest::require_labs;
 
-const MEASURES: [&str; 14] = [
+const MEASURES: [&str; 15] = [
     "freeze", "total", "heaps", "revisit", "slowdown", "cpu", "memory", "start", "families", "files", "link",
-    "balancer", "shares", "spread",
+    "balancer", "faults", "shares", "spread",
 ];
 
 #[test]

@@ -9,10 +9,13 @@
 mod balance;
 mod belongings;
 mod bench;
+mod checkpoints;
 mod cpu_time;
+mod crowd;
 mod cuts;
 mod daemon;
 mod descriptors;
+mod fault_matrix;
 mod faults;
 mod features;
 mod file_cache;

@@ -4,6 +4,8 @@
 //! ```sh
 //! SOAK_ROUNDS=200 SOAK_SEED=7 cargo test --release -p systest --test labs soak:: -- --nocapture
 //! ```
+//!
+//! With `SOAK_LOSSES=1` the jobs have checkpoints, and the shepherds of a host are killed now and then.
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -90,7 +92,8 @@ fn inputs(lab: &Lab, random: &mut SmallRng) {
 
 /// The command with mosrun for its program, but not for the rest of its pipeline.
 fn as_job(name: &str, command: &str) -> String {
-    let job = format!("mosrun -J {name}");
+    let checkpoints = if number("SOAK_LOSSES", 0) == 1 { " -A 500ms -N 1 -C /srv/checkpoints" } else { "" };
+    let job = format!("mosrun -J {name}{checkpoints}");
     if command.contains("JOB ") { command.replace("JOB", &job) } else { format!("{job} {command}") }
 }
 
@@ -139,6 +142,9 @@ fn programs_that_never_rest_stay_what_they_are() {
                 continue;
             }
             let to = ["node1", "node2", "node3", "home"][random.random_range(0..4)];
+            if number("SOAK_LOSSES", 0) == 1 && random.random_range(0..3) == 0 {
+                lab.sh(NODES[random.random_range(1..3)], "pkill -9 -f '[s]hepherd host'");
+            }
             // The job may have ended, or may be there already.
             let moved = lab.sh("node1", &format!("migrate job:{name} {to}"));
             match moved.status {
@@ -154,7 +160,8 @@ fn programs_that_never_rest_stay_what_they_are() {
         all_moves += moves;
     }
     assert!(all_moves > 5, "only {all_moves} moves");
-    eprintln!("{all_moves} moves in all");
+    let restarts = lab.sh("node1", "mosctl history").ok().matches("restarted").count();
+    eprintln!("{all_moves} moves and {restarts} restarts in all");
     for (node, before) in NODES.into_iter().zip(before) {
         wait_for(&format!("{node} to have only:\n{before}"), || (traces(&lab, node) == before).then_some(()));
         eprint!("{node}: {}", lab.sh(node, DAEMON).ok());

@@ -4,6 +4,7 @@
 
 pub mod arguments;
 pub mod call_off;
+pub mod checkpoints;
 pub mod cluster;
 pub mod moves;
 pub mod output;

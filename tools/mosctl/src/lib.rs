@@ -2,6 +2,7 @@
 
 #![forbid(unsafe_code)]
 
+mod checkpoints;
 mod cluster;
 mod decisions;
 mod jobs;
@@ -78,6 +79,19 @@ enum Verb {
     Cont(jobs::Target),
     /// The jobs of the last week: status, CPU time, nodes, and where their output went
     Jobs(jobs::Listing),
+    /// Take a checkpoint of a process with its descendants, or of a job, wherever it runs; it runs on
+    Checkpoint {
+        /// PID on its home node, or job:NAME
+        what: String,
+        /// Where it goes [default: where the job's checkpoints go, else ~/.local/state/mos/checkpoints]
+        #[arg(long, value_name = "DIR")]
+        to: Option<PathBuf>,
+    },
+    /// Checkpoints on the disk
+    Checkpoints {
+        #[command(subcommand)]
+        verb: checkpoints::Verb,
+    },
     /// What happens on this node, one JSON object a line, until interrupted
     Events {
         /// Begin with the events of this long
@@ -191,6 +205,9 @@ fn run(args: &Args) -> Result<(), ApiError> {
     if let Verb::Doctor { config } = &args.verb {
         return show::doctor(&args.common.socket, config.as_deref(), json);
     }
+    if let Verb::Checkpoints { verb } = &args.verb {
+        return checkpoints::on_disk(verb, json);
+    }
     let mut client = args.common.socket.connect()?;
     if let Some(switch) = switch(&args.verb) {
         return done(client.call(&Request::NodeSwitch { switch })?, json);
@@ -208,6 +225,7 @@ fn run(args: &Args) -> Result<(), ApiError> {
         Verb::Kill { target, signal } => jobs::send(&mut client, target, *signal, json),
         Verb::Stop(target) => jobs::send(&mut client, target, Signal::SIGSTOP as i32, json),
         Verb::Cont(target) => jobs::send(&mut client, target, Signal::SIGCONT as i32, json),
+        Verb::Checkpoint { what, to } => checkpoints::take(&mut client, what, to.as_deref(), json),
         Verb::Jobs(listing) => jobs::list(&mut client, listing, json),
         Verb::Events { since, no_follow } => jobs::events(&mut client, *since, !no_follow),
         Verb::Web => show::link(client.call(&Request::WebLogin)?, json),

@@ -414,7 +414,7 @@ fn next(pane: Pane) -> Pane {
 
 /// Whether a migration has ended.
 pub fn ended(migration: &MigrationInfo) -> bool {
-    matches!(migration.phase.as_str(), "done" | "failed" | "lost")
+    matches!(migration.phase.as_str(), "done" | "failed" | "lost" | "restarted")
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@
 #![forbid(unsafe_code)]
 
 use api::client::Client;
-use api::{ApiError, ErrorKind, JobSpec, Request, is_job_name, shortened_command};
+use api::{ApiError, ErrorKind, JobSpec, Request, Response, is_job_name, shortened_command};
 use clap::{CommandFactory, Parser};
 use command_line::{output, quantity};
 use nix::errno::Errno;
@@ -19,7 +19,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::process::ExitCode;
 use std::time::Duration;
 
-mod later;
+mod checkpoints;
 
 /// Exit code if mosrun itself fails.
 const FAILED: u8 = 125;
@@ -87,7 +87,7 @@ pub struct Args {
     #[command(flatten)]
     socket: command_line::arguments::Socket,
     #[command(flatten)]
-    later: later::Later,
+    checkpoints: checkpoints::Checkpoints,
     /// The command and its arguments
     #[arg(value_name = "COMMAND")]
     command: Vec<OsString>,
@@ -102,10 +102,11 @@ fn job_name(text: &str) -> Result<String, String> {
 
 /// Entry point of `mosrun`. Returns only if the command could not be run.
 pub fn main() -> ExitCode {
-    let args: Args = command_line::arguments::parse();
-    if let Some(error) = args.later.refused() {
-        return output::fail("mosrun", &error);
+    let mut args: Args = command_line::arguments::parse();
+    if let Some(command) = args.checkpoints.inspection() {
+        return ExitCode::from(exec(&command));
     }
+    args.command.extend(args.checkpoints.restoration().into_iter().flatten());
     if args.command.is_empty() {
         if args.home {
             let _ = Args::command().print_help();
@@ -153,10 +154,17 @@ fn register(args: &Args) -> Result<Client, ApiError> {
         // The command line is for lists only. The exec uses the arguments as they were typed.
         command: shortened_command(args.command.iter().map(|word| word.to_string_lossy().into_owned())),
         stderr: fstat(std::io::stderr()).ok().map(|found| (found.st_dev, found.st_ino)),
+        checkpoints: args.checkpoints.wishes()?,
     };
-    let mut client = args.socket.connect()?;
-    client.call(&Request::Register(spec))?;
-    Ok(client)
+    let (mut client, wants_checkpoints) = (args.socket.connect()?, spec.checkpoints.is_some());
+    match client.call(&Request::Register(Box::new(spec)))? {
+        Response::Registered { has_checkpoints: false, .. } if wants_checkpoints => {
+            let (why, next) =
+                ("the daemon is of a version without checkpoints", "restart it: `systemctl restart migd`");
+            Err(output::error(ErrorKind::Failed, "the job was not taken in", why, next))
+        }
+        _ => Ok(client),
+    }
 }
 
 /// Runs the command in place of this program. Returns an exit code if that fails.
@@ -221,22 +229,14 @@ mod tests {
             "mosrun -m much ls",
             "mosrun -J 12 ls",
             "mosrun --max-downtime soon ls",
+            "mosrun -A 0 ls",
+            "mosrun -A 1m --spread ls",
+            "mosrun -A 1m -N 0 ls",
+            "mosrun -C /x ls",
+            "mosrun --restart on-node-loss ls",
+            "mosrun -R /x ls",
         ] {
             assert!(words(line).is_err(), "{line}");
         }
-    }
-
-    #[test]
-    fn what_does_not_work_yet_is_refused_and_not_in_the_help() {
-        let images =
-            ["mosrun -A 10m ls", "mosrun -N 3 ls", "mosrun -C /x ls", "mosrun -R /x", "mosrun -I /x"];
-        for line in images.into_iter().chain(["mosrun --restart never ls"]) {
-            let error = words(line).expect("parses").later.refused().expect("refused");
-            assert!(error.why.contains("not in this version"), "{line}");
-            assert_eq!(error.kind.exit_code(), 2);
-        }
-        assert!(words("mosrun ls").expect("parses").later.refused().is_none());
-        let help = Args::command().render_help().to_string();
-        assert!(!help.contains("checkpoint") && !help.contains("--restore"), "{help}");
     }
 }

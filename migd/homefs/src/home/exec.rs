@@ -8,9 +8,9 @@ use nix::errno::Errno;
 
 use super::leases::Ticket;
 use super::neighbours::{self, Wish};
-use super::sockets;
 use super::thread::{Thread, Wait};
 use super::{Brings, Call, Connection, Done, Shared, attributes, directories, files, names, places, streams};
+use super::{journal, sockets};
 use crate::abi::{Answer, IN_HEADER, InHeader, Reader, SAME, bare_reply, op};
 
 /// A request that has been taken in, and has yet to be done. That may take long.
@@ -213,6 +213,13 @@ fn run_as_let_in(call: &mut Call<'_>, body: Body) -> Answer<Done> {
 }
 
 fn run(call: &mut Call<'_>, body: Body) -> Answer<Done> {
+    let noting = journal::before(call, body.reader())?;
+    let done = dispatch(call, body);
+    noting.into_iter().for_each(|noting| noting.after(done.is_ok()));
+    done
+}
+
+fn dispatch(call: &mut Call<'_>, body: Body) -> Answer<Done> {
     let r = body.reader();
     match call.header.opcode {
         _ if sockets::is_made_up(call.header.nodeid) => sockets::answer(call),

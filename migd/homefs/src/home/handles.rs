@@ -75,6 +75,8 @@ pub struct Stream {
     pub terminal: Option<u64>,
     /// The stream is the master end of a pseudo-terminal, which must not be opened a second time.
     pub master: bool,
+    /// Device and inode number, if the stream is a pipe or a FIFO.
+    pub pipe: Option<(u64, u64)>,
 }
 
 /// An open file at home.

@@ -13,6 +13,7 @@
 //! | `leases` | answers that a host may use again |
 //! | `neighbours` | answers that a host gets before it asks |
 //! | `listings` | folders of which a host knows all names |
+//! | `journal` | changes since a checkpoint, which can be taken back |
 //! | `thread`, `identity` | worker threads, and the user that each acts for |
 //! | `poller`, `terminal` | readiness and job control of streams |
 //!
@@ -28,6 +29,7 @@ mod fd_cache;
 mod files;
 mod handles;
 mod identity;
+mod journal;
 mod leases;
 mod listings;
 mod mapped;
@@ -59,8 +61,9 @@ use self::devices::Devices;
 pub use self::exec::Work;
 use self::fd_cache::Keeper;
 pub use self::handles::HandleKind;
-use self::handles::{Handles, Kind};
+use self::handles::{Handles, Kind, Position};
 use self::identity::Identity;
+pub use self::journal::{FileId, Passed, PipeLog, Undone};
 use self::moved::Moves;
 use self::nodes::Nodes;
 use self::poller::Poller;
@@ -201,6 +204,7 @@ struct Shared {
     said: AtomicU64,
     mapped: Mutex<mapped::Mapped>,
     stand_ins: OnceLock<Arc<dyn StandIns>>,
+    journal: journal::Journal,
 }
 
 /// A handle that a thread has looked up and is about to open.
@@ -270,6 +274,7 @@ impl HomeView {
             said: AtomicU64::new(0),
             mapped: Mutex::default(),
             stand_ins: OnceLock::new(),
+            journal: journal::Journal::default(),
         });
         let view = Arc::new(HomeView { shared: Arc::clone(&shared) });
         std::thread::Builder::new()
@@ -402,6 +407,21 @@ impl HomeView {
             return self.shared.reopen(node.fd().ok()?, OFlag::O_PATH).ok();
         }
         self.shared.handles.get(handle).ok()?.file.try_clone().ok()
+    }
+
+    /// The kind of a handle's file. `None`: there is no such handle.
+    pub fn kind_of(&self, handle: u64) -> Option<HandleKind> {
+        if handle & OF_NODE != 0 {
+            return Some(HandleKind::Place);
+        }
+        let handle = self.shared.handles.get(handle).ok()?;
+        let flags = nix::fcntl::fcntl(&handle.file, nix::fcntl::FcntlArg::F_GETFL).ok()?;
+        Some(match &handle.kind {
+            _ if flags & libc::O_PATH != 0 => HandleKind::Place,
+            Kind::Regular(at) => HandleKind::Regular { shared_position: matches!(at, Position::Shared(_)) },
+            Kind::Directory(_) => HandleKind::Directory,
+            Kind::Stream(_) => HandleKind::Stream,
+        })
     }
 
     /// Notes that a deputy has the file of this handle open as well, and is to hear when the guests have closed it.

@@ -72,7 +72,8 @@ pub(super) fn state_of(file: &OwnedFd, found: &Found) -> Stream {
     let master = character && (major, minor) == (5, 2);
     let terminal = character && !master && nix::unistd::isatty(file).unwrap_or(false);
     let terminal = terminal.then(|| u64::from(encode_dev(major, minor)));
-    Stream { terminal, master, ..Stream::default() }
+    let pipe = (found.kind() == libc::S_IFIFO).then(|| nix::sys::stat::fstat(file).ok()).flatten();
+    Stream { terminal, master, pipe: pipe.map(|pipe| (pipe.st_dev, pipe.st_ino)), ..Stream::default() }
 }
 
 /// Opens a FIFO or a character device of the tree; on a thread of its own, as a FIFO waits for its
@@ -337,18 +338,23 @@ fn attempt<T>(
 }
 
 fn try_read(call: &mut Call<'_>, handle: &Handle, size: usize) -> Answer<()> {
+    let passing = call.shared.passing(handle.stream().and_then(|stream| stream.pipe))?;
     let room = call.thread.reply.room(size);
     let got =
         attempt(call.shared, handle, PollFlags::POLLIN, |fd, flags, _| rw_flags::read(fd, room, -1, flags))?;
+    passing.read(&room[..got]);
     call.thread.reply.advance(got);
     Ok(())
 }
 
 fn try_write(shared: &Shared, handle: &Handle, data: &[u8]) -> Answer<usize> {
-    attempt(shared, handle, PollFlags::POLLOUT, |fd, flags, never_waits| {
+    let passing = shared.passing(handle.stream().and_then(|stream| stream.pipe))?;
+    let put = attempt(shared, handle, PollFlags::POLLOUT, |fd, flags, never_waits| {
         let most = if never_waits { data.len() } else { data.len().min(SAFE_WRITE) };
         rw_flags::write(fd, &data[..most], -1, flags)
-    })
+    })?;
+    passing.written(&data[..put]);
+    Ok(put)
 }
 
 pub(super) fn poll(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {

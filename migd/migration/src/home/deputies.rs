@@ -59,6 +59,7 @@ impl Home {
                 DeputyEvent::Signal(info) => {
                     // A file may have changed before the signal, and the guest may look at it at once.
                     self.view.iter().for_each(|view| view.tell_changes());
+                    self.checkpoints.note_signal(self.epoch, pid, &info);
                     let is_passed = self.witnesses.pass_signal(away, pid, &info);
                     let host = away.host.clone();
                     match away.member(pid) {

@@ -1,6 +1,6 @@
 //! The home shepherd: traces the deputy, serves the home view, and is the arbiter of every move of its
-//! process. The shepherd starts when the process is to leave home, and ends when the process is home again or
-//! has ended.
+//! process. The shepherd starts when the process is to leave home or to get checkpoints, and ends when the process is
+//! home again or has ended.
 //!
 //! The main thread owns ptrace and runs everything in this module. Each link has two threads
 //! ([`super::transport::link`]), and the home view has its workers. The main thread hears of them through the inbox.
@@ -9,6 +9,7 @@ mod addresses;
 mod ahead;
 mod births;
 mod carry;
+mod checkpoints;
 mod deputies;
 mod descriptors;
 mod directories;
@@ -47,6 +48,8 @@ use addresses::Addresses;
 use api::move_options::Manner;
 use checkpoint::deputy::Deputy;
 use checkpoint::image::ProcessImage;
+use checkpoint::inspect::tree;
+use checkpoints::Checkpoints;
 use cluster_key::ClusterKey;
 use homefs::HomeView;
 use limit::{CalledOff, Limit};
@@ -107,6 +110,8 @@ pub(super) enum Event {
     Message(u64, ToHome),
     /// The link to the host with this connection number is gone.
     Lost(u64, String),
+    /// The writer of checkpoints has a result.
+    Written,
 }
 
 /// Options of a move.
@@ -237,6 +242,7 @@ pub(super) struct Home {
     patience: Duration,
     /// The daemon has been told that the host is silent.
     is_cut_off: bool,
+    checkpoints: Checkpoints,
 }
 
 /// Runs the home shepherd until its work is done.
@@ -285,8 +291,12 @@ pub fn main(args: HomeArgs) -> anyhow::Result<()> {
         witnesses: Default::default(),
         patience: super::host::SILENCE_LIMIT,
         is_cut_off: false,
+        checkpoints: Checkpoints::default(),
     };
     home.run()?;
+    // The writer removes a part that it cannot finish.
+    home.checkpoints.give_way();
+    home.await_checkpoints(Duration::from_secs(2));
     home.control.flush();
     let _ = std::fs::remove_file(&home.args.control);
     Ok(())
@@ -299,7 +309,7 @@ impl Home {
         loop {
             while let Some(event) = self.put_off.pop_front().or_else(|| self.inbox.pop()) {
                 idle_since = Instant::now();
-                if self.handle(event)? {
+                if self.handle(event)? || self.attend_loss() {
                     return Ok(());
                 }
             }
@@ -315,9 +325,14 @@ impl Home {
                 self.gone(Fate::Home, "it is home");
                 return Ok(());
             }
+            self.attend_closes();
+            self.attend_checkpoints();
+            let has_checkpoints = self.checkpoints.are_under_way()
+                || self.checkpoints.are_planned() && tree::lives(self.args.pid);
             if matches!(self.place, Place::Home)
                 && self.visited.is_none()
-                && idle_since.elapsed() > Duration::from_secs(5)
+                && !has_checkpoints
+                && (self.checkpoints.are_planned() || idle_since.elapsed() > Duration::from_secs(5))
             {
                 self.gone(Fate::Home, "it stays at home");
                 return Ok(());
@@ -381,12 +396,19 @@ impl Home {
             Event::Order(HomeOrder::Cancel { .. }) => {}
             Event::Order(HomeOrder::LetGo) if matches!(self.place, Place::Home) => {
                 self.forget_visited();
+                self.checkpoints.give_way();
                 self.gone(Fate::Home, "it moves with others");
                 return Ok(true);
             }
             Event::Order(HomeOrder::LetGo) => {}
             Event::Order(HomeOrder::Patience { ms }) => self.set_patience(Duration::from_millis(ms)),
-            Event::Closed(handle) => self.handle_closed(handle),
+            Event::Order(HomeOrder::Plan { plan, due_in_ms }) => {
+                self.checkpoints.set_plan(plan, Duration::from_millis(due_in_ms))
+            }
+            Event::Order(HomeOrder::Checkpoint { id, shelf }) => self.checkpoints.ask(id, shelf),
+            // The main loop takes the result.
+            Event::Written => {}
+            Event::Closed(handle) => self.closed(handle),
             Event::Wanted(reason) if matches!(self.place, Place::Away(_)) => self.retreat(reason),
             Event::Wanted(_) => {}
             Event::Message(connection, message) => return self.serve(connection, message),
@@ -412,6 +434,7 @@ impl Home {
     /// Stops standing in for the job, whose processes run here or have ended.
     fn stand_down(&mut self) {
         self.addresses.clear();
+        self.checkpoints.closes.clear();
         self.mapped_files = Default::default();
     }
 
@@ -420,6 +443,7 @@ impl Home {
             return;
         }
         record::remove(&self.args.record);
+        self.checkpoints.closes.clear();
         let told = self.control.send(&HomeEvent::Gone { how, detail: detail.into() });
         if !told && how == Fate::Lost {
             let (pid, epoch, node, pids) =

@@ -16,8 +16,7 @@ use crate::messages::control::MoveFigures;
 use crate::messages::session::StepKind;
 use crate::preflight;
 use crate::target::arrivals::Arrivals;
-use crate::target::{Ahead, Filling, Pages, in_order};
-use crate::transport::link::ImageReader;
+use crate::target::{Ahead, Filling, ImageInput, Pages, in_order};
 use api::move_options::{Manner, PostCopy};
 use checkpoint::deputy::{self, Deputy, SigInfo, births};
 use checkpoint::image::stream::StreamReader;
@@ -43,23 +42,7 @@ impl Home {
         };
         let epoch = self.next_epoch();
         let hold = self.view.as_ref().map(|view| view.hold());
-        let mut homewards = Homewards {
-            course: Course::new(id, epoch, How { manner, ..how }),
-            host: host.clone(),
-            arrivals: None,
-            memory: Ahead::new(Arc::default(), false),
-            pull: Pull::new(),
-            members: Vec::new(),
-            family: BTreeSet::new(),
-            objects: Kept::default(),
-            frozen: Vec::new(),
-            seen_ns: 0,
-            filled: false,
-            released: Vec::new(),
-            had_kept: false,
-            tracking: None,
-            unfit: false,
-        };
+        let mut homewards = Homewards::new(Course::new(id, epoch, How { manner, ..how }), host.clone());
         let outcome = self.run_move(&mut homewards);
         self.keeping.set_unfit(homewards.had_kept && homewards.unfit);
         homewards.empty_ahead(self);
@@ -106,6 +89,32 @@ impl Home {
                 })
             }
         }
+    }
+}
+
+impl Home {
+    /// Makes the deputies of lost guests the processes of a checkpoint, and lets them run. If that fails, they stay deputies.
+    pub(super) fn fill_from(
+        &mut self,
+        images: &mut [ProcessImage],
+        stream: &mut StreamReader<impl ImageInput>,
+    ) -> Result<(), MoveError> {
+        let Place::Away(away) = std::mem::replace(&mut self.place, Place::Gone) else {
+            return Err(MoveError::Ended);
+        };
+        let Away { host, members, family, objects, .. } = *away;
+        let course = Course::new(0, self.next_epoch(), How { dry_run: false, manner: Manner::default() });
+        let mut homewards =
+            Homewards { members, family, objects, takes_locks: true, ..Homewards::new(course, host) };
+        if let Err(error) = homewards.fill(self, images, stream) {
+            homewards.abort_target(self);
+            let Homewards { host, members, family, objects, .. } = homewards;
+            self.place = Place::Away(Box::new(Away { host, members, family, objects, rest: None }));
+            return Err(error);
+        }
+        homewards.commit(self);
+        (self.pids, self.place) = (homewards.released, Place::Home);
+        Ok(())
     }
 }
 
@@ -159,6 +168,8 @@ pub(super) struct Homewards {
     pub(super) had_kept: bool,
     /// Some memory that came could not be placed in the deputies.
     pub(super) unfit: bool,
+    /// The deputies do not have the POSIX locks that the images name.
+    takes_locks: bool,
 }
 
 impl Phases for Homewards {
@@ -289,6 +300,27 @@ impl Phases for Homewards {
 }
 
 impl Homewards {
+    fn new(course: Course, host: Host) -> Homewards {
+        Homewards {
+            course,
+            host,
+            arrivals: None,
+            memory: Ahead::new(Arc::default(), false),
+            pull: Pull::new(),
+            members: Vec::new(),
+            family: BTreeSet::new(),
+            objects: Kept::default(),
+            frozen: Vec::new(),
+            seen_ns: 0,
+            filled: false,
+            released: Vec::new(),
+            had_kept: false,
+            tracking: None,
+            unfit: false,
+            takes_locks: false,
+        }
+    }
+
     pub(super) fn parties(&self) -> Parties {
         let Course { epoch, .. } = self.course;
         Parties { epoch, source: Some(self.host.number), target: None, are_frozen: self.course.is_frozen() }
@@ -315,8 +347,24 @@ impl Homewards {
             Ok(images) => images,
             Err(error) => return broken(&error),
         };
-        self.seen_ns = images.iter().map(|image| image.misc.clocks_ns.0).max().unwrap_or(0);
         home.progress(self.course.id, "copying", 0, 0);
+        match self.fill(home, &mut images, &mut stream) {
+            Ok(()) => Some(HomeEvent::Ready),
+            Err(error) => {
+                self.course.why = Some(error);
+                Some(HomeEvent::TargetFailed)
+            }
+        }
+    }
+
+    /// Makes the deputies the processes of these images, whose memory is in the stream.
+    fn fill(
+        &mut self,
+        home: &mut Home,
+        images: &mut [ProcessImage],
+        stream: &mut StreamReader<impl ImageInput>,
+    ) -> Result<(), MoveError> {
+        self.seen_ns = images.iter().map(|image| image.misc.clocks_ns.0).max().unwrap_or(0);
         let node = self.host.name.clone();
         let pids = self.members.iter().map(|member| member.deputy.pid()).collect();
         let refilling = Record {
@@ -327,27 +375,17 @@ impl Homewards {
             pids,
             lost: None,
         };
-        if let Err(error) = record::commit(&home.args.record, &refilling) {
-            self.course.why = Some(MoveError::Failed(format!("the record of it cannot be written: {error}")));
-            return Some(HomeEvent::TargetFailed);
-        }
-        let result = self.freeze(&images);
+        record::commit(&home.args.record, &refilling)
+            .map_err(|error| MoveError::Failed(format!("the record of it cannot be written: {error}")))?;
+        let result = self.freeze(images);
         self.hear_witnesses(&mut home.witnesses);
         let result = result.and_then(|()| {
-            let all = self.frozen.iter_mut().zip(&mut images);
+            let all = self.frozen.iter_mut().zip(&mut *images);
             all.into_iter().try_for_each(|(frozen, image)| home.enter_directory(&mut frozen.tracee, image))
         });
-        let result = result.and_then(|()| self.refill(home, &images, &mut stream));
-        match result {
-            Ok(()) => {
-                self.filled = true;
-                Some(HomeEvent::Ready)
-            }
-            Err(error) => {
-                (self.course.why, self.unfit) = (Some(error), true);
-                Some(HomeEvent::TargetFailed)
-            }
-        }
+        let result = result.and_then(|()| self.refill(home, images, stream));
+        (self.filled, self.unfit) = (result.is_ok(), self.unfit || result.is_err());
+        result
     }
 
     /// Freezes the deputies of the processes that come, in the order of the images. A process without an
@@ -435,7 +473,7 @@ impl Homewards {
         &mut self,
         home: &mut Home,
         images: &[ProcessImage],
-        stream: &mut StreamReader<ImageReader>,
+        stream: &mut StreamReader<impl ImageInput>,
     ) -> Result<(), MoveError> {
         let mut shared = BTreeMap::new();
         let mut pipes = Pipes::make(images.iter().map(|image| (&image.files, image.creds.owner())))
@@ -472,7 +510,9 @@ impl Homewards {
             }
             let late = (&mut self.pull, &self.memory.pages);
             let (shared, pipes) = (&mut shared, &mut pipes);
-            let mut files = Files { parent, shared, pipes, sockets: &sockets, objects: &objects, late };
+            let takes_locks = self.takes_locks;
+            let mut files =
+                Files { parent, shared, pipes, sockets: &sockets, objects: &objects, late, takes_locks };
             let then = home.refill(frozen, image, &self.family, &mut files, stream)?;
             next = in_order(then, who, images.len())?;
         }
@@ -493,6 +533,8 @@ struct Files<'a> {
     objects: &'a Objects,
     /// Memory that comes when the processes run.
     late: (&'a mut Pull, &'a Pages),
+    /// See [`Homewards::takes_locks`].
+    takes_locks: bool,
 }
 
 impl Files<'_> {
@@ -524,7 +566,7 @@ impl Home {
         image: &ProcessImage,
         family: &BTreeSet<i32>,
         files: &mut Files<'_>,
-        stream: &mut StreamReader<ImageReader>,
+        stream: &mut StreamReader<impl ImageInput>,
     ) -> Result<Option<usize>, MoveError> {
         let Frozen {
             tracee, image: known, carried, born, queued, stopped, continued, prefill, filled, ..
@@ -552,13 +594,16 @@ impl Home {
             ..RebuildOptions::deputy()
         };
         let filling = Filling { options, prefill: prefill.take(), parent: files.parent };
-        let (pull, pages) = &mut files.late;
+        let ((pull, pages), takes_locks) = (&mut files.late, files.takes_locks);
         let view = self.view.clone().ok_or_else(no_view)?;
         let mut files = AtHome { objects: files.objects, view: &view, locks: &locks };
         known.clone_from(image);
         let goes_on = || self.limit.check();
         let (mut rebuild, next) = filling.fill(tracee, image, &mut files, stream, &goes_on)?;
         locks.renew(rebuild.tracee())?;
+        if takes_locks {
+            deputy::copy_locks(rebuild.tracee(), &image.files)?;
+        }
         pull.attend(rebuild.tracee(), &image.mm.vmas, pages)?;
         rebuild.queue_after(queued.clone());
         rebuild.finish().map_err(MoveError::failed)?;

@@ -1,6 +1,7 @@
 //! The first move: from home to a host. The source is this very process.
 
 use super::carry::{Ahead, Carried};
+use super::checkpoints::Departure;
 use super::listen::Parties;
 use super::objects::Kept;
 use super::peer::Host;
@@ -72,6 +73,7 @@ impl Home {
             carried: Vec::new(),
             members: Vec::new(),
             objects: Kept::default(),
+            departure: (!dry_run).then(|| self.depart(epoch)).flatten().map(|begun| (begun, Vec::new())),
         };
         let outcome = self.run_move(&mut out);
         let Out { course, host, leaving, tree, images, members, objects, .. } = out;
@@ -204,6 +206,8 @@ struct Out {
     carried: Vec<Carried>,
     members: Vec<Member>,
     objects: Kept,
+    /// The checkpoint from which the job can start again, and the objects that belong into it.
+    departure: Option<(Departure, Vec<Object>)>,
 }
 
 impl Phases for Out {
@@ -238,6 +242,9 @@ impl Phases for Out {
     }
 
     fn commit(&mut self, home: &mut Home) -> Vec<HomeEvent> {
+        if let Some(((departure, _), view)) = self.departure.as_ref().zip(home.view.as_ref()) {
+            departure.mark(view, &self.images);
+        }
         let deputies = self.images.iter().map(|image| (image.pid, false)).collect();
         let told = self.course.tell_target(&self.host, StepKind::Commit { deputies });
         // Progress is reported only after the order was sent, because the process stands still.
@@ -247,6 +254,9 @@ impl Phases for Out {
 
     fn forget(&mut self, home: &mut Home) -> Vec<HomeEvent> {
         self.host.outwait(home.patience);
+        if let Some(((departure, objects), tree)) = self.departure.take().zip(self.tree.as_ref()) {
+            departure.write(tree, &self.images, &objects);
+        }
         self.park();
         // A parked process has given back its memory, so there are no pages left to disarm. With
         // post-copy, requests for pages would have to wait until its pages are disarmed.
@@ -370,7 +380,10 @@ impl Out {
         let Sent { images, objects, followed, figures } = sent?;
         self.course.sent = figures;
         self.followed = followed;
-        self.objects = Kept::of(objects)?;
+        self.objects = Kept::of(&objects)?;
+        if let Some((_, kept)) = &mut self.departure {
+            *kept = objects;
+        }
         home.pids = images.iter().map(|image| image.pid).collect();
         self.images = images;
         Ok(())

@@ -8,6 +8,7 @@ use nix::sys::stat::{SFlag, fstat};
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
+use std::path::Path;
 
 /// Device and inode number of a file.
 pub type FileId = (u64, u64);
@@ -24,9 +25,15 @@ pub fn parse(text: &str) -> Result<FileId, String> {
 /// Tells the user that a guest is lost, and why. Must be called before its deputy is ended, as the message
 /// goes to the deputy's descriptor 2. `stderr`: the file that the job began with. Any other file there,
 /// unless it is a terminal, may be one that the program has opened itself, and is not written to.
-pub fn lost(pid: i32, stderr: Option<FileId>, why: &str) {
-    let next = "start it again; `mosctl nodes` tells which nodes are up; `mosrun -A 30s` keeps a job through such a loss";
+pub fn lost(pid: i32, stderr: Option<FileId>, why: &str, advice: Option<String>) {
+    let usual = "start it again; `mosctl nodes` tells which nodes are up; `mosrun -A 30s` keeps a job through such a loss";
+    let next = advice.as_deref().unwrap_or(usual);
     tell(pid, stderr, &format!("is lost, and was ended\n  why:  {why}\n  next: {next}"));
+}
+
+/// Advice for the user of a lost job that has a checkpoint at this path.
+pub fn go_on_from(path: &Path) -> String {
+    format!("go on from its last checkpoint: mosrun -R {}", path.display())
 }
 
 /// Tells the user what has become of a process. Its program is named, as it may be one member of a pipeline.
@@ -74,7 +81,7 @@ mod tests {
         let mut child = Command::new("sleep").arg("60").stderr(Stdio::from(file)).spawn().expect("starts");
         let pid = child.id() as i32;
         assert!(write(pid, None, "x").is_err() && write(pid, Some((id.0, id.1 + 1)), "x").is_err());
-        lost(pid, Some(id), "n2 was lost");
+        lost(pid, Some(id), "n2 was lost", None);
         child.kill().and_then(|()| child.wait()).expect("ends");
         let said = std::fs::read_to_string(&path).expect("is there");
         assert!(

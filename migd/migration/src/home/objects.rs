@@ -29,13 +29,13 @@ pub(super) struct Kept(BTreeMap<ObjectKey, (ObjectKind, File)>);
 
 impl Kept {
     /// Keeps the objects open, so that they can be written when their contents come home.
-    pub fn of(objects: Vec<Object>) -> Result<Kept, MoveError> {
-        let keep = |object: Object| {
+    pub fn of(objects: &[Object]) -> Result<Kept, MoveError> {
+        let keep = |object: &Object| {
             let path = format!("/proc/self/fd/{}", object.file().as_raw_fd());
             let file = OpenOptions::new().read(true).write(true).open(path)?;
-            Ok((object.image.key, (object.image.kind, file)))
+            Ok((object.image.key, (object.image.kind.clone(), file)))
         };
-        let kept: io::Result<_> = objects.into_iter().map(keep).collect();
+        let kept: io::Result<_> = objects.iter().map(keep).collect();
         kept.map(Kept).map_err(|error| {
             MoveError::Failed(format!("a file without a name cannot be kept open to be written: {error}"))
         })

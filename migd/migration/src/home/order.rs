@@ -6,6 +6,7 @@ use super::peer::Host;
 use super::{Event, Home, How, MoveError, Place};
 use crate::commit;
 use crate::messages::control::{Fate, HomeEvent, MoveFigures, TargetNode};
+use api::move_options::{Manner, PostCopy};
 use checkpoint::inspect::tree;
 use std::time::{Duration, Instant};
 
@@ -21,6 +22,10 @@ impl Home {
         let to = target.as_ref().map_or(self.args.name.clone(), |node| node.name.clone());
         self.limit = Limit::new(id, limit, &self.called_off);
         let started = Instant::now();
+        self.checkpoints.give_way();
+        // A checkpoint needs all of the memory on one node, and nobody else who follows it.
+        let plain = Manner { keep_ms: 0, post_copy: PostCopy::Never, ..how.manner };
+        let how = if self.checkpoints.are_planned() { How { manner: plain, ..how } } else { how };
         if let Place::Away(away) = &mut self.place {
             away.members.iter_mut().for_each(|member| member.pass_settings(&away.host));
         }

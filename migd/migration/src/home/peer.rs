@@ -1,5 +1,6 @@
 //! A host as the home shepherd sees it: its link, and what arrives on it.
 
+use super::checkpoints::Marking;
 use super::{Event, MoveError, SILENCE_LIMIT};
 use crate::commit::lease;
 use crate::inbox::Sender;
@@ -33,6 +34,7 @@ pub struct Host {
     pub queue: Arc<ImageQueue>,
     pub credits: Arc<Credits>,
     relay: Arc<Relay>,
+    expected: Arc<Expected>,
     dial: Arc<Dial>,
     /// Counts what home does for the guests there.
     pub traffic: Arc<Traffic>,
@@ -77,6 +79,9 @@ struct Relay {
     credit_to: Mutex<Option<Link>>,
 }
 
+/// The checkpoint for which the guests are to stand next.
+type Expected = Mutex<Option<Arc<Marking>>>;
+
 struct Sink {
     number: u64,
     sender: Sender<Event>,
@@ -85,6 +90,7 @@ struct Sink {
     queue: Arc<ImageQueue>,
     credits: Arc<Credits>,
     relay: Arc<Relay>,
+    expected: Arc<Expected>,
     traffic: Arc<Traffic>,
 }
 
@@ -146,6 +152,11 @@ impl Sink {
     }
 
     fn control(&mut self, message: ToHome) {
+        // The mark has to lie between the requests for files that came before it, and those that follow.
+        if let ToHome::Stands(stands) = &message {
+            let marking = lock(&self.expected).take_if(|marking| marking.epoch == stands.epoch);
+            return marking.into_iter().for_each(|marking| marking.mark(&self.view, stands));
+        }
         if let ToHome::Move(Step { kind: StepKind::Failed { why, .. }, .. }) = &message {
             // A thread that writes or reads image data must not wait for a peer that has given up.
             self.queue.end(why);
@@ -200,7 +211,7 @@ impl Host {
         let (queue, credits, relay) =
             (Arc::<ImageQueue>::default(), Arc::<Credits>::default(), Arc::<Relay>::default());
         let view_connection = Arc::new(OnceLock::new());
-        let traffic = Arc::<Traffic>::default();
+        let (traffic, expected) = (Arc::<Traffic>::default(), Arc::<Expected>::default());
         let sink = Sink {
             number,
             sender,
@@ -209,6 +220,7 @@ impl Host {
             queue: Arc::clone(&queue),
             credits: Arc::clone(&credits),
             relay: Arc::clone(&relay),
+            expected: Arc::clone(&expected),
             traffic: Arc::clone(&traffic),
         };
         let name = cluster_key::server_name();
@@ -219,7 +231,18 @@ impl Host {
         let (name, dial) = (node.name.clone(), Arc::new(dial));
         let again = Arc::clone(&dial);
         link.redial_by(Box::new(move || again.dial(PreambleKind::Lane, redial_limit)));
-        Ok(Host { name, number, view_connection: connection, link, queue, credits, relay, dial, traffic })
+        Ok(Host {
+            name,
+            number,
+            view_connection: connection,
+            link,
+            queue,
+            credits,
+            relay,
+            expected,
+            dial,
+            traffic,
+        })
     }
 
     /// Tells a node that the announced session does not come, so that what was promised to it is free again.
@@ -306,6 +329,11 @@ impl Host {
         if self.link.version() > OLDEST {
             self.link.set_patience(lease::at_home(patience));
         }
+    }
+
+    /// Has home's files marked when the guests stand for this checkpoint.
+    pub fn expect_stands(&self, marking: Arc<Marking>) {
+        *lock(&self.expected) = Some(marking);
     }
 
     /// Sends a step of a move.

@@ -157,7 +157,7 @@ impl Home {
     fn end_incomplete(&mut self, detail: &str) {
         tracing::error!(pid = self.args.pid, %detail, "a process was lost");
         self.is_lost = true;
-        notice::lost(self.args.pid, self.args.stderr, detail);
+        notice::lost(self.args.pid, self.args.stderr, detail, None);
         watchdog::end_with_children(&self.pids);
         self.place = Place::Gone;
         self.gone(Fate::Lost, detail);

@@ -92,7 +92,7 @@ impl Home {
             }),
             Place::Home | Place::Gone => None,
         }?;
-        self.lost(&format!("node {from}, which had a part of its memory still, was lost"));
+        self.give_up(&format!("node {from}, which had a part of its memory still, was lost"));
         None
     }
 }

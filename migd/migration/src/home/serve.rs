@@ -80,6 +80,9 @@ impl Home {
             ToHome::Used { cpu_ms } => _ = self.control.send(&HomeEvent::Used { cpu_ms }),
             ToHome::Born { kins } => self.born(&kins),
             ToHome::Pulled { figures } => self.pulled = Some(figures),
+            ToHome::Closes { handles } => self.confirm_closes(&handles),
+            // The link's sink has taken it.
+            ToHome::Stands(_) => {}
             ToHome::Move(step) => tracing::debug!(epoch = step.epoch, "a step of no move under way"),
         }
         Ok(false)
@@ -101,13 +104,21 @@ impl Home {
     /// Ends the deputy of a guest that has ended, in the same way.
     fn guest_ended(&mut self, pid: i32, status: i32) -> anyhow::Result<bool> {
         let Place::Away(away) = &mut self.place else { return Ok(true) };
-        let detail = format!("it ended on {}", away.host.name);
+        let (node, is_member) = (away.host.name.clone(), away.member(pid).is_some());
+        // A SIGKILL from home ends the deputy first.
+        let is_killed = pid == self.args.pid && is_member && status == libc::SIGKILL;
+        if is_killed && self.restart_later(&format!("it was killed on {node}, perhaps for lack of memory")) {
+            return Ok(false);
+        }
+        let Place::Away(away) = &mut self.place else { return Ok(true) };
+        let detail = format!("it ended on {node}");
         if let Some(at) = away.members.iter().position(|member| member.deputy.pid() == pid) {
             let last = away.members.len() == 1;
             if last && let Some(view) = &self.view {
                 // The guest's open files are closed before its parent can hear of the end.
                 view.disconnect(away.host.view_connection);
                 view.release_all();
+                self.checkpoints.closes.clear();
             }
             end_deputy(away.members.remove(at).deputy, status);
         }
@@ -128,18 +139,21 @@ impl Home {
             return left.into_iter().rev().any(|pid| self.guest_ended(pid, 0).unwrap_or(true));
         }
         let detail = format!("node {}, where it ran, was lost: {why}", away.host.name);
-        self.lost(&detail);
+        if self.restart_later(&detail) {
+            return false;
+        }
+        self.give_up(&detail);
         true
     }
 
     /// Gives up a process whose only copy is lost. Its deputy ends with a status of its own.
-    pub(super) fn lost(&mut self, detail: &str) {
+    pub(super) fn give_up(&mut self, detail: &str) {
         let Place::Away(away) = std::mem::replace(&mut self.place, Place::Gone) else { return };
         tracing::error!(pid = self.args.pid, %detail, "a process was lost");
         self.is_lost = true;
         // A host that is still there throws its guests away.
         away.host.link.close();
-        notice::lost(self.args.pid, self.args.stderr, detail);
+        notice::lost(self.args.pid, self.args.stderr, detail, self.checkpoints.advice());
         // Children end first: nobody can then wait for a child that only seems to live.
         for member in away.members.into_iter().rev() {
             end_deputy(member.deputy, libc::W_EXITCODE(api::LOST.into(), 0));

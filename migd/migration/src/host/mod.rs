@@ -7,6 +7,7 @@
 //! supervisor has its own. A thread that needs ptrace asks the main one.
 
 mod appearances;
+mod checkpoints;
 mod cpu_time;
 mod files;
 mod groups;
@@ -39,6 +40,7 @@ use checkpoint::image::MmImage;
 use checkpoint::live;
 use checkpoint::restore::NativeVdso;
 use checkpoint::restore::memory_holder::Keeper;
+use checkpoint::series::Series;
 use checkpoint::tracee::{Pause, Tracee, TraceeError};
 use cluster_key::ClusterKey;
 use homefs::InterruptReply;
@@ -201,6 +203,8 @@ struct Host {
     /// How long guests wait for a silent home.
     patience: Duration,
     pause: Pause,
+    /// Follows the guests' memory from one checkpoint to the next.
+    series: Option<Series>,
 }
 
 /// The main loop's next step after an event.
@@ -291,6 +295,7 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
         cpu_time: Default::default(),
         patience: SILENCE_LIMIT,
         pause: Pause::default(),
+        series: None,
     };
     let detail = host.run()?;
     host.control.send(&HostEvent::Gone { detail });
@@ -330,10 +335,7 @@ impl Host {
             if let Some(why) = self.attend_house()? {
                 return Ok(why);
             }
-            let deputies = std::mem::take(&mut self.new_deputies);
-            if !deputies.is_empty() {
-                self.have_deputies(&deputies);
-            }
+            self.take_in_deputies();
             self.attend_ends();
             self.attend_memory();
             if self.released && self.guests.is_empty() && !self.awaits_deputies() {
@@ -357,6 +359,13 @@ impl Host {
             let more: Vec<BorrowedFd<'_>> = house.into_iter().chain(ends).collect();
             let rest = if is_eager { Duration::from_millis(5) } else { self.next_look() };
             self.inbox.wait(Instant::now() + rest, &more)?;
+        }
+    }
+
+    fn take_in_deputies(&mut self) {
+        let deputies = std::mem::take(&mut self.new_deputies);
+        if !deputies.is_empty() {
+            self.have_deputies(&deputies);
         }
     }
 
@@ -392,6 +401,7 @@ impl Host {
                 self.patience = Duration::from_millis(ms);
                 self.apply_patience();
             }
+            Event::Message(ToHost::Closes { handles }) => self.confirm_closes(handles),
             // The link's sink has taken the answer.
             Event::Message(ToHost::Answer { .. }) => {}
             Event::Order(HostOrder::GiveBack) if self.kept.is_some() => {
@@ -417,6 +427,7 @@ impl Host {
             StepKind::Prepare => self.as_target(epoch, TargetEvent::Order(Order::Prepare)),
             StepKind::PreCopy { manner, kept } if !self.guests.is_empty() => {
                 (self.manner, self.known) = (manner, kept);
+                self.stop_series();
                 self.as_source(epoch, SourceEvent::Order(Order::PreCopy))
             }
             StepKind::Freeze { tops } if !self.guests.is_empty() => {
@@ -425,6 +436,10 @@ impl Host {
             }
             StepKind::PreCopy { .. } | StepKind::Freeze { .. } => {
                 self.fail(epoch, &anyhow::anyhow!("there is no guest here"));
+                Ok(Next::Go)
+            }
+            StepKind::Checkpoint(wish) if self.released => {
+                self.checkpoint(epoch, wish);
                 Ok(Next::Go)
             }
             // Before its guests run, this host is the target of the move that is aborted.

@@ -180,7 +180,7 @@ impl Host {
     }
 
     /// Serves the guests until the channel `work` is closed.
-    fn attend_until_closed(&mut self, work: &Receiver<()>) -> io::Result<()> {
+    pub(super) fn attend_until_closed(&mut self, work: &Receiver<()>) -> io::Result<()> {
         while work.recv_timeout(Duration::from_millis(2)) == Err(RecvTimeoutError::Timeout) {
             self.attend_while_copying()?;
         }
@@ -273,9 +273,9 @@ fn copy_of_vdso(image: &ProcessImage) -> Option<u64> {
 }
 
 /// A host as the source of a move.
-struct FromHost<'a> {
-    host: &'a mut Host,
-    epoch: u64,
+pub(super) struct FromHost<'a> {
+    pub host: &'a mut Host,
+    pub epoch: u64,
 }
 
 impl FromHost<'_> {

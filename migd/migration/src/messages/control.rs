@@ -15,7 +15,9 @@
 
 use super::session::RoundFigures;
 use api::move_options::Manner;
+use linux::in_person::Person;
 use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
 
 /// An order of the daemon to a home shepherd.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -47,6 +49,60 @@ pub enum HomeOrder {
         /// The time, ms.
         ms: u64,
     },
+    /// Take checkpoints from now on.
+    Plan {
+        /// The job's wishes.
+        plan: Plan,
+        /// Time until the first one, ms.
+        due_in_ms: u64,
+    },
+    /// Take one checkpoint.
+    Checkpoint {
+        /// The daemon's number for it; comes back in [`HomeEvent::Checkpointed`].
+        id: u64,
+        /// Where it is to go.
+        shelf: Shelf,
+    },
+}
+
+/// The regular checkpoints of a job.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Plan {
+    /// Time from the end of one to the beginning of the next, ms.
+    pub every_ms: u64,
+    /// The job starts again from the last one when its guests are lost.
+    pub restarts: bool,
+    /// Where they go.
+    pub shelf: Shelf,
+}
+
+/// The place of a series of checkpoints.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Shelf {
+    /// The folder of the series.
+    pub folder: PathBuf,
+    /// The job's name.
+    pub job: String,
+    /// How many checkpoints stay; absent: all.
+    pub keep: Option<u32>,
+    /// The user who has asked for them.
+    pub owner: Owner,
+}
+
+/// The user with whose rights checkpoints are written.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs)]
+pub struct Owner {
+    pub uid: u32,
+    pub gid: u32,
+    pub groups: Vec<u32>,
+}
+
+impl Owner {
+    /// Runs `work` as this user.
+    pub fn act<T: Send>(&self, work: impl FnOnce() -> T + Send) -> std::io::Result<T> {
+        Person { uid: self.uid, gid: self.gid }.act_in(&self.groups, work)
+    }
 }
 
 /// A node that has agreed to take the guest.
@@ -142,6 +198,20 @@ pub enum HomeEvent {
     CutOff {
         /// The guests are paused.
         is_cut_off: bool,
+    },
+    /// A checkpoint is on the disk, or has failed.
+    Checkpointed {
+        /// The daemon's number, if it has ordered this one.
+        id: Option<u64>,
+        /// The checkpoint, or the reason why there is none.
+        result: Result<api::CheckpointInfo, String>,
+    },
+    /// The guests were lost, and the job runs at home from its last checkpoint on.
+    Restarted {
+        /// Why they were lost.
+        detail: String,
+        /// The file that stands for the job's standard error from now on: device and inode.
+        stderr: Option<(u64, u64)>,
     },
     /// The process is home for good or has ended; the shepherd exits now.
     Gone {

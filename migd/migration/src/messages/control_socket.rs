@@ -55,10 +55,11 @@ impl ControlEvent for HomeEvent {
             // Without a daemon, the shepherd orders the way home itself.
             HomeEvent::Retreat { .. } => Keep::Drop,
             // These would crowd the other events out of the backlog.
-            HomeEvent::Used { .. } => Keep::Drop,
-            HomeEvent::MoveFailed { .. } | HomeEvent::UsedElsewhere { .. } | HomeEvent::Gone { .. } => {
-                Keep::Queue
-            }
+            HomeEvent::Used { .. } | HomeEvent::Checkpointed { .. } => Keep::Drop,
+            HomeEvent::MoveFailed { .. }
+            | HomeEvent::UsedElsewhere { .. }
+            | HomeEvent::Restarted { .. }
+            | HomeEvent::Gone { .. } => Keep::Queue,
         }
     }
 }

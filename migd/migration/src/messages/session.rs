@@ -21,7 +21,9 @@ use super::control::PulledFigures;
 use crate::sandbox::{HouseEvent, Kin, Setup};
 use crate::syscalls::{AddressRequest, LockRequest, WatchRequest};
 use api::move_options::Manner;
+use checkpoint::image::{Backing, FileKind, ProcessImage};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// Version of these messages. Two shepherds speak the newest that both know ([`crate::transport::link::Link::version`]).
 /// So a new version adds messages at the ends of the lists, and changes none.
@@ -98,6 +100,11 @@ pub enum ToHost {
     Patience {
         /// The time, ms.
         ms: u64,
+    },
+    /// Asks whether the job has outlived the closes of these files. If so, the answer is [`ToHome::Closes`].
+    Closes {
+        /// Their handles.
+        handles: Vec<u64>,
     },
 }
 
@@ -185,6 +192,53 @@ pub enum ToHome {
         /// The time since the last such message, ms.
         cpu_ms: u64,
     },
+    /// The guests stand for a checkpoint. All their requests for files have come before this message, or come after it.
+    Stands(Stands),
+    /// The first guest has outlived the closes of these files.
+    Closes {
+        /// Their handles.
+        handles: Vec<u64>,
+    },
+}
+
+/// The files of guests that stand for a checkpoint.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Stands {
+    /// The number of the checkpoint, which is counted with those of moves.
+    pub epoch: u64,
+    /// PIDs of the guests.
+    pub pids: Vec<i32>,
+    /// Handles of their open files.
+    pub handles: BTreeSet<u64>,
+    /// Paths of their mapped files.
+    pub mapped: BTreeSet<Vec<u8>>,
+}
+
+impl Stands {
+    /// The files that these images name.
+    pub fn of(epoch: u64, images: &[ProcessImage]) -> Stands {
+        let handles = images.iter().flat_map(|image| &image.files.files).filter_map(|file| match file.kind {
+            FileKind::Foreign { handle } => Some(handle),
+            _ => None,
+        });
+        let mapped = images.iter().flat_map(|image| &image.mm.vmas).filter_map(|vma| match &vma.backing {
+            Backing::File(file) => Some(file.path.clone()),
+            _ => None,
+        });
+        let pids = images.iter().map(|image| image.pid).collect();
+        Stands { epoch, pids, handles: handles.collect(), mapped: mapped.collect() }
+    }
+}
+
+/// How a checkpoint is to be taken.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct CheckpointWish {
+    /// It must need no earlier one.
+    pub is_whole: bool,
+    /// Another one will follow, so the memory stays followed.
+    pub goes_on: bool,
+    /// The user who can read it.
+    pub reader: u32,
 }
 
 /// A step of the move that has this `epoch`.
@@ -249,6 +303,8 @@ pub enum StepKind {
         /// The reason in words.
         why: String,
     },
+    /// To a host: send a checkpoint of the guests ([`crate::transport::chunks`]). Any other step calls it off.
+    Checkpoint(CheckpointWish),
 }
 
 /// Figures of one round over all processes.

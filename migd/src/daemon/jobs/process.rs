@@ -79,6 +79,8 @@ pub struct Process {
     pub moving: Option<u64>,
     /// The process is paused, as its host and its home do not hear each other.
     pub is_cut_off: bool,
+    /// When a checkpoint of the process' subtree has ended last, or the process was first seen.
+    pub checkpointed: Instant,
     /// The process is still `mosrun`, with its connection to the daemon, and not yet the program of the job.
     pub starting: bool,
     /// The reason why the process cannot move, as last found.
@@ -149,6 +151,7 @@ impl Process {
             with: None,
             moving: None,
             is_cut_off: false,
+            checkpointed: Instant::now(),
             starting: false,
             cantmove: None,
             moved_at: None,

@@ -60,6 +60,11 @@ impl Experience {
         *known += (rate - *known) * 0.3;
     }
 
+    /// The rate of moves over the slowest link that is known, bytes a second.
+    pub fn slowest_rate(&self) -> Option<f64> {
+        self.links.values().copied().reduce(f64::min)
+    }
+
     /// Takes in the part of the promised CPU time that a process of ours gets on this node.
     pub fn looked(&mut self, node: &str, part: f64) {
         if !self.kept.contains_key(node) {

@@ -16,6 +16,8 @@ impl Families {
     /// Looks at all processes of this home's jobs.
     pub fn of(state: &State) -> Families {
         let (jobs, now) = (&state.jobs, Instant::now());
+        let above_checkpoints: Vec<i32> =
+            jobs.checkpointed().iter().map(|pid| jobs.processes[pid].parent).collect();
         let member = |process: &Process| {
             let job = jobs.jobs.get(&process.kept.job)?;
             let member = Member {
@@ -25,9 +27,9 @@ impl Families {
                 demand: process.whole_demand(),
                 used_ms: process.whole_cpu_ms(),
                 starts: starts(process),
-                must_stay: must_stay(process, job),
+                must_stay: must_stay(process, job) || above_checkpoints.contains(&process.kept.pid),
                 was_refused: state.policy.refusals.why(&super::kin(process), now).is_some(),
-                must_join: state.policy.refusals.is_group(process.kept.pid),
+                must_join: state.policy.refusals.is_group(process.kept.pid) || job.spec.checkpoints.is_some(),
             };
             Some((member.pid, member))
         };

@@ -1,6 +1,7 @@
 //! The lab of a benchmark run, and the requests to its nodes.
 
 use super::super::binaries::own_program;
+use super::super::control::{self, Order};
 use super::super::daemon;
 use super::super::place::Place;
 use super::super::state::LabState;
@@ -8,15 +9,18 @@ use super::report::Report;
 use super::victim::unix_ns;
 use anyhow::{Context, Result, bail};
 use api::client::Client;
-use api::{MigrateRequest, Request, Response};
+use api::{CheckpointInfo, MigrateRequest, Request, Response};
 use std::cell::Cell;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Limit of a move, ms: a longer one has failed.
 const MOVE_PATIENCE_MS: u64 = 300_000;
+
+/// How often a node that has started is looked for, ten times a second.
+const UP_LOOKS: u32 = 600;
 
 /// A lab that is up, with its balancers switched off.
 pub struct Cluster {
@@ -115,6 +119,38 @@ impl Cluster {
         command.args(["exec", "--name", self.place.name(), self.name(node), "--"]);
         command.stdin(Stdio::null());
         command
+    }
+
+    /// Has the lab's supervisor carry out an order.
+    pub fn order(&self, order: &Order) -> Result<()> {
+        control::order(&self.place, order)
+    }
+
+    /// Waits until node 1 counts a node as up.
+    pub fn await_up(&self, node: usize) -> Result<()> {
+        let mut client = Client::connect(Some(&daemon::socket(self.inits[0])))?;
+        for _ in 0..UP_LOOKS {
+            let Response::Snapshot(snapshot) = client.call(&Request::Snapshot)? else {
+                bail!("no list of nodes")
+            };
+            if snapshot.nodes.iter().any(|one| one.name == self.name(node) && one.state == "up") {
+                return Ok(());
+            }
+            std::thread::sleep(Duration::from_millis(100));
+        }
+        bail!("{} does not come up", self.name(node))
+    }
+
+    /// Takes a checkpoint of a job of node 1 that has checkpoints.
+    pub fn checkpoint(&self, job: &str) -> Result<CheckpointInfo> {
+        let request =
+            Request::Checkpoint { what: format!("job:{job}"), folder: "/srv".into(), is_named: false };
+        match Client::connect(Some(&daemon::socket(self.inits[0])))?.call(&request)? {
+            Response::Checkpointed { mut checkpoints } => {
+                checkpoints.pop().context("no checkpoint was taken")
+            }
+            _ => bail!("no report of the checkpoint"),
+        }
     }
 
     /// Moves a job of node 1, and waits for the end of the move.

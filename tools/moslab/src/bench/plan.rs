@@ -41,6 +41,8 @@ pub enum Topic {
     Files,
     /// A build and a dozen jobs on three nodes, against one node
     Spread,
+    /// The cost of checkpoints, and the time until a job goes on after a fault
+    Faults,
 }
 
 impl Topic {
@@ -51,7 +53,7 @@ impl Topic {
 
     /// Number of nodes that the topic needs.
     pub fn nodes(self) -> u32 {
-        if matches!(self, Topic::Balancer | Topic::Shares | Topic::Spread) { 3 } else { 2 }
+        if matches!(self, Topic::Balancer | Topic::Shares | Topic::Spread | Topic::Faults) { 3 } else { 2 }
     }
 
     /// Whether each node of the topic's lab has a share of the CPUs for itself.

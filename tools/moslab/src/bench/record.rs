@@ -78,6 +78,13 @@ impl Record {
         self.gaps.iter().map(part).sum::<f64>() / 1e6
     }
 
+    /// Units of work done between two moments.
+    pub fn work(&self, from_ns: u64, until_ns: u64) -> f64 {
+        let by =
+            |ns: u64| self.samples.iter().rfind(|sample| sample.at_ns <= ns).map_or(0, |sample| sample.work);
+        by(until_ns).saturating_sub(by(from_ns)) as f64
+    }
+
     /// Work done for each second of CPU time between two moments. Absent if the thread's CPU time was reset, as on
     /// another node.
     pub fn work_per_cpu_s(&self, from_ns: u64, until_ns: u64) -> Option<f64> {

@@ -19,6 +19,8 @@ const POLL: Duration = Duration::from_millis(10);
 const QUIET_TICK_US: u64 = 10_000;
 /// Interval at which a victim reads its clock, µs.
 const TICK_US: u64 = 200;
+/// Closes the descriptors that the benchmark's caller has left open: a pipe to a stranger cannot be in a checkpoint.
+const CLOSE_OTHERS: &str = r#"for fd in $(ls /proc/$$/fd); do [ $fd -gt 2 ] && eval "exec $fd>&-"; done"#;
 const PYTHON: &str = concat!(include_str!("victim.py"), include_str!("heap.py"));
 const SQLITE: &str = concat!(include_str!("victim.py"), include_str!("database.py"));
 
@@ -140,17 +142,28 @@ pub struct Subject<'a> {
 impl<'a> Subject<'a> {
     /// Starts a victim as a job that can move.
     pub fn start(cluster: &'a Cluster, spec: &Spec) -> Result<Subject<'a>> {
-        Subject::begin(cluster, spec, true)?.when_ready(spec)
+        Subject::begin(cluster, spec, Some(""))?.when_ready(spec)
     }
 
     /// Starts a victim as a job, and a twin that no daemon knows. Returns when both are ready.
     pub fn start_with_twin(cluster: &'a Cluster, spec: &Spec, twin: &Spec) -> Result<[Subject<'a>; 2]> {
-        let subject = Subject::begin(cluster, spec, true)?;
-        let twin_of = Subject::begin(cluster, twin, false)?;
+        Subject::start_with_options(cluster, spec, "", twin)
+    }
+
+    /// Like [`Subject::start_with_twin`], with these options of `mosrun`.
+    pub fn start_with_options(
+        cluster: &'a Cluster,
+        spec: &Spec,
+        options: &str,
+        twin: &Spec,
+    ) -> Result<[Subject<'a>; 2]> {
+        let subject = Subject::begin(cluster, spec, Some(options))?;
+        let twin_of = Subject::begin(cluster, twin, None)?;
         Ok([subject.when_ready(spec)?, twin_of.when_ready(twin)?])
     }
 
-    fn begin(cluster: &'a Cluster, spec: &Spec, as_job: bool) -> Result<Subject<'a>> {
+    /// `options`: those of `mosrun`. Without them, the victim is no job.
+    fn begin(cluster: &'a Cluster, spec: &Spec, options: Option<&str>) -> Result<Subject<'a>> {
         let seed = cluster.fresh_number();
         let job = format!("victim-{seed}");
         let output = cluster.file(&format!("{job}.out"));
@@ -158,9 +171,9 @@ impl<'a> Subject<'a> {
             fs::write(cluster.file(name), text)?;
         }
         fs::write(&output, b"")?;
-        let start = if as_job { format!("mosrun -J {job} ") } else { String::new() };
+        let start = options.map_or_else(String::new, |options| format!("mosrun -J {job} {options} "));
         let command = format!("exec {start}{} >> /srv/{job}.out", spec.command(seed));
-        let child = cluster.exec(1).args(["sh", "-c", &command]).spawn()?;
+        let child = cluster.exec(1).args(["bash", "-c", &format!("{CLOSE_OTHERS}; {command}")]).spawn()?;
         Ok(Subject { cluster, child, output, job, pid: 0, ended: false })
     }
 

@@ -54,7 +54,7 @@ fn right(text: String) -> Cell<'static> {
 
 fn style(migration: &MigrationInfo, palette: Palette) -> Style {
     match migration.phase.as_str() {
-        "failed" | "lost" => palette.bad(),
+        "failed" | "lost" | "restarted" => palette.bad(),
         "done" => Style::new(),
         _ => palette.busy(),
     }

@@ -16,6 +16,8 @@ use std::time::{Duration, Instant};
 const IMAGE_WINDOW: usize = 16 << 20;
 /// Size of an image frame's body.
 const IMAGE_FRAME: usize = 256 << 10;
+/// How long a writer that has other work waits at a time.
+const ATTEND_EVERY: Duration = Duration::from_millis(2);
 /// Length of the move's number at the beginning of each frame, bytes.
 const EPOCH: usize = 8;
 
@@ -66,6 +68,18 @@ impl Credits {
         match state.ended {
             true => Err(io::Error::new(io::ErrorKind::BrokenPipe, "the transfer was given up")),
             false => Ok(state.placed >= (epoch, round)),
+        }
+    }
+
+    /// Waits up to `limit` until at most so many bytes are under way. Returns whether they are.
+    fn await_room(&self, most: usize, limit: Duration) -> io::Result<bool> {
+        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let waited =
+            self.changed.wait_timeout_while(state, limit, |state| !state.ended && state.under_way > most);
+        let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        match state.ended {
+            true => Err(io::Error::new(io::ErrorKind::BrokenPipe, "the transfer was given up")),
+            false => Ok(state.under_way <= most),
         }
     }
 
@@ -134,9 +148,18 @@ impl ImageWriter {
         Pulse { link: self.link.clone(), epoch: self.epoch, last: Cell::new(Instant::now()) }
     }
 
+    /// Whether writing so many bytes sends a frame.
+    pub fn is_filled_by(&self, bytes: usize) -> bool {
+        self.buffer.len() + bytes >= IMAGE_FRAME
+    }
+
+    /// Waits a moment until at most so many bytes are under way. Returns whether they are.
+    pub fn await_room(&self, most: usize) -> io::Result<bool> {
+        self.credits.await_room(most, ATTEND_EVERY)
+    }
+
     /// Waits until the peer has placed a round; `attend` is called meanwhile.
     pub fn await_placed(&self, round: u32, attend: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
-        const ATTEND_EVERY: Duration = Duration::from_millis(2);
         while !self.credits.await_placed(self.epoch, round, ATTEND_EVERY)? {
             attend()?;
         }

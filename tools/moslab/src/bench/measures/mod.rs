@@ -3,6 +3,7 @@
 mod balancer;
 mod cpu;
 mod families;
+mod faults;
 mod files;
 mod freeze;
 mod heaps;
@@ -53,6 +54,7 @@ impl Session<'_> {
             Topic::Families => families::measure(self),
             Topic::Files => files::measure(self),
             Topic::Spread => spread::measure(self),
+            Topic::Faults => faults::measure(self),
         }
     }
 

@@ -1,0 +1,82 @@
+//! The files of a guest as they are at its home. Its image names them by handles, which end with the job. With these names
+//! the image can be restored on its own.
+
+use super::part::Head;
+use crate::image::marks::FileMark;
+use crate::image::stream::StreamError;
+use crate::image::{Backing, FileKind, ProcessImage};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io::Write;
+
+/// See the module.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HomeFiles {
+    /// Open files, by their handles.
+    pub open: BTreeMap<u64, OpenAtHome>,
+    /// Mapped files, by their paths in the image.
+    pub mapped: BTreeMap<Vec<u8>, MappedAtHome>,
+    /// Working directories, by PID.
+    pub directories: BTreeMap<i32, Vec<u8>>,
+    /// The state of the files that have a name.
+    pub marks: Vec<FileMark>,
+}
+
+/// An open file. The fields are those of [`crate::image::OpenFile`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs)]
+pub struct OpenAtHome {
+    pub link: Vec<u8>,
+    pub stat: (u64, u64, u32, u64),
+    pub kind: FileKind,
+    /// The position, if only home knows it.
+    pub pos: Option<u64>,
+}
+
+/// A mapped file. The fields are those of [`crate::image::MappedFile`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs)]
+pub struct MappedAtHome {
+    pub path: Vec<u8>,
+    pub deleted: bool,
+    pub dev: u64,
+    pub ino: u64,
+}
+
+impl HomeFiles {
+    /// Adds the files to a part that is finished.
+    pub fn append_to(self, part: &mut dyn Write) -> Result<(), StreamError> {
+        Head::HomeFiles(self).write(part)
+    }
+
+    /// Makes the images of guests like those of processes at home.
+    pub(super) fn name_in(&self, images: &mut [ProcessImage]) {
+        for image in images.iter_mut() {
+            for file in &mut image.files.files {
+                match file.kind {
+                    FileKind::Foreign { handle } => {
+                        let Some(known) = self.open.get(&handle).cloned() else { continue };
+                        (file.link, file.stat, file.kind) = (known.link, known.stat, known.kind);
+                        file.pos = known.pos.unwrap_or(file.pos);
+                    }
+                    FileKind::MovingSocket => file.kind = FileKind::Socket { what: "a socket".into() },
+                    _ => {}
+                }
+            }
+            for vma in &mut image.mm.vmas {
+                if let Backing::File(file) = &mut vma.backing
+                    && let Some(known) = self.mapped.get(&file.path).cloned()
+                {
+                    (file.path, file.deleted) = (known.path, known.deleted);
+                    (file.dev, file.ino) = (known.dev, known.ino);
+                }
+            }
+            if let Some(directory) = self.directories.get(&image.pid) {
+                image.fs.cwd.clone_from(directory);
+            }
+        }
+        if let Some(first) = images.first_mut() {
+            first.supplement.marks.clone_from(&self.marks);
+        }
+    }
+}

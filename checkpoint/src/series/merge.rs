@@ -1,0 +1,295 @@
+//! Reads the parts of a checkpoint as one image ([`crate::image::stream`]), in which each page comes once.
+//!
+//! A first pass checks the parts, and finds the last word about each page. The second one hands these pages on as they are
+//! asked for. It has no thread, as a restore forks.
+
+use super::HomeFiles;
+use super::part::{Head, read_magic};
+use super::store::PartEntry;
+use crate::image::ProcessImage;
+use crate::image::objects::ObjectImage;
+use crate::image::stream::{Compress, Item, Options, StreamError, StreamReader, StreamWriter};
+use crate::ranges::Ranges;
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io::{self, BufReader, Read};
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+/// The open parts of a checkpoint, oldest first.
+#[derive(Debug, Clone, Default)]
+pub struct Chain(pub Vec<(PartEntry, Arc<File>)>);
+
+/// A place in a part.
+#[derive(Clone)]
+struct Place {
+    file: Arc<File>,
+    at: u64,
+}
+
+impl Read for Place {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let read = self.file.read_at(out, self.at)?;
+        self.at += read as u64;
+        Ok(read)
+    }
+}
+
+impl Place {
+    fn buffered(self) -> BufReader<Place> {
+        BufReader::with_capacity(1 << 16, self)
+    }
+}
+
+/// Reads a part from its beginning, and hashes it.
+struct Hashing {
+    input: BufReader<Place>,
+    hasher: blake3::Hasher,
+}
+
+impl Read for Hashing {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let read = self.input.read(out)?;
+        self.hasher.update(&out[..read]);
+        Ok(read)
+    }
+}
+
+impl Hashing {
+    fn place(&self) -> Place {
+        Place { file: Arc::clone(&self.input.get_ref().file), at: self.hasher.count() }
+    }
+}
+
+/// A range of which a frame of a round tells.
+#[derive(Clone, Copy)]
+struct Told {
+    frame: usize,
+    start: u64,
+    end: u64,
+    is_void: bool,
+}
+
+struct Round {
+    pid: i32,
+    place: Place,
+    /// What its frames tell. After [`last_words`], only what no later frame does.
+    told: VecDeque<Told>,
+}
+
+/// The image of the last part.
+struct Last {
+    place: Place,
+    images: Vec<ProcessImage>,
+    objects: VecDeque<ObjectImage>,
+    carried: Vec<Vec<(u64, u64)>>,
+    home_files: Option<HomeFiles>,
+}
+
+/// The image of a checkpoint. Its states and objects are those that were checked: a user who changes the files meanwhile
+/// changes nothing but contents of memory.
+pub struct Merged {
+    out: Option<StreamWriter<Vec<u8>>>,
+    ready: io::Cursor<Vec<u8>>,
+    image: StreamReader<BufReader<Place>>,
+    objects: VecDeque<ObjectImage>,
+    /// The rounds of each process.
+    rounds: Vec<VecDeque<Round>>,
+    /// The process whose memory is being handed on.
+    process: Option<usize>,
+    /// The round that is being read, and the number of its next frame.
+    round: Option<(Round, StreamReader<BufReader<Place>>, usize)>,
+    /// What the image has behind the memory of the process: another process, or its end.
+    then: Option<Option<usize>>,
+}
+
+impl Chain {
+    /// The image as it was taken. A guest's files are handles in it.
+    pub fn as_taken(&self) -> io::Result<Merged> {
+        let (rounds, last) = self.read()?;
+        Merged::new(rounds, last).map_err(io::Error::other)
+    }
+
+    /// The image for a restore on its own.
+    pub fn standing_alone(&self) -> io::Result<Merged> {
+        let (rounds, mut last) = self.read()?;
+        last.home_files.iter().for_each(|files| files.name_in(&mut last.images));
+        Merged::new(rounds, last).map_err(io::Error::other)
+    }
+
+    fn read(&self) -> io::Result<(Vec<Round>, Last)> {
+        let (mut rounds, mut last) = (Vec::new(), None);
+        for (at, (entry, file)) in self.0.iter().enumerate() {
+            let input = Place { file: Arc::clone(file), at: 0 }.buffered();
+            let mut input = Hashing { input, hasher: blake3::Hasher::new() };
+            let read = read_part(&mut input, &mut rounds, at + 1 == self.0.len());
+            io::copy(&mut input, &mut io::sink())?;
+            if input.hasher.finalize().to_hex().as_str() != entry.blake3 {
+                let length = input.hasher.count();
+                let how = match length == entry.bytes {
+                    true => "its checksum is wrong".into(),
+                    false => format!("it has {length} bytes instead of {}", entry.bytes),
+                };
+                return Err(io::Error::other(format!("{} is damaged: {how}", entry.name())));
+            }
+            last = read.map_err(|error| io::Error::other(format!("{}: {error}", entry.name())))?;
+        }
+        Ok((rounds, last.ok_or_else(|| io::Error::other("it has no image"))?))
+    }
+}
+
+fn read_part(
+    input: &mut Hashing,
+    rounds: &mut Vec<Round>,
+    is_last: bool,
+) -> Result<Option<Last>, StreamError> {
+    read_magic(input)?;
+    loop {
+        match Head::read(input)? {
+            Some(Head::Round(pid)) => rounds.push(read_round(input, pid)?),
+            Some(Head::Image(carried)) if is_last => return read_image(input, carried).map(Some),
+            _ => return Ok(None),
+        }
+    }
+}
+
+fn read_round(input: &mut Hashing, pid: i32) -> Result<Round, StreamError> {
+    let mut round = Round { pid, place: input.place(), told: VecDeque::new() };
+    let mut frames = StreamReader::of_pages(input)?;
+    loop {
+        let (start, len, is_void) = match frames.next()? {
+            Item::Data { addr, bytes } => (addr, bytes.len() as u64, false),
+            Item::Zero { addr, len } => (addr, len, false),
+            Item::Same { addr, len } => (addr, len, true),
+            _ => return Ok(round),
+        };
+        round.told.push_back(Told { frame: round.told.len(), start, end: start + len, is_void });
+    }
+}
+
+fn read_image(input: &mut Hashing, carried: Vec<Vec<(u64, u64)>>) -> Result<Last, StreamError> {
+    let place = input.place();
+    let mut frames = StreamReader::new(&mut *input)?;
+    let (images, mut objects) = (frames.states()?, VecDeque::new());
+    loop {
+        match frames.next()? {
+            Item::Object(object) => objects.push_back(*object),
+            Item::End => break,
+            _ => {}
+        }
+    }
+    let home_files = match Head::read(input)? {
+        Some(Head::HomeFiles(files)) => Some(files),
+        _ => None,
+    };
+    Ok(Last { place, images, objects, carried, home_files })
+}
+
+/// Leaves of the rounds of one process what they are the last to tell of the ranges in `carried`.
+fn last_words(mut rounds: Vec<Round>, carried: &[(u64, u64)]) -> VecDeque<Round> {
+    let mut open: Ranges = carried.iter().copied().collect();
+    for round in rounds.iter_mut().rev() {
+        for told in std::mem::take(&mut round.told).into_iter().rev() {
+            let parts = open.remove(told.start, told.end);
+            for (start, end) in parts.into_iter().rev().filter(|_| !told.is_void) {
+                round.told.push_front(Told { start, end, ..told });
+            }
+        }
+    }
+    rounds.into_iter().filter(|round| !round.told.is_empty()).collect()
+}
+
+impl Merged {
+    fn new(mut rounds: Vec<Round>, last: Last) -> Result<Merged, StreamError> {
+        let mut out = StreamWriter::new(Vec::new(), Options { compress: Compress::Off })?;
+        last.images.iter().try_for_each(|image| out.state(image))?;
+        let of_process = |(image, carried): (&ProcessImage, &Vec<(u64, u64)>)| {
+            last_words(rounds.extract_if(.., |round| round.pid == image.pid).collect(), carried)
+        };
+        let rounds = last.images.iter().zip(&last.carried).map(of_process).collect();
+        let mut image = StreamReader::new(last.place.buffered())?;
+        image.states()?;
+        Ok(Merged {
+            out: Some(out),
+            ready: io::Cursor::default(),
+            image,
+            process: last.objects.is_empty().then_some(0),
+            objects: last.objects,
+            rounds,
+            round: None,
+            then: None,
+        })
+    }
+
+    /// Reads one frame, and hands on what is wanted of it.
+    fn step(&mut self, out: &mut StreamWriter<Vec<u8>>) -> Result<Step, StreamError> {
+        if let Some((round, frames, frame)) = &mut self.round {
+            let item = frames.next()?;
+            while let Some(Told { start, end, .. }) =
+                round.told.front().copied().filter(|told| told.frame == *frame)
+            {
+                round.told.pop_front();
+                match item {
+                    Item::Data { addr, bytes } if addr <= start && end <= addr + bytes.len() as u64 => {
+                        out.data(start, &bytes[(start - addr) as usize..(end - addr) as usize])?
+                    }
+                    Item::Zero { .. } => out.zero(start, end - start)?,
+                    _ => return Err(changed()),
+                }
+            }
+            *frame += 1;
+            self.round.take_if(|(round, ..)| round.told.is_empty());
+        } else if let Some(then) = self.then {
+            match (self.process.and_then(|index| self.rounds.get_mut(index)?.pop_front()), then) {
+                (Some(round), _) => {
+                    let frames = StreamReader::of_pages(round.place.clone().buffered())?;
+                    self.round = Some((round, frames, 0));
+                }
+                (None, Some(index)) => {
+                    (self.process, self.then) = (then, None);
+                    out.process(index)?;
+                }
+                (None, None) => return Ok(Step::End),
+            }
+        } else {
+            match self.image.next()? {
+                Item::Object(_) => out.object(&self.objects.pop_front().ok_or_else(changed)?)?,
+                Item::Data { addr, bytes } => out.data(addr, bytes)?,
+                Item::Zero { addr, len } => out.zero(addr, len)?,
+                Item::Same { addr, len } => out.same(addr, len)?,
+                Item::Process(index) => self.then = Some(Some(index)),
+                Item::End => self.then = Some(None),
+                Item::State(_) => return Err(changed()),
+            }
+        }
+        Ok(Step::More)
+    }
+}
+
+enum Step {
+    More,
+    End,
+}
+
+fn changed() -> StreamError {
+    io::Error::other("a part has changed while it was read").into()
+}
+
+impl Read for Merged {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        while self.ready.position() == self.ready.get_ref().len() as u64 {
+            let Some(mut out) = self.out.take() else { return Ok(0) };
+            let mut bytes = std::mem::take(&mut self.ready).into_inner();
+            bytes.clear();
+            match self.step(&mut out).map_err(io::Error::other)? {
+                Step::More => {
+                    std::mem::swap(&mut bytes, out.output());
+                    self.out = Some(out);
+                }
+                Step::End => bytes = out.finish().map_err(io::Error::other)?.0,
+            }
+            self.ready = io::Cursor::new(bytes);
+        }
+        self.ready.read(into)
+    }
+}

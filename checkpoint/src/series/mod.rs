@@ -1,0 +1,22 @@
+//! Checkpoints of processes that run on. Each holds only the pages that have changed since the one before.
+//!
+//! | file | what |
+//! |---|---|
+//! | `taking` | follows the processes' memory, and writes a part for each checkpoint |
+//! | `part` | the format of a part |
+//! | `home_files` | what the files of a guest are at its home |
+//! | `store` | parts and manifests in a folder |
+//! | `merge` | reads the parts of a checkpoint as one ordinary image |
+
+mod home_files;
+mod merge;
+mod part;
+pub mod store;
+mod taking;
+#[cfg(test)]
+mod tests;
+
+pub use home_files::{HomeFiles, MappedAtHome, OpenAtHome};
+pub use merge::{Chain, Merged};
+pub use part::Part;
+pub use taking::{Series, SeriesError, Taken};

@@ -1,0 +1,269 @@
+//! The checkpoints of one subtree in a folder.
+//!
+//! ```text
+//! 000001.part   all memory
+//! 000002.part   what has changed since
+//! 000002.json   the manifest of checkpoint 2: its figures, and its parts with their lengths and checksums
+//! ```
+//!
+//! A file gets its name when it is on the disk, and a manifest after its parts. So each manifest stands for a whole
+//! checkpoint, whenever a machine stops. Everything is done with the caller's rights.
+
+use super::Chain;
+use serde::{Deserialize, Serialize};
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+const FORMAT: u32 = 1;
+/// The name of a file that is being written.
+const DRAFT: &str = ".draft";
+/// Longest manifest that is read, bytes.
+const LONGEST: u64 = 1 << 20;
+/// A chain begins anew when it has so many parts, or when the later ones have so many times the bytes of the first.
+const MOST_PARTS: usize = 64;
+const MOST_GROWTH: u64 = 2;
+
+/// The description of a checkpoint.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Manifest {
+    /// Version of the manifest.
+    pub format: u32,
+    /// The checkpoint's number in its folder, from 1.
+    pub number: u64,
+    /// When the processes were frozen: Unix time, ms.
+    pub unix_ms: u64,
+    /// The job's name.
+    pub job: String,
+    /// PID of the first process.
+    pub pid: i32,
+    /// Number of processes.
+    pub processes: u32,
+    /// The node where they ran.
+    pub node: String,
+    /// How long they stood, µs.
+    pub freeze_us: u64,
+    /// The parts, oldest first.
+    pub parts: Vec<PartEntry>,
+}
+
+/// A part, as a manifest names it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PartEntry {
+    /// Number of the checkpoint that has made it.
+    pub number: u64,
+    /// Its length.
+    pub bytes: u64,
+    /// Its checksum, in hexadecimal.
+    pub blake3: String,
+}
+
+impl PartEntry {
+    /// The name of its file.
+    pub fn name(&self) -> String {
+        format!("{:06}.part", self.number)
+    }
+}
+
+/// A checkpoint on the disk.
+#[derive(Debug, Clone)]
+pub struct Checkpoint {
+    /// The folder of its series.
+    pub folder: PathBuf,
+    /// Its description.
+    pub manifest: Manifest,
+}
+
+impl Checkpoint {
+    /// Reads a manifest.
+    pub fn at(path: &Path) -> io::Result<Checkpoint> {
+        let mut text = Vec::new();
+        open_plain(path)?.take(LONGEST).read_to_end(&mut text)?;
+        let manifest: Manifest = serde_json::from_slice(&text)
+            .map_err(|error| io::Error::other(format!("its manifest is damaged: {error}")))?;
+        if manifest.format != FORMAT {
+            let why = format!("it has format {}; this program reads format {FORMAT}", manifest.format);
+            return Err(io::Error::other(why));
+        }
+        Ok(Checkpoint { folder: folder_of(path).into(), manifest })
+    }
+
+    /// The path of its manifest, by which users name it.
+    pub fn path(&self) -> PathBuf {
+        self.folder.join(format!("{:06}.json", self.manifest.number))
+    }
+
+    /// Opens its parts.
+    pub fn open(&self) -> io::Result<Chain> {
+        let open = |entry: &PartEntry| match open_plain(&self.folder.join(entry.name())) {
+            Ok(file) => Ok((entry.clone(), Arc::new(file))),
+            Err(error) => Err(io::Error::new(error.kind(), format!("{}: {error}", entry.name()))),
+        };
+        self.manifest.parts.iter().map(open).collect::<io::Result<_>>().map(Chain)
+    }
+}
+
+/// Opens a file without waiting, whatever somebody has put in its place.
+fn open_plain(path: &Path) -> io::Result<File> {
+    File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(path)
+}
+
+fn folder_of(path: &Path) -> &Path {
+    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+impl Chain {
+    /// Whether a further part should be added to these in their folder. Otherwise the next one must be whole.
+    pub fn may_grow(&self, folder: &Path) -> bool {
+        let Some(((first, _), later)) = self.0.split_first() else { return false };
+        let is_there = |entry: &PartEntry| {
+            fs::metadata(folder.join(entry.name())).is_ok_and(|found| found.len() == entry.bytes)
+        };
+        self.0.len() < MOST_PARTS
+            && later.iter().map(|(entry, _)| entry.bytes).sum::<u64>() < MOST_GROWTH * first.bytes
+            && self.0.iter().all(|(entry, _)| is_there(entry))
+    }
+}
+
+fn number_of(path: &Path, extension: &str) -> Option<u64> {
+    let stem = path.file_stem()?.to_str().filter(|stem| stem.len() >= 6)?;
+    stem.parse().ok().filter(|_| path.extension().is_some_and(|found| found == extension))
+}
+
+/// The files of one kind in a folder with their numbers, oldest first.
+fn numbered(folder: &Path, extension: &str) -> io::Result<Vec<(u64, PathBuf)>> {
+    let paths = fs::read_dir(folder)?.flatten().map(|entry| entry.path());
+    let mut found: Vec<_> = paths.filter_map(|path| Some((number_of(&path, extension)?, path))).collect();
+    found.sort();
+    Ok(found)
+}
+
+/// The manifests at a path, by series and oldest first: one manifest, those of a series, or those of all series in a folder.
+pub fn manifests(path: &Path) -> io::Result<Vec<Vec<PathBuf>>> {
+    if !fs::metadata(path)?.is_dir() {
+        return Ok(number_of(path, "json").map(|_| vec![path.to_path_buf()]).into_iter().collect());
+    }
+    let of = |folder: &Path| {
+        let found = numbered(folder, "json").unwrap_or_default();
+        (!found.is_empty()).then(|| found.into_iter().map(|(_, path)| path).collect::<Vec<_>>())
+    };
+    let mut below: Vec<PathBuf> = fs::read_dir(path)?.flatten().map(|entry| entry.path()).collect();
+    below.sort();
+    Ok(of(path).into_iter().chain(below.iter().filter_map(|folder| of(folder))).collect())
+}
+
+/// Removes a checkpoint, and those of its parts that no other one needs. The last one takes its folder along.
+pub fn remove(manifest: &Path) -> io::Result<()> {
+    let (folder, parts) = (folder_of(manifest), Checkpoint::at(manifest).map(|one| one.manifest.parts));
+    fs::remove_file(manifest)?;
+    let others: io::Result<Vec<Checkpoint>> =
+        numbered(folder, "json")?.iter().map(|(_, path)| Checkpoint::at(path)).collect();
+    // A manifest that cannot be read may need any part.
+    let Ok(others) = others else { return Ok(()) };
+    let is_needed =
+        |number: u64| others.iter().flat_map(|other| &other.manifest.parts).any(|part| part.number == number);
+    // A newer part may be waiting for its manifest.
+    let newest = parts.ok().and_then(|parts| Some(parts.last()?.number)).or(number_of(manifest, "json"));
+    for (number, path) in numbered(folder, "part")? {
+        if Some(number) <= newest && !is_needed(number) {
+            fs::remove_file(path)?;
+        }
+    }
+    if others.is_empty() {
+        // Other files stay, and their folder with them.
+        let _ = fs::remove_file(folder.join(DRAFT));
+        let _ = fs::remove_dir(folder);
+    }
+    Ok(())
+}
+
+/// Removes all but the newest `keep` checkpoints of a series.
+pub fn prune(folder: &Path, keep: usize) -> io::Result<()> {
+    let all = numbered(folder, "json")?;
+    all[..all.len().saturating_sub(keep.max(1))].iter().try_for_each(|(_, path)| remove(path))
+}
+
+/// A part that is being written. Nothing is left of it unless it is committed.
+pub struct Draft {
+    folder: PathBuf,
+    file: File,
+    hasher: blake3::Hasher,
+}
+
+impl Draft {
+    /// Begins a part, and makes the folder if need be. Only one draft may be in a folder at a time.
+    pub fn begin(folder: &Path) -> io::Result<Draft> {
+        // A checkpoint holds everything that its processes know, passwords too.
+        DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+        Ok(Draft { folder: folder.into(), file: create_draft(folder)?, hasher: blake3::Hasher::new() })
+    }
+
+    /// Makes a file without a name beside the draft.
+    pub fn nameless_file(&self) -> io::Result<File> {
+        // NFS has no `O_TMPFILE`.
+        let path = self.folder.join(".journal");
+        let file = create(&path)?;
+        fs::remove_file(path).map(|()| file)
+    }
+
+    /// Makes a checkpoint of this part and the `earlier` ones. Gives it with all its parts.
+    pub fn commit(self, manifest: Manifest, earlier: &Chain) -> io::Result<(Checkpoint, Chain)> {
+        let (folder, draft) = (&self.folder, self.folder.join(DRAFT));
+        let numbers = [numbered(folder, "part")?, numbered(folder, "json")?].concat();
+        let number = numbers.iter().map(|(number, _)| *number).max().unwrap_or(0).saturating_add(1);
+        let blake3 = self.hasher.finalize().to_hex().to_string();
+        let entry = PartEntry { number, bytes: self.hasher.count(), blake3 };
+        self.file.sync_all()?;
+        let part = folder.join(entry.name());
+        fs::rename(&draft, &part)?;
+        let mut chain = earlier.clone();
+        chain.0.push((entry, Arc::new(self.file.try_clone()?)));
+        let parts = chain.0.iter().map(|(entry, _)| entry.clone()).collect();
+        let manifest = Manifest { format: FORMAT, number, parts, ..manifest };
+        let checkpoint = Checkpoint { folder: folder.clone(), manifest };
+        let write_manifest = || {
+            let mut file = create_draft(folder)?;
+            file.write_all(&serde_json::to_vec_pretty(&checkpoint.manifest)?)?;
+            file.sync_all()?;
+            let names = File::open(folder)?;
+            names.sync_all()?;
+            fs::rename(&draft, checkpoint.path()).map(|()| names)
+        };
+        let names = write_manifest().inspect_err(|_| drop(fs::remove_file(part)))?;
+        names.sync_all()?;
+        Ok((checkpoint, chain))
+    }
+}
+
+fn create_draft(folder: &Path) -> io::Result<File> {
+    create(&folder.join(DRAFT))
+}
+
+/// Makes a file in the place of one that a killed writer has left.
+fn create(path: &Path) -> io::Result<File> {
+    let _ = fs::remove_file(path);
+    File::options().read(true).write(true).create_new(true).mode(0o600).open(path)
+}
+
+impl Write for Draft {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let written = self.file.write(bytes)?;
+        self.hasher.update(&bytes[..written]);
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Drop for Draft {
+    fn drop(&mut self) {
+        // A committed draft has another name, and its folder is not empty.
+        let _ = fs::remove_file(self.folder.join(DRAFT));
+        let _ = fs::remove_dir(&self.folder);
+    }
+}

@@ -1,0 +1,148 @@
+//! Checkpoints of processes that stand on this node.
+//!
+//! One of a job at home is an ordinary image. One of a job that is just leaving has the state with which its guests begin,
+//! so that the job can start again from the first moment on.
+
+use super::writer::Source;
+use super::{Begun, Marking};
+use crate::home::{Home, MoveError};
+use crate::messages::control::Shelf;
+use crate::messages::session::{CheckpointWish, Stands};
+use crate::transport::chunks::Chunks;
+use checkpoint::dump::marks;
+use checkpoint::dump::objects::{self, Object};
+use checkpoint::dump::tree::{self, FrozenTree};
+use checkpoint::image::ProcessImage;
+use checkpoint::inspect::{self, Rules};
+use checkpoint::series::{Chain, Part, Series, Taken};
+use homefs::HomeView;
+use std::io::{BufWriter, Write};
+use std::os::unix::net::UnixStream;
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+
+/// How long the writer may take to get ready, or to take anything.
+const STALL_LIMIT: Duration = Duration::from_secs(10);
+
+type Out = Chunks<BufWriter<UnixStream>>;
+
+/// The checkpoint of a job that leaves home.
+pub struct Departure {
+    out: Out,
+    marking: Arc<Marking>,
+    reader: u32,
+}
+
+impl Home {
+    /// Gives a checkpoint to the writer. `None`: the writer does not get ready, and tells why.
+    fn write_from_here(&mut self, begun: Begun, earlier: Chain) -> Result<Option<Out>, String> {
+        let (ours, theirs) = UnixStream::pair().map_err(|error| error.to_string())?;
+        ours.set_write_timeout(Some(STALL_LIMIT)).map_err(|error| error.to_string())?;
+        let (ready, is_ready) = mpsc::channel();
+        self.write(begun, self.args.name.clone(), earlier, Source::Here(theirs, ready))?;
+        Ok(is_ready.recv_timeout(STALL_LIMIT).ok().map(|()| Chunks(BufWriter::with_capacity(64 << 10, ours))))
+    }
+
+    pub(super) fn checkpoint_here(
+        &mut self,
+        id: Option<u64>,
+        shelf: Shelf,
+        earlier: Chain,
+        wish: CheckpointWish,
+    ) -> Result<(), String> {
+        self.forget_visited();
+        let series = self.checkpoints.series.take();
+        let mut series = series.unwrap_or_else(|| Series::for_user(wish.reader));
+        if wish.is_whole {
+            series.stop();
+            series = Series::for_user(wish.reader);
+        }
+        let begun =
+            Begun { epoch: 0, id, shelf: shelf.clone(), host: None, marking: None, is_called_off: false };
+        let Some(mut out) = self.write_from_here(begun, earlier)? else { return Ok(()) };
+        let outcome = take(self.args.pid, &shelf, &mut series, &mut out).map_err(|error| match error {
+            MoveError::Ended => "it has ended".into(),
+            other => other.why(),
+        });
+        if out.end(&outcome).is_ok() && outcome.is_ok() && wish.goes_on {
+            self.checkpoints.series = Some(series);
+        } else {
+            series.stop();
+        }
+        Ok(())
+    }
+
+    /// Begins the checkpoint of the move with this epoch, if the job is to outlive its host.
+    pub(in crate::home) fn depart(&mut self, epoch: u64) -> Option<Departure> {
+        let shelf = self.checkpoints.plan.as_ref().filter(|(plan, _)| plan.restarts)?.0.shelf.clone();
+        let (marking, reader) = (self.checkpoints.marking(epoch, &shelf), shelf.owner.uid);
+        // If it fails, the first checkpoint away follows at once.
+        let begun = Begun {
+            epoch,
+            id: None,
+            shelf,
+            host: None,
+            marking: Some(Arc::clone(&marking)),
+            is_called_off: true,
+        };
+        self.checkpoints.plan.iter_mut().for_each(|(_, due)| *due = Instant::now());
+        let out = self.write_from_here(begun, Chain::default()).ok()??;
+        Some(Departure { out, marking, reader })
+    }
+}
+
+fn take(pid: i32, shelf: &Shelf, series: &mut Series, out: &mut Out) -> Result<Taken, MoveError> {
+    let mut pids = inspect::tree::descendants(pid);
+    pids.retain(|&pid| inspect::tree::lives(pid));
+    series.follow(&pids);
+    let mut part = Part::new(out).map_err(MoveError::failed)?;
+    series.write_ahead(&mut part).map_err(MoveError::failed)?;
+    let begun = Instant::now();
+    let mut frozen = FrozenTree::freeze(pid)?;
+    let taken = read_frozen(&mut frozen, shelf, series, &mut part);
+    let taken = frozen.thaw().map_err(MoveError::from).and(taken)?;
+    let freeze_us = begun.elapsed().as_micros() as u64;
+    part.finish().map_err(MoveError::failed)?;
+    Ok(Taken { freeze_us, ..taken })
+}
+
+fn read_frozen(
+    frozen: &mut FrozenTree,
+    shelf: &Shelf,
+    series: &mut Series,
+    part: &mut Part<impl Write>,
+) -> Result<Taken, MoveError> {
+    let refuse = |blockers: Vec<inspect::Blocker>| match blockers.is_empty() {
+        true => Ok(()),
+        false => Err(MoveError::Failed(
+            blockers.iter().map(|one| one.what.as_str()).collect::<Vec<_>>().join("; "),
+        )),
+    };
+    let (mut images, pids) = (frozen.read().map_err(MoveError::failed)?, frozen.pids());
+    refuse(tree::blockers(&images))?;
+    let objects =
+        objects::collect_with(&pids, &mut images, Rules::Standalone, false).map_err(MoveError::failed)?;
+    refuse(objects::unreachable(&images, &objects))?;
+    shelf.owner.act(|| marks::add(&pids, &mut images)).map_err(MoveError::failed)?;
+    series.write_frozen(part, frozen, &images, &objects).map_err(MoveError::failed)
+}
+
+impl Departure {
+    /// Marks home's files, before the guests run.
+    pub fn mark(&self, view: &HomeView, images: &[ProcessImage]) {
+        self.marking.mark(view, &Stands::of(self.marking.epoch, images));
+    }
+
+    /// Writes the processes, which still stand here while their guests run.
+    pub fn write(mut self, tree: &FrozenTree, images: &[ProcessImage], objects: &[Object]) {
+        let mut write = || {
+            let mut part = Part::new(&mut self.out)?;
+            let taken = Series::for_user(self.reader).write_frozen(&mut part, tree, images, objects)?;
+            part.finish()?;
+            anyhow::Ok(taken)
+        };
+        let outcome = write().map_err(|error| error.to_string());
+        // The writer tells what has failed.
+        let _ = self.out.end(&outcome);
+    }
+}

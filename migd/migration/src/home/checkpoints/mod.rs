@@ -1,0 +1,276 @@
+//! Checkpoints of the subtree, at home or away (docs/internals/checkpoints.md).
+//!
+//! | file | what |
+//! |---|---|
+//! | this one | when a checkpoint is taken, and what follows from it |
+//! | `here` | checkpoints of processes that stand here: at home, or just as they leave |
+//! | `writer` | the thread that writes them with their owner's rights |
+//! | `pins` | the files that guests had open at a checkpoint |
+//! | `closes` | pipes stay open until it is sure that the job has closed them itself |
+//! | `restart`, `pipes` | the job goes on from a checkpoint in its deputies |
+
+mod closes;
+mod here;
+mod pins;
+mod pipes;
+mod restart;
+mod writer;
+
+pub(super) use here::Departure;
+pub(super) use pins::Marking;
+
+use super::peer::Host;
+use super::{Home, Place, notice};
+use crate::messages::control::{HomeEvent, Plan, Shelf};
+use crate::messages::session::{CheckpointWish, OLDEST, StepKind};
+use api::CheckpointInfo;
+use checkpoint::deputy::{SigInfo, signal_number};
+use checkpoint::series::store::Checkpoint;
+use checkpoint::series::{Chain, Series};
+use pins::Pins;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use writer::{Source, Task, Writer, Written};
+
+/// A checkpoint is taken early when the journal has grown by so many bytes.
+const MOST_KEPT: u64 = 256 << 20;
+/// Time after which a checkpoint that has failed once is tried again. Most obstacles pass.
+const AGAIN: Duration = Duration::from_secs(1);
+/// So many checkpoints in a row have failed when the user is told.
+const FAILURES_TOLD: u32 = 3;
+/// Most signals that are kept for a restart.
+const MOST_SIGNALS: usize = 1024;
+
+/// A checkpoint from which the job can go on in its deputies.
+struct Point {
+    epoch: u64,
+    chain: Chain,
+    pins: Pins,
+}
+
+/// A checkpoint that the writer has not finished.
+struct Begun {
+    epoch: u64,
+    /// The daemon's number, if somebody has asked for it.
+    id: Option<u64>,
+    shelf: Shelf,
+    /// The host that takes it, until it is called off.
+    host: Option<Host>,
+    marking: Option<Arc<Marking>>,
+    /// A move has come between, so that its failure says nothing.
+    is_called_off: bool,
+}
+
+/// The state of the subtree's checkpoints.
+#[derive(Default)]
+pub(super) struct Checkpoints {
+    /// The job's wishes, and when the next checkpoint is due.
+    plan: Option<(Plan, Instant)>,
+    asked: VecDeque<(u64, Shelf)>,
+    begun: VecDeque<Begun>,
+    writer: Option<Writer>,
+    /// Follows the processes while they are at home.
+    series: Option<Series>,
+    /// The parts to which the next one can be added.
+    growing: Option<(Shelf, Chain)>,
+    last: Option<Checkpoint>,
+    point: Option<Point>,
+    /// Signals that were passed on to guests, each with the epoch at that time.
+    signals: Vec<(u64, i32, SigInfo)>,
+    failures: u32,
+    pub closes: closes::Closes,
+    /// Why the guests are lost, until the main loop starts them again.
+    loss: Option<String>,
+}
+
+impl Checkpoints {
+    pub fn set_plan(&mut self, plan: Plan, due_in: Duration) {
+        let due = self.plan.as_ref().map_or(Instant::now() + due_in, |(_, due)| *due);
+        self.plan = Some((plan, due));
+    }
+
+    pub fn ask(&mut self, id: u64, shelf: Shelf) {
+        self.asked.push_back((id, shelf));
+    }
+
+    pub fn are_planned(&self) -> bool {
+        self.plan.is_some()
+    }
+
+    /// Whether the job is to start again when its guests are lost.
+    pub fn restart(&self) -> bool {
+        self.plan.as_ref().is_some_and(|(plan, _)| plan.restarts)
+    }
+
+    fn marking(&self, epoch: u64, shelf: &Shelf) -> Arc<Marking> {
+        Marking::new(epoch, shelf.owner.clone(), self.restart().then(|| self.closes.held.clone()))
+    }
+
+    pub fn are_under_way(&self) -> bool {
+        !self.begun.is_empty() || !self.asked.is_empty()
+    }
+
+    /// Notes a signal that a guest gets. It gets it again if it starts from an earlier checkpoint.
+    pub fn note_signal(&mut self, epoch: u64, pid: i32, info: &SigInfo) {
+        // Whether the job is stopped shows in its deputies.
+        const OF_JOB_CONTROL: [i32; 4] = [libc::SIGCONT, libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU];
+        if self.restart()
+            && self.signals.len() < MOST_SIGNALS
+            && !OF_JOB_CONTROL.contains(&signal_number(info))
+        {
+            self.signals.push((epoch, pid, *info));
+        }
+    }
+
+    /// Calls off what is under way, and stops following the processes: a move is to follow them.
+    pub fn give_way(&mut self) {
+        self.series.take().into_iter().for_each(|mut series| series.stop());
+        for begun in &mut self.begun {
+            if let Some(host) = begun.host.take() {
+                begun.is_called_off = true;
+                begun.marking.iter().for_each(|marking| marking.call_off());
+                call_off(&host, begun.epoch, "the job moves");
+            }
+        }
+    }
+
+    /// What a user can do whose job is lost.
+    pub fn advice(&self) -> Option<String> {
+        self.last.as_ref().map(|last| notice::go_on_from(&last.path()))
+    }
+}
+
+fn call_off(host: &Host, epoch: u64, why: &str) {
+    host.queue.end(why);
+    // If the host is lost, its link tells that.
+    let _ = host.step(epoch, StepKind::Abort { why: why.into() });
+}
+
+impl Home {
+    /// Takes in the checkpoints that were written, and begins the next one if it is due.
+    pub(super) fn attend_checkpoints(&mut self) {
+        self.await_checkpoints(Duration::ZERO);
+        if !self.checkpoints.begun.is_empty() || self.is_cut_off {
+            return;
+        }
+        let has_much = || self.view.as_ref().is_some_and(|view| view.kept_bytes() > MOST_KEPT);
+        let is_due = |due: Instant| Instant::now() >= due || self.checkpoints.failures == 0 && has_much();
+        let due = self.checkpoints.plan.as_ref().filter(|(_, due)| is_due(*due));
+        let due = due.map(|(plan, _)| (None, plan.shelf.clone()));
+        if let Some((id, shelf)) =
+            self.checkpoints.asked.pop_front().map(|(id, shelf)| (Some(id), shelf)).or(due)
+            && let Err(why) = self.begin_checkpoint(id, shelf)
+        {
+            self.tell_checkpoint(id, Err(why));
+        }
+    }
+
+    /// Waits until the writer has done its work, for `limit` at most.
+    pub(super) fn await_checkpoints(&mut self, limit: Duration) {
+        let deadline = Instant::now() + limit;
+        while !self.checkpoints.begun.is_empty()
+            && let Some(written) = self.checkpoints.writer.as_ref().and_then(|writer| writer.next(deadline))
+            && let Some(begun) = self.checkpoints.begun.pop_front()
+        {
+            self.written(begun, written);
+        }
+    }
+
+    fn begin_checkpoint(&mut self, id: Option<u64>, shelf: Shelf) -> Result<(), String> {
+        let goes_on = self.checkpoints.plan.as_ref().is_some_and(|(plan, _)| plan.shelf == shelf);
+        let growing = self.checkpoints.growing.take().filter(|(last, _)| *last == shelf);
+        let wish = CheckpointWish { is_whole: growing.is_none(), goes_on, reader: shelf.owner.uid };
+        let earlier = growing.map(|(_, chain)| chain).unwrap_or_default();
+        // Retained memory is followed too, and only one can do that at a time.
+        self.give_back_kept();
+        let host = match &self.place {
+            Place::Home => return self.checkpoint_here(id, shelf, earlier, wish),
+            Place::Away(away) => away.host.clone(),
+            Place::Gone => return Err("it has ended".into()),
+        };
+        if host.link.version() == OLDEST {
+            return Err(format!("the migd of node {}, where it runs, is too old for checkpoints", host.name));
+        }
+        let epoch = self.next_epoch();
+        let marking = self.checkpoints.marking(epoch, &shelf);
+        host.expect_stands(Arc::clone(&marking));
+        host.queue.reset();
+        let begun = Begun {
+            epoch,
+            id,
+            shelf,
+            host: Some(host.clone()),
+            marking: Some(marking),
+            is_called_off: false,
+        };
+        self.write(begun, host.name.clone(), earlier, Source::of_host(host, epoch, wish))
+    }
+
+    /// Gives a checkpoint to the writer. `node`: where the processes run.
+    fn write(&mut self, begun: Begun, node: String, earlier: Chain, source: Source) -> Result<(), String> {
+        let (shelf, marking) = (begun.shelf.clone(), begun.marking.clone());
+        let task = Task { shelf, pid: self.args.pid, node, earlier, marking, source };
+        let writer = match &mut self.checkpoints.writer {
+            Some(writer) => writer,
+            none => none.insert(Writer::start(self.sender.clone()).map_err(|error| error.to_string())?),
+        };
+        writer.give(task)?;
+        self.checkpoints.begun.push_back(begun);
+        Ok(())
+    }
+
+    fn written(&mut self, begun: Begun, written: Result<Written, String>) {
+        let Written { checkpoint, chain, may_grow } = match written {
+            Ok(written) => written,
+            Err(_) if begun.is_called_off => {
+                return self.checkpoints.asked.extend(begun.id.zip(Some(begun.shelf)));
+            }
+            Err(why) => {
+                begun.host.iter().for_each(|host| call_off(host, begun.epoch, &why));
+                self.checkpoints.growing = None;
+                return self.tell_checkpoint(begun.id, Err(why));
+            }
+        };
+        let manifest = &checkpoint.manifest;
+        let info = CheckpointInfo {
+            pid: manifest.pid,
+            path: checkpoint.path().to_string_lossy().into_owned(),
+            node: manifest.node.clone(),
+            processes: manifest.processes,
+            bytes: manifest.parts.last().map_or(0, |part| part.bytes),
+            freeze_ms: manifest.freeze_us as f64 / 1000.0,
+        };
+        let (all, epoch) = (&mut self.checkpoints, begun.epoch);
+        all.growing = may_grow.then(|| (begun.shelf, chain.clone()));
+        all.last = Some(checkpoint);
+        if let Some((pins, view)) =
+            begun.marking.and_then(|marking| marking.take_pins()).zip(self.view.as_ref())
+        {
+            all.point = Some(Point { epoch, chain, pins });
+            all.signals.retain(|(since, ..)| *since >= epoch);
+            view.forget_before(epoch);
+        }
+        self.tell_checkpoint(begun.id, Ok(info));
+    }
+
+    /// Tells the daemon how a checkpoint has ended, and sets the time of the next one.
+    fn tell_checkpoint(&mut self, id: Option<u64>, result: Result<CheckpointInfo, String>) {
+        let all = &mut self.checkpoints;
+        if let Some((plan, due)) = all.plan.as_mut().filter(|_| id.is_none() || result.is_ok()) {
+            all.failures = if result.is_ok() { 0 } else { all.failures + 1 };
+            let every = Duration::from_millis(plan.every_ms);
+            *due = Instant::now()
+                + if (1..FAILURES_TOLD).contains(&all.failures) { every.min(AGAIN) } else { every };
+        }
+        if let Err(why) = &result {
+            tracing::info!(pid = self.args.pid, why, "no checkpoint");
+            if id.is_none() && all.failures == FAILURES_TOLD {
+                let next = "it runs on, and is tried again; `mosctl checkpoint PID` tries at once";
+                let news = format!("gets no checkpoints\n  why:  {why}\n  next: {next}");
+                notice::tell(self.args.pid, self.args.stderr, &news);
+            }
+        }
+        self.control.send(&HomeEvent::Checkpointed { id, result });
+    }
+}

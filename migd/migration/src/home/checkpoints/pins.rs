@@ -1,0 +1,321 @@
+//! The files that guests had open or mapped at a checkpoint, and the way back to them.
+//!
+//! A pin is an `O_PATH` descriptor, which does not keep its file open: a pipe still ends, a lock is still given up, and a
+//! program that was written can be run. A handle that has ended by the restart is opened again through its pin.
+
+use super::closes::Held;
+use crate::messages::control::Owner;
+use crate::messages::session::Stands;
+use checkpoint::deputy::{locks_of_description, set_locks_of_description};
+use checkpoint::image::{Backing, FileKind, LockImage, ProcessImage};
+use checkpoint::inspect::marks::{self, Change};
+use checkpoint::series::{HomeFiles, MappedAtHome, OpenAtHome};
+use homefs::{FileId, HandleKind, HomeView, Undone};
+use linux::in_person;
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::sys::stat::{FileStat, fstat, stat};
+use nix::unistd::{Whence, isatty, lseek};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::ffi::OsStr;
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// Most bytes that are read of files for their marks. Requests of the guests wait meanwhile.
+const BUDGET: u64 = 1 << 20;
+
+/// An open file description, as it was.
+pub(super) struct Pin {
+    place: File,
+    pub path: PathBuf,
+    pub found: FileStat,
+    pub flags: i32,
+    kind: HandleKind,
+    /// The position, if processes at home share it.
+    position: Option<i64>,
+    locks: Vec<LockImage>,
+    is_terminal: bool,
+}
+
+fn link(file: BorrowedFd<'_>) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
+}
+
+fn bytes_of(path: &Path) -> Vec<u8> {
+    path.as_os_str().as_bytes().to_vec()
+}
+
+fn options(flags: i32) -> OpenOptions {
+    // The open must not wait for the other end of a FIFO. The restart sets the flags as they were.
+    let others = flags & (libc::O_PATH | libc::O_SYNC | libc::O_APPEND) | libc::O_NONBLOCK | libc::O_NOCTTY;
+    let access = flags & libc::O_ACCMODE;
+    File::options()
+        .read(access != libc::O_WRONLY)
+        .write(access != libc::O_RDONLY)
+        .custom_flags(others)
+        .clone()
+}
+
+impl Pin {
+    fn of(file: BorrowedFd<'_>, kind: HandleKind) -> io::Result<Pin> {
+        let is_shared = kind == HandleKind::Regular { shared_position: true };
+        Ok(Pin {
+            place: options(libc::O_PATH).open(link(file))?,
+            path: fs::read_link(link(file))?,
+            found: fstat(file)?,
+            flags: fcntl(file, FcntlArg::F_GETFL)?,
+            kind,
+            position: is_shared.then(|| lseek(file, 0, Whence::SeekCur)).transpose()?,
+            locks: locks_of_description(file),
+            is_terminal: kind == HandleKind::Stream && isatty(file) == Ok(true),
+        })
+    }
+
+    /// The pipe or FIFO, if the file is one.
+    pub fn pipe(&self) -> Option<FileId> {
+        let is_pipe = self.found.st_mode & libc::S_IFMT == libc::S_IFIFO && self.kind == HandleKind::Stream;
+        is_pipe.then(|| self.id())
+    }
+
+    fn id(&self) -> FileId {
+        (self.found.st_dev, self.found.st_ino)
+    }
+
+    fn described(&self) -> OpenAtHome {
+        let FileStat { st_dev, st_ino, st_mode, st_rdev, st_nlink, .. } = self.found;
+        let kind = match st_mode & libc::S_IFMT {
+            _ if self.flags & libc::O_PATH != 0 => FileKind::Path { deleted: st_nlink == 0 },
+            _ if self.is_terminal => FileKind::Tty,
+            libc::S_IFREG if st_nlink > 0 => FileKind::Regular { deleted: false },
+            libc::S_IFDIR => FileKind::Directory,
+            libc::S_IFIFO => FileKind::Pipe { internal: false },
+            _ => {
+                FileKind::Unsupported { what: format!("{}, which stayed open at home", self.path.display()) }
+            }
+        };
+        let (link, pos) = (bytes_of(&self.path), self.position.map(|position| position as u64));
+        OpenAtHome { link, stat: (st_dev, st_ino, st_mode, st_rdev), kind, pos }
+    }
+
+    /// Whether the file was removed since, so that another one stands for it under its name.
+    fn is_made_again(&self) -> bool {
+        self.found.st_nlink > 0 && fstat(&self.place).is_ok_and(|now| now.st_nlink == 0)
+    }
+
+    /// Opens the file with these flags. The guests had it open, so only a way by its name needs their user's rights.
+    pub fn open(&self, flags: i32, owner: &Owner, undone: &Undone) -> io::Result<OwnedFd> {
+        let opened = match (self.is_made_again(), undone.made_again.get(&self.id())) {
+            (false, _) => in_person::open(&link(self.place.as_fd()), &options(flags)),
+            (true, Some(place)) => in_person::open(&link(place.as_fd()), &options(flags)),
+            (true, None) => owner.act(|| options(flags).open(&self.path))?,
+        };
+        opened.map(OwnedFd::from).map_err(|error| self.named(error))
+    }
+
+    fn named(&self, error: impl std::fmt::Display) -> io::Error {
+        io::Error::other(format!("{} cannot be had as it was: {error}", self.path.display()))
+    }
+}
+
+/// The files of the guests at one checkpoint.
+pub(super) struct Pins {
+    /// Open files, by their handles.
+    pub open: BTreeMap<u64, Pin>,
+    /// Mapped files that the images name by a handle.
+    mapped: BTreeMap<Vec<u8>, Pin>,
+    files: HomeFiles,
+    pub owner: Owner,
+}
+
+impl Pins {
+    fn of(view: &HomeView, stands: &Stands, owner: &Owner) -> io::Result<Pins> {
+        let (open, mapped, files) = Default::default();
+        let mut pins = Pins { open, mapped, files, owner: owner.clone() };
+        for &handle in &stands.handles {
+            let pin =
+                view.kind_of(handle).and_then(|kind| view.with_file(handle, |file| Pin::of(file, kind)));
+            let pin = pin.ok_or_else(|| io::Error::other("one of its files is closed at home"))??;
+            pins.files.open.insert(handle, pin.described());
+            pins.open.insert(handle, pin);
+        }
+        for (path, file) in stands.mapped.iter().filter_map(|path| Some((path, view.file_at(path)?))) {
+            let pin = Pin::of(file.as_fd(), HandleKind::Regular { shared_position: false })?;
+            pins.files.mapped.insert(path.clone(), mapped_at(bytes_of(&pin.path), &pin.found));
+            pins.mapped.insert(path.clone(), pin);
+        }
+        for (pid, directory) in stands.pids.iter().filter_map(|&pid| Some((pid, view.take_directory(pid)?))) {
+            pins.files
+                .directories
+                .insert(pid, fs::read_link(link(directory.as_fd()))?.into_os_string().into_vec());
+        }
+        owner.act(|| add_named(&mut pins.files, &stands.mapped))?;
+        Ok(pins)
+    }
+
+    /// All files that the guests had.
+    pub fn ids(&self) -> HashSet<FileId> {
+        self.open.values().chain(self.mapped.values()).map(Pin::id).collect()
+    }
+
+    /// Looks for files that others have changed. The job cannot go on with another program or library.
+    pub fn compare(&self, undone: &mut Undone) -> io::Result<()> {
+        let differs = |mark: &&_| !matches!(marks::compare(mark), Change::None | Change::Rewritten);
+        for mark in self.owner.act(|| self.files.marks.iter().filter(differs).collect::<Vec<_>>())? {
+            let path = Path::new(OsStr::from_bytes(&mark.path));
+            if self.files.mapped.contains_key(&mark.path) {
+                return Err(io::Error::other(format!(
+                    "{}, which it has mapped, has changed",
+                    path.display()
+                )));
+            }
+            undone.left.entry(path.into()).or_insert_with(|| "others have changed it".into());
+        }
+        Ok(())
+    }
+
+    /// Makes the images name open files that are as they were. `handles`: new handles for old ones that have one already.
+    /// Returns the handles whose position processes at home share.
+    pub fn bring_back(
+        &self,
+        (view, held): (&HomeView, &Held),
+        undone: &Undone,
+        mut handles: BTreeMap<u64, u64>,
+        images: &mut [ProcessImage],
+    ) -> io::Result<BTreeSet<u64>> {
+        let (mut shared, mut paths) = (BTreeSet::new(), BTreeMap::new());
+        for (&old, pin) in self.open.iter().filter(|(old, _)| !handles.contains_key(old)).collect::<Vec<_>>()
+        {
+            let same = held.file(view, old).filter(|_| !pin.is_made_again());
+            let is_same = same.is_some();
+            let file = same.map_or_else(|| pin.open(pin.flags, &self.owner, undone), Ok)?;
+            let handle = match is_same && view.with_file(old, |_| ()).is_some() {
+                true => old,
+                false => view.add_handle(file.try_clone()?, pin.kind)?,
+            };
+            set_locks_of_description(file.as_fd(), &pin.locks).map_err(|errno| pin.named(errno))?;
+            if let Some(position) = pin.position {
+                shared.insert(handle);
+                // Where others have written on, the job goes on behind them.
+                if !is_same || !undone.left.contains_key(&pin.path) {
+                    lseek(&file, position, Whence::SeekSet)?;
+                }
+            }
+            handles.insert(old, handle);
+        }
+        for (old, pin) in &self.mapped {
+            paths.insert(old, bytes_of(&view.add_mapped(pin.open(pin.flags, &self.owner, undone)?)?));
+        }
+        for image in images {
+            for file in &mut image.files.files {
+                if let FileKind::Foreign { handle } = &mut file.kind {
+                    *handle = handles.get(handle).copied().unwrap_or(*handle);
+                }
+            }
+            for vma in &mut image.mm.vmas {
+                if let Backing::File(file) = &mut vma.backing
+                    && let Some(path) = paths.get(&file.path)
+                {
+                    file.path.clone_from(path);
+                }
+            }
+            // A directory that a host has told since is not that of the checkpoint.
+            view.take_directory(image.pid);
+            self.files.directories.get(&image.pid).into_iter().for_each(|path| image.fs.cwd.clone_from(path));
+        }
+        Ok(shared)
+    }
+}
+
+fn mapped_at(path: Vec<u8>, found: &FileStat) -> MappedAtHome {
+    MappedAtHome { path, deleted: found.st_nlink == 0, dev: found.st_dev, ino: found.st_ino }
+}
+
+/// Adds the files that are mapped by their names, and the marks of all files that have a name.
+fn add_named(files: &mut HomeFiles, mapped: &BTreeSet<Vec<u8>>) {
+    for path in mapped {
+        if let (false, Ok(found)) = (files.mapped.contains_key(path), stat(path.as_slice())) {
+            files.mapped.insert(path.clone(), mapped_at(path.clone(), &found));
+        }
+    }
+    let open = files.open.values().filter(|file| file.kind == FileKind::Regular { deleted: false });
+    let named = open.map(|file| &file.link).chain(files.mapped.values().map(|file| &file.path));
+    let mut budget = BUDGET;
+    let mark = |path: &Vec<u8>| marks::take(path, None, &mut budget);
+    files.marks = named.collect::<BTreeSet<_>>().into_iter().filter_map(mark).collect();
+}
+
+/// The marking of home's files for one checkpoint. The writer prepares it, and the link's reader carries it out.
+pub struct Marking {
+    pub epoch: u64,
+    /// For a job that is to start again: the files that home keeps open for it.
+    held: Option<Held>,
+    owner: Owner,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    store: Option<File>,
+    pins: Option<Result<Pins, String>>,
+    is_called_off: bool,
+}
+
+impl Marking {
+    pub(super) fn new(epoch: u64, owner: Owner, held: Option<Held>) -> Arc<Marking> {
+        Arc::new(Marking { epoch, held, owner, state: Mutex::default() })
+    }
+
+    /// Whether changes of files are to be kept from the mark on.
+    pub(super) fn has_journal(&self) -> bool {
+        self.held.is_some()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn set_store(&self, store: File) {
+        self.lock().store = Some(store);
+    }
+
+    pub(super) fn call_off(&self) {
+        self.lock().is_called_off = true;
+    }
+
+    pub(super) fn unless_called_off<T>(&self, act: impl FnOnce() -> T) -> Option<T> {
+        let state = self.lock();
+        (!state.is_called_off).then(act)
+    }
+
+    /// Marks the files of guests that stand. No later request of theirs may have been taken.
+    pub fn mark(&self, view: &HomeView, stands: &Stands) {
+        let pins =
+            Pins::of(view, stands, &self.owner).map_err(|error| format!("looking at its files: {error}"));
+        if let (Ok(pins), Some(held)) = (&pins, &self.held) {
+            let is_shared = |pin: &Pin| pin.kind == HandleKind::Stream || pin.position.is_some();
+            pins.open
+                .iter()
+                .filter(|(_, pin)| is_shared(pin))
+                .for_each(|(&handle, _)| held.add(view, handle));
+        }
+        let mut state = self.lock();
+        state.store.take().into_iter().for_each(|store| view.mark(self.epoch, store));
+        state.pins = Some(pins);
+    }
+
+    pub(super) fn home_files(&self) -> Result<HomeFiles, String> {
+        match &self.lock().pins {
+            Some(pins) => pins.as_ref().map(|pins| pins.files.clone()).map_err(String::clone),
+            None => Err("its files were not marked".into()),
+        }
+    }
+
+    /// The pins, if the job can start again from this checkpoint.
+    pub(super) fn take_pins(&self) -> Option<Pins> {
+        self.lock().pins.take()?.ok().filter(|_| self.has_journal())
+    }
+}

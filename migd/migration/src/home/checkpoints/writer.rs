@@ -1,0 +1,134 @@
+//! The thread that writes checkpoints. It has their owner's rights, and a disk that is slow or hangs holds up nobody else.
+
+use super::pins::Marking;
+use crate::home::Event;
+use crate::home::peer::Host;
+use crate::inbox::Sender;
+use crate::messages::control::Shelf;
+use crate::messages::session::{CheckpointWish, StepKind};
+use crate::transport::chunks;
+use crate::transport::link::ImageReader;
+use checkpoint::series::Chain;
+use checkpoint::series::store::{self, Checkpoint, Draft, Manifest};
+use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::os::unix::net::UnixStream;
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+/// How long a host may send nothing of a checkpoint.
+const STALL_LIMIT: Duration = Duration::from_secs(60);
+const BUFFER: usize = 256 << 10;
+
+/// Where a part comes from.
+pub enum Source {
+    /// The main thread. It is told when the disk is ready.
+    Here(UnixStream, mpsc::Sender<()>),
+    /// A host, which is asked when the disk is ready.
+    Host { host: Box<Host>, reader: Box<ImageReader>, epoch: u64, wish: CheckpointWish },
+}
+
+impl Source {
+    pub fn of_host(host: Host, epoch: u64, wish: CheckpointWish) -> Source {
+        let reader = Box::new(ImageReader::new(host.link.clone(), host.queue.clone(), epoch, STALL_LIMIT));
+        Source::Host { host: Box::new(host), reader, epoch, wish }
+    }
+
+    fn begin(self, marking: Option<&Marking>) -> Result<Box<dyn Read>, String> {
+        match self {
+            Source::Here(stream, ready) => {
+                // A main thread that has not waited has closed the stream.
+                let _ = ready.send(());
+                Ok(Box::new(BufReader::with_capacity(BUFFER, stream)))
+            }
+            Source::Host { host, reader, epoch, wish } => {
+                // The order must not reach the host after that of a move which has called it off.
+                let order = || host.step(epoch, StepKind::Checkpoint(wish));
+                let ordered = marking.and_then(|marking| marking.unless_called_off(order));
+                ordered.ok_or("it was called off")?.map_err(|error| error.to_string())?;
+                Ok(reader)
+            }
+        }
+    }
+}
+
+/// One checkpoint to be written.
+pub struct Task {
+    pub shelf: Shelf,
+    pub pid: i32,
+    pub node: String,
+    /// The parts to which this one is added, unless it turns out to be whole.
+    pub earlier: Chain,
+    /// For guests: the state of their files.
+    pub marking: Option<Arc<Marking>>,
+    pub source: Source,
+}
+
+/// A checkpoint that is on the disk.
+pub struct Written {
+    pub checkpoint: Checkpoint,
+    pub chain: Chain,
+    pub may_grow: bool,
+}
+
+/// See the module. Tasks are done in their order.
+pub struct Writer {
+    tasks: mpsc::Sender<Task>,
+    done: mpsc::Receiver<Result<Written, String>>,
+}
+
+impl Writer {
+    pub fn start(home: Sender<Event>) -> io::Result<Writer> {
+        let ((tasks, given), (tell, done)) = (mpsc::channel::<Task>(), mpsc::channel());
+        let work = move || {
+            for task in given {
+                let owner = task.shelf.owner.clone();
+                let written = owner.act(|| write(task)).unwrap_or_else(|error| Err(error.to_string()));
+                // The shepherd may be ending.
+                let _ = tell.send(written);
+                home.push(Event::Written);
+            }
+        };
+        std::thread::Builder::new().name("checkpoints".into()).spawn(work)?;
+        Ok(Writer { tasks, done })
+    }
+
+    pub fn give(&self, task: Task) -> Result<(), String> {
+        self.tasks.send(task).map_err(|_| "its writer has ended".into())
+    }
+
+    /// The result of the oldest task. `None`: it is not done by the deadline.
+    pub fn next(&self, deadline: Instant) -> Option<Result<Written, String>> {
+        self.done.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()
+    }
+}
+
+fn write(task: Task) -> Result<Written, String> {
+    let Task { shelf, pid, node, earlier, marking, source } = task;
+    let folder = &shelf.folder;
+    let unwritable = |error: io::Error| format!("{} cannot be written: {error}", folder.display());
+    let mut draft = Draft::begin(folder).map_err(unwritable)?;
+    if let Some(marking) = marking.as_ref().filter(|marking| marking.has_journal()) {
+        marking.set_store(draft.nameless_file().map_err(unwritable)?);
+    }
+    let input = source.begin(marking.as_deref())?;
+    let mut out = BufWriter::with_capacity(BUFFER, &mut draft);
+    let taken = chunks::receive(input, |chunk| out.write_all(chunk).map_err(unwritable))?;
+    let unix_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+    if let Some(marking) = marking {
+        marking.home_files()?.append_to(&mut out).map_err(|error| unwritable(io::Error::other(error)))?;
+    }
+    out.flush().map_err(unwritable)?;
+    drop(out);
+    let earlier = match taken.is_whole {
+        true => Chain::default(),
+        false if earlier.may_grow(folder) => earlier,
+        false => return Err(format!("its earlier checkpoints in {} were removed", folder.display())),
+    };
+    let (job, processes, freeze_us) = (shelf.job.clone(), taken.processes, taken.freeze_us);
+    let manifest = Manifest { unix_ms, job, pid, processes, node, freeze_us, ..Manifest::default() };
+    let (checkpoint, chain) = draft.commit(manifest, &earlier).map_err(unwritable)?;
+    if let Some(Err(error)) = shelf.keep.map(|keep| store::prune(folder, keep as usize)) {
+        tracing::warn!(%error, folder = %folder.display(), "old checkpoints stay");
+    }
+    Ok(Written { checkpoint, may_grow: chain.may_grow(folder), chain })
+}

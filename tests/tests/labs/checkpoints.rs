@@ -1,0 +1,176 @@
+//! Checkpoints of jobs, and what a job finds when it starts again. `fault_matrix` has the faults.
+
+use serde_json::Value;
+use std::fs;
+use systest::lab::{Lab, Running, wait_for};
+use systest::{require_labs, worker};
+
+/// Closes the descriptors that the test's runner has left open: a pipe to a stranger cannot be in a checkpoint.
+pub const CLOSE_OTHERS: &str = r#"for fd in $(ls /proc/$$/fd); do [ $fd -gt 2 ] && eval "exec $fd>&-"; done"#;
+
+/// A lab whose user has a folder `/srv/w`.
+fn lab(nodes: u32) -> Lab {
+    let lab = Lab::up(nodes);
+    lab.sh("node1", &format!("mosctl policy set balance=off; install -d -o {} /srv/w", lab.user())).ok();
+    lab
+}
+
+/// Starts a script of the user in that folder.
+fn start(lab: &Lab, script: &str) -> Running {
+    fs::write(lab.srv("node1", "script"), format!("{CLOSE_OTHERS}; cd /srv/w\n{script}")).expect("written");
+    lab.start_as(&lab.user(), "node1", "exec bash /srv/script")
+}
+
+fn as_user(lab: &Lab, script: &str) -> systest::lab::Ran {
+    lab.sh_as(&lab.user(), "node1", &format!("cd /srv/w; {script}"))
+}
+
+fn listed(lab: &Lab) -> Vec<Value> {
+    serde_json::from_str(&as_user(lab, "mosctl checkpoints list c --json").ok()).expect("JSON")
+}
+
+fn await_file(lab: &Lab, name: &str) {
+    wait_for(name, || lab.srv("node1", name).exists().then_some(()));
+}
+
+#[test]
+fn a_job_at_home_gets_small_checkpoints_and_goes_on_from_one() {
+    require_labs!();
+    let lab = lab(1);
+    worker::install(&lab, "node1");
+    let job =
+        start(&lab, &format!("mosrun -J w -A 200ms -N 3 -C c {} >out 2>err", worker::command(16, 60, 0.05)));
+    let all = wait_for("old checkpoints to go", || {
+        Some(listed(&lab)).filter(|all| all.len() == 3 && all[0]["number"] != 1)
+    });
+    let bytes = |key: &str| all[2][key].as_u64().expect("a number");
+    assert!(bytes("own_bytes") < bytes("bytes") / 4, "only changes are added: {all:?}");
+    assert!(as_user(&lab, "mosctl checkpoint job:w --to d").ok().contains("/srv/w/d/w-node1-"));
+    let refused = as_user(&lab, "mosctl checkpoint job:w --to /etc/d");
+    assert!(refused.status == 1 && refused.stderr.contains("Permission denied"), "{}", refused.stderr);
+    job.end().ok();
+    let wanted = worker::expected(&lab, "node1", 16, 60);
+    assert_eq!(as_user(&lab, "cat out err; find c d ! -user $(id -u) -o -perm /077").ok(), wanted);
+    assert!(as_user(&lab, "mosrun -I c").ok().contains("python3"));
+    // An older checkpoint, and the newest one of a folder.
+    for image in [listed(&lab)[0]["path"].as_str().expect("a path"), "d"] {
+        assert_eq!(as_user(&lab, &format!("echo more >> out; mosrun -R {image} && cat out")).ok(), wanted);
+    }
+    let ran = as_user(&lab, "truncate -s -1 d/*/*.part; mosctl checkpoints verify d; mosrun -R d");
+    assert!(ran.status == 1 && ran.stderr.matches("000001.part is damaged").count() == 2, "{}", ran.stderr);
+    assert_eq!(as_user(&lab, "mosctl checkpoints rm c >/dev/null; ls -A c").ok(), "");
+}
+
+/// Changes files in every way, and lists them before and after. It waits before the changes until there is a file `go`, and
+/// after them until there is a file `end`.
+const CHANGES: &str = r#"
+import fcntl, hashlib, mmap, os, shutil, signal, time
+def await_(name):
+    open(f"../at-{name}", "w").close()
+    while not os.path.exists(f"../{name}"):
+        time.sleep(0.02)
+def listing():
+    for folder, folders, files in os.walk("."):
+        for name in (os.path.join(folder, name) for name in folders + files):
+            found = os.lstat(name)
+            if os.path.islink(name) or not os.path.isfile(name):
+                yield name, found.st_mode, os.path.islink(name) and os.readlink(name)
+            else:
+                yield name, found.st_mode, found.st_mtime_ns, found.st_nlink, hashlib.md5(open(name, "rb").read()).digest()
+def make(name, size):
+    with open(name, "wb") as file:
+        file.write(os.urandom(size))
+signals = []
+signal.signal(signal.SIGUSR1, lambda *_: signals.append(1))
+os.makedirs("tree/sub/deep"); os.chdir("tree")
+for name in "written cut emptied removed replaced moved linked mapped locked closed sub/deep/a".split():
+    make(name, 20000)
+make("large", 3 << 20); os.link("linked", "link"); os.symlink("moved", "symlink"); os.mkfifo("fifo")
+before = sorted(listing())
+closed, removed = open("closed", "rb", 0), open("removed", "r+b", 0); closed.read(7)
+os.link("linked", "gone"); by_old_name = open("gone", "r+b", 0); os.unlink("gone")
+guard = open("../guard", "w"); fcntl.flock(guard, fcntl.LOCK_EX)
+own = open("../own", "w"); fcntl.lockf(own, fcntl.LOCK_EX)
+with open("mapped", "r+b") as file:
+    memory = mmap.mmap(file.fileno(), 0)
+await_("go")
+if sorted(listing()) != before:
+    print("differs:", set(listing()) ^ set(before))
+print(closed.tell(), len(removed.read()), os.fstat(removed.fileno()).st_nlink, os.fstat(by_old_name.fileno()).st_nlink, flush=True)
+with open("written", "r+b") as file:
+    file.seek(5000); file.write(b"x" * 30000)
+os.truncate("cut", 10); open("emptied", "w").close(); os.chmod("locked", 0o400); os.utime("locked", (1, 1))
+os.unlink("removed"); removed.write(b"late"); removed.seek(0); removed.write(b"late")
+make("new", 10); os.rename("new", "replaced"); os.rename("moved", "sub/moved"); os.rename("sub", "other")
+by_old_name.write(b"by a name that is gone")
+for name in "link", "linked", "large", "symlink", "fifo":
+    os.unlink(name)
+shutil.rmtree("other"); os.makedirs("sub/fresh"); make("sub/fresh/a", 10); os.symlink("nowhere", "symlink")
+memory[:4] = b"mmap"; memory.flush(); memory.close(); closed.close(); guard.close(); own.close()
+with open("../common", "a") as file:
+    file.write("job\n")
+await_("end")
+print(len(signals))
+"#;
+
+#[test]
+fn files_locks_and_signals_are_those_of_the_checkpoint() {
+    require_labs!();
+    let lab = lab(3);
+    fs::write(lab.srv("node1", "changes.py"), CHANGES).expect("written");
+    let job = start(
+        &lab,
+        "echo old > common; { echo first; mosrun -J c -A 1h -C c python3 ../changes.py; echo $?; } >out",
+    );
+    let pid = lab.await_job("node1", "c");
+    await_file(&lab, "w/at-go");
+    lab.migrate("c", "node2");
+    assert!(as_user(&lab, "mosctl checkpoint job:c").ok().contains("on node2"));
+    as_user(&lab, &format!("kill -USR1 {pid}; touch go")).ok();
+    await_file(&lab, "w/at-end");
+    // The checkpoint stays good on another host.
+    lab.migrate("c", "node3");
+    as_user(&lab, "rm go; echo other >> common").ok();
+    lab.verb("kill", &["node3"]).ok();
+    wait_for("the history to have it", || {
+        lab.sh("node1", "mosctl history").stdout.contains("restarted").then_some(())
+    });
+    let is_locked = "flock -n guard true || echo flock; python3 -c 'import os; os.lockf(os.open(\"own\", 2), os.F_TEST, 0)'";
+    let ran = as_user(&lab, is_locked);
+    assert_eq!((ran.stdout.as_str(), ran.status), ("flock\n", 1));
+    as_user(&lab, "touch go end").ok();
+    let ran = job.end();
+    assert_eq!(
+        as_user(&lab, "cat out common").ok(),
+        "first\n7 20000 1 2\n1\n0\nold\njob\nother\njob\n",
+        "{}",
+        ran.stderr
+    );
+    let notes: Vec<&str> = ran.stderr.lines().filter(|line| line.contains("note:")).collect();
+    assert!(matches!(notes[..], [only] if only.contains("/srv/w/common")), "{}", ran.stderr);
+}
+
+#[test]
+fn no_user_gets_memory_that_is_kept_from_him_and_never_means_never() {
+    require_labs!();
+    let lab = lab(2);
+    // prctl(PR_SET_DUMPABLE, 0), as ssh-agent does.
+    let secret = "perl -e 'syscall 157, 4, 0; open F, q(>secret); sleep 1000'";
+    let job = start(
+        &lab,
+        &format!(
+            "mosrun -J s {secret} & mosrun -J n -A 200ms -C c --restart never sleep 1000; echo $?; kill $!"
+        ),
+    );
+    await_file(&lab, "w/secret");
+    let pid = lab.await_job("node1", "s");
+    let refused = as_user(&lab, &format!("mosctl checkpoint {pid} --to d; find d -type f"));
+    assert!(refused.stdout.is_empty() && refused.stderr.contains("may not read its memory"), "{refused:?}");
+    lab.sh("node1", &format!("mosctl checkpoint {pid} --to /srv/d")).ok();
+    lab.await_job("node1", "n");
+    lab.migrate("n", "node2");
+    wait_for("a checkpoint away", || listed(&lab).iter().any(|one| one["node"] == "node2").then_some(()));
+    lab.verb("kill", &["node2"]).ok();
+    let ran = job.end();
+    assert!(ran.stdout == "121\n" && ran.stderr.contains("mosrun -R /srv/w/c/n-node1-"), "{ran:?}");
+}

@@ -1,0 +1,257 @@
+//! Five kinds of jobs with checkpoints meet each kind of fault while they are away. Every cell checks who runs, the exit
+//! statuses, every byte of the results, and that nothing is left.
+//!
+//! `FAULT_MATRIX=N` runs all cells N times instead of a few once, and `FAULTS=Cut,Host` only the faults whose names begin so.
+
+use crate::checkpoints::CLOSE_OTHERS;
+use std::fs;
+use std::time::Duration;
+use systest::lab::{Lab, wait_for};
+use systest::require_labs;
+
+/// Prints or appends lines that carry their checksums. It takes its time until there is a file `go`, as all jobs here do.
+const LINES: &str = r#"
+use Digest::MD5 'md5_hex';
+my ($count, $form, $go) = @ARGV;
+$| = 1;
+for my $n (1 .. $count) {
+    select undef, undef, undef, 0.04 until $n < $count or -e 'go';
+    printf "$form\n", $n, md5_hex($n);
+    if ($ENV{STATE}) { open my $new, '>', 'state.new' or die $!; print $new $n; close $new; rename 'state.new', 'state' or die $! }
+    select undef, undef, undef, 0.04 unless $go ||= -e 'go';
+}
+"#;
+
+const MAKEFILE: &str = "
+ALL := $(addprefix made/,$(shell seq 60))
+all: $(ALL)
+\t@until test -e go; do sleep 0.5; done
+made/%: todo/%
+\t@test -e go || sleep 1.2; mv $< $@; echo $* >> $@; echo $* >> make.log
+";
+
+/// Each job writes its exit status into a file of its name.
+const JOBS: &str = r#"
+cd /srv/w; mkdir todo made; for n in $(seq 60); do echo "todo $n" > todo/$n; done
+run() { name=$1; shift; mosrun -J $name -A 1s -C /srv/c --patience $PATIENCE "$@" 2> $name.err; echo $? > $name.status; }
+STATE=1 run counter perl lines 500 '%d %s' >> counter.log &
+perl lines 500 '%d %2$s %2$s %2$s %2$s %2$s %2$s' | run xz xz -1 --block-size=5000 > out.xz &
+run first perl lines 500 '%d %s' | run second stdbuf -oL tr ' ' : | run third cat > pipeline.out &
+{ echo 'pragma synchronous=off; create table t(n primary key, sum); create table all_(n); insert into all_ values(0);'
+  perl lines 300 "begin; insert into t values(%d, '%s'); update all_ set n = n + 1; commit;"; } | run sqlite sqlite3 db &
+run make make -s -j4 &
+wait
+"#;
+const NAMES: [&str; 7] = ["counter", "xz", "first", "second", "third", "sqlite", "make"];
+
+/// Prints what is wrong with the counter's files, and with those of the others.
+const COUNTER_IS_RIGHT: &str = r#"
+cd /srv/w; perl lines 500 '%d %s' | cmp - counter.log; test "$(cat state)" = 500 || echo state
+"#;
+const OTHERS_ARE_RIGHT: &str = r#"
+cd /srv/w; xz -dk out.xz; perl lines 500 '%d %2$s %2$s %2$s %2$s %2$s %2$s' | cmp - out
+perl lines 500 '%d:%s' | cmp - pipeline.out
+sqlite3 db 'select * from t order by n' > rows; perl lines 300 '%d|%s' | cmp - rows
+test "$(sqlite3 db 'pragma integrity_check; select * from all_' | xargs)" = 'ok 300' || echo database
+seq 60 > all; sort -n make.log | cmp - all; ls todo
+for n in $(seq 60); do printf 'todo %d\n%d\n' $n $n; done > all; cat $(seq -f made/%g 60) | cmp - all
+"#;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Fault {
+    HostKilled,
+    HostSilent,
+    HostShepherdKilled,
+    /// The kernel kills a job on a node that is out of memory with SIGKILL. So does this fault.
+    GuestKilled,
+    Cut(u64),
+    Flapping,
+    DaemonKilled(&'static str),
+    DaemonStopped(&'static str),
+    /// The daemon ends in order, and a new one starts, as at an upgrade.
+    DaemonRestarted(&'static str),
+    DiskFull,
+    HomeShepherdKilled,
+    HomeKilled,
+}
+
+/// What a fault is to do to the jobs.
+#[derive(Debug, PartialEq, Eq)]
+enum Fate {
+    StayAway,
+    ComeHome,
+    StartAgain,
+    Lost,
+}
+
+const DAEMON: &str = "-f '^[^ ]*migd --name'";
+
+impl Fault {
+    fn all() -> Vec<Fault> {
+        use Fault::*;
+        let of_daemons =
+            [DaemonKilled, DaemonStopped, DaemonRestarted].map(|kind| [kind("node1"), kind("node2")]);
+        let of_hosts =
+            [HostKilled, HostSilent, HostShepherdKilled, GuestKilled, Cut(3), Cut(15), Cut(60), Flapping];
+        [&of_hosts, of_daemons.as_flattened(), &[DiskFull, HomeShepherdKilled, HomeKilled]].concat()
+    }
+
+    fn patience(self) -> &'static str {
+        if matches!(self, Fault::HostSilent | Fault::HomeKilled) { "3s" } else { "90s" }
+    }
+
+    fn happen(self, lab: &Lab) -> Fate {
+        let cut = |seconds: f64| {
+            lab.verb("partition", &["node2"]).ok();
+            std::thread::sleep(Duration::from_secs_f64(seconds));
+            lab.verb("heal", &[]).ok();
+        };
+        match self {
+            Fault::HostKilled => drop(lab.verb("kill", &["node2"]).ok()),
+            Fault::HostSilent => drop(lab.verb("partition", &["node2"]).ok()),
+            Fault::HostShepherdKilled => drop(lab.sh("node2", "pkill -9 -f '[s]hepherd host'").ok()),
+            Fault::GuestKilled => drop(lab.sh("node2", "pkill -9 -x 'perl|xz|tr|cat|sqlite3|make'").ok()),
+            Fault::Cut(seconds) => cut(seconds as f64),
+            Fault::Flapping => [0.3, 1.2, 2.5, 0.1, 3.1, 0.7].into_iter().for_each(cut),
+            Fault::DaemonKilled(node) => drop(lab.verb("restart", &["--daemon", node]).ok()),
+            Fault::DaemonStopped(node) => {
+                lab.sh(node, &format!("pkill -STOP {DAEMON} && sleep 4 && pkill -CONT {DAEMON}")).ok();
+            }
+            Fault::DaemonRestarted(node) => {
+                lab.sh(node, &format!("pkill {DAEMON} && while pgrep {DAEMON}; do sleep 0.05; done")).ok();
+                lab.verb("restart", &["--daemon", node]).ok();
+            }
+            Fault::DiskFull => {
+                let is_told = || read(lab, "counter.err").contains("No space left").then_some(());
+                wait_for("the user to be told", || {
+                    lab.sh("node1", "cat /dev/zero >> /srv/c/full");
+                    is_told()
+                });
+                lab.sh("node1", "rm /srv/c/full").ok();
+            }
+            Fault::HomeShepherdKilled => drop(lab.sh("node1", "pkill -9 -f '[s]hepherd home'").ok()),
+            Fault::HomeKilled => drop(lab.verb("restart", &["node1"]).ok()),
+        }
+        match self {
+            Fault::HostKilled | Fault::HostSilent | Fault::HostShepherdKilled | Fault::GuestKilled => {
+                Fate::StartAgain
+            }
+            Fault::DaemonRestarted(_) => Fate::ComeHome,
+            Fault::HomeShepherdKilled | Fault::HomeKilled => Fate::Lost,
+            _ => Fate::StayAway,
+        }
+    }
+}
+
+fn read(lab: &Lab, name: &str) -> String {
+    fs::read_to_string(lab.srv("node1", &format!("w/{name}"))).unwrap_or_default()
+}
+
+/// Whether each job has a checkpoint that was taken away from home, after another one.
+fn all_have_checkpoints(lab: &Lab) -> bool {
+    let listed = lab.sh("node1", "mosctl checkpoints list /srv/c").stdout;
+    let of =
+        |name: &str| listed.lines().filter(|line| line.starts_with(name) && line.contains(" node2 ")).count();
+    NAMES.iter().all(|name| of(name) >= 2)
+}
+
+fn all_run_on(lab: &Lab, node: &str) {
+    wait_for(&format!("all jobs to run on {node}"), || {
+        let all = lab.processes("node1");
+        let is_there = |name: &&str| {
+            let mut own = all.iter().filter(|one| one["job"] == *name).peekable();
+            own.peek().is_some() && own.all(|one| one["node"] == node && one["state"] != "cut off")
+        };
+        NAMES.iter().all(is_there).then_some(())
+    });
+}
+
+fn meet(fault: Fault, round: u64) {
+    let lab = Lab::up(2);
+    let user = lab.user();
+    let disk = if fault == Fault::DiskFull { "mount -t tmpfs -o size=64m full /srv/c;" } else { "" };
+    lab.sh(
+        "node1",
+        &format!("mosctl policy set balance=off; mkdir /srv/w /srv/c; {disk} chown {user} /srv/w /srv/c"),
+    )
+    .ok();
+    for (name, text) in [("lines", LINES), ("Makefile", MAKEFILE), ("jobs", &format!("{CLOSE_OTHERS}{JOBS}"))]
+    {
+        fs::write(lab.srv("node1", &format!("w/{name}")), text).expect("written");
+    }
+    let jobs = lab.start_as(&user, "node1", &format!("PATIENCE={} bash /srv/w/jobs", fault.patience()));
+    for name in NAMES {
+        lab.await_job("node1", name);
+        lab.migrate(name, "node2");
+    }
+    wait_for("checkpoints away", || all_have_checkpoints(&lab).then_some(()));
+    // The fault comes at another moment between two checkpoints in each round.
+    std::thread::sleep(Duration::from_millis(round * 379 % 1000));
+    let fate = fault.happen(&lab);
+    match fate {
+        Fate::StayAway => all_run_on(&lab, "node2"),
+        Fate::ComeHome | Fate::StartAgain => all_run_on(&lab, "node1"),
+        Fate::Lost => {}
+    }
+    lab.verb("heal", &[]).ok();
+    if fate == Fate::Lost {
+        wait_for("the guests to end", || (lab.sh("node2", "pgrep -x perl").status == 1).then_some(()));
+    }
+    lab.sh("node1", "touch /srv/w/go").ok();
+    let ran = jobs.end();
+    for name in NAMES.iter().filter(|_| fault != Fault::HomeKilled) {
+        let (status, said) = (read(&lab, &format!("{name}.status")), read(&lab, &format!("{name}.err")));
+        assert_eq!(status, if fate == Fate::Lost { "121\n" } else { "0\n" }, "{name}: {said}{}", ran.stderr);
+        let is_told = match fate {
+            Fate::StartAgain => {
+                said.contains("from its checkpoint") && said.contains("node2") && !said.contains("note:")
+            }
+            Fate::Lost => said.contains("mosrun -R /srv/c/"),
+            _ => said.is_empty() || fault == Fault::DiskFull,
+        };
+        assert!(is_told, "{name}: {said}");
+    }
+    let mut wrong = String::new();
+    match fate {
+        // The others have lost the other ends of their pipes, or what they have changed since is not put back.
+        Fate::Lost => drop(lab.sh_as(&user, "node1", "mosrun -R /srv/c/counter-*").ok()),
+        _ => wrong = lab.sh("node1", &format!("exec 2>&1; {OTHERS_ARE_RIGHT} true")).ok(),
+    }
+    wrong += &lab.sh("node1", &format!("exec 2>&1; {COUNTER_IS_RIGHT} true")).ok();
+    assert_eq!(wrong, "");
+    nothing_is_left(&lab, fault);
+}
+
+fn nothing_is_left(lab: &Lab, fault: Fault) {
+    for node in ["node1", "node2"].into_iter().filter(|node| (fault, *node) != (Fault::HostKilled, "node2")) {
+        let left =
+            || lab.sh(node, "pgrep -f '[s]hepherd (ho|guest|relay)|[p]erl lines|[m]os-witness'").stdout;
+        wait_for(&format!("all to end on {node}"), || left().is_empty().then_some(()));
+    }
+    let said = lab.sh("node1", "mosctl checkpoints verify /srv/c >/dev/null && mosctl checkpoints rm /srv/c >/dev/null; ls -A /srv/c");
+    assert_eq!(said.stdout + &said.stderr, "");
+}
+
+fn number(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|text| text.parse().expect("a number"))
+}
+
+#[test]
+fn jobs_with_checkpoints_outlive_faults() {
+    require_labs!();
+    let Some(rounds) = number("FAULT_MATRIX") else {
+        return [Fault::HostKilled, Fault::GuestKilled, Fault::HostSilent]
+            .into_iter()
+            .for_each(|fault| meet(fault, 1));
+    };
+    let chosen = std::env::var("FAULTS").unwrap_or_default();
+    let is_chosen = |fault: &Fault| chosen.split(',').any(|name| format!("{fault:?}").starts_with(name));
+    let mut failed = Vec::new();
+    for fault in Fault::all().into_iter().filter(is_chosen) {
+        let green =
+            (0..rounds).filter(|&round| std::panic::catch_unwind(|| meet(fault, round)).is_ok()).count();
+        println!("{fault:?}: {green} of {rounds}");
+        failed.extend((green as u64 != rounds).then_some(fault));
+    }
+    assert_eq!(failed, []);
+}
