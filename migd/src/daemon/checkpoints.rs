@@ -147,7 +147,7 @@ pub async fn take(
         let next = "it runs on as before; see to what is named above, and try again";
         error(ErrorKind::Failed, format!("no checkpoint of {what} was taken"), why, next)
     };
-    let owner = owner_of(caller, folder).map_err(failed)?;
+    let owner = owner_of(caller, folder);
     let pids = daemon.find_processes(caller, what)?;
     let tops = daemon.lock().jobs.tops(&pids);
     let mut checkpoints = Vec::new();
@@ -159,7 +159,8 @@ pub async fn take(
             let root = with.or(state.jobs.checkpointed_with(pid)).unwrap_or(pid);
             let own = plan_of(&state, root).filter(|_| !is_named).map(|plan| plan.shelf);
             let known = if state.jobs.processes.contains_key(&root) { root } else { pid };
-            (root, own.or_else(|| shelf_in(&state, known, folder, owner.clone())))
+            let named = || owner.clone().map(|owner| shelf_in(&state, known, folder, owner));
+            (root, own.map_or_else(named, |own| Ok(Some(own))).map_err(failed)?)
         };
         let shelf = shelf.ok_or_else(|| failed("it has ended".into()))?;
         // A client that hangs up must not leave the processes marked.
