@@ -392,11 +392,18 @@ fn may_suspend_filters() -> bool {
     })
 }
 
+const TRACED_BY: &str = "it is traced by process ";
+
+/// The tracer that the words of a blocker name.
+pub fn tracer_in(what: &str) -> Option<i32> {
+    what.split_once(TRACED_BY)?.1.split(' ').next()?.parse().ok()
+}
+
 fn of_thread(tid: i32, thread: &Status, process: &Status, rules: Rules) -> Option<(&'static str, String)> {
     match thread.decimal("TracerPid") {
         Some(0) | None => {}
         Some(tracer) => {
-            return Some(("kernel", format!("it is traced by process {tracer} (a debugger or strace)")));
+            return Some(("kernel", format!("{TRACED_BY}{tracer} (a debugger or strace)")));
         }
     }
     match thread.decimal("Seccomp") {

@@ -39,6 +39,11 @@ impl Jobs {
         line.filter(|&pid| self.wish_of(pid).is_some()).last()
     }
 
+    /// Whether a process runs on this node and gets checkpoints.
+    pub fn has_checkpoints_at(&self, pid: i32, node: &str) -> bool {
+        self.processes.get(&pid).is_some_and(|one| one.node == node) && self.checkpointed_with(pid).is_some()
+    }
+
     /// The first processes of all subtrees with checkpoints.
     pub fn checkpointed(&self) -> Vec<i32> {
         if self.jobs.values().all(|job| job.spec.checkpoints.is_none()) {
@@ -119,12 +124,11 @@ pub async fn run(daemon: Arc<Daemon>) {
             let state = daemon.lock();
             let is_lacking = |pid: &i32| {
                 let process = &state.jobs.processes[pid];
-                // The shepherd of an earlier daemon may be found yet, and the process of a dead one is being seen to.
-                let has_record = || record::path(&daemon.config.run_dir, *pid).exists();
-                !(state.homes.contains_key(pid)
-                    || process.starting
-                    || process.moving.is_some()
-                    || has_record())
+                let is_busy = process.starting || process.moving.is_some() || state.forsaken.contains(pid);
+                // The shepherd of an earlier daemon may be found yet.
+                !(is_busy
+                    || state.homes.contains_key(pid)
+                    || record::path(&daemon.config.run_dir, *pid).exists())
             };
             state.jobs.checkpointed().into_iter().filter(is_lacking).collect()
         };

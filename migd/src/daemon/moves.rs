@@ -513,7 +513,7 @@ async fn prepare(daemon: &Arc<Daemon>, wish: &Wish, what: &str) -> Result<Target
     };
     let mut bytes = rss;
     if from == daemon.config.name {
-        let found = look(wish.pid, &wish.to).await?;
+        let found = look(daemon, wish.pid, &wish.to).await?;
         bytes = found.predicted_bytes;
         if !found.blockers.is_empty() {
             return Err(not_migratable(what, found.blockers));
@@ -599,12 +599,19 @@ fn not_migratable(what: &str, blockers: Vec<Blocker>) -> ApiError {
 }
 
 /// Finds the blockers of a process at home, and predicts the cost of a move. Nothing is stopped.
-pub async fn look(pid: i32, to: &str) -> Result<Explanation, ApiError> {
+pub async fn look(daemon: &Daemon, pid: i32, to: &str) -> Result<Explanation, ApiError> {
     let name = to.to_string();
     let looked = tokio::task::spawn_blocking(move || preflight::explain(pid, &name)).await;
     let what = format!("process {pid} could not be looked at");
     match looked {
-        Ok(Ok(explanation)) => Ok(explanation),
+        Ok(Ok(mut found)) => {
+            // A shepherd that takes a checkpoint lets go before it begins a move.
+            if daemon.lock().jobs.has_checkpoints_at(pid, &daemon.config.name) {
+                found.blockers.retain(|one| !tree::tracer_in(&one.what).is_some_and(shepherds::is_of_a_home));
+                found.next = preflight::advice(&found.blockers);
+            }
+            Ok(found)
+        }
         Ok(Err(why)) => Err(error(ErrorKind::Failed, what, why.to_string(), "see `mosps`")),
         Err(why) => Err(error(ErrorKind::Failed, what, why.to_string(), "a bug: see the log of migd")),
     }

@@ -439,7 +439,7 @@ async fn not_migratable(daemon: &Arc<Daemon>, pid: i32, error: &ApiError) {
     // Something that the process shares with its relatives does not block all of them together.
     let Some(parent) = parent else { return };
     let home = daemon.config.name.clone();
-    if let Ok(found) = moves::look(parent, &home).await
+    if let Ok(found) = moves::look(daemon, parent, &home).await
         && found.blockers.is_empty()
     {
         tracing::info!(parent, pid, why = error.why, "they can only move together");

@@ -93,6 +93,12 @@ pub fn note_lost(state: &mut State, pid: i32, why: &str) {
 
 /// Lets a process go whose shepherd has died, or ends what is left of it.
 pub async fn rescue(daemon: Arc<Daemon>, pid: i32) {
+    daemon.lock().forsaken.insert(pid);
+    see_to(&daemon, pid).await;
+    daemon.lock().forsaken.remove(&pid);
+}
+
+async fn see_to(daemon: &Daemon, pid: i32) {
     let path = record::path(&daemon.config.run_dir, pid);
     let record = record::read(&path);
     let here = daemon.config.name.clone();

@@ -52,6 +52,12 @@ pub struct HomeShepherd {
     orders: mpsc::Sender<HomeOrder>,
 }
 
+/// Whether a process calls itself a home shepherd. Anybody can, so no right follows from it.
+pub fn is_of_a_home(pid: i32) -> bool {
+    let words = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    words.split(|byte| *byte == 0).skip(1).take(2).eq([&b"shepherd"[..], b"home"])
+}
+
 /// The memory of a guest that has gone home. Its host shepherd retains it.
 #[derive(Debug)]
 pub struct KeptMemory {

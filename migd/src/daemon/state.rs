@@ -88,6 +88,8 @@ pub struct State {
     pub patience: Duration,
     /// Processes that were lost a moment ago, each with the time.
     pub lost: Vec<(Instant, api::ProcessInfo)>,
+    /// Processes whose shepherd has died, until they have been seen to.
+    pub forsaken: BTreeSet<i32>,
     /// Tells the outcomes of checkpoints to the tasks that wait for them, by numbers that are counted with those of moves.
     pub checkpoints: HashMap<u64, oneshot::Sender<super::checkpoints::Outcome>>,
     /// The other members, as the membership protocol sees them.
@@ -154,6 +156,7 @@ impl State {
             balance: true,
             patience: setup::values::Values::default().patience,
             lost: Vec::new(),
+            forsaken: BTreeSet::new(),
             checkpoints: HashMap::new(),
             members: Vec::new(),
             down_since: HashMap::new(),

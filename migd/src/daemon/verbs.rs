@@ -374,7 +374,7 @@ async fn explain(daemon: &Arc<Daemon>, caller: Caller, what: &str, to: &str) -> 
             predicted_ms: preflight::predicted_ms(bytes),
             predicted_freeze_ms: preflight::predicted_freeze_ms(bytes),
         },
-        None => moves::look(pid, &to).await?,
+        None => moves::look(daemon, pid, &to).await?,
     };
     if let Some(process) = daemon.lock().jobs.processes.get_mut(&pid)
         && at_home

@@ -174,3 +174,21 @@ fn no_user_gets_memory_that_is_kept_from_him_and_never_means_never() {
     let ran = job.end();
     assert!(ran.stdout == "121\n" && ran.stderr.contains("mosrun -R /srv/w/c/n-node1-"), "{ran:?}");
 }
+
+#[test]
+fn a_checkpoint_under_way_does_not_block_a_move() {
+    require_labs!();
+    let lab = lab(2);
+    // Many processes make the freeze of a checkpoint long.
+    let _job =
+        start(&lab, "mosrun -J j -A 200ms -C c sh -c 'for n in $(seq 40); do sleep 1000 & done; wait'");
+    lab.await_job("node1", "j");
+    wait_for("a checkpoint of all", || {
+        let has_all =
+            lab.srv("node1", "w/c").exists() && listed(&lab).iter().any(|one| one["processes"] == 41);
+        has_all.then_some(())
+    });
+    let said = lab.sh("node1", "for n in $(seq 40); do migrate --explain job:j node2; done 2>&1").ok();
+    assert!(!said.contains("traced"), "{said}");
+    lab.migrate("j", "node2");
+}

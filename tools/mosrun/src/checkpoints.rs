@@ -58,9 +58,14 @@ impl Checkpoints {
         self.inspect.as_ref().map(|image| migckpt(&["inspect", "--"], image))
     }
 
-    /// The command that restores an image, and stands for its processes.
-    pub fn restoration(&self) -> Option<Vec<OsString>> {
-        self.restore.as_ref().map(|image| migckpt(&["restore", "--truncate-outputs", "--"], image))
+    /// The command that restores an image, and stands for its processes. Empty if none is to be restored.
+    pub fn restoration(&self) -> Result<Vec<OsString>, ApiError> {
+        let Some(image) = &self.restore else { return Ok(Vec::new()) };
+        image.read_dir().map_err(|error| {
+            let why = format!("the checkpoint {} cannot be read: {error}", image.display());
+            output::error(ErrorKind::Failed, "nothing was started", &why, "see `mosctl checkpoints list`")
+        })?;
+        Ok(migckpt(&["restore", "--truncate-outputs", "--"], image))
     }
 
     /// The job's wishes. Their folder is made, so that the user learns at once if it cannot be written.

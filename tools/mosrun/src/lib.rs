@@ -106,7 +106,13 @@ pub fn main() -> ExitCode {
     if let Some(command) = args.checkpoints.inspection() {
         return ExitCode::from(exec(&command));
     }
-    args.command.extend(args.checkpoints.restoration().into_iter().flatten());
+    match args.checkpoints.restoration() {
+        Ok(command) => args.command.extend(command),
+        Err(error) => {
+            output::fail("mosrun", &error);
+            return ExitCode::from(FAILED);
+        }
+    }
     if args.command.is_empty() {
         if args.home {
             let _ = Args::command().print_help();

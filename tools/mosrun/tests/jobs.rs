@@ -168,7 +168,7 @@ fn h_alone_is_help_and_with_a_command_home() {
     assert!(daemon.run(MOSRUN, &["-h", "true"]).status.success());
     assert_eq!(daemon.requests()[0]["home"], true);
     let help = daemon.run(MOSRUN, &["--help"]);
-    assert!(help.status.success() && !out(&help).contains("checkpoint"));
+    assert!(help.status.success() && out(&help).contains("--restart"));
     for flag in ["-V", "--version"] {
         let version = daemon.run(MOSRUN, &[flag]);
         assert!(version.status.success() && out(&version).starts_with("mosrun "), "{version:?}");
@@ -190,16 +190,17 @@ fn own_failures_have_their_own_codes() {
         (&["-b"], 2),
         (&["-b", "-r", "n1", "true"], 2),
         (&["-m", "lots", "true"], 2),
-        (&["-A", "10m", "true"], 2),
-        (&["--restart", "never", "true"], 2),
-        (&["-R", "image"], 2),
+        (&["-A", "often", "true"], 2),
+        (&["--restart", "sometimes", "true"], 2),
+        (&["-R", "image"], 125),
     ] {
         let output = daemon.run(MOSRUN, args);
         assert_eq!(output.status.code(), Some(code), "{args:?}: {}", err(&output));
         assert_three_parts(&output, "mosrun");
     }
-    let output = daemon.run(MOSRUN, &["-A", "10m", "true"]);
-    assert!(err(&output).contains("not in this version"));
+    let output = daemon.run(MOSRUN, &["-A", "10m", "-C", &folder, "true"]);
+    assert_eq!(output.status.code(), Some(125));
+    assert!(err(&output).contains("without checkpoints"), "{}", err(&output));
 }
 
 #[test]

@@ -200,7 +200,8 @@ impl Pins {
             if let Some(position) = pin.position {
                 shared.insert(handle);
                 // Where others have written on, the job goes on behind them.
-                if !is_same || !undone.left.contains_key(&pin.path) {
+                let only_reads = pin.flags & libc::O_ACCMODE == libc::O_RDONLY;
+                if !is_same || only_reads || fstat(&file)?.st_size == pin.found.st_size {
                     lseek(&file, position, Whence::SeekSet)?;
                 }
             }

@@ -18,8 +18,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// How long a checkpoint that has arrived may take to reach the disk.
 const WRITE_LIMIT: Duration = Duration::from_secs(30);
-/// How long the PIDs of ended deputies may take to be free.
-const END_LIMIT: Duration = Duration::from_secs(5);
+/// How long the job's PIDs may take to be free. A stranger that has taken one is mostly a short program or a thread of a pool.
+const END_LIMIT: Duration = Duration::from_secs(60);
 /// Attempts to fill the deputies. A process that starts at the same moment may take the PID of one that has to be made.
 const TRIES: u32 = 3;
 /// Most files that the user is told by name.
