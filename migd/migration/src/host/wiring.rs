@@ -82,9 +82,10 @@ impl LinkSink for Sink {
         self.0.queue.end(&why);
         self.0.credits.end();
         self.0.lanes.end(None, &why);
-        self.0.give_up_files();
         lock(&self.0.questions).waiting.clear();
         self.0.sender.push(Event::Lost(why));
+        // The main thread may be waiting for a frozen guest, and that guest for one of home's files.
+        self.0.view.get().inspect(|view| view.stop());
     }
 }
 
