@@ -15,15 +15,28 @@ const PAUSE: Duration = Duration::from_micros(500);
 /// The counter is put back afterwards. Otherwise the node would go on to give out the numbers behind `pid`, which the
 /// next processes of the same job have on their host.
 pub fn with<T>(pid: i32, make: impl FnOnce() -> T) -> io::Result<T> {
-    let lock = |_| {
-        let locked = Flock::lock(File::open(LAST).ok()?, FlockArg::LockExclusiveNonblock);
-        locked.inspect_err(|_| std::thread::sleep(PAUSE)).ok()
-    };
-    let _lock = (0..LOCK_TRIES).find_map(lock);
+    let _lock = lock(FlockArg::LockExclusiveNonblock);
     let before = fs::read(LAST)?;
     fs::write(LAST, (pid - 1).to_string())?;
     let made = make();
     // A write to this file has just succeeded.
     let _ = fs::write(LAST, before);
     Ok(made)
+}
+
+/// Runs `make` while no caller of [`with`] has chosen a PID. A task that lives long would keep a job from its PID for good.
+pub fn unchosen<T>(make: impl FnOnce() -> T) -> T {
+    let _lock = lock(FlockArg::LockSharedNonblock);
+    make()
+}
+
+/// Starts a thread that lives long, by way of [`unchosen`].
+pub fn thread(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    unchosen(|| std::thread::Builder::new().name(name.into()).spawn(work)).map(drop)
+}
+
+fn lock(how: FlockArg) -> Option<Flock<File>> {
+    let attempt =
+        |_| Flock::lock(File::open(LAST).ok()?, how).inspect_err(|_| std::thread::sleep(PAUSE)).ok();
+    (0..LOCK_TRIES).find_map(attempt)
 }

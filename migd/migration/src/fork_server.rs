@@ -164,7 +164,7 @@ fn await_order(socket: UnixStream) -> anyhow::Result<Option<Task>> {
         let Some(Order { words, files }) = receive(&socket, None)? else { return Ok(None) };
         let mut files = receive_files(&socket, files)?.into_iter();
         let (Some(daemon), true) = (files.next(), words.len() > 2) else { bail!("half an order") };
-        if fork(0, None).context("cannot make a shepherd")? == Side::Child {
+        if linux::next_pid::unchosen(|| fork(0, None)).context("cannot make a shepherd")? == Side::Child {
             ends.thread_unblock()?;
             let daemon = UnixStream::from(daemon);
             send(&daemon, &(std::process::id() as i32)).context("the daemon does not wait any more")?;

@@ -16,7 +16,7 @@ const STEP: usize = 64 << 10;
 /// A line of which the end differs is written again whole, unless it is longer than this.
 const LONGEST_LINE: usize = 4096;
 
-/// What a relay does with the bytes that had passed.
+/// A relay's treatment of the bytes that had passed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Way {
     /// The job had read them, and gets them again.
@@ -37,14 +37,8 @@ pub(crate) fn start(way: Way, from: OwnedFd, to: OwnedFd, passed: File) -> io::R
     let way = if way == Way::Replay { "replay" } else { "skip" };
     let mut command = Command::new("/proc/self/exe");
     // The shepherd ends in a moment, and leaves the relay to init.
-    command
-        .arg0("migd")
-        .args(["shepherd", "relay", way])
-        .stdin(from)
-        .stdout(to)
-        .stderr(passed)
-        .spawn()
-        .map(drop)
+    command.arg0("migd").args(["shepherd", "relay", way]).stdin(from).stdout(to).stderr(passed);
+    linux::next_pid::unchosen(|| command.spawn()).map(drop)
 }
 
 /// Runs a relay until one of its ends is closed.

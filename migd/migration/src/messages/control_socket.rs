@@ -8,6 +8,7 @@
 
 use super::control::{HomeEvent, HostEvent};
 use api::MAX_LINE;
+use linux::next_pid;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, VecDeque};
@@ -111,7 +112,7 @@ impl<E: ControlEvent> ControlServer<E> {
         }));
         let shared = Arc::clone(&state);
         let order = Arc::new(Mutex::new(order));
-        std::thread::Builder::new().name("control".into()).spawn(move || {
+        let listen = move || {
             for stream in listener.incoming() {
                 let Ok(stream) = stream else {
                     // The shepherd may be out of descriptors, for example. The next attempt may succeed.
@@ -120,18 +121,19 @@ impl<E: ControlEvent> ControlServer<E> {
                 };
                 let Some((reader, number)) = welcome(&shared, stream) else { continue };
                 let (shared, order) = (Arc::clone(&shared), Arc::clone(&order));
-                let served = std::thread::Builder::new().name("control-daemon".into()).spawn(move || {
+                let serve = move || {
                     read_orders(reader, &order);
                     let mut state = lock(&shared);
                     if state.connections == number {
                         state.daemon = None;
                     }
-                });
-                if let Err(error) = served {
+                };
+                if let Err(error) = next_pid::thread("control-daemon", serve) {
                     tracing::error!(%error, "no thread for the daemon's connection");
                 }
             }
-        })?;
+        };
+        next_pid::thread("control", listen)?;
         Ok(ControlServer { state, event: std::marker::PhantomData })
     }
 

@@ -88,7 +88,7 @@ impl Writer {
                 home.push(Event::Written);
             }
         };
-        std::thread::Builder::new().name("checkpoints".into()).spawn(work)?;
+        linux::next_pid::thread("checkpoints", work)?;
         Ok(Writer { tasks, done })
     }
 
