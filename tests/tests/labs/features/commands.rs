@@ -2,6 +2,8 @@
 
 use super::{Feature, Instead, Same, Yes};
 
+const CHECKPOINTS: &str = "tests/tests/labs/checkpoints.rs";
+
 pub const FEATURES: &[Feature] = &[
     (
         "images that lie",
@@ -20,5 +22,23 @@ pub const FEATURES: &[Feature] = &[
         Yes("checkpoint/tests/dump_cli.rs", "a_dump_that_is_killed_lets_the_process_go"),
         Yes("tests/tests/labs/faults.rs", "homes_shepherd_is_killed_in_the_middle_of_a_move"),
         "",
+    ),
+    (
+        "checkpoints of a running job, and going on from one by hand",
+        Yes(CHECKPOINTS, "a_job_at_home_gets_small_checkpoints_and_goes_on_from_one"),
+        Yes(CHECKPOINTS, "a_checkpoint_under_way_does_not_block_a_move"),
+        "`mosrun -A` and `-R`; such a job moves as a whole",
+    ),
+    (
+        "a job with checkpoints loses its host",
+        Instead("does not apply"),
+        Yes("tests/tests/labs/fault_matrix.rs", "jobs_with_checkpoints_outlive_faults"),
+        "it starts again at home; [limits](checkpoints.md#limits)",
+    ),
+    (
+        "the link to home is cut",
+        Instead("does not apply"),
+        Yes("tests/tests/labs/cuts.rs", "a_cut_is_a_pause_that_no_program_notices"),
+        "a pause, for as long as the job's patience lasts",
     ),
 ];
