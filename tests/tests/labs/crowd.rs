@@ -49,10 +49,15 @@ fn no_job_is_lost_to_moves_and_restarts() {
         wait_for("a log", || lab.srv(home_of(job), &format!("{job}.log")).exists().then_some(()))
     });
     let (mut random, begun, mut moves, mut restarts) = (SmallRng::seed_from_u64(1), Instant::now(), 0, 0);
-    while begun.elapsed().as_secs() < seconds || moves == 0 {
+    while begun.elapsed().as_secs() < seconds {
         let (next, job) = (Instant::now() + pause, random.random_range(0..jobs));
-        let to = NODES[random.random_range(0..NODES.len())];
-        moves += u32::from(lab.sh(home_of(job), &format!("migrate job:j{job} {to}")).stdout.contains(" -> "));
+        let moves_to = |node: usize| {
+            let to = NODES[node % NODES.len()];
+            lab.sh(home_of(job), &format!("migrate job:j{job} {to}")).stdout.contains(" -> ")
+        };
+        // The job may be on the first node already.
+        let node = random.random_range(0..NODES.len());
+        moves += u32::from(moves_to(node) || moves_to(node + 1));
         if begun.elapsed().as_secs() >= (restarts + 1) * restart_every {
             let node = NODES[restarts as usize % NODES.len()];
             print!("after {:.0?}, KiB on {node}: {}", begun.elapsed(), memory(&lab, node));
@@ -66,6 +71,7 @@ fn no_job_is_lost_to_moves_and_restarts() {
         std::thread::sleep(next.saturating_duration_since(Instant::now()));
     }
     println!("{moves} moves, {restarts} restarts");
+    assert!(moves > 0, "no job has moved");
     NODES.iter().for_each(|node| drop(lab.sh(node, "touch /srv/go").ok()));
     let statuses: String = running.into_iter().map(|node| node.end().ok()).collect();
     assert_eq!(statuses, "0\n".repeat(jobs as usize));
