@@ -27,7 +27,7 @@ enum Verb {
     Rm,
 }
 
-/// What is told of one checkpoint.
+/// The report on one checkpoint.
 #[derive(Debug, Default, serde::Serialize)]
 struct Report {
     path: String,

@@ -73,7 +73,7 @@ struct Told {
 struct Round {
     pid: i32,
     place: Place,
-    /// What its frames tell. After [`last_words`], only what no later frame does.
+    /// The ranges of the round's frames. [`last_words`] removes those that a later frame covers.
     told: VecDeque<Told>,
 }
 
@@ -99,7 +99,7 @@ pub struct Merged {
     process: Option<usize>,
     /// The round that is being read, and the number of its next frame.
     round: Option<(Round, StreamReader<BufReader<Place>>, usize)>,
-    /// What the image has behind the memory of the process: another process, or its end.
+    /// The item that follows the process' memory in the image: another process, or the end.
     then: Option<Option<usize>>,
 }
 

@@ -55,9 +55,9 @@ pub struct Manifest {
 pub struct PartEntry {
     /// Number of the checkpoint that has made it.
     pub number: u64,
-    /// Its length.
+    /// The part's length.
     pub bytes: u64,
-    /// Its checksum, in hexadecimal.
+    /// The part's checksum, in hexadecimal.
     pub blake3: String,
 }
 
@@ -73,7 +73,7 @@ impl PartEntry {
 pub struct Checkpoint {
     /// The folder of its series.
     pub folder: PathBuf,
-    /// Its description.
+    /// The checkpoint's description.
     pub manifest: Manifest,
 }
 

@@ -46,7 +46,7 @@ pub enum SeriesError {
 /// Figures of a checkpoint.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Taken {
-    /// Its part needs no earlier one.
+    /// The checkpoint's part needs no earlier one.
     pub is_whole: bool,
     /// Number of its processes.
     pub processes: u32,

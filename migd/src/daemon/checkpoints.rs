@@ -105,7 +105,7 @@ pub fn order_for(state: &State, pid: i32) -> Option<HomeOrder> {
     Some(HomeOrder::Plan { due_in_ms: plan.every_ms.saturating_sub(since.as_millis() as u64), plan })
 }
 
-/// What the user of a lost process can do, if its job has checkpoints.
+/// Advice for the user of a lost process, if its job has checkpoints.
 pub fn advice(state: &State, pid: i32) -> Option<String> {
     plan_of(state, pid).map(|plan| notice::go_on_from(&plan.shelf.folder))
 }

@@ -75,7 +75,7 @@ enum Fault {
     HomeKilled,
 }
 
-/// What a fault is to do to the jobs.
+/// The expected effect of a fault on the jobs.
 #[derive(Debug, PartialEq, Eq)]
 enum Fate {
     StayAway,

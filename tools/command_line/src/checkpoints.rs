@@ -1,4 +1,4 @@
-//! What the commands have in common about checkpoints: their folder, and the way to `migckpt`, which reads them.
+//! Code for checkpoints that the commands share: the folder, and the way to `migckpt`, which reads them.
 
 use crate::output;
 use api::{ApiError, ErrorKind};

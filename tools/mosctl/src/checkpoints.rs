@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// What can be done with checkpoints on the disk. A path is that of a checkpoint, of the folder of a job's checkpoints,
+/// The verbs for checkpoints on the disk. A path is that of a checkpoint, of the folder of a job's checkpoints,
 /// or of a folder of such folders.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {

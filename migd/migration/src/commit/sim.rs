@@ -50,7 +50,7 @@ enum Event {
 enum Copy {
     None,
     Runs,
-    /// It runs on when its host hears home again.
+    /// The guest runs on when its host hears home again.
     Paused,
     Stands,
 }

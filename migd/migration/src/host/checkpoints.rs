@@ -28,7 +28,7 @@ const STALL_LIMIT: Duration = Duration::from_secs(5);
 /// The link, for a writer that serves the guests whenever it has to wait.
 struct Serving<'a, 'b> {
     out: ImageWriter,
-    /// It is borrowed while the guests are frozen.
+    /// The host is borrowed while the guests are frozen.
     host: &'a RefCell<&'b mut Host>,
 }
 
@@ -150,7 +150,7 @@ fn take(epoch: u64, series: &mut Series, out: &mut Chunks<Serving<'_, '_>>) -> R
     };
     series.write_ahead(&mut part).map_err(MoveError::failed)?;
     host.borrow_mut().attend_until_closed(&files).map_err(MoveError::failed)?;
-    // What the frozen guests ask of home is not to wait behind their memory.
+    // The frozen guests' requests to home must not wait behind their memory.
     part.output().map_err(MoveError::failed)?.0.await_room(0).map_err(MoveError::failed)?;
     let mut host = host.borrow_mut();
     host.end_pause();

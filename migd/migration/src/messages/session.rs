@@ -233,7 +233,7 @@ impl Stands {
 /// How a checkpoint is to be taken.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct CheckpointWish {
-    /// It must need no earlier one.
+    /// The checkpoint must need no earlier one.
     pub is_whole: bool,
     /// Another one will follow, so the memory stays followed.
     pub goes_on: bool,

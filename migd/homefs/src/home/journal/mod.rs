@@ -78,7 +78,7 @@ impl Passed {
     }
 }
 
-/// What guests have read from a pipe, and written to it.
+/// The bytes that guests have read from a pipe, and written to it.
 #[derive(Debug, Clone, Default)]
 #[allow(missing_docs)]
 pub struct PipeLog {
@@ -91,7 +91,7 @@ pub struct PipeLog {
 pub struct Undone {
     /// Files that are not as they were, each with the reason.
     pub left: BTreeMap<PathBuf, String>,
-    /// What has passed through pipes since the mark.
+    /// The bytes that have passed through pipes since the mark.
     pub pipes: HashMap<FileId, PipeLog>,
     /// Regular files that stand for removed ones (`O_PATH`), as far as they are wanted.
     pub made_again: HashMap<FileId, OwnedFd>,
@@ -99,10 +99,10 @@ pub struct Undone {
 
 /// A file whose contents or attributes guests have changed.
 struct Touched {
-    /// Its length when the generation began. Nothing behind that needs to be kept.
+    /// The file's length when the generation began. Nothing behind that needs to be kept.
     length: u64,
     kept: Ranges,
-    /// Its version after the guests' last change. `None`: others have changed it too.
+    /// The file's version after the guests' last change. `None`: others have changed it too.
     version: Option<(i64, i64, i64)>,
     /// The file itself, if its path may not lead its user there.
     place: Option<OwnedFd>,
@@ -110,7 +110,7 @@ struct Touched {
     is_given: bool,
 }
 
-/// What was in a file that has been removed.
+/// The contents of a file that has been removed.
 enum Contents {
     Nothing,
     Stored(Stored),

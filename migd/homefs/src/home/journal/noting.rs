@@ -37,7 +37,7 @@ impl Name {
     }
 }
 
-/// What a request is about to change.
+/// The change that a request is about to make.
 enum Change {
     File(NodeFd, Span),
     ExtendedAttributes(NodeFd),

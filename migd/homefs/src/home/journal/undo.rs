@@ -146,7 +146,7 @@ impl Undoing<'_> {
         }
         let open = || self.shared.reopen(place, OFlag::O_WRONLY | OFlag::O_NONBLOCK);
         let opened = match open() {
-            // Who makes a file may write it, whatever its mode is. The mode is put back with the attributes.
+            // A file's maker may write it, whatever its mode is. The mode is put back with the attributes.
             Err(Errno::EACCES) => self.set_mode(place, libc::S_IWUSR).and_then(|()| open()),
             opened => opened,
         };

@@ -135,7 +135,7 @@ impl Checkpoints {
         }
     }
 
-    /// What a user can do whose job is lost.
+    /// Advice for the user of a lost job.
     pub fn advice(&self) -> Option<String> {
         self.last.as_ref().map(|last| notice::go_on_from(&last.path()))
     }

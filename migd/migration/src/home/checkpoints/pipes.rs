@@ -68,7 +68,7 @@ impl Pipes {
             Way::Replay => (reader.into(), outer, writer.into()),
             Way::Skip => (writer.into(), reader.into(), outer),
         };
-        // Its owner can open a pipe as `/dev/stdout`.
+        // A pipe's owner can open it as `/dev/stdout`.
         let old = &ends[0].1.found;
         fchown(&inner, Some(old.st_uid.into()), Some(old.st_gid.into()))?;
         relay::start(way, from, to, copy)?;
