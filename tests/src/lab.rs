@@ -5,11 +5,16 @@ use serde_json::Value;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-/// Limit of every wait in a test, for busy machines.
-pub const PATIENCE: Duration = Duration::from_secs(180);
+/// Limit of every wait in a test, for busy machines. `SYSTEST_PATIENCE` sets other seconds, for the hunt of a rare hang.
+pub static PATIENCE: LazyLock<Duration> = LazyLock::new(|| {
+    Duration::from_secs(
+        std::env::var("SYSTEST_PATIENCE").ok().and_then(|text| text.parse().ok()).unwrap_or(180),
+    )
+});
 /// Limit of a command. No command here takes half of it. Without the limit, one hang would stop all tests.
 const COMMAND_LIMIT: Duration = Duration::from_secs(600);
 
@@ -217,7 +222,9 @@ impl Lab {
     /// Waits until a job is known at home, and returns its PID there.
     #[track_caller]
     pub fn await_job(&self, home: &str, job: &str) -> i64 {
-        wait_for(&format!("job {job}"), || self.job(home, job)?["pid"].as_i64())
+        // An earlier job of that name that was lost is still shown for a while.
+        let is_it = |process: &Value| process["job"] == job && process["state"] != "lost";
+        wait_for(&format!("job {job}"), || self.processes(home).into_iter().find(is_it)?["pid"].as_i64())
     }
 
     /// Waits until a node's daemon counts so many nodes as up.
@@ -254,6 +261,16 @@ impl Drop for Lab {
                 let lines: Vec<&str> = log.stdout.lines().rev().take(30).collect();
                 let tail: Vec<&str> = lines.into_iter().rev().collect();
                 eprintln!("--- the end of {node}'s log:\n{}", tail.join("\n"));
+                let list = [
+                    "timeout",
+                    "10",
+                    "ps",
+                    "-eo",
+                    "pid,ppid,pgid,tpgid,stat,pending,wchan:20,args",
+                    "--cols=200",
+                ];
+                let listed = self.verb("exec", &[&[node, "--"][..], &list].concat());
+                eprintln!("--- {node}'s processes:\n{}", listed.stdout);
             }
         }
         let down = self.verb("down", &[]);
@@ -306,12 +323,12 @@ impl Drop for Running {
 /// Asks again and again until there is an answer. Fails after [`PATIENCE`].
 #[track_caller]
 pub fn wait_for<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + *PATIENCE;
     loop {
         if let Some(answer) = ask() {
             return answer;
         }
-        assert!(Instant::now() < until, "{what}: not within {PATIENCE:?}");
+        assert!(Instant::now() < until, "{what}: not within {:?}", *PATIENCE);
         std::thread::sleep(Duration::from_millis(30));
     }
 }

@@ -62,7 +62,7 @@ impl Terminal {
     /// Waits until the text appears after the text that was matched before. Returns what stands between the two.
     #[track_caller]
     pub fn expect(&mut self, text: &str) -> String {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + *PATIENCE;
         loop {
             {
                 let screen = self.screen.lock().unwrap_or_else(PoisonError::into_inner);

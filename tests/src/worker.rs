@@ -6,7 +6,7 @@ use crate::lab::{Lab, wait_for};
 
 /// Source of the worker.
 const SOURCE: &str = r#"
-import hashlib, sys, time
+import hashlib, os, sys, time
 mib, steps, pause = int(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3])
 blocks = [bytearray(hashlib.shake_128(b"%d" % i).digest(1 << 20)) for i in range(mib)]
 print("filled", mib, flush=True)
@@ -19,6 +19,8 @@ for step in range(steps):
     time.sleep(pause)
     if step % 50 == 49:
         print("step", step, flush=True)
+while sys.argv[4:] and not os.path.exists(sys.argv[4]):
+    time.sleep(0.02)
 total = hashlib.sha256()
 for block in blocks:
     total.update(block)
@@ -31,6 +33,7 @@ pub fn install(lab: &Lab, node: &str) {
 }
 
 /// Command line of a worker with so much memory, so many steps, and so many seconds between two steps.
+/// A further word names a file for which it waits before its end.
 pub fn command(mib: u32, steps: u32, pause: f64) -> String {
     format!("python3 /srv/worker.py {mib} {steps} {pause}")
 }

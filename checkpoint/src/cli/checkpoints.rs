@@ -53,7 +53,11 @@ pub fn run(arguments: &CheckpointsArguments) -> Result<(), Failure> {
     if paths.is_empty() && *verb != Verb::List {
         return Err(not_found(path, FAILED, &"there is none"));
     }
-    let reports: Vec<Report> = paths.iter().map(|path| carry_out(*verb, path)).collect();
+    // A job that runs removes its old checkpoints meanwhile.
+    let is_gone =
+        |one: &Report| one.error.is_some() && matches!(Path::new(&one.path).try_exists(), Ok(false));
+    let reports: Vec<Report> =
+        paths.iter().map(|path| carry_out(*verb, path)).filter(|one| !is_gone(one)).collect();
     match (arguments.json, verb) {
         (true, _) => json(&reports),
         (_, Verb::List) => show(&reports),

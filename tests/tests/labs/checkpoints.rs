@@ -38,16 +38,18 @@ fn a_job_at_home_gets_small_checkpoints_and_goes_on_from_one() {
     require_labs!();
     let lab = lab(1);
     worker::install(&lab, "node1");
-    let job =
-        start(&lab, &format!("mosrun -J w -A 200ms -N 3 -C c {} >out 2>err", worker::command(16, 60, 0.05)));
-    let all = wait_for("old checkpoints to go", || {
-        Some(listed(&lab)).filter(|all| all.len() == 3 && all[0]["number"] != 1)
+    let work = worker::command(16, 60, 0.02);
+    let job = start(&lab, &format!("mosrun -J w -A 200ms -N 3 -C c {work} end >out 2>err"));
+    wait_for("old checkpoints to go, and a new one to add only changes", || {
+        let all = listed(&lab);
+        let [oldest, _, newest] = &all[..] else { return None };
+        let is_small = newest["own_bytes"].as_u64()? < newest["bytes"].as_u64()? / 4;
+        (oldest["number"] != 1 && is_small).then_some(())
     });
-    let bytes = |key: &str| all[2][key].as_u64().expect("a number");
-    assert!(bytes("own_bytes") < bytes("bytes") / 4, "only changes are added: {all:?}");
     assert!(as_user(&lab, "mosctl checkpoint job:w --to d").ok().contains("/srv/w/d/w-node1-"));
     let refused = as_user(&lab, "mosctl checkpoint job:w --to /etc/d");
     assert!(refused.status == 1 && refused.stderr.contains("Permission denied"), "{}", refused.stderr);
+    as_user(&lab, "touch end").ok();
     job.end().ok();
     let wanted = worker::expected(&lab, "node1", 16, 60);
     assert_eq!(as_user(&lab, "cat out err; find c d ! -user $(id -u) -o -perm /077").ok(), wanted);

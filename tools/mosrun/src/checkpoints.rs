@@ -4,7 +4,7 @@ use api::{ApiError, Checkpointing, ErrorKind};
 use command_line::{checkpoints, output, quantity};
 use nix::unistd::{AccessFlags, access};
 use std::ffi::OsString;
-use std::fs::DirBuilder;
+use std::fs::{DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -61,7 +61,7 @@ impl Checkpoints {
     /// The command that restores an image, and stands for its processes. Empty if none is to be restored.
     pub fn restoration(&self) -> Result<Vec<OsString>, ApiError> {
         let Some(image) = &self.restore else { return Ok(Vec::new()) };
-        image.read_dir().map_err(|error| {
+        File::open(image).map_err(|error| {
             let why = format!("the checkpoint {} cannot be read: {error}", image.display());
             output::error(ErrorKind::Failed, "nothing was started", &why, "see `mosctl checkpoints list`")
         })?;

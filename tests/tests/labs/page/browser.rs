@@ -88,7 +88,7 @@ impl Browser {
         let input = self.process.stdin.as_mut().expect("piped");
         input.write_all(format!("{call}\0").as_bytes()).expect("Chromium listens");
         loop {
-            let mut message = self.messages.recv_timeout(PATIENCE).expect("Chromium answers");
+            let mut message = self.messages.recv_timeout(*PATIENCE).expect("Chromium answers");
             if message["id"] == self.calls {
                 return message.get("error").cloned().map_or_else(|| Ok(message["result"].take()), Err);
             }
