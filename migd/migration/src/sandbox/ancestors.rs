@@ -36,6 +36,8 @@ const MAX_TEXT: usize = 4096;
 const TAKE_ORPHANS: Signal = Signal::SIGUSR1;
 /// How long an ancestor may take to answer that.
 const ORDER_LIMIT_MS: u16 = 1000;
+/// Tells an ancestor to end. One that is killed may have waited for a guest, and not yet have told how that one ended.
+const LEAVE: Signal = Signal::SIGUSR2;
 /// A number that is no status of waitpid(2).
 const TAKES_ORPHANS: i32 = -1;
 /// Length of the report of an end: PID and status.
@@ -111,7 +113,7 @@ impl Ancestors {
         }
         if self.pids.contains(&self.parent) {
             // The children of the previous parent go to the next process that takes orphans.
-            let _ = wait::kill(self.parent, libc::SIGKILL);
+            let _ = wait::kill(self.parent, LEAVE as i32);
         }
         self.parent = parent;
         told
@@ -200,6 +202,7 @@ fn attend(mut tell_end: &File) -> ! {
     let mut awaited = SigSet::empty();
     awaited.add(Signal::SIGCHLD);
     awaited.add(TAKE_ORPHANS);
+    awaited.add(LEAVE);
     let mut tell = |pid: i32, status: i32| {
         let end = [pid.to_le_bytes(), status.to_le_bytes()].concat();
         if tell_end.write_all(&end).is_err() {
@@ -212,9 +215,13 @@ fn attend(mut tell_end: &File) -> ! {
         {
             tell(pid, status);
         }
-        if awaited.wait() == Ok(TAKE_ORPHANS) {
-            let _ = set_child_subreaper(true);
-            tell(nix::unistd::getpid().as_raw(), TAKES_ORPHANS);
+        match awaited.wait() {
+            Ok(TAKE_ORPHANS) => {
+                let _ = set_child_subreaper(true);
+                tell(nix::unistd::getpid().as_raw(), TAKES_ORPHANS);
+            }
+            Ok(LEAVE) => exit_now(0),
+            _ => {}
         }
     }
 }
