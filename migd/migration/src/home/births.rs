@@ -26,6 +26,12 @@ impl Home {
                 self.witnesses.welcome(&mut member.deputy);
             }
         }
+        // In its parent's group, a deputy would be in the foreground with a shell that has put it into the background.
+        kins.iter()
+            .map(|kin| kin.pgid)
+            .collect::<BTreeSet<i32>>()
+            .into_iter()
+            .for_each(|group| away.found_group(group));
         let have = kins.iter().map(|kin| kin.pid).filter(|&pid| away.member(pid).is_some()).collect();
         let _ = away.host.tell(&ToHost::HaveDeputies { pids: have });
         if let Some(view) = &self.view {

@@ -76,7 +76,7 @@ impl Home {
 
 impl Away {
     /// Makes a group at home whose leader had ended before it had a deputy, and puts the deputies of its members in.
-    fn found_group(&mut self, group: i32) {
+    pub(super) fn found_group(&mut self, group: i32) {
         let is_stray = |member: &Member| {
             member.born && member.image.pgid == group && process_group(member.deputy.pid()) != Some(group)
         };
