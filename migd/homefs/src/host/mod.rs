@@ -123,6 +123,11 @@ pub struct InterruptReply {
 }
 
 impl InterruptReply {
+    /// Whether the thread still waits for this request.
+    pub fn is_awaited(&self) -> bool {
+        self.view.upgrade().is_some_and(|view| view.table().requests.contains_key(&self.unique))
+    }
+
     /// Lets the thread out. If its request has been answered meanwhile, nothing happens.
     pub fn interrupted(self) {
         let Some(view) = self.view.upgrade() else { return };

@@ -53,8 +53,6 @@ impl Host {
                         self.wiring.sender.push(Event::Lost(why.clone()));
                         return Err(NoStep::HomeLost(why));
                     }
-                    // The thread is frozen, so its call has ended already.
-                    Event::Interrupted(_, reply) => reply.interrupted(),
                     // A process that needs its deputy asks again.
                     Event::WantsDeputies | Event::Continues => {}
                     Event::Message(ToHost::Kill { pid, signal }) => self.kill(pid, signal),

@@ -3,8 +3,8 @@
 //! The daemon starts the shepherd with the connection from a home shepherd as descriptor 4. The shepherd ends
 //! when its guest has left or ended, and its guest ends with it.
 //!
-//! The main thread owns ptrace. The link has two threads, the home file system has its readers, and the
-//! supervisor has its own. A thread that needs ptrace asks the main one.
+//! The main thread freezes guests. The link has two threads, the home file system has its readers, and the
+//! supervisor has its own. These trace a guest's thread only until the end of one call.
 
 mod appearances;
 mod checkpoints;
@@ -12,6 +12,7 @@ mod cpu_time;
 mod files;
 mod groups;
 mod handles;
+mod interrupts;
 mod listen;
 mod natives;
 mod objects;
@@ -43,7 +44,6 @@ use checkpoint::restore::memory_holder::Keeper;
 use checkpoint::series::Series;
 use checkpoint::tracee::{Pause, Tracee, TraceeError};
 use cluster_key::ClusterKey;
-use homefs::InterruptReply;
 use linux::userfaultfd::Tracking;
 use linux::wait;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
@@ -95,8 +95,6 @@ enum Event {
     Message(ToHost),
     Lost(String),
     Order(HostOrder),
-    /// The thread waits at home in a call that a signal must be able to end.
-    Interrupted(i32, InterruptReply),
     /// The guests have all of their memory, or cannot get it.
     Pulled(Result<PulledFigures, String>),
     /// A process that was born here needs a deputy now.
@@ -409,7 +407,6 @@ impl Host {
             }
             // The guest has come back meanwhile.
             Event::Order(HostOrder::GiveBack) => {}
-            Event::Interrupted(tid, reply) => self.repair_interrupted(tid, reply),
             Event::WantsDeputies => {
                 self.tell_natives(true);
                 self.tell_appearances();

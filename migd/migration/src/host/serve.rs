@@ -1,4 +1,4 @@
-//! Serves a running guest: signals from home, questions, retreats, and interrupted calls.
+//! Serves a running guest: signals from home, questions and retreats.
 
 use super::{Host, Wiring, lock};
 use crate::messages::session::{IdentityQuestion, Question, Reply, ToHome};
@@ -6,9 +6,7 @@ use crate::preflight::Usage;
 use crate::sandbox::HouseEvent;
 use crate::syscalls::{LockRequest, OwnLocks, SupervisorHooks};
 use checkpoint::deputy::{self, SigInfo};
-use checkpoint::tracee::{Tracee, TraceeError, restart};
-use homefs::InterruptReply;
-use linux::ptrace::{self, Stop};
+use checkpoint::tracee::{Tracee, TraceeError};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -52,16 +50,6 @@ impl Host {
             .filter(|inside| pid.is_none_or(|pid| pid == *inside));
         for inside in guests.chain(natives.iter().map(|found| found.kin.pid)) {
             let _ = house.kill(inside, signal);
-        }
-    }
-
-    /// Repairs a read or write on a file of home's in which a thread waits while a signal waits for the
-    /// thread. FUSE can only answer EINTR, never "restart". So the thread is taken to an event stop, where
-    /// its result is changed to ERESTARTSYS before the kernel looks at the signal's action (kernel/signal.c).
-    pub(super) fn repair_interrupted(&mut self, tid: i32, reply: InterruptReply) {
-        if let Err(error) = repair(tid, reply) {
-            // The thread has ended, or a freeze handles it, which repairs the call as well.
-            tracing::debug!(tid, %error, "an interrupted call was not repaired");
         }
     }
 
@@ -110,35 +98,6 @@ impl Host {
 /// The hooks for the supervisor of the guest `pid` (its PID at home).
 pub(super) fn hooks(wiring: &Arc<Wiring>, pid: i32) -> Arc<dyn SupervisorHooks> {
     Arc::new(Hooks { wiring: Arc::clone(wiring), pid })
-}
-
-fn repair(tid: i32, reply: InterruptReply) -> Result<(), nix::errno::Errno> {
-    if let Err(errno) = ptrace::seize(tid, ptrace::O_TRACESYSGOOD).and_then(|()| ptrace::interrupt(tid)) {
-        reply.interrupted();
-        return Err(errno);
-    }
-    reply.interrupted();
-    let deadline = Instant::now() + Duration::from_secs(5);
-    loop {
-        match ptrace::wait(tid, false)? {
-            Some(Stop::Event | Stop::Group(_)) => break,
-            Some(Stop::Gone(_)) => return Ok(()),
-            Some(Stop::Signal(signal)) => return ptrace::detach(tid, signal),
-            Some(Stop::Syscall | Stop::Clone) => ptrace::cont(tid, 0)?,
-            None if Instant::now() > deadline => return Err(nix::errno::Errno::ETIMEDOUT),
-            None => std::thread::sleep(Duration::from_micros(50)),
-        }
-    }
-    let mut regs = ptrace::regs(tid)?;
-    let interrupted = regs.rax() as i64 == -i64::from(libc::EINTR);
-    if interrupted && restart::is_repeatable(regs.orig_rax() as i64) {
-        regs.set_rax(-512i64 as u64); // ERESTARTSYS
-        ptrace::set_regs(tid, &regs)?;
-    } else if restart::repeat_stat(&mut regs) {
-        // The thread has got its answer meanwhile, and has gone on to a stat(2).
-        ptrace::set_regs(tid, &regs)?;
-    }
-    ptrace::detach(tid, 0)
 }
 
 /// Hooks of one guest's supervisor, which ask home over the link.

@@ -1,6 +1,6 @@
 //! The part of a host shepherd that its other threads share: the link, its receiver, and the hooks of the home view.
 
-use super::{Event, lock, natives};
+use super::{Event, interrupts, lock, natives};
 use crate::inbox::Sender;
 use crate::messages::session::{Reply, Step, StepKind, ToHome, ToHost};
 use crate::syscalls::OwnLocks;
@@ -169,7 +169,7 @@ impl HostHooks for Wiring {
         if self.freezing.load(Ordering::Acquire) {
             reply.interrupted();
         } else {
-            self.sender.push(Event::Interrupted(tid, reply));
+            interrupts::repair_soon(tid, reply);
         }
     }
 

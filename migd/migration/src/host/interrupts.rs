@@ -1,0 +1,48 @@
+//! Repairs a read or write of a pipe or terminal of home's that a signal ends.
+//!
+//! FUSE can only answer `EINTR`, never "restart". So the thread is taken to an event stop, where its result is changed
+//! to `ERESTARTSYS` before the kernel looks at the signal's action (kernel/signal.c).
+
+use checkpoint::tracee::restart;
+use homefs::InterruptReply;
+use linux::ptrace::{self, Stop};
+use nix::errno::Errno;
+
+/// Lets the thread `tid` out of its wait, and repairs its call.
+///
+/// A thread of its own does that. Home's answer may be on its way already, and the guest may then stop only at the end
+/// of its next call, for which it can need the main thread.
+pub(super) fn repair_soon(tid: i32, reply: InterruptReply) {
+    let (give, take) = std::sync::mpsc::sync_channel(1);
+    let work = move || {
+        if let Ok(Err(error)) = take.recv().map(|reply| repair(tid, reply)) {
+            // The thread has ended, or another tracer has it, which repairs the call as well.
+            tracing::debug!(tid, %error, "an interrupted call was not repaired");
+        }
+    };
+    // Without a thread, nobody takes the reply, and the program sees `EINTR`.
+    let _ = std::thread::Builder::new().name("repair".into()).spawn(work);
+    if let Err(unsent) = give.send(reply) {
+        unsent.0.interrupted();
+    }
+}
+
+fn repair(tid: i32, reply: InterruptReply) -> Result<(), Errno> {
+    if !reply.is_awaited() {
+        return Ok(());
+    }
+    let held = ptrace::seize(tid, 0).and_then(|()| ptrace::interrupt(tid));
+    reply.interrupted();
+    held?;
+    let signal = match ptrace::wait(tid, true)? {
+        Some(Stop::Gone(_)) => return Ok(()),
+        Some(Stop::Signal(signal)) => signal,
+        _ => 0,
+    };
+    let mut regs = ptrace::regs(tid)?;
+    // The thread may have got its answer meanwhile, and have gone on to a stat(2).
+    if restart::hide_interrupt(&mut regs) || restart::repeat_stat(&mut regs) {
+        ptrace::set_regs(tid, &regs)?;
+    }
+    ptrace::detach(tid, signal)
+}
