@@ -1,6 +1,9 @@
 //! process_vm_readv(2) and process_vm_writev(2).
 
 use nix::errno::Errno;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::sync::OnceLock;
 
 /// Reads memory of another process into `buf`. Fails if a part of it cannot be read.
 pub fn read(pid: i32, addr: u64, buf: &mut [u8]) -> Result<(), Errno> {
@@ -24,6 +27,21 @@ pub fn write(pid: i32, addr: u64, buf: &[u8]) -> Result<(), Errno> {
         n if n as usize == buf.len() => Ok(()),
         _ => Err(Errno::EFAULT),
     }
+}
+
+/// Whether `/proc/PID/mem` reaches memory against its protection only for the thread that traces the process
+/// (`CONFIG_PROC_MEM_FORCE_PTRACE`, `proc_mem_foll_force` in fs/proc/base.c).
+pub fn only_tracers_force() -> bool {
+    static ANSWER: OnceLock<bool> = OnceLock::new();
+    *ANSWER.get_or_init(|| {
+        let (page, flags) = (4096, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
+        // SAFETY: a new mapping at a place of the kernel's choice.
+        let closed = unsafe { libc::mmap(std::ptr::null_mut(), page, libc::PROT_NONE, flags, -1, 0) };
+        let read = File::open("/proc/self/mem").and_then(|mem| mem.read_exact_at(&mut [0], closed as u64));
+        // SAFETY: nothing refers to that mapping. If it was not made, the call fails.
+        unsafe { libc::munmap(closed, page) };
+        read.is_err()
+    })
 }
 
 /// Reads several ranges of another process' memory into `buf`, one behind the other. A range is an address and a

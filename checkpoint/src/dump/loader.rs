@@ -64,7 +64,8 @@ impl Load {
 /// The thread that reads ahead.
 struct Helper {
     wanted: SyncSender<Load>,
-    loaded: Receiver<Result<Load, DumpError>>,
+    /// Each with whether it could be read.
+    loaded: Receiver<(Load, bool)>,
     under_way: usize,
 }
 
@@ -146,7 +147,11 @@ impl<'scope, 'env> Loader<'scope, 'env> {
     ) -> Result<(), E> {
         let Some(helper) = &mut self.helper else { return Ok(()) };
         helper.under_way -= 1;
-        let mut load = helper.loaded.recv().expect("it ends after this end of the channel only")?;
+        let (mut load, is_read) = helper.loaded.recv().expect("it ends after this end of the channel only");
+        if !is_read {
+            // Some kernels let only the tracer read memory without PROT_READ (`CONFIG_PROC_MEM_FORCE_PTRACE`).
+            load.read(self.memory)?;
+        }
         load.give(each)?;
         self.free.push(load);
         Ok(())
@@ -158,8 +163,8 @@ fn start<'scope, 'env>(scope: &'scope Scope<'scope, 'env>, memory: &'env Memory)
     let (results, loaded) = sync_channel(AHEAD);
     scope.spawn(move || {
         while let Ok(mut load) = requests.recv() {
-            let result = load.read(memory).map(|()| load);
-            if results.send(result).is_err() {
+            let is_read = load.read(memory).is_ok();
+            if results.send((load, is_read)).is_err() {
                 break;
             }
         }

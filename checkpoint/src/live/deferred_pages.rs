@@ -16,6 +16,11 @@ pub struct Later {
     pub(super) applies: bool,
 }
 
+/// Whether any thread can read the memory of a mapping from outside.
+pub(super) fn is_readable(vma: &Vma) -> bool {
+    vma.prot & libc::PROT_READ as u32 != 0
+}
+
 impl Later {
     /// Forgets all pages: the process runs another program.
     pub(super) fn forget(&mut self) {
@@ -31,6 +36,16 @@ impl Later {
     /// left behind already are sent after all.
     pub fn keep(&mut self, hot: Vec<u64>) {
         self.hot = hot;
+    }
+
+    /// Adds to the hot pages those that were left behind in mappings which cannot be read any more. Some kernels let only
+    /// the tracing thread read such memory (`CONFIG_PROC_MEM_FORCE_PTRACE`), and late pages are sent by others.
+    pub fn keep_unreadable(&mut self, vmas: &[Vma]) {
+        let closed =
+            vmas.iter().filter(|vma| !is_readable(vma)).flat_map(|vma| self.pages.parts(vma.start, vma.end));
+        self.hot.extend(closed.flat_map(|(start, end)| (start..end).step_by(PAGE as usize)));
+        self.hot.sort_unstable();
+        self.hot.dedup();
     }
 
     /// Ranges that were left behind: starts and ends.

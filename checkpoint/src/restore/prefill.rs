@@ -7,7 +7,7 @@
 //! [`super::Rebuild::begin_prefilled`] makes the rest.
 //!
 //! Pages without a place are kept aside: those where the task has memory of its own, and those of files that could
-//! not be opened.
+//! not be opened. So are read-only pages that the kernel lets only the tracer write.
 
 mod told_mappings;
 mod writer;
@@ -22,6 +22,7 @@ use crate::live::mapping_kind::{Kind, kind};
 use crate::tracee::{Call, Tracee};
 use linux::pagemap_scan::{IS_FILE, Part, Scanner};
 use linux::userfaultfd::Tracking;
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -29,13 +30,13 @@ use told_mappings::{
     Mapped, end_of, has, is_plain, is_same_memory, kept_of, map, memory_of, of_file, protecting, told,
     unmapping, wants_huge_pages, without_lost,
 };
-use writer::{Piece, Writer, write_parts};
+use writer::{Piece, Refused, Writer, write_parts};
 
 const PAGE: u64 = 4096;
 /// A transparent huge page (x86-64).
 const HUGE_PAGE: u64 = 2 << 20;
-/// Most pages that may be kept aside. A waiting program covers far less.
-const MAX_ASIDE: usize = (32 << 20) / PAGE as usize;
+/// Most pages that may be kept aside. A waiting program covers far less, and so do the relocated tables of large programs.
+const MAX_ASIDE: usize = (256 << 20) / PAGE as usize;
 
 /// Memory of a process that has been placed in a task ahead.
 #[derive(Debug, Default)]
@@ -77,7 +78,8 @@ pub fn lock(shared: &Shared) -> MutexGuard<'_, Prefill> {
 /// Places contents. Several threads may do so at a time, each with other pages, while no thread calls [`Prefill::fit`].
 pub fn place(shared: &Shared, addr: u64, bytes: &[u8]) -> Result<(), RestoreError> {
     let (writer, parts) = lock(shared).prepare(addr, bytes)?;
-    write_parts(&writer, addr, bytes, &parts)
+    let refused = write_parts(&writer, addr, bytes, &parts)?;
+    if refused.is_empty() { Ok(()) } else { lock(shared).keep_refused(addr, bytes, refused) }
 }
 
 /// Reads whole pages that were placed.
@@ -194,7 +196,7 @@ impl Prefill {
 
     /// Whether [`Prefill::fit`] has nothing to do for these mappings, so that the task need not stand in its stub.
     pub fn fits(&self, vmas: &[Vma]) -> bool {
-        self.fits && self.stale.is_empty() && told(vmas).eq(&self.wanted)
+        self.fits && self.stale.is_empty() && told(vmas).eq(self.wanted.iter().map(Cow::Borrowed))
     }
 
     /// Gives the task the mappings that the process has in this round. The task stands in its stub.
@@ -208,7 +210,7 @@ impl Prefill {
             self.writer = Some(Arc::new(Writer::of(tracee, self.arms)?));
             self.begin_kept(tracee)?;
         }
-        let wanted: Vec<Vma> = told(vmas).cloned().collect();
+        let wanted: Vec<Vma> = told(vmas).map(Cow::into_owned).collect();
         self.drop_stale(tracee)?;
         if self.fits && wanted == self.wanted {
             return Ok(());
@@ -281,7 +283,7 @@ impl Prefill {
                     let mut page = vec![0; PAGE as usize].into_boxed_slice();
                     let read = writer.mem.read_exact_at(&mut page, at);
                     read.map_err(|source| RestoreError::File { what: "reading memory".into(), source })?;
-                    self.aside.insert(at, page);
+                    self.aside.entry(at).or_insert(page);
                 }
             }
         }
@@ -303,7 +305,7 @@ impl Prefill {
         for (at, page) in aside {
             if has(made, at) {
                 self.data(at, &page)?;
-            } else if has(&self.wanted, at) && !has(&self.vmas, at) {
+            } else if has(&self.wanted, at) {
                 self.aside.insert(at, page);
             }
         }
@@ -313,7 +315,15 @@ impl Prefill {
     /// Places contents.
     pub fn data(&mut self, addr: u64, bytes: &[u8]) -> Result<(), RestoreError> {
         let (writer, parts) = self.prepare(addr, bytes)?;
-        write_parts(&writer, addr, bytes, &parts)
+        let refused = write_parts(&writer, addr, bytes, &parts)?;
+        self.keep_refused(addr, bytes, refused)
+    }
+
+    fn keep_refused(&mut self, addr: u64, bytes: &[u8], refused: Refused) -> Result<(), RestoreError> {
+        let mut each = refused.into_iter();
+        each.try_for_each(|(from, to)| {
+            self.put_aside(from, &bytes[(from - addr) as usize..(to - addr) as usize])
+        })
     }
 
     /// The writer that reads pages that were placed, and how many of them are kept aside.
@@ -339,6 +349,7 @@ impl Prefill {
         let (mut at, mut parts) = (addr, Vec::new());
         for (from, to) in self.mapped(addr, end) {
             self.put_aside(at, part(at, from))?;
+            self.forget_aside(from, to);
             let fresh = self.fresh.remove(from, to);
             let there = super::super::ranges::without((from, to), &fresh);
             parts.extend(there.into_iter().map(|(start, end)| Piece { start, end, fresh: false }));
@@ -377,9 +388,13 @@ impl Prefill {
             let there = super::super::ranges::without((from, to), &fresh);
             there.into_iter().for_each(|(start, end)| self.stale.add(start, end));
         }
-        let aside: Vec<u64> = self.aside.range(addr..end).map(|(&at, _)| at).collect();
-        aside.iter().for_each(|at| drop(self.aside.remove(at)));
+        self.forget_aside(addr, end);
         Ok(())
+    }
+
+    fn forget_aside(&mut self, start: u64, end: u64) {
+        let aside: Vec<u64> = self.aside.range(start..end).map(|(&at, _)| at).collect();
+        aside.iter().for_each(|at| drop(self.aside.remove(at)));
     }
 
     fn wants_huge_pages(&self, at: u64) -> bool {

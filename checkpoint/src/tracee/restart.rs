@@ -61,11 +61,6 @@ const BARE_EINTR_TRANSFERS: [libc::c_long; 20] = [
     libc::SYS_accept4,
 ];
 
-/// Whether `EINTR` of this call may be hidden by repeating it.
-pub fn is_repeatable(nr: i64) -> bool {
-    BARE_EINTR_WAITS.contains(&nr) || BARE_EINTR_TRANSFERS.contains(&nr)
-}
-
 /// Whether the thread is in a call that the kernel will repeat, or end with `EINTR`, when it goes on.
 pub fn is_interrupted(regs: &Regs) -> bool {
     let codes = [ERESTARTSYS, ERESTARTNOINTR, ERESTARTNOHAND, ERESTART_RESTARTBLOCK];

@@ -5,7 +5,7 @@ use super::{Look, MAX_UNSETTLED, PAGE, Round, TOP, WINDOW, Watch};
 use crate::image::{Backing, Vma};
 use crate::live::Contents;
 use crate::live::common_pages::Parent;
-use crate::live::deferred_pages::Later;
+use crate::live::deferred_pages::{Later, is_readable};
 use crate::live::mapping_kind::{Kind, Untracked, can_come_late};
 use crate::live::reader::Page;
 use crate::live::{Change, LiveError, in_flight};
@@ -68,7 +68,7 @@ enum Registered {
 impl<E: From<LiveError>, F: FnMut(Change<'_>) -> Result<(), E>> Pass<'_, F> {
     pub fn mapping(&mut self, vma: &Vma, kind: Kind) -> Result<(), E> {
         if let Some(later) = &mut self.later {
-            later.applies = kind == Kind::Anonymous && can_come_late(vma);
+            later.applies = kind == Kind::Anonymous && can_come_late(vma) && is_readable(vma);
         }
         match kind {
             // `[vsyscall]` lies above the address space of a process.

@@ -8,13 +8,20 @@ use crate::image::inherited::{Kept, kept, piece};
 use crate::image::{Backing, MmImage, Vma, VmaFlags};
 use crate::live::mapping_kind::{Kind, kind};
 use crate::tracee::{Call, Tracee, TraceeError};
+use linux::process_vm;
+use std::borrow::Cow;
 
-/// Mappings of the kinds that are made ahead.
-pub(super) fn told(vmas: &[Vma]) -> impl Iterator<Item = &Vma> {
-    let is_told = |vma: &&Vma| {
-        matches!(kind(vma, vma.is_huge()), Kind::Anonymous | Kind::Own) || is_read_only_file(vma)
-    };
-    vmas.iter().filter(is_told)
+/// Mappings of the kinds that are made ahead, as they are made. Placed pages are read again, by threads that are not the
+/// tracer. Where those need `PROT_READ` for that, a mapping gets its own protection only in the end.
+pub(super) fn told(vmas: &[Vma]) -> impl Iterator<Item = Cow<'_, Vma>> {
+    const READ: u32 = libc::PROT_READ as u32;
+    vmas.iter().filter_map(|vma| match kind(vma, vma.is_huge()) {
+        Kind::Anonymous | Kind::Own if vma.prot & READ == 0 && process_vm::only_tracers_force() => {
+            Some(Cow::Owned(Vma { prot: vma.prot | READ, ..vma.clone() }))
+        }
+        Kind::Anonymous | Kind::Own => Some(Cow::Borrowed(vma)),
+        _ => is_read_only_file(vma).then_some(Cow::Borrowed(vma)),
+    })
 }
 
 /// Memory whose pages can be made with their contents.

@@ -27,6 +27,10 @@ pub(super) struct Piece {
     pub fresh: bool,
 }
 
+/// Ranges that are not written. Some kernels let only a task's tracer write its read-only pages
+/// (`CONFIG_PROC_MEM_FORCE_PTRACE`, `proc_mem_foll_force` in fs/proc/base.c), and that is one thread, at some times.
+pub(super) type Refused = Vec<(u64, u64)>;
+
 impl Writer {
     pub fn of(tracee: &mut Tracee, arms: bool) -> Result<Writer, RestoreError> {
         let pid = tracee.pid();
@@ -39,9 +43,9 @@ impl Writer {
         Ok(Writer { pid, mem, filling: filling.ok() })
     }
 
-    fn place(&self, part: &Piece, bytes: &[u8]) -> Result<(), RestoreError> {
+    fn place(&self, part: &Piece, bytes: &[u8], refused: &mut Refused) -> Result<(), RestoreError> {
         let Some(filling) = self.filling.as_ref().filter(|_| part.fresh) else {
-            return self.write(part.start, bytes);
+            return self.write(part.start, bytes, refused);
         };
         let page = PAGE as usize;
         let (mut at, mut most) = (0, bytes.len());
@@ -54,7 +58,7 @@ impl Writer {
                 // of ours may be two of the kernel's that have grown together.
                 Err(Errno::ENOENT) if next.len() > page => most = (next.len() / 2).next_multiple_of(page),
                 Err(Errno::EEXIST | Errno::ENOENT) => {
-                    self.write(part.start + at as u64, &bytes[at..at + page])?;
+                    self.write(part.start + at as u64, &bytes[at..at + page], refused)?;
                     at += page;
                 }
                 Err(errno) => {
@@ -73,13 +77,17 @@ impl Writer {
         read.map_err(|source| RestoreError::File { what: format!("reading memory at {addr:#x}"), source })
     }
 
-    fn write(&self, addr: u64, bytes: &[u8]) -> Result<(), RestoreError> {
+    fn write(&self, addr: u64, bytes: &[u8], refused: &mut Refused) -> Result<(), RestoreError> {
         let Err(errno) = process_vm::write(self.pid, addr, bytes) else { return Ok(()) };
         process_vm::fault_in(self.pid, addr, bytes.len() as u64);
         // `/proc/PID/mem` writes to read-only pages too (`FOLL_FORCE`, fs/proc/base.c).
         match self.mem.write_all_at(bytes, addr) {
             // The task has ended, as a child may while its family is copied. A step that needs the task finds that out.
             Err(error) if errno == Errno::ESRCH && error.kind() == std::io::ErrorKind::WriteZero => Ok(()),
+            Err(error) if error.raw_os_error() == Some(libc::EIO) => {
+                refused.push((addr, addr + bytes.len() as u64));
+                Ok(())
+            }
             written => written.map_err(|source| RestoreError::File {
                 what: format!("placing memory at {addr:#x}"),
                 source,
@@ -107,9 +115,10 @@ pub(super) fn write_parts(
     addr: u64,
     bytes: &[u8],
     parts: &[Piece],
-) -> Result<(), RestoreError> {
-    let mut each = parts.iter();
-    each.try_for_each(|part| {
-        writer.place(part, &bytes[(part.start - addr) as usize..(part.end - addr) as usize])
-    })
+) -> Result<Refused, RestoreError> {
+    let mut refused = Refused::new();
+    for part in parts {
+        writer.place(part, &bytes[(part.start - addr) as usize..(part.end - addr) as usize], &mut refused)?;
+    }
+    Ok(refused)
 }

@@ -493,7 +493,9 @@ impl PreCopy {
         let leaves = self.leaves_pages(pids);
         let left = self.sources.iter().any(|followed| !followed.later.is_empty());
         let many = !leaves && (left || self.measured.last().is_some_and(|round| round.pages > MANY_PAGES));
-        let mut looked = match !leaves && !many && self.sources.len() > 1 {
+        // Other threads than this one could not read memory without PROT_READ.
+        let may_share = self.sources.len() > 1 && !linux::process_vm::only_tracers_force();
+        let mut looked = match !leaves && !many && may_share {
             true => self.look_side_by_side(out, pids)?,
             false => BTreeMap::new(),
         };
@@ -513,6 +515,7 @@ impl PreCopy {
                 _ if leaves => {
                     let mut later = std::mem::take(later);
                     later.keep(hot::pages(image.1));
+                    later.keep_unreadable(&image.1.mm.vmas);
                     let sent = source.last_but(&mut *out, &mut later)?;
                     let pages = later.of(&image.1.mm.vmas);
                     if !pages.is_empty() {
