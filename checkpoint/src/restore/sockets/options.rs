@@ -34,7 +34,9 @@ pub fn set_values(made: BorrowedFd<'_>, image: &SocketImage) -> Result<(), Resto
             continue;
         }
         let now = socket::option(made, level, name, option.value.len());
-        if now.as_ref() == Ok(&option.value) {
+        // Kernels differ in the options that they have. One that the program has not set is not missed.
+        let is_unknown = matches!(now, Err(Errno::ENOPROTOOPT | Errno::EOPNOTSUPP));
+        if now.as_ref() == Ok(&option.value) || is_unknown && is_as_new(option) {
             continue;
         }
         let force = FORCE.iter().find(|&&(plain, _)| level == libc::SOL_SOCKET && name == plain);
@@ -46,6 +48,17 @@ pub fn set_values(made: BorrowedFd<'_>, image: &SocketImage) -> Result<(), Resto
         done.map_err(|errno| failed(image, &format!("its option {name} of level {level}"), errno))?;
     }
     Ok(())
+}
+
+/// Whether an option that not every kernel has is as in a new socket.
+fn is_as_new(option: &SocketOption) -> bool {
+    const SO_PASSRIGHTS: i32 = 83;
+    const TCP_RTO_MAX_MS: i32 = 44;
+    match (option.level, option.name) {
+        (libc::SOL_SOCKET, SO_PASSRIGHTS) => option.value == 1i32.to_ne_bytes(),
+        (libc::IPPROTO_TCP, TCP_RTO_MAX_MS) => option.value == 120_000i32.to_ne_bytes(),
+        _ => option.value.iter().all(|&byte| byte == 0),
+    }
 }
 
 /// Sets only the sizes of a socket's buffers.
