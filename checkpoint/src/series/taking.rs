@@ -6,7 +6,7 @@ use crate::dump::objects::Object;
 use crate::dump::tree::FrozenTree;
 use crate::dump::{DumpError, Run};
 use crate::image::stream::StreamError;
-use crate::image::{ProcessImage, Vma};
+use crate::image::{Backing, ProcessImage, Vma};
 use crate::inspect::family::sort_sharers;
 use crate::live::{Change, LiveError, Tracker};
 use crate::ranges::{self, Ranges};
@@ -152,7 +152,10 @@ impl Series {
             one.begin_round(part)?;
             let round = one.tracker.last(|change| put_change(part, pid, None, change))?;
             let given: Ranges = round.carried.into_iter().collect();
-            carried.push(image.mm.vmas.iter().flat_map(|vma| given.parts(vma.start, vma.end)).collect());
+            // Where the image has home's vDSO, a guest of another kernel has a copy that leads to its host's.
+            let own =
+                image.mm.vmas.iter().filter(|vma| !matches!(vma.backing, Backing::Vdso | Backing::Vvar));
+            carried.push(own.flat_map(|vma| given.parts(vma.start, vma.end)).collect());
         }
         // A part that is whole begins a chain, in which a process that has missed it has no pages.
         self.followed.retain(|one| looked.contains(&one.tracker.pid()));
