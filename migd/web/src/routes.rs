@@ -49,7 +49,7 @@ const MAX_BODY: usize = 16 << 10;
 /// The pause between two views of the cluster: while something moves or happens, while there are jobs, and without any.
 const BUSY: Duration = Duration::from_millis(400);
 const WORKING: Duration = Duration::from_secs(1);
-const IDLE: Duration = Duration::from_secs(2);
+const IDLE: Duration = Duration::from_secs(5);
 
 /// What all requests share.
 pub struct Shared {
