@@ -7,6 +7,8 @@ use migration::{fork_server, home, host, relay, sandbox, watchdog};
 use setup::config::{ConfigError, Settings};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::prelude::*;
 
 /// The node daemon: membership, load, migrations
 #[derive(Parser)]
@@ -32,6 +34,9 @@ enum Role {
     /// One process' shepherd; started by the daemon
     #[command(hide = true, subcommand)]
     Shepherd(Shepherd),
+    /// Checkpoints in a shared place; started by mosrun, mosctl and the daemon
+    #[command(hide = true, subcommand)]
+    Shelf(shelves::Verb),
 }
 
 #[derive(Subcommand)]
@@ -53,17 +58,21 @@ enum Shepherd {
 /// Entry point of `migd`.
 pub fn main() -> ExitCode {
     let cli = Cli::parse();
-    tracing_subscriber::fmt()
-        .with_writer(std::io::stderr)
-        .with_ansi(false)
-        .with_env_filter(
-            tracing_subscriber::EnvFilter::try_from_env("MIGD_LOG").unwrap_or_else(|_| "info".into()),
-        )
-        .init();
+    if let Some(Role::Shelf(verb)) = cli.command {
+        // This process may start a job, which is not to have the daemon's priority.
+        if matches!(verb, shelves::Verb::Inherit) {
+            migration::priority::step_back();
+        }
+        return shelves::main(verb);
+    }
+    let wanted = std::env::var("MIGD_LOG").ok().and_then(|text| text.parse().ok());
+    let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false);
+    let wanted = wanted.unwrap_or_else(|| Targets::new().with_default(tracing::Level::INFO));
+    tracing_subscriber::registry().with(log).with(wanted).init();
     migration::priority::raise();
     let is_daemon = cli.command.is_none();
     let result = match cli.command {
-        None => crate::daemon::main(cli.settings, cli.config),
+        None | Some(Role::Shelf(_)) => crate::daemon::main(cli.settings, cli.config),
         Some(Role::Shepherd(Shepherd::ForkServer(_))) => ready().and_then(|()| fork_server::main()),
         Some(Role::Shepherd(Shepherd::GuestInit)) => sandbox::main(),
         Some(Role::Shepherd(Shepherd::Guard(args))) => ready().and_then(|()| watchdog::main(&args)),

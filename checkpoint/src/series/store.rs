@@ -50,6 +50,13 @@ pub struct Manifest {
     pub parts: Vec<PartEntry>,
 }
 
+impl Manifest {
+    /// The name of its file.
+    pub fn name(&self) -> String {
+        format!("{:06}.json", self.number)
+    }
+}
+
 /// A part, as a manifest names it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartEntry {
@@ -93,7 +100,7 @@ impl Checkpoint {
 
     /// The path of its manifest, by which users name it.
     pub fn path(&self) -> PathBuf {
-        self.folder.join(format!("{:06}.json", self.manifest.number))
+        self.folder.join(self.manifest.name())
     }
 
     /// Opens its parts.
@@ -128,7 +135,23 @@ impl Chain {
     }
 }
 
-fn number_of(path: &Path, extension: &str) -> Option<u64> {
+/// The name of the folder for the checkpoints of a process. Several homes may use one place, and PIDs come again.
+pub fn series_name(job: &str, home: &str, pid: i32, start_time: u64) -> String {
+    format!("{job}-{home}-{pid}-{start_time}")
+}
+
+/// The name of that folder in `place`, if it has a checkpoint.
+pub fn series_of(place: &Path, pid: i32, start_time: u64) -> Option<String> {
+    let end = format!("-{pid}-{start_time}");
+    let mut names =
+        fs::read_dir(place).ok()?.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+    names.find(|name| {
+        name.ends_with(&end) && numbered(&place.join(name), "json").is_ok_and(|all| !all.is_empty())
+    })
+}
+
+/// The number of a manifest (`json`) or a part (`part`), by its name.
+pub fn number_of(path: &Path, extension: &str) -> Option<u64> {
     let stem = path.file_stem()?.to_str().filter(|stem| stem.len() >= 6)?;
     stem.parse().ok().filter(|_| path.extension().is_some_and(|found| found == extension))
 }

@@ -26,7 +26,7 @@ mod text_only;
 
 pub use error::{ApiError, Blocker, ErrorKind};
 pub use limits::{MAX_COMMAND, MAX_PLACES, MAX_TEXT, is_job_name, program_of, shortened_command};
-pub use request::{Checkpointing, JobSpec, MigrateRequest, NodeSwitch, Request};
+pub use request::{Checkpointing, Inheritance, JobSpec, MigrateRequest, NodeSwitch, Request, Will};
 pub use response::{CheckpointInfo, DoctorCheck, Explanation, Response, WhyCandidate, WhyReport};
 pub use snapshot::{FreezeInfo, MigrationInfo, NodeInfo, PostCopyInfo, ProcessInfo, RoundInfo, Snapshot};
 
@@ -34,6 +34,8 @@ pub use snapshot::{FreezeInfo, MigrationInfo, NodeInfo, PostCopyInfo, ProcessInf
 pub const DEFAULT_SOCKET: &str = "/run/migd/migd.sock";
 /// The environment variable that names another socket.
 pub const SOCKET_ENV: &str = "MIGD_SOCKET";
+/// The usual folder for checkpoints, below a home directory.
+pub const USUAL_CHECKPOINTS: &str = ".local/state/mos/checkpoints";
 /// The exit status of a process that was lost with the node on which it ran (`EREMOTEIO`).
 pub const LOST: u8 = 121;
 /// Longest line either side accepts, bytes.

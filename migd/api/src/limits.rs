@@ -21,6 +21,7 @@ impl Request {
                 let folder = spec.checkpoints.as_ref().map_or(0, |wish| wish.folder.len());
                 one(&spec.name).max(one(&spec.start_on)).max(places).max(folder)
             }
+            Request::Bequeath(will) => will.series.len(),
             Request::Migrate(request) => longest(&[&request.what, &request.to]),
             Request::Explain { what, to } => longest(&[what, to]),
             Request::Checkpoint { what, folder, .. } => longest(&[what, folder]),

@@ -153,6 +153,8 @@ pub enum Request {
         /// The user has named the folder. Otherwise a job's own comes first.
         is_named: bool,
     },
+    /// Lets other nodes take a job over if this one dies. It must be said again after a restart of the daemon.
+    Bequeath(Will),
     /// Asks for a link that logs the caller in to the web page, once. Answered with [`Response::WebLogin`].
     WebLogin,
 }
@@ -228,6 +230,36 @@ pub struct Checkpointing {
     pub folder: String,
     /// The job starts again from the last one when its node is lost.
     pub restarts: bool,
+}
+
+/// What another node needs to go on with a job.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Will {
+    /// The job's first process, at its home.
+    pub pid: i32,
+    /// The folder or URL of its checkpoints.
+    pub series: String,
+    /// How long it runs without a renewal of its lease, milliseconds. 0: the job has ended, and the will is void.
+    pub lease_ms: u64,
+    /// The variables by which a bucket is reached. They are secret.
+    pub environment: Vec<(String, String)>,
+}
+
+impl std::fmt::Debug for Will {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Will").field("pid", &self.pid).field("series", &self.series).finish_non_exhaustive()
+    }
+}
+
+/// A daemon's order to take a job over.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Inheritance {
+    /// The job's will.
+    pub will: Will,
+    /// The job's user.
+    pub uid: u32,
+    /// The name of the daemon's node.
+    pub node: String,
 }
 
 /// The wishes of `migrate` for a move.

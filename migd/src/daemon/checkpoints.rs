@@ -87,8 +87,7 @@ fn owner_of(caller: Caller, folder: &str) -> Result<Owner, String> {
 fn shelf_in(state: &State, pid: i32, folder: &str, owner: Owner) -> Option<Shelf> {
     let process = &state.jobs.processes.get(&pid)?.kept;
     let job = state.jobs.jobs.get(&process.job)?.label();
-    // Several homes may use one folder, and PIDs come again.
-    let name = format!("{job}-{}-{pid}-{}", state.own.name, process.start_time);
+    let name = checkpoint::series::store::series_name(&job, &state.own.name, pid, process.start_time);
     Some(Shelf { folder: Path::new(folder).join(name), job, keep: None, owner })
 }
 

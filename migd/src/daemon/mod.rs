@@ -53,6 +53,7 @@ mod seeds;
 mod service_manager;
 mod settings;
 mod shepherds;
+mod shutdown;
 mod signals;
 mod spreading;
 mod starting;
@@ -61,6 +62,7 @@ mod switches;
 mod troubles;
 mod verbs;
 mod views;
+mod wills;
 
 use anyhow::Context;
 use api::advice::advised;
@@ -113,6 +115,7 @@ pub struct Daemon {
     starts_shepherd: tokio::sync::Mutex<()>,
     troubles: Arc<troubles::Troubles>,
     relays: relay::Relays,
+    wills: wills::Wills,
     views: cluster_view::Views,
     /// The web page, if it is served.
     site: OnceLock<web::Site>,
@@ -200,6 +203,7 @@ async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()
         starts_shepherd: tokio::sync::Mutex::default(),
         troubles,
         relays: relay::Relays::default(),
+        wills: wills::Wills::default(),
         views: cluster_view::Views::default(),
         site: OnceLock::new(),
         read_settings,
@@ -218,6 +222,8 @@ async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()
     tokio::spawn(load_gossip::run(Arc::clone(&daemon)));
     tokio::spawn(policy::run(Arc::clone(&daemon)));
     tokio::spawn(checkpoints::run(Arc::clone(&daemon)));
+    tokio::spawn(shutdown::run(Arc::clone(&daemon)));
+    tokio::spawn(wills::run(Arc::clone(&daemon)));
     tokio::spawn(registry::run(Arc::clone(&daemon)));
     tokio::spawn(guest_priority::run(Arc::clone(&daemon)));
     tokio::spawn(api_server::run(Arc::clone(&daemon), api));
@@ -240,6 +246,7 @@ async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()
 async fn stop(daemon: &Arc<Daemon>) {
     let limit = switches::time_to_stop(daemon);
     tracing::info!(?limit, "stopping");
+    daemon.wills.are_final.store(true, std::sync::atomic::Ordering::Release);
     // Moves and checkpoints each have that time.
     service_manager::tell(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={}", (3 * limit).as_micros()));
     if tokio::time::timeout(limit, switches::clear(daemon, limit)).await.is_err() {

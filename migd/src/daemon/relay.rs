@@ -8,7 +8,7 @@
 use super::names::{Caller, error, find_node};
 use super::peers::{PeerError, Peers};
 use super::protocol::{Answer, MAX_FRAME, Question};
-use super::{Daemon, cluster_view, moves, sampler, signals, verbs};
+use super::{Daemon, cluster_view, moves, sampler, signals, verbs, wills};
 use api::{ApiError, ErrorKind, MAX_TEXT, Request, Response};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -40,6 +40,8 @@ pub enum Errand {
     Request(Request),
     /// Signals the guests of one subtree. The answer is their PIDs at home.
     SignalGuests(signals::ToGuests),
+    /// Tells of jobs that the node may take over. The answer is empty.
+    Wills(Vec<api::Will>),
 }
 
 /// The user for whom a daemon asks.
@@ -147,6 +149,10 @@ pub async fn serve(daemon: &Arc<Daemon>, from: &str, json: &str) -> Answer {
     let caller = daemon.relays.caller(&asker).await;
     let packed = match errand {
         Errand::Part => pack(&cluster_view::part(daemon, caller)),
+        Errand::Wills(told) => {
+            wills::hear(daemon, caller, told);
+            pack(&())
+        }
         // Guests run under their home's numbers, whatever names these have here.
         Errand::SignalGuests(order) => {
             pack(&signals::to_guests(daemon, from, Caller { uid: asker.uid, pid: 0 }, order).await)

@@ -68,6 +68,7 @@ pub async fn answer(daemon: &Arc<Daemon>, caller: Caller, request: Request, answ
         Request::Checkpoint { what, folder, is_named } => {
             checkpoints::take(daemon, caller, &what, (&folder, is_named)).await
         }
+        Request::Bequeath(will) => super::wills::bequeath(daemon, caller, will),
         Request::Snapshot => {
             load_gossip::refresh(daemon).await;
             Ok(Response::Snapshot(views::snapshot(daemon, caller)))

@@ -41,6 +41,7 @@ mod revisits;
 mod rounds;
 mod seen_at_home;
 mod shared_memory;
+mod shelves;
 mod soak;
 mod spreading;
 mod staying;

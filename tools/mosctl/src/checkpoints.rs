@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The verbs for checkpoints on the disk. A path is that of a checkpoint, of the folder of a job's checkpoints,
-/// or of a folder of such folders.
+/// or of a folder of such folders. It may be in a bucket: `s3://BUCKET/…`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
     /// Show them, oldest first
@@ -36,9 +36,16 @@ pub fn on_disk(verb: &Verb, json: bool) -> Result<(), ApiError> {
         Verb::Verify { path } => ("verify", path.as_deref()),
         Verb::Rm { path } => ("rm", Some(path.as_path())),
     };
-    let mut command = Command::new(checkpoints::migckpt());
-    command.args(["checkpoints", word, &checkpoints::folder(path)?]).args(json.then_some("--json"));
-    let why = format!("migckpt cannot be run: {}", command.exec());
+    let (mut command, place) = match checkpoints::bucket(path) {
+        Some(url) => (checkpoints::shelf("checkpoints"), url.to_string()),
+        None => {
+            let mut command = Command::new(checkpoints::migckpt());
+            command.arg("checkpoints");
+            (command, checkpoints::folder(path)?)
+        }
+    };
+    let error = command.args([word, &place]).args(json.then_some("--json")).exec();
+    let why = format!("{} cannot be run: {error}", command.get_program().display());
     Err(output::error(ErrorKind::Failed, "the checkpoints were not read", &why, "install it beside mosctl"))
 }
 

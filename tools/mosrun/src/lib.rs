@@ -103,11 +103,9 @@ fn job_name(text: &str) -> Result<String, String> {
 /// Entry point of `mosrun`. Returns only if the command could not be run.
 pub fn main() -> ExitCode {
     let mut args: Args = command_line::arguments::parse();
-    if let Some(command) = args.checkpoints.inspection() {
-        return ExitCode::from(exec(&command));
-    }
-    match args.checkpoints.restoration() {
-        Ok(command) => args.command.extend(command),
+    match args.checkpoints.inspection().and_then(|shown| Ok((shown, args.checkpoints.restoration()?))) {
+        Ok((Some(command), _)) => return ExitCode::from(exec(&command)),
+        Ok((None, command)) => args.command.extend(command),
         Err(error) => {
             output::fail("mosrun", &error);
             return ExitCode::from(FAILED);
@@ -163,6 +161,13 @@ fn register(args: &Args) -> Result<Client, ApiError> {
         checkpoints: args.checkpoints.wishes()?,
     };
     let (mut client, wants_checkpoints) = (args.socket.connect()?, spec.checkpoints.is_some());
+    if let Some(wishes) = &spec.checkpoints {
+        args.checkpoints.start_escort(
+            wishes,
+            args.patience,
+            &api::client::socket_path(args.socket.socket.as_deref()),
+        )?;
+    }
     match client.call(&Request::Register(Box::new(spec)))? {
         Response::Registered { has_checkpoints: false, .. } if wants_checkpoints => {
             let (why, next) =
@@ -240,6 +245,7 @@ mod tests {
             "mosrun -A 1m -N 0 ls",
             "mosrun -C /x ls",
             "mosrun --restart on-node-loss ls",
+            "mosrun -A 1m --restart anywhere ls",
             "mosrun -R /x ls",
         ] {
             assert!(words(line).is_err(), "{line}");

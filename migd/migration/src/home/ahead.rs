@@ -180,8 +180,10 @@ impl Homewards {
         let mut deputies = Deputies { members, family, view: &view };
         for (pid, prefill) in std::mem::take(&mut self.memory.prefills) {
             let forget = deputies.standing(pid, &[], &mut |tracee, _| prefill::lock(&prefill).forget(tracee));
-            if let Err(error) = forget {
-                tracing::warn!(pid, %error, "a deputy keeps memory that it does not need");
+            match forget {
+                // A child that has ended meanwhile has no deputy any more.
+                Ok(()) | Err(MoveError::Ended) => {}
+                Err(error) => tracing::warn!(pid, %error, "a deputy keeps memory that it does not need"),
             }
         }
     }

@@ -36,6 +36,15 @@ pub const FEATURES: &[Feature] = &[
         "it starts again at home; [limits](checkpoints.md#limits)",
     ),
     (
+        "a job with checkpoints loses its home",
+        Yes(
+            "tests/tests/labs/shelves.rs",
+            "one_node_takes_over_the_job_of_a_dead_home_but_not_of_one_that_is_only_cut_off",
+        ),
+        Same,
+        "`--restart anywhere`; [what it needs](checkpoints.md#when-home-dies)",
+    ),
+    (
         "the link to home is cut",
         Instead("does not apply"),
         Yes("tests/tests/labs/cuts.rs", "a_cut_is_a_pause_that_no_program_notices"),
