@@ -4,6 +4,7 @@ use crate::checkpoints::CLOSE_OTHERS;
 use serde_json::Value;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
 use systest::lab::{Lab, Ran, Running, wait_for};
 use systest::require_labs;
 
@@ -36,9 +37,13 @@ impl Site {
             return None;
         }
         let mut site = Site::up();
+        // The build may lie in a folder that each node has for itself.
+        let copy = site.shared.path().join("moto");
+        let link_or_copy = r#"cp -al "$0" "$1" 2>/dev/null || { rm -rf "$1"; cp -a "$0" "$1"; }"#;
+        Ran::of(Command::new("sh").args(["-c", link_or_copy]).args([&moto, &copy])).ok();
         let serve = format!(
             "PYTHONPATH={} exec /usr/bin/python3 -m moto.server -H 0.0.0.0 -p 9000 >/dev/null 2>&1",
-            moto.display()
+            copy.display()
         );
         site.server = Some(site.lab.start("node3", &serve));
         let make =
