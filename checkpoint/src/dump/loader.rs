@@ -64,7 +64,7 @@ impl Load {
 /// The thread that reads ahead.
 struct Helper {
     wanted: SyncSender<Load>,
-    /// Each with whether it could be read.
+    /// The loads that come back, each with whether it could be read.
     loaded: Receiver<(Load, bool)>,
     under_way: usize,
 }

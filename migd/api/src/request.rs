@@ -232,7 +232,7 @@ pub struct Checkpointing {
     pub restarts: bool,
 }
 
-/// What another node needs to go on with a job.
+/// A job's will: the facts that another node needs to go on with the job.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Will {
     /// The job's first process, at its home.

@@ -18,7 +18,7 @@ pub struct Copy {
     shelf: Shelf,
     /// How many checkpoints stay.
     keep: usize,
-    /// What the bucket has: the manifests, oldest first, and the parts.
+    /// The manifests in the bucket, oldest first, and the parts there.
     manifests: VecDeque<Manifest>,
     parts: Vec<PartEntry>,
 }

@@ -47,11 +47,11 @@ struct Heard {
 /// The wills that this node knows.
 #[derive(Default)]
 pub struct Wills {
-    /// Those of this home's jobs, by the PIDs of the jobs.
+    /// The wills of this home's jobs, by the PIDs of the jobs.
     own: Mutex<HashMap<i32, Own>>,
     /// The machine may be shutting down. A job that ends from here on is to be taken over.
     pub are_final: AtomicBool,
-    /// Those of other homes, by their users and series.
+    /// The wills of other homes, by their users and series.
     heard: Mutex<HashMap<(u32, String), Heard>>,
 }
 

@@ -15,7 +15,7 @@ const COUNTER: &str = r#"perl -MPOSIX -e '$| = 1; $big = join "", map { pack "d"
 /// A lab whose nodes all see one folder, as by NFS. Node 3 may have a bucket.
 struct Site {
     lab: Lab,
-    /// It is below none of the folders that each node has for itself.
+    /// The common folder, which is below none of those that each node has for itself.
     shared: tempfile::TempDir,
     server: Option<Running>,
 }
