@@ -6,7 +6,7 @@ use crate::shelf::{self, Shelf};
 use crate::upload::Copy;
 use anyhow::{Context, Result};
 use api::client::Client;
-use api::{Request, Will};
+use api::{ApiError, ErrorKind, Request, Will};
 use checkpoint::inspect::tree;
 use checkpoint::series::store;
 use linux::proc::status::Stat;
@@ -18,6 +18,7 @@ use std::io::Write;
 use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
+use std::sync::Once;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
@@ -187,10 +188,20 @@ async fn renew(
         // A daemon keeps a will only in its memory, and may have been restarted. One that hangs must not cost the lease.
         if until.get().is_some() && telling.as_ref().is_none_or(|task| task.is_finished()) {
             let (request, socket) = (Request::Bequeath(will.clone()), socket.clone());
-            telling =
-                Some(tokio::task::spawn_blocking(move || Client::connect(socket.as_deref())?.call(&request)));
+            telling = Some(tokio::task::spawn_blocking(move || bequeath(&request, socket)));
         }
         sleep(lease.time / RENEWALS).await;
+    }
+}
+
+/// Gives the daemon the will. The user hears once of a refusal, and not of a daemon that is away for a moment.
+fn bequeath(request: &Request, socket: Option<PathBuf>) {
+    static REFUSED: Once = Once::new();
+    let answer = Client::connect(socket.as_deref()).and_then(|mut client| client.call(request));
+    if let Err(ApiError { kind: ErrorKind::Usage, why, next, .. }) = answer {
+        REFUSED.call_once(|| {
+            tell(&format!("no other node can take the job over\n  why:  {why}\n  next: {next}"))
+        });
     }
 }
 
