@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use homefs_support::{Join, LOOKED_UP, Mounted, mounted};
+use nix::unistd::{AccessFlags, access};
 
 /// A change at home, in a folder of its own.
 type Change = fn(&Path);
@@ -25,7 +26,7 @@ const CHANGES: [(&str, Change); 10] = [
     }),
     ("more in a file", |folder| fs::write(folder.join("file"), b"more than before").expect("written")),
     ("other rights", |folder| {
-        fs::set_permissions(folder.join("file"), PermissionsExt::from_mode(0o400)).expect("chmod");
+        fs::set_permissions(folder.join("file"), PermissionsExt::from_mode(0o500)).expect("chmod");
     }),
     ("another link", |folder| {
         fs::remove_file(folder.join("link")).expect("removed");
@@ -38,7 +39,7 @@ const CHANGES: [(&str, Change); 10] = [
     ("a removed folder", |folder| fs::remove_dir(folder.join("sub")).expect("removed")),
 ];
 
-/// Everything that stat(2) and readlink(2) say of what may be in the folder.
+/// Everything that stat(2), readlink(2) and access(2) say of what may be in the folder.
 fn seen(folder: &Path) -> Vec<String> {
     let one = |name: &str| {
         let path = folder.join(name);
@@ -57,7 +58,9 @@ fn seen(folder: &Path) -> Vec<String> {
                 },
             )
         };
-        let link = fs::read_link(&path).ok();
+        // Shells ask whether they may run a file. Home is always asked that of a folder.
+        let runs = (name == "file").then(|| access(&path, AccessFlags::X_OK));
+        let link = (fs::read_link(&path).ok(), runs);
         format!("{name}: {} / {} / {link:?}", of(fs::metadata(&path)), of(fs::symlink_metadata(&path)))
     };
     ["", "file", "missing", "link", "sub", "sub/file", "other"].map(one).into()

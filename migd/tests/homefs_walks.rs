@@ -4,6 +4,7 @@
 mod homefs_support;
 
 use std::fs::{self, File, Permissions};
+use std::io::IsTerminal;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -54,6 +55,29 @@ fn a_walk_asks_seldom(m: &Mounted) {
     let of_contents = if tells_at_once(m) { &[op::OPEN, op::READ, op::RELEASE][..] } else { &[] };
     let asked = sent(&[&of_names, of_contents].concat());
     assert!(asked < files.len() / 2, "{asked} requests for {} files", files.len());
+}
+
+fn a_second_walk_asks_seldom_too(m: &Mounted) {
+    let folders: Vec<PathBuf> = (0..FOLDERS).map(|n| m.scratch.join(format!("twice{n}"))).collect();
+    folders.iter().for_each(|folder| drop(fill(folder)));
+    let walk = || {
+        let files = folders.iter().flat_map(|folder| fs::read_dir(m.path(folder)).expect("listed"));
+        files.for_each(|file| drop(fs::read(file.expect("an entry").path()).expect("read")));
+        sent(&[op::OPEN])
+    };
+    let (_, again) = (walk(), walk());
+    assert!(!tells_at_once(m) || again < FOLDERS * FILES / 2, "{again} files were opened one by one");
+}
+
+/// Perl and Python ask that of every file.
+fn a_file_stays_open_at_home_after_the_question_whether_it_is_a_terminal(m: &Mounted) {
+    const TIMES: usize = 50;
+    let file = m.scratch.join("no terminal");
+    fs::write(&file, "text").expect("written");
+    sent(&[]);
+    (0..TIMES).for_each(|_| assert!(!File::open(m.path(&file)).expect("opened").is_terminal()));
+    let opened = sent(&[op::OPEN]);
+    assert!(!tells_at_once(m) || opened < TIMES / 2, "home has opened it {opened} times");
 }
 
 fn changes_ahead_of_a_walk_are_seen(m: &Mounted) {
@@ -153,6 +177,8 @@ fn copies_with_one_hash_are_read_without_home(m: &Mounted) {
 fn walks() {
     mounted(Join::Memory, |m| {
         a_walk_asks_seldom(m);
+        a_second_walk_asks_seldom_too(m);
+        a_file_stays_open_at_home_after_the_question_whether_it_is_a_terminal(m);
         changes_ahead_of_a_walk_are_seen(m);
         a_user_gets_only_what_he_may_read(m);
         removed_files_that_nobody_asked_for_are_given_back(m);

@@ -28,6 +28,16 @@ pub fn is_deadline(attributes: &[u8]) -> bool {
     attributes.get(4..8) == Some(&(libc::SCHED_DEADLINE as u32).to_ne_bytes()[..])
 }
 
+/// The nice value in attributes: the field `sched_nice`.
+pub fn nice_of(attributes: &[u8]) -> i32 {
+    attributes.get(16..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| i32::from_ne_bytes(*bytes))
+}
+
+/// The same attributes with the policy SCHED_IDLE.
+pub fn when_idle(attributes: &[u8]) -> Vec<u8> {
+    [&attributes[..4], &libc::SCHED_IDLE.to_ne_bytes(), &attributes[8..]].concat()
+}
+
 /// CPU affinity of a task, one bit for each CPU.
 pub fn affinity(tid: i32) -> Result<Vec<u8>, Errno> {
     let mut mask = [0u8; 1024];

@@ -43,6 +43,7 @@ pub mod home;
 mod home_stat;
 pub mod host;
 
+use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use std::io;
 
@@ -60,6 +61,14 @@ fn allow_descriptors() -> io::Result<u64> {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     let raised = soft < hard && setrlimit(Resource::RLIMIT_NOFILE, hard, hard).is_ok();
     Ok(if raised { hard } else { soft })
+}
+
+/// Makes this process' table of descriptors long enough for `count`. Call this while the process has one thread: afterwards, each
+/// doubling of the table waits for all CPUs, which takes some 10 ms (`expand_fdtable`, fs/file.c).
+pub fn reserve_descriptors(count: u64) {
+    let last = allow_descriptors().map_or(0, |allowed| allowed.min(count).saturating_sub(1));
+    // Without room, the table grows when it has to.
+    let _ = fcntl(io::stderr(), FcntlArg::F_DUPFD_CLOEXEC(last as i32)).map(linux::fd::own);
 }
 
 /// One direction of a connection between the two views: frames given to [`Wire::send`] come out, in

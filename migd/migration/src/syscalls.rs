@@ -371,9 +371,10 @@ impl Shared {
             What::Exec if program::gives_none(&call) && self.hooks.may_execute(call.tid) => {
                 self.settle(call, Outcome::NATIVE);
             }
-            What::Ioctl if device::asks_plain_file(&call, self.hooks.closes_quietly()) => {
-                self.settle(call, Outcome::NATIVE);
-            }
+            What::Ioctl => match device::answer_for_plain_file(&call, self.hooks.closes_quietly()) {
+                Some(answer) => self.settle(call, Outcome::Answer(answer)),
+                None => self.ask(call, rule.what),
+            },
             What::Network if network::has_no_receiver(&call) => {
                 self.settle(call, Outcome::NATIVE);
             }
@@ -390,7 +391,6 @@ impl Shared {
             | What::Network
             | What::Watch
             | What::FileSystem
-            | What::Ioctl
             | What::Exec
             | What::Lock => self.ask(call, rule.what),
         }

@@ -166,9 +166,7 @@ impl Leases {
         let first = Reader(body).u32().unwrap_or(0);
         let may = match header.opcode {
             op::LOOKUP | op::GETATTR | op::STATX | op::READLINK | op::OPENDIR => true,
-            op::GETXATTR | op::LISTXATTR => true,
-            // Home follows guests into directories.
-            op::ACCESS => first as i32 != libc::X_OK,
+            op::GETXATTR | op::LISTXATTR | op::ACCESS => true,
             op::OPEN => first as i32 & (libc::O_ACCMODE | libc::O_TRUNC) == libc::O_RDONLY,
             _ => false,
         };
@@ -176,6 +174,10 @@ impl Leases {
             return None;
         }
         let node = shared.nodes.get(header.nodeid).ok()?;
+        // Home follows guests into directories.
+        if header.opcode == op::ACCESS && first as i32 == libc::X_OK && node.kind != libc::S_IFREG {
+            return None;
+        }
         let is_kernels = header.opcode == op::GETATTR && !home_stat::is_asked(header.opcode, body);
         let is_about_pages = node.kind == libc::S_IFREG && (header.opcode == op::OPEN || is_kernels);
         let mut state = self.lock();

@@ -24,6 +24,7 @@ mod remembered;
 mod removals;
 mod replies;
 mod requests;
+mod seat;
 mod stat;
 mod walks;
 mod writes;

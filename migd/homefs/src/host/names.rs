@@ -50,7 +50,7 @@ impl Names {
             let look_at_all = move || {
                 for path in take {
                     // The kernel must not find the old name in its memory.
-                    view.upgrade().inspect(|view| view.remembered.settle(SETTLED_WITHIN));
+                    view.upgrade().inspect(|view| _ = view.remembered.settle(SETTLED_WITHIN));
                     root.as_ref().into_iter().for_each(|root| look(root, &path));
                     // If home is lost, so is the guest.
                     let _ = home.send(&looked);

@@ -1,7 +1,6 @@
 //! The threads that read `/dev/fuse`. There are always some that are free for a request.
 
 use std::io::{self, Read};
-use std::os::fd::AsFd;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::thread;
@@ -9,7 +8,6 @@ use std::time::Duration;
 
 use linux::thread_kick;
 use nix::errno::Errno;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::HostView;
 use crate::abi::{InHeader, MAX_FRAME, Reply};
@@ -25,6 +23,7 @@ const MAX_FREE_READERS: usize = 16;
 impl HostView {
     pub(super) fn add_reader(&self) -> io::Result<()> {
         let reader = self.weak.upgrade().ok_or(io::ErrorKind::NotConnected)?;
+        self.attention.call_back();
         self.free_readers.fetch_add(1, Ordering::SeqCst);
         let started = thread::Builder::new().name("fuse-read".into()).spawn(move || reader.run());
         if started.is_err() {
@@ -43,13 +42,11 @@ impl HostView {
         let mut buffer = vec![0u8; MAX_FRAME];
         let mut reply = Reply::default();
         let mut is_free = true;
-        let has_come =
-            || poll(&mut [PollFd::new(device.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) != Ok(0);
-        let mut is_answered = false;
         while !self.stopping.load(Ordering::SeqCst) && is_free {
-            match self.attention.await_request(is_answered, has_come, || (&*device).read(&mut buffer)) {
+            self.attention.await_turn();
+            match (&*device).read(&mut buffer) {
                 Ok(0) => break,
-                Ok(n) => is_answered = self.take_request(&buffer[..n], &mut reply),
+                Ok(n) => self.take_request(&buffer[..n], &mut reply),
                 Err(error) => match Errno::from_raw(error.raw_os_error().unwrap_or(0)) {
                     // ENOENT: the request was aborted while it was read.
                     Errno::EINTR | Errno::EAGAIN | Errno::ENOENT => {}
@@ -64,22 +61,21 @@ impl HostView {
             is_free = !self.leave();
         }
         drop(device);
+        // The seat must not keep the number of a thread that ends.
+        self.attention.call_back();
         if is_free {
             self.free_readers.fetch_sub(1, Ordering::SeqCst);
         }
         self.readers.lock().unwrap_or_else(PoisonError::into_inner).retain(|r| *r != tid);
     }
 
-    /// Answers a request, or sends it home. Returns whether its thread can go on.
-    fn take_request(&self, frame: &[u8], reply: &mut Reply) -> bool {
+    /// Answers a request, or sends it home.
+    fn take_request(&self, frame: &[u8], reply: &mut Reply) {
         let Some((header, body)) = InHeader::parse(frame) else {
-            tracing::error!(len = frame.len(), "the kernel's FUSE request has a bad length");
-            return false;
+            return tracing::error!(len = frame.len(), "the kernel's FUSE request has a bad length");
         };
         self.attention.asked(header.pid);
         self.request(header, frame, body, reply);
-        header.pid == 0
-            || self.table().requests.get(&header.unique).is_none_or(|request| request.ahead.is_some())
     }
 
     /// Whether the calling reader is to end, as there are enough without it. Such a reader is not counted as free any

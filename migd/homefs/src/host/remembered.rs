@@ -110,6 +110,7 @@ impl Remembered {
         let Some(view) = view.weak.upgrade().filter(|view| !view.refusing.load(Ordering::Acquire)) else {
             return false;
         };
+        view.attention.call_back();
         let started =
             std::thread::Builder::new().name("ask-again".into()).spawn(move || view.remembered.run(&view));
         self.is_started.store(started.is_ok(), Ordering::Release);
@@ -192,10 +193,15 @@ impl Remembered {
         }
     }
 
-    /// Waits until the kernel has been told to ask again for every name that has changed.
-    pub fn settle(&self, limit: Duration) {
+    /// Waits until the kernel has been told to ask again for every name that has changed. `false`: the time is over.
+    pub fn settle(&self, limit: Duration) -> bool {
         let early = |state: &mut State| !state.ended && state.untold > 0;
-        drop(self.changed.wait_timeout_while(self.lock(), limit, early));
+        !self
+            .changed
+            .wait_timeout_while(self.lock(), limit, early)
+            .unwrap_or_else(PoisonError::into_inner)
+            .1
+            .timed_out()
     }
 
     /// Ends the thread, and says whether it has ended.

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::io;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use linux::thread_kick;
 use nix::sys::signal::Signal;
@@ -11,8 +11,10 @@ use nix::sys::signal::Signal;
 use super::{HostView, Request, Table, remembered};
 use crate::abi::{self, OutHeader, Reader, fopen, op};
 
-/// Longest wait until the kernel has been told that names which were missing may be there now.
+/// The wait until the kernel has been told that names which were missing may be there now: the time after which a guest's
+/// request ends it, and its limit.
 const SETTLED_WITHIN: Duration = Duration::from_millis(10);
+const SETTLED_AT_LAST: Duration = Duration::from_secs(1);
 
 impl HostView {
     /// Takes a frame from home, or (`false`) an answer that home has given before.
@@ -50,7 +52,7 @@ impl HostView {
                     self.answers.changed(body);
                     self.twins.changed(body);
                     if self.remembered.changed(body) && !self.changes_names(body) {
-                        self.remembered.settle(SETTLED_WITHIN);
+                        self.await_settled();
                     }
                     self.give_back_soon(self.closed.changed(body));
                     Ok(())
@@ -233,14 +235,31 @@ impl HostView {
         names.map(|(_, name)| name.clone()).collect()
     }
 
+    /// Waits until the kernel knows that missing names may be there. On a busy node that takes a while. A request about a name
+    /// may hold the folder, and its answer is behind on the link.
+    fn await_settled(&self) {
+        let begun = Instant::now();
+        let holds_a_folder = || self.table().requests.values().any(|request| is_about_names(request.opcode));
+        while !self.remembered.settle(SETTLED_WITHIN)
+            && !holds_a_folder()
+            && begun.elapsed() < SETTLED_AT_LAST
+        {}
+    }
+
     /// Whether a guest is making, removing or renaming something in one of these folders (u64 each). Its kernel holds the
     /// folder until it has the answer, which is behind the news of the change.
     pub(super) fn changes_names(&self, folders: &[u8]) -> bool {
         let held: Vec<u64> = folders.chunks_exact(8).filter_map(|folder| Reader(folder).u64().ok()).collect();
-        let names =
-            |opcode: u32| !matches!(opcode, op::READ | op::WRITE | op::OPEN | op::GETATTR | op::RELEASE);
-        self.table().requests.values().any(|request| names(request.opcode) && held.contains(&request.node))
+        self.table()
+            .requests
+            .values()
+            .any(|request| is_about_names(request.opcode) && held.contains(&request.node))
     }
+}
+
+/// Whether the kernel may hold a folder for a request of this kind.
+fn is_about_names(opcode: u32) -> bool {
+    !matches!(opcode, op::READ | op::WRITE | op::OPEN | op::GETATTR | op::RELEASE)
 }
 
 /// A whole reply with this body.

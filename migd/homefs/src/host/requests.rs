@@ -26,6 +26,9 @@ impl HostView {
         let mut r = Reader(body);
         let is_of_list = matches!(header.opcode, op::READDIR | op::RELEASEDIR);
         let end = is_of_list.then(|| self.walks.take_end(r.u64().ok()?)).flatten();
+        if header.opcode == op::OPENDIR {
+            self.walks.begin_anew(header.nodeid);
+        }
         let sent = match header.opcode {
             op::READDIR if end.is_some() && end == r.u64().ok() => {
                 self.write(&abi::bare_reply(header.unique, 0))
@@ -42,8 +45,8 @@ impl HostView {
             }
             op::DESTROY => return self.answer(&header, reply, |_| Ok(())),
             op::IOCTL => {
-                self.closed.leave(Reader(body).u64().unwrap_or(0));
-                return self.answer(&header, reply, |out| ioctl(body, out));
+                return self
+                    .answer(&header, reply, |out| ioctl(body, out).map(|told| self.closed.leave(told)));
             }
             op::RELEASE | op::RELEASEDIR if self.closed.close(Reader(body).u64().unwrap_or(0)) => self
                 .write(&abi::bare_reply(header.unique, 0))
@@ -354,6 +357,8 @@ impl HostView {
             return;
         };
         let reply = InterruptReply { view: self.weak.clone(), unique, frame: frame.to_vec() };
+        // The hook may start a thread.
+        self.attention.call_back();
         self.hooks.interrupted(tid, reply);
     }
 
@@ -380,9 +385,9 @@ fn question(read: &[u8], hash: &[u8; 32]) -> Vec<u8> {
     frame
 }
 
-/// Answers the only ioctl that there is, which asks for the home handle of a file. Others are `ENOTTY`, as on any plain
-/// file.
-fn ioctl(body: &[u8], out: &mut Reply) -> abi::Answer<()> {
+/// Answers the only ioctl that there is, which asks for the home handle of a file, and returns that. Others are `ENOTTY`, as
+/// on any plain file.
+fn ioctl(body: &[u8], out: &mut Reply) -> abi::Answer<u64> {
     let mut r = Reader(body);
     let handle = r.u64()?;
     let _flags = r.u32()?;
@@ -391,7 +396,7 @@ fn ioctl(body: &[u8], out: &mut Reply) -> abi::Answer<()> {
     }
     out.bytes(&[0; 16]); // fuse_ioctl_out: result 0, nothing to retry
     out.u64(handle);
-    Ok(())
+    Ok(handle)
 }
 
 /// The names that a request asks for or makes, with their folders. Both names of a rename: it may exchange them.

@@ -38,7 +38,6 @@ use linux::process_vm;
 use linux::ptrace::{self, Regs, Stop};
 use nix::errno::Errno;
 
-use super::attention::Attention;
 use super::readers::FREE_READERS;
 use super::{Hold, HostView};
 use crate::abi::{self, OutHeader};
@@ -103,18 +102,8 @@ impl Stat {
 
     /// Waits for the end of the call of a thread that is held ([`hold`]), corrects the call's result and lets the
     /// thread run.
-    pub fn complete(&self, tid: i32, attention: &Attention) {
-        let mut stop = Ok(None);
-        let mut has_stopped = || {
-            stop = ptrace::wait(tid, false);
-            !matches!(stop, Ok(None))
-        };
-        // Without its answer, the thread waits for home.
-        let is_answered = self.state().home.is_some();
-        if !is_answered || !attention.stay_awake(&mut has_stopped) {
-            stop = ptrace::wait(tid, true);
-        }
-        let signal = match stop {
+    pub fn complete(&self, tid: i32) {
+        let signal = match ptrace::wait(tid, true) {
             Ok(Some(Stop::Signal(signal))) => signal,
             Ok(Some(Stop::Gone(_))) | Err(_) => return,
             Ok(_) => 0,
@@ -209,7 +198,7 @@ impl HostView {
         let is_held = is_served && self.hold_for(tid, stat);
         self.let_have(stat);
         if is_held {
-            stat.complete(tid, &self.attention);
+            stat.complete(tid);
         }
         self.free_readers.fetch_add(1, Ordering::SeqCst);
     }

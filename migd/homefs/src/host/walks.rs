@@ -97,6 +97,14 @@ impl Walks {
         walk.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Notes that a guest opens a folder, which is how a walk through it begins. The files of an earlier walk are used up.
+    pub fn begin_anew(&self, folder: u64) {
+        let mut walk = self.of(op::OPEN);
+        if walk.folders.get(&folder).is_some_and(|known| known.next.is_none()) {
+            walk.folders.remove(&folder);
+        }
+    }
+
     /// Notes that a guest has used an answer that came unasked.
     pub fn used(&self, opcode: u32) {
         self.of(opcode).used += 1.0;

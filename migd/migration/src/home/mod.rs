@@ -70,6 +70,8 @@ use visited::Visited;
 /// Silence after which a host counts as lost that has no guests of the job. Longer than what the host itself allows
 /// ([`super::host::SILENCE_LIMIT`]).
 pub const SILENCE_LIMIT: Duration = Duration::from_secs(15);
+/// Descriptors for which there is room from the start: the home view has one for each file that a guest knows.
+const DESCRIPTORS: u64 = 16_384;
 /// How long one step of a move may take without progress.
 const STEP_LIMIT: Duration = Duration::from_secs(20);
 /// How long the other node may take or give no data while the process is frozen. After that the move is given
@@ -247,6 +249,7 @@ pub(super) struct Home {
 
 /// Runs the home shepherd until its work is done.
 pub fn main(args: HomeArgs) -> anyhow::Result<()> {
+    homefs::reserve_descriptors(DESCRIPTORS);
     // Each move needs the meaning of the flags of mappings, and learning it takes some milliseconds.
     std::thread::Builder::new().name("flags".into()).spawn(vm_flags::prepare)?;
     homefs::keep_digests_in(crate::files::digests(&args.control));

@@ -62,6 +62,8 @@ use wiring::{Sink, Wiring};
 pub const SILENCE_LIMIT: Duration = Duration::from_secs(12);
 /// Home waits so much longer than [`SILENCE_LIMIT`] for a target of which it does not know whether it runs.
 pub const LEASE_LIMIT: Duration = Duration::from_secs(2);
+/// Descriptors for which there is room from the start: several for each guest, and one for each local copy of a file.
+const DESCRIPTORS: u64 = 2048;
 /// Most attempts to freeze all guests at the same time.
 const FREEZE_ROUNDS: u32 = 20;
 /// How long home may take between its steps of a move.
@@ -220,6 +222,7 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
     wait::hear_ends_only()?;
     let connection = connection()?;
     let begun = receive::begin_house();
+    homefs::reserve_descriptors(DESCRIPTORS);
     let orders = inbox.sender();
     let control = ControlServer::start(&args.control, move |order| {
         orders.push(Event::Order(order));

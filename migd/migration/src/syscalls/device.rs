@@ -5,6 +5,7 @@ use crate::terminal::{DESPITE_BACKGROUND, IN_BACKGROUND};
 use homefs;
 use linux::fd::{pidfd_getfd, pidfd_open};
 use linux::seccomp::{Answer, Call};
+use linux::statx::statx_fd;
 use linux::terminal_ioctl::{Argument, argument, needs_foreground};
 use nix::errno::Errno;
 use nix::unistd::{Whence, lseek};
@@ -13,6 +14,8 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 /// Type of terminal requests (bits 8 to 15).
 const TERMINAL: u32 = 0x5400;
+/// The requests by which C libraries find out whether a file is a terminal.
+const IS_TERMINAL: [libc::Ioctl; 3] = [libc::TCGETS, libc::TCGETS2, libc::TIOCGWINSZ];
 
 /// Decides what becomes of the request. `waits` tells whether the call still waits: only then can memory be
 /// trusted that was read before.
@@ -48,10 +51,10 @@ pub(super) fn request(
     }
 }
 
-/// Whether a program asks if a plain file is a terminal. Many do so for each file, and the kernel knows the answer. Nobody
-/// is asked for that: to close the copy of a file that is only read concerns nobody else, nor of any other file if
+/// The answer if a program asks whether a plain file is a terminal. Many do so for each file, and the kernel knows the answer.
+/// Nobody is asked for that: to close the copy of a file that is only read concerns nobody else, nor of any other file if
 /// `closes_quietly`.
-pub fn asks_plain_file(call: &Call, closes_quietly: bool) -> bool {
+pub fn answer_for_plain_file(call: &Call, closes_quietly: bool) -> Option<Answer> {
     let descriptor = call.args[0] as i32;
     let reads_only = || {
         let text = fs::read_to_string(format!("/proc/{}/fdinfo/{descriptor}", call.tid)).ok()?;
@@ -60,9 +63,18 @@ pub fn asks_plain_file(call: &Call, closes_quietly: bool) -> bool {
         Some(flags & (libc::O_ACCMODE | libc::O_PATH) == libc::O_RDONLY)
     };
     let file = || pidfd_getfd(pidfd_open(process_of(call.tid)).ok()?.as_fd(), descriptor).ok();
-    call.args[1] as u32 & 0xff00 == TERMINAL
-        && (closes_quietly || reads_only() == Some(true))
-        && file().is_some_and(|file| !is_stream(&file))
+    let request = call.args[1] as u32;
+    let may_look = request & 0xff00 == TERMINAL && (closes_quietly || reads_only() == Some(true));
+    let file = may_look.then(file).flatten().filter(|file| !is_stream(file))?;
+    // The kernel would pass the question of isatty(3) on to the file system, which costs a request.
+    let is_regular = || {
+        let found = statx_fd(file.as_fd(), libc::AT_STATX_DONT_SYNC);
+        found.is_ok_and(|found| u32::from(found.stx_mode) & libc::S_IFMT == libc::S_IFREG)
+    };
+    // A descriptor of `O_PATH` has no position, and its error is another one.
+    let is_none =
+        IS_TERMINAL.contains(&request.into()) && is_regular() && lseek(&file, 0, Whence::SeekCur).is_ok();
+    Some(if is_none { Answer::Error(Errno::ENOTTY) } else { Answer::Continue })
 }
 
 /// Whether a file of home's is a pipe or a terminal. These have no position.
