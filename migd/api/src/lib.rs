@@ -40,3 +40,9 @@ pub const USUAL_CHECKPOINTS: &str = ".local/state/mos/checkpoints";
 pub const LOST: u8 = 121;
 /// Longest line either side accepts, bytes.
 pub const MAX_LINE: usize = 4 << 20;
+
+/// Another command of this installation: the one beside this program, or else the one in `PATH`.
+pub fn beside(name: &str) -> std::path::PathBuf {
+    let found = std::env::current_exe().ok().map(|ours| ours.with_file_name(name));
+    found.filter(|path| path.exists()).unwrap_or_else(|| name.into())
+}

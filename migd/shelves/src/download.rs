@@ -110,7 +110,7 @@ pub async fn checkpoints(verb: &str, url: &str, json: bool) -> Result<ExitCode> 
     for name in files.iter().filter(|name| verb == "verify" && !is_manifest(name)) {
         receive(&shelf.below(name), &folder.path().join(name)).await?;
     }
-    let mut command = Command::new(crate::beside("migckpt"));
+    let mut command = Command::new(api::beside("migckpt"));
     command.args(["checkpoints", verb]).arg(meant).args(json.then_some("--json"));
     let ran = command.output().context("running migckpt")?;
     files.sort_by_key(|name| !is_manifest(name));

@@ -6,7 +6,7 @@ use crate::shelf::{self, Shelf};
 use crate::upload::Copy;
 use anyhow::{Context, Result};
 use api::client::Client;
-use api::{ApiError, ErrorKind, Request, Will};
+use api::{ApiError, Request, Will};
 use checkpoint::inspect::tree;
 use checkpoint::series::store;
 use linux::proc::status::Stat;
@@ -18,7 +18,7 @@ use std::io::Write;
 use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
-use std::sync::Once;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
@@ -194,14 +194,15 @@ async fn renew(
     }
 }
 
-/// Gives the daemon the will. The user hears once of a refusal, and not of a daemon that is away for a moment.
+/// Gives the daemon the will. The user hears when that keeps failing, and not of a daemon that is away for a moment.
 fn bequeath(request: &Request, socket: Option<PathBuf>) {
-    static REFUSED: Once = Once::new();
-    let answer = Client::connect(socket.as_deref()).and_then(|mut client| client.call(request));
-    if let Err(ApiError { kind: ErrorKind::Usage, why, next, .. }) = answer {
-        REFUSED.call_once(|| {
-            tell(&format!("no other node can take the job over\n  why:  {why}\n  next: {next}"))
-        });
+    static FAILURES: AtomicU32 = AtomicU32::new(0);
+    match Client::connect(socket.as_deref()).and_then(|mut client| client.call(request)) {
+        Ok(_) if FAILURES.swap(0, Relaxed) >= RENEWALS => tell("other nodes can take the job over again"),
+        Err(ApiError { why, next, .. }) if FAILURES.fetch_add(1, Relaxed) + 1 == RENEWALS => {
+            tell(&format!("other nodes are not told how to take the job over\n  why:  {why}\n  next: {next}"))
+        }
+        _ => {}
     }
 }
 

@@ -1,11 +1,11 @@
 //! Goes on with a job whose home has died. The daemon starts this as root, with the job's will on standard input.
 
+use crate::download;
 use crate::lease::{Claim, Lease};
 use crate::shelf::Shelf;
-use crate::{beside, download};
 use anyhow::{Context, Result, bail};
-use api::Inheritance;
 use api::advice::advised;
+use api::{Inheritance, beside};
 use checkpoint::series::store::Checkpoint;
 use nix::unistd::{Uid, User, initgroups, setgid, setsid, setuid};
 use std::ffi::CString;
@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
-/// The exit status that has the daemon try again later (`EX_TEMPFAIL`).
+/// The exit status that has the daemon try again later (`EX_TEMPFAIL`). Standard error has the reason, unless the lease is held.
 pub const ASK_AGAIN: u8 = 75;
 /// The file beside the checkpoints that gets what the job wrote to a pipe or a terminal at its old home.
 const OUTPUT: &str = "output";
@@ -35,7 +35,11 @@ pub fn main() -> Result<ExitCode> {
         match lease.claim(&node).await {
             Ok(Claim::Won) => {}
             Ok(Claim::Over) => return Ok(ExitCode::SUCCESS),
-            Ok(Claim::Held) | Err(_) => return Ok(ExitCode::from(ASK_AGAIN)),
+            Ok(Claim::Held) => return Ok(ExitCode::from(ASK_AGAIN)),
+            Err(error) => {
+                eprintln!("{error:#}");
+                return Ok(ExitCode::from(ASK_AGAIN));
+            }
         }
         let started = async {
             let image = match series.is_bucket() {

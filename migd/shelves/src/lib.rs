@@ -78,9 +78,3 @@ fn run<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     runtime.shutdown_background();
     done
 }
-
-/// Another command of this installation.
-fn beside(name: &str) -> PathBuf {
-    let found = std::env::current_exe().ok().map(|ours| ours.with_file_name(name));
-    found.filter(|path| path.exists()).unwrap_or_else(|| name.into())
-}

@@ -148,7 +148,16 @@ async fn see_to(daemon: Arc<Daemon>, uid: u32, will: Will) {
             tracing::warn!(series, %error, "the lease of a silent home's job cannot be looked at");
             false
         }
-        Ok(ended) if ended.status.code() == Some(shelves::ASK_AGAIN.into()) => false,
+        Ok(ended) if ended.status.code() == Some(shelves::ASK_AGAIN.into()) => {
+            if !ended.stderr.is_empty() {
+                tracing::warn!(
+                    series,
+                    why = text(&ended.stderr),
+                    "the lease of a silent home's job cannot be reached"
+                );
+            }
+            false
+        }
         Ok(ended) if !ended.status.success() => {
             tracing::error!(series, why = text(&ended.stderr), "the job of a dead home cannot go on here");
             true

@@ -33,17 +33,12 @@ pub fn bucket(path: Option<&Path>) -> Option<&str> {
 
 /// The `migckpt` beside this program, or else the one on `PATH`.
 pub fn migckpt() -> OsString {
-    beside("migckpt")
+    api::beside("migckpt").into()
 }
 
 /// A verb of `migd shelf`, which reaches buckets.
 pub fn shelf(verb: &str) -> Command {
-    let mut command = Command::new(beside("migd"));
+    let mut command = Command::new(api::beside("migd"));
     command.args(["shelf", verb]);
     command
-}
-
-fn beside(name: &str) -> OsString {
-    let beside = std::env::current_exe().ok().map(|ours| ours.with_file_name(name));
-    beside.filter(|path| path.exists()).map_or(name.into(), PathBuf::into_os_string)
 }
