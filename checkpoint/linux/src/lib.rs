@@ -34,6 +34,7 @@ pub mod process_vm;
 pub mod ptrace;
 pub mod pty;
 pub mod read_ahead;
+pub mod reflink;
 pub mod rlimit;
 pub mod rw_flags;
 pub mod sched;

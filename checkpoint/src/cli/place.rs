@@ -232,6 +232,17 @@ pub fn open(location: &Location) -> Result<Opened, Failure> {
     Ok((Box::new(BufReader::with_capacity(1 << 18, opened)), Some(length)))
 }
 
+/// The place of the newest checkpoint in a job's folder, or else the place itself. A job that runs adds checkpoints meanwhile.
+pub fn newest(location: Location) -> Location {
+    let Location::Directory(path) = &location else { return location };
+    match store::manifests(path).as_deref() {
+        Ok([series]) if !image_file(path).is_file() => {
+            series.last().cloned().map_or(location, Location::Directory)
+        }
+        _ => location,
+    }
+}
+
 /// `None`: there is no checkpoint at the path.
 fn open_checkpoint(path: &Path) -> Option<Result<Opened, Failure>> {
     let found = store::manifests(path).ok()?;

@@ -9,6 +9,8 @@ use crate::image::stream::{StreamError, StreamReader};
 use crate::restore::RestoreError;
 use crate::restore::clocks::Clocks;
 use crate::restore::standalone::{Standalone, rebuild};
+use crate::series::copies::Copies;
+use crate::series::store;
 use crate::tracee::TraceeError;
 use linux::wait;
 use nix::errno::Errno;
@@ -42,7 +44,8 @@ pub struct RestoreArguments {
     #[arg(long)]
     changed_files: bool,
     /// Set files that it writes, and that have grown since it was saved, back to the length that they had: what
-    /// it wrote after a dump with --leave-running, or after an earlier restore, would come twice
+    /// it wrote after a dump with --leave-running, or after an earlier restore, would come twice. Files of which a
+    /// checkpoint has copies get their contents back
     #[arg(long)]
     truncate_outputs: bool,
     /// In a PID namespace of its own, where its PIDs are free; outside it has others. Ordinary users, who may
@@ -67,7 +70,8 @@ pub fn run(arguments: &RestoreArguments) -> Result<ExitCode, Failure> {
 /// Restores a process. `outside` is given if this program is the first process of a PID namespace.
 fn restore(arguments: &RestoreArguments, mut outside: Option<Outside>) -> Result<ExitCode, Failure> {
     let location = Location::of(&arguments.image);
-    let (input, _) = place::open(&location)?;
+    let newest = place::newest(Location::of(&arguments.image));
+    let (input, _) = place::open(&newest)?;
     let unreadable = |error: StreamError| {
         let what = format!("cannot read the image {}", location.name());
         Failure::new(FAILED, what, error, "the image cannot be used; take another one")
@@ -106,7 +110,11 @@ fn restore(arguments: &RestoreArguments, mut outside: Option<Outside>) -> Result
         true => Vec::new(),
         false => programs::find(directory, &mut images),
     };
-    let rebuilt = rebuild(&mut images, &mut stream, how);
+    let copies = match &newest {
+        Location::Directory(path) => store::number_of(path, "json").map(|_| Copies::of(path)),
+        Location::Stream => None,
+    };
+    let rebuilt = rebuild(&mut images, &mut stream, how, copies.as_ref());
     let image = &images[0];
     let restored = rebuilt.map_err(|error| failure(image, &error))?;
     for note in replaced.iter().chain(restored.notes()) {

@@ -33,6 +33,27 @@ pub fn add(pids: &[i32], images: &mut [ProcessImage]) {
     }
 }
 
+/// Whether a file that was opened with these flags can be changed in place and read again.
+pub fn is_for_update(flags: i32) -> bool {
+    flags & (libc::O_ACCMODE | libc::O_APPEND) == libc::O_RDWR
+}
+
+/// The marks of the files that the processes change in place, and that can be read without their noticing.
+pub fn changed_in_place(images: &[ProcessImage]) -> impl Iterator<Item = &FileMark> {
+    let files = || images.iter().flat_map(|image| &image.files.files);
+    let open = files().filter(|file| is_named(file) && is_for_update(file.flags as i32));
+    let mut paths: BTreeSet<&[u8]> =
+        open.map(|file| file.link.as_slice()).chain(written_by_memory(images)).collect();
+    for leased in files().filter(|file| file.locks.iter().any(|lock| lock.kind == LockKind::Lease)) {
+        paths.remove(leased.link.as_slice());
+    }
+    let first = images.first().filter(|_| !files().any(hears_of_reading));
+    first
+        .into_iter()
+        .flat_map(|first| &first.supplement.marks)
+        .filter(move |mark| paths.contains(&mark.path[..]))
+}
+
 /// Directories with a name that processes have open, or have as their working directory or root.
 fn places(pids: &[i32], images: &[ProcessImage]) -> Vec<PlaceMark> {
     let mut found = BTreeSet::new();
@@ -112,18 +133,17 @@ fn hears_of_reading(file: &OpenFile) -> bool {
 /// Copies small files that are written through memory. A program that has mapped such a file and closed it has no
 /// other way to it, and a clean-up does not know that the file is still needed.
 fn spares(images: &[ProcessImage]) -> Vec<SpareFile> {
-    let mut paths: Vec<&[u8]> = images
-        .iter()
-        .flat_map(|image| &image.mm.vmas)
-        .filter(|vma| vma.shared)
-        .filter_map(|vma| match &vma.backing {
-            Backing::File(file) if !file.deleted && file.may_write => Some(file.path.as_slice()),
-            _ => None,
-        })
-        .collect();
-    paths.sort_unstable();
-    paths.dedup();
+    let paths: BTreeSet<&[u8]> = written_by_memory(images).collect();
     paths.into_iter().filter_map(spare).take(SPARES).collect()
+}
+
+/// Paths of the files that are mapped shared, and may be written there.
+fn written_by_memory(images: &[ProcessImage]) -> impl Iterator<Item = &[u8]> {
+    let shared = images.iter().flat_map(|image| &image.mm.vmas).filter(|vma| vma.shared);
+    shared.filter_map(|vma| match &vma.backing {
+        Backing::File(file) if !file.deleted && file.may_write => Some(file.path.as_slice()),
+        _ => None,
+    })
 }
 
 fn spare(path: &[u8]) -> Option<SpareFile> {

@@ -5,7 +5,7 @@
 //!
 //! An output that the program was writing at its end (a log, the output of a script that went on) is continued at its
 //! present end. In any other output, the program would write over what it does not know, or leave a hole. That is
-//! refused too.
+//! refused too. A checkpoint may have a copy of such a file, from which it is set back ([`crate::series::copies`]).
 
 use super::RestoreError;
 use super::standalone::Standalone;
@@ -13,6 +13,7 @@ use super::traces::{Trace, Traces};
 use crate::image::marks::{FileMark, SpareFile};
 use crate::image::{Backing, FileKind, ProcessImage};
 use crate::inspect::marks::{Change, compare};
+use crate::series::copies::{self, Copies};
 use linux::kernel::boot_id;
 use nix::errno::Errno;
 use nix::unistd::{Gid, Uid, chown};
@@ -22,7 +23,11 @@ use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+/// Endings of the files in which SQLite keeps changes of a database. It would apply those of a later time to a database that
+/// was set back.
+const JOURNALS: [&str; 3] = ["-journal", "-wal", "-shm"];
 
 /// How the processes use a file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -60,7 +65,11 @@ pub(super) struct Changes {
     /// Notes for the user, a line each.
     pub notes: Vec<String>,
     /// Files to be set back to these lengths when the processes go on.
-    pub cut: Vec<(Vec<u8>, u64)>,
+    cut: Vec<(Vec<u8>, u64)>,
+    /// Files that get the contents of these copies when the processes go on.
+    pub copied: BTreeMap<Vec<u8>, PathBuf>,
+    /// Files that are kept under other names before that. Those without a copy are removed.
+    replaced: Vec<(PathBuf, PathBuf)>,
     /// Outputs that are continued at an end that has moved, by their names.
     pub ends: BTreeMap<Vec<u8>, u64>,
     /// Outputs that are made again, empty.
@@ -68,19 +77,68 @@ pub(super) struct Changes {
 }
 
 impl Changes {
-    /// Compares all files with their marks.
-    pub fn find(images: &[ProcessImage], how: Standalone) -> Result<Changes, RestoreError> {
+    /// Changes from which nothing follows but these notes.
+    pub fn of_notes(notes: Vec<String>) -> Changes {
+        Changes { notes, ..Changes::default() }
+    }
+
+    /// Compares all files with their marks. `copies`: those of the checkpoint, if the image is one.
+    pub fn find(
+        images: &[ProcessImage],
+        how: Standalone,
+        copies: Option<&Copies>,
+    ) -> Result<Changes, RestoreError> {
         let mut changes = Changes::default();
         let Some(first) = images.first() else { return Ok(changes) };
         let uses = uses(images);
         // A process that went on after the dump writes again what it has written since.
         let went_on = first.supplement.went_on || how.again;
+        let copies = copies.filter(|_| how.truncate_outputs && !how.changed_files);
         for mark in &first.supplement.marks {
             let used = uses.get(mark.path.as_slice()).copied().unwrap_or_default();
-            changes.judge(mark, used, how, went_on)?;
+            match copies.and_then(|copies| Some((copies, copies.find(mark)?))) {
+                Some((copies, copy)) => {
+                    changes.take_from_copy(mark, used, (copies, copy), &first.supplement.marks)
+                }
+                None => changes.judge(mark, used, how, went_on)?,
+            }
         }
         changes.look_at_places(first);
         Ok(changes)
+    }
+
+    /// Has a file set back from its copy, if it may have changed. `all`: the marks of all files.
+    fn take_from_copy(
+        &mut self,
+        mark: &FileMark,
+        used: Use,
+        (copies, copy): (&Copies, PathBuf),
+        all: &[FileMark],
+    ) {
+        let mut replace = |path: &[u8], what: &str| {
+            let path = Path::new(OsStr::from_bytes(path));
+            let kept = copies.place_for_replaced(path);
+            self.notes.push(format!(
+                "the file {} {what}; its later contents go to {}",
+                path.display(),
+                kept.display()
+            ));
+            self.replaced.push((path.into(), kept));
+        };
+        match compare(mark) {
+            // A write through memory need not show in the file's times.
+            Change::None if !used.shares => return,
+            Change::Gone => drop(self.gone.insert(mark.path.clone())),
+            _ => replace(&mark.path, "is set back to the checkpoint"),
+        }
+        for journal in JOURNALS.map(|ending| [&mark.path, ending.as_bytes()].concat()) {
+            if Path::new(OsStr::from_bytes(&journal)).is_file()
+                && all.iter().all(|other| other.path != journal)
+            {
+                replace(&journal, "is younger than the checkpoint, and is removed");
+            }
+        }
+        self.copied.insert(mark.path.clone(), copy);
     }
 
     /// Notes directories that are other ones than before. Directories are used by their names: one that was made anew
@@ -217,14 +275,26 @@ impl Changes {
         });
     }
 
-    /// Sets files back to their old lengths, at the moment at which the processes go on.
+    /// Sets files back to their old contents or lengths, at the moment at which the processes go on.
     pub fn set_back(&self) -> Result<(), RestoreError> {
+        let failed = |doing: &str, path: &[u8]| {
+            let what = format!("{doing} {}", String::from_utf8_lossy(path));
+            move |source| RestoreError::File { what, source }
+        };
+        for (path, kept) in &self.replaced {
+            copies::keep(path, kept).map_err(failed("writing", kept.as_os_str().as_bytes()))?;
+        }
+        for path in self.replaced.iter().map(|(path, _)| path.as_os_str().as_bytes()) {
+            if !self.copied.contains_key(path) {
+                fs::remove_file(OsStr::from_bytes(path)).map_err(failed("removing", path))?;
+            }
+        }
+        for (path, copy) in &self.copied {
+            copies::put_back(copy, path).map_err(failed("setting back", path))?;
+        }
         for (path, size) in &self.cut {
             let file = File::options().write(true).open(OsStr::from_bytes(path));
-            file.and_then(|file| file.set_len(*size)).map_err(|source| RestoreError::File {
-                what: format!("setting back {}", String::from_utf8_lossy(path)),
-                source,
-            })?;
+            file.and_then(|file| file.set_len(*size)).map_err(failed("setting back", path))?;
         }
         Ok(())
     }

@@ -18,6 +18,7 @@ use crate::image::sockets::{Peer, SocketImage};
 use crate::image::stream::StreamReader;
 use crate::image::{FileKind, MappedFile, ProcessImage};
 use crate::inspect::{self, relations, shares};
+use crate::series::copies::Copies;
 use crate::tracee::Tracee;
 use linux::proc::status::Status;
 use linux::wait;
@@ -70,14 +71,15 @@ pub struct Restored {
 }
 
 /// Rebuilds the processes whose states have been read from `stream` (parents before their children),
-/// with the memory that follows.
+/// with the memory that follows. `copies`: those of the checkpoint, if the image is one.
 pub fn rebuild<R: Read>(
     images: &mut [ProcessImage],
     stream: &mut StreamReader<R>,
     how: Standalone,
+    copies: Option<&Copies>,
 ) -> Result<Restored, RestoreError> {
     check_family(images)?;
-    let changes = Changes::find(images, how)?;
+    let mut changes = Changes::find(images, how, copies)?;
     changes.follow_ends(images);
     linux::rlimit::raise_files();
     huge::check_room(images)?;
@@ -87,8 +89,8 @@ pub fn rebuild<R: Read>(
     set_child_subreaper(true).map_err(|errno| RestoreError::file("PR_SET_CHILD_SUBREAPER", errno))?;
     let restored = rebuild_all(images, stream, how, objects, &changes);
     let mut restored = restored.inspect_err(|_| reap_orphans(Instant::now() + END_LIMIT))?;
-    restored.changes.notes.splice(0..0, changes.notes);
-    restored.changes.cut = changes.cut;
+    changes.notes.append(&mut restored.changes.notes);
+    restored.changes = changes;
     Ok(restored)
 }
 
@@ -106,10 +108,11 @@ fn rebuild_all<R: Read>(
     let base = bases?.into_iter().max().unwrap_or(3);
     let shared = table::make_shared(images, base, &objects)?;
     let ids = images.iter().flat_map(ids_of).collect();
-    let put_back = changes::put_back(images)?;
+    let mut put_back = changes::put_back(images)?;
     for path in &put_back {
         files.add(Trace::Name(OsStr::from_bytes(path).into()));
     }
+    put_back.extend(changes.gone.iter().filter(|path| changes.copied.contains_key(*path)).cloned());
     let objects = Some(objects);
     let mut here = Here { shared, base, how, ids, objects, put_back, segments: Traces::default() };
     let cpu = OneCpu::take(images.len());
@@ -152,7 +155,7 @@ fn rebuild_all<R: Read>(
         clocks,
         traces: [here.segments, here.shared.names, files],
         held: here.shared.held,
-        changes: Changes { notes, ..Changes::default() },
+        changes: Changes::of_notes(notes),
     })
 }
 

@@ -5,9 +5,11 @@
 //! | `taking` | follows the processes' memory, and writes a part for each checkpoint |
 //! | `part` | the format of a part |
 //! | `home_files` | what the files of a guest are at its home |
+//! | `copies` | files that the processes change in place, as they were |
 //! | `store` | parts and manifests in a folder |
 //! | `merge` | reads the parts of a checkpoint as one ordinary image |
 
+pub mod copies;
 mod home_files;
 mod merge;
 mod part;

@@ -3,6 +3,7 @@
 //! ```text
 //! 000001.part   all memory
 //! 000002.part   what has changed since
+//! 000002.files  copies of files as they were then ([`super::copies`])
 //! 000002.json   the manifest of checkpoint 2: its figures, and its parts with their lengths and checksums
 //! ```
 //!
@@ -10,6 +11,7 @@
 //! checkpoint, whenever a machine stops. Everything is done with the caller's rights.
 
 use super::Chain;
+use super::copies::Copies;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read, Write};
@@ -182,6 +184,7 @@ pub fn manifests(path: &Path) -> io::Result<Vec<Vec<PathBuf>>> {
 pub fn remove(manifest: &Path) -> io::Result<()> {
     let (folder, parts) = (folder_of(manifest), Checkpoint::at(manifest).map(|one| one.manifest.parts));
     fs::remove_file(manifest)?;
+    Copies::of(manifest).remove()?;
     let others: io::Result<Vec<Checkpoint>> =
         numbered(folder, "json")?.iter().map(|(_, path)| Checkpoint::at(path)).collect();
     // A manifest that cannot be read may need any part.
@@ -197,8 +200,7 @@ pub fn remove(manifest: &Path) -> io::Result<()> {
     }
     if others.is_empty() {
         // Other files stay, and their folder with them.
-        let _ = fs::remove_file(folder.join(DRAFT));
-        let _ = fs::remove_dir(folder);
+        remove_draft(folder);
     }
     Ok(())
 }
@@ -221,6 +223,7 @@ impl Draft {
     pub fn begin(folder: &Path) -> io::Result<Draft> {
         // A checkpoint holds everything that its processes know, passwords too.
         DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+        Copies::of_draft(folder).remove()?;
         Ok(Draft { folder: folder.into(), file: create_draft(folder)?, hasher: blake3::Hasher::new() })
     }
 
@@ -247,7 +250,9 @@ impl Draft {
         let parts = chain.0.iter().map(|(entry, _)| entry.clone()).collect();
         let manifest = Manifest { format: FORMAT, number, parts, ..manifest };
         let checkpoint = Checkpoint { folder: folder.clone(), manifest };
+        let copies = Copies::of(&checkpoint.path());
         let write_manifest = || {
+            Copies::of_draft(folder).commit(&copies)?;
             let mut file = create_draft(folder)?;
             file.write_all(&serde_json::to_vec_pretty(&checkpoint.manifest)?)?;
             file.sync_all()?;
@@ -255,7 +260,7 @@ impl Draft {
             names.sync_all()?;
             fs::rename(&draft, checkpoint.path()).map(|()| names)
         };
-        let names = write_manifest().inspect_err(|_| drop(fs::remove_file(part)))?;
+        let names = write_manifest().inspect_err(|_| drop((fs::remove_file(part), copies.remove())))?;
         names.sync_all()?;
         Ok((checkpoint, chain))
     }
@@ -286,7 +291,13 @@ impl Write for Draft {
 impl Drop for Draft {
     fn drop(&mut self) {
         // A committed draft has another name, and its folder is not empty.
-        let _ = fs::remove_file(self.folder.join(DRAFT));
-        let _ = fs::remove_dir(&self.folder);
+        remove_draft(&self.folder);
     }
+}
+
+/// Removes a draft if there is one, and its folder if that is empty then.
+fn remove_draft(folder: &Path) {
+    let _ = fs::remove_file(folder.join(DRAFT));
+    let _ = Copies::of_draft(folder).remove();
+    let _ = fs::remove_dir(folder);
 }

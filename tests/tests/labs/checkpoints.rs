@@ -3,7 +3,7 @@
 use serde_json::Value;
 use std::fs;
 use systest::lab::{Lab, Running, wait_for};
-use systest::{require_labs, worker};
+use systest::{require_labs, skip, worker};
 
 /// Closes the descriptors that the test's runner has left open: a pipe to a stranger cannot be in a checkpoint.
 pub const CLOSE_OTHERS: &str = r#"for fd in $(ls /proc/$$/fd); do [ $fd -gt 2 ] && eval "exec $fd>&-"; done"#;
@@ -61,6 +61,69 @@ fn a_job_at_home_gets_small_checkpoints_and_goes_on_from_one() {
     let ran = as_user(&lab, "truncate -s -1 d/*/*.part; mosctl checkpoints verify d; mosrun -R d");
     assert!(ran.status == 1 && ran.stderr.matches("000001.part is damaged").count() == 2, "{}", ran.stderr);
     assert_eq!(as_user(&lab, "mosctl checkpoints rm c >/dev/null; ls -A c").ok(), "");
+}
+
+/// Counts in a database of the given journal mode and size, and ends in the middle of a large transaction unless there is a file
+/// `again`. It waits after its first transactions until there is a file `go`.
+const COUNTS: &str = r#"
+import os, sqlite3, sys, time
+db = sqlite3.connect("db", isolation_level=None)
+db.executescript(f"""pragma journal_mode={sys.argv[1]}; pragma synchronous=off; pragma cache_size=5; create table t(n, filling);
+    insert into t values(0, randomblob({sys.argv[2]}))""")
+def count(numbers):
+    for n in numbers: db.execute("insert into t values(?, randomblob(3000))", [n])
+count(range(1, 10)); open("../ready", "w").close()
+while not os.path.exists("go"): time.sleep(0.02)
+count(range(10, 20)); db.execute("begin"); db.execute("update t set n = n + 1, filling = randomblob(3000)")
+if not os.path.exists("again"): os._exit(9)
+db.execute("commit")
+print(*db.execute("select count(*), sum(n) from t").fetchone(), *db.execute("pragma integrity_check").fetchone())
+"#;
+
+/// Takes a checkpoint of that program on a node, lets it fail later, and goes on by hand. Returns the result of that.
+fn count_again(lab: &Lab, arguments: &str, node: &str) -> systest::lab::Ran {
+    fs::write(lab.srv("node1", "counts.py"), COUNTS).expect("written");
+    lab.sh("node1", "rm -rf /srv/w/* /srv/ready; chmod 777 /srv").ok();
+    let job = start(
+        lab,
+        &format!("mosrun -J db -A 1h -C c /usr/bin/python3 ../counts.py {arguments} >out 2>err </dev/null"),
+    );
+    await_file(lab, "ready");
+    lab.migrate("db", node);
+    as_user(lab, "mosctl checkpoint job:db && touch go").ok();
+    assert_eq!(job.end().status, 9);
+    as_user(lab, "touch again; mosrun -R c && cat out err")
+}
+
+#[test]
+fn a_job_that_goes_on_by_hand_has_the_database_of_its_checkpoint() {
+    require_labs!();
+    let lab = lab(2);
+    for (mode, node) in [("delete", "node1"), ("wal", "node1"), ("delete", "node2")] {
+        let ran = count_again(&lab, &format!("{mode} 10"), node);
+        assert!(ran.stderr.contains("/srv/w/db"), "{mode} on {node}: {}", ran.stderr);
+        assert_eq!(ran.ok(), "20 210 ok\n", "{mode} on {node}");
+        assert_ne!(as_user(&lab, "find c -name '*.replaced-*'").ok(), "");
+        assert_eq!(as_user(&lab, "find c -perm /077; mosctl checkpoints rm c >/dev/null; ls -A c").ok(), "");
+    }
+}
+
+#[test]
+fn a_large_database_is_set_back_by_a_reflink_or_named() {
+    require_labs!();
+    let lab = lab(1);
+    let make = "truncate -s 300M /srv/disk && mkfs.xfs -q /srv/disk && mount -o loop /srv/disk /srv/w";
+    let made = lab.sh("node1", &format!("{make} && chown {} /srv/w", lab.user()));
+    if made.status != 0 {
+        return skip(
+            "a_large_database_is_set_back_by_a_reflink_or_named",
+            &format!("no XFS: {}", made.stderr.trim()),
+        );
+    }
+    assert_eq!(count_again(&lab, "delete 20000000", "node1").ok(), "20 210 ok\n");
+    lab.sh("node1", &format!("mount -t tmpfs none /srv/w && chown {} /srv/w", lab.user())).ok();
+    let ran = count_again(&lab, "delete 20000000", "node1");
+    assert!(ran.status == 4 && ran.stderr.contains("the file /srv/w/db, which it reads"), "{}", ran.stderr);
 }
 
 /// Changes files in every way, and lists them before and after. It waits before the changes until there is a file `go`, and

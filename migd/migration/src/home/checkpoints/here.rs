@@ -14,6 +14,7 @@ use checkpoint::dump::objects::{self, Object};
 use checkpoint::dump::tree::{self, FrozenTree};
 use checkpoint::image::ProcessImage;
 use checkpoint::inspect::{self, Rules};
+use checkpoint::series::copies::{self, Copies};
 use checkpoint::series::{Chain, Part, Series, Taken};
 use homefs::HomeView;
 use std::io::{BufWriter, Write};
@@ -60,10 +61,12 @@ impl Home {
         let begun =
             Begun { epoch: 0, id, shelf: shelf.clone(), host: None, marking: None, is_called_off: false };
         let Some(mut out) = self.write_from_here(begun, earlier)? else { return Ok(()) };
-        let outcome = take(self.args.pid, &shelf, &mut series, &mut out).map_err(|error| match error {
-            MoveError::Ended => "it has ended".into(),
-            other => other.why(),
-        });
+        let reflinked = &mut self.checkpoints.reflinked;
+        let outcome =
+            take(self.args.pid, &shelf, &mut series, reflinked, &mut out).map_err(|error| match error {
+                MoveError::Ended => "it has ended".into(),
+                other => other.why(),
+            });
         if out.end(&outcome).is_ok() && outcome.is_ok() && wish.goes_on {
             self.checkpoints.series = Some(series);
         } else {
@@ -91,15 +94,25 @@ impl Home {
     }
 }
 
-fn take(pid: i32, shelf: &Shelf, series: &mut Series, out: &mut Out) -> Result<Taken, MoveError> {
+/// Takes a checkpoint. `reflinked`: the files of which the last one has reflinks.
+fn take(
+    pid: i32,
+    shelf: &Shelf,
+    series: &mut Series,
+    reflinked: &mut Vec<Vec<u8>>,
+    out: &mut Out,
+) -> Result<Taken, MoveError> {
     let mut pids = inspect::tree::descendants(pid);
     pids.retain(|&pid| inspect::tree::lives(pid));
     series.follow(&pids);
+    if !reflinked.is_empty() {
+        shelf.owner.act(|| copies::write_out(reflinked)).map_err(MoveError::failed)?;
+    }
     let mut part = Part::new(out).map_err(MoveError::failed)?;
     series.write_ahead(&mut part).map_err(MoveError::failed)?;
     let begun = Instant::now();
     let mut frozen = FrozenTree::freeze(pid)?;
-    let taken = read_frozen(&mut frozen, shelf, series, &mut part);
+    let taken = read_frozen(&mut frozen, shelf, series, reflinked, &mut part);
     let taken = frozen.thaw().map_err(MoveError::from).and(taken)?;
     let freeze_us = begun.elapsed().as_micros() as u64;
     part.finish().map_err(MoveError::failed)?;
@@ -110,6 +123,7 @@ fn read_frozen(
     frozen: &mut FrozenTree,
     shelf: &Shelf,
     series: &mut Series,
+    reflinked: &mut Vec<Vec<u8>>,
     part: &mut Part<impl Write>,
 ) -> Result<Taken, MoveError> {
     let refuse = |blockers: Vec<inspect::Blocker>| match blockers.is_empty() {
@@ -123,7 +137,11 @@ fn read_frozen(
     let objects =
         objects::collect_with(&pids, &mut images, Rules::Standalone, false).map_err(MoveError::failed)?;
     refuse(objects::unreachable(&images, &objects))?;
-    shelf.owner.act(|| marks::add(&pids, &mut images)).map_err(MoveError::failed)?;
+    let note_files = || {
+        marks::add(&pids, &mut images);
+        Copies::of_draft(&shelf.folder).take(marks::changed_in_place(&images))
+    };
+    *reflinked = shelf.owner.act(note_files).map_err(MoveError::failed)?;
     series.write_frozen(part, frozen, &images, &objects).map_err(MoveError::failed)
 }
 

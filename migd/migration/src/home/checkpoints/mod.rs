@@ -75,6 +75,8 @@ pub(super) struct Checkpoints {
     /// The parts to which the next one can be added.
     growing: Option<(Shelf, Chain)>,
     last: Option<Checkpoint>,
+    /// Paths of the files of which the last checkpoint at home has reflinks.
+    reflinked: Vec<Vec<u8>>,
     point: Option<Point>,
     /// Signals that were passed on to guests, each with the epoch at that time.
     signals: Vec<(u64, i32, SigInfo)>,
@@ -104,7 +106,7 @@ impl Checkpoints {
     }
 
     fn marking(&self, epoch: u64, shelf: &Shelf) -> Arc<Marking> {
-        Marking::new(epoch, shelf.owner.clone(), self.restart().then(|| self.closes.held.clone()))
+        Marking::new(epoch, shelf.clone(), self.restart().then(|| self.closes.held.clone()))
     }
 
     pub fn are_under_way(&self) -> bool {

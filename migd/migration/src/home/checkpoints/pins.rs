@@ -4,11 +4,13 @@
 //! program that was written can be run. A handle that has ended by the restart is opened again through its pin.
 
 use super::closes::Held;
-use crate::messages::control::Owner;
+use crate::messages::control::{Owner, Shelf};
 use crate::messages::session::Stands;
 use checkpoint::deputy::{locks_of_description, set_locks_of_description};
+use checkpoint::dump::marks::is_for_update;
 use checkpoint::image::{Backing, FileKind, LockImage, ProcessImage};
 use checkpoint::inspect::marks::{self, Change};
+use checkpoint::series::copies::Copies;
 use checkpoint::series::{HomeFiles, MappedAtHome, OpenAtHome};
 use homefs::{FileId, HandleKind, HomeView, Undone};
 use linux::in_person;
@@ -132,7 +134,7 @@ pub(super) struct Pins {
 }
 
 impl Pins {
-    fn of(view: &HomeView, stands: &Stands, owner: &Owner) -> io::Result<Pins> {
+    fn of(view: &HomeView, stands: &Stands, Shelf { owner, folder, .. }: &Shelf) -> io::Result<Pins> {
         let (open, mapped, files) = Default::default();
         let mut pins = Pins { open, mapped, files, owner: owner.clone() };
         for &handle in &stands.handles {
@@ -152,7 +154,13 @@ impl Pins {
                 .directories
                 .insert(pid, fs::read_link(link(directory.as_fd()))?.into_os_string().into_vec());
         }
-        owner.act(|| add_named(&mut pins.files, &stands.mapped))?;
+        let updated = pins.open.values().chain(pins.mapped.values()).filter(|pin| is_for_update(pin.flags));
+        let updated: HashSet<FileId> = updated.map(Pin::id).collect();
+        owner.act(|| {
+            add_named(&mut pins.files, &stands.mapped);
+            // The journal ends with this shepherd, and a job that is started by hand needs its files all the same.
+            Copies::of_draft(folder).take(pins.files.marks.iter().filter(|mark| updated.contains(&mark.id)));
+        })?;
         Ok(pins)
     }
 
@@ -254,7 +262,7 @@ pub struct Marking {
     pub epoch: u64,
     /// For a job that is to start again: the files that home keeps open for it.
     held: Option<Held>,
-    owner: Owner,
+    shelf: Shelf,
     state: Mutex<State>,
 }
 
@@ -266,8 +274,8 @@ struct State {
 }
 
 impl Marking {
-    pub(super) fn new(epoch: u64, owner: Owner, held: Option<Held>) -> Arc<Marking> {
-        Arc::new(Marking { epoch, held, owner, state: Mutex::default() })
+    pub(super) fn new(epoch: u64, shelf: Shelf, held: Option<Held>) -> Arc<Marking> {
+        Arc::new(Marking { epoch, held, shelf, state: Mutex::default() })
     }
 
     /// Whether changes of files are to be kept from the mark on.
@@ -295,7 +303,7 @@ impl Marking {
     /// Marks the files of guests that stand. No later request of theirs may have been taken.
     pub fn mark(&self, view: &HomeView, stands: &Stands) {
         let pins =
-            Pins::of(view, stands, &self.owner).map_err(|error| format!("looking at its files: {error}"));
+            Pins::of(view, stands, &self.shelf).map_err(|error| format!("looking at its files: {error}"));
         if let (Ok(pins), Some(held)) = (&pins, &self.held) {
             let is_shared = |pin: &Pin| pin.kind == HandleKind::Stream || pin.position.is_some();
             pins.open
