@@ -57,6 +57,17 @@ seq 60 > all; sort -n make.log | cmp - all; ls todo
 for n in $(seq 60); do printf 'todo %d\n%d\n' $n $n; done > all; cat $(seq -f made/%g 60) | cmp - all
 "#;
 
+/// Prints what is wrong with the files of the others if these were lost: each has the beginning of its result, and nothing else.
+const OTHERS_HAVE_BEGUN: &str = r#"
+cd /srv/w; begins() { head -c $(wc -c < $1) | cmp - $1; }
+xz -dc out.xz > out 2>/dev/null; perl lines 500 '%d %2$s %2$s %2$s %2$s %2$s %2$s' | begins out
+perl lines 500 '%d:%s' | begins pipeline.out
+sqlite3 db 'select * from t order by n' > rows; perl lines 300 '%d|%s' | begins rows
+test "$(sqlite3 db 'pragma integrity_check; select * from all_' | xargs)" = "ok $(wc -l < rows)" || echo database
+sort make.log | uniq -d
+for n in $(seq 60); do cat todo/$n made/$n > one 2>/dev/null; test -s one || echo $n; printf 'todo %d\n%d\n' $n $n | begins one; done
+"#;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
     HostKilled,
@@ -68,8 +79,8 @@ enum Fault {
     Flapping,
     DaemonKilled(&'static str),
     DaemonStopped(&'static str),
-    /// The daemon ends in order, and a new one starts, as at an upgrade.
-    DaemonRestarted(&'static str),
+    /// The daemon's program is replaced by a copy. The daemon ends in order, and the copy starts.
+    DaemonUpgraded(&'static str),
     DiskFull,
     HomeShepherdKilled,
     HomeKilled,
@@ -90,7 +101,7 @@ impl Fault {
     fn all() -> Vec<Fault> {
         use Fault::*;
         let of_daemons =
-            [DaemonKilled, DaemonStopped, DaemonRestarted].map(|kind| [kind("node1"), kind("node2")]);
+            [DaemonKilled, DaemonStopped, DaemonUpgraded].map(|kind| [kind("node1"), kind("node2")]);
         let of_hosts =
             [HostKilled, HostSilent, HostShepherdKilled, GuestKilled, Cut(3), Cut(15), Cut(60), Flapping];
         [&of_hosts, of_daemons.as_flattened(), &[DiskFull, HomeShepherdKilled, HomeKilled]].concat()
@@ -117,7 +128,8 @@ impl Fault {
             Fault::DaemonStopped(node) => {
                 lab.sh(node, &format!("pkill -STOP {DAEMON} && sleep 4 && pkill -CONT {DAEMON}")).ok();
             }
-            Fault::DaemonRestarted(node) => {
+            Fault::DaemonUpgraded(node) => {
+                lab.sh(node, "cp /run/mos/bin/migd /srv/new && mount --bind /srv/new /run/mos/bin/migd").ok();
                 lab.sh(node, &format!("pkill {DAEMON} && while pgrep {DAEMON}; do sleep 0.05; done")).ok();
                 lab.verb("restart", &["--daemon", node]).ok();
             }
@@ -136,7 +148,7 @@ impl Fault {
             Fault::HostKilled | Fault::HostSilent | Fault::HostShepherdKilled | Fault::GuestKilled => {
                 Fate::StartAgain
             }
-            Fault::DaemonRestarted(_) => Fate::ComeHome,
+            Fault::DaemonUpgraded(_) => Fate::ComeHome,
             Fault::HomeShepherdKilled | Fault::HomeKilled => Fate::Lost,
             _ => Fate::StayAway,
         }
@@ -211,12 +223,15 @@ fn meet(fault: Fault, round: u64) {
         };
         assert!(is_told, "{name}: {said}");
     }
-    let mut wrong = String::new();
-    match fate {
-        // The others have lost the other ends of their pipes, or what they have changed since is not put back.
-        Fate::Lost => drop(lab.sh_as(&user, "node1", "mosrun -R /srv/c/counter-*").ok()),
-        _ => wrong = lab.sh("node1", &format!("exec 2>&1; {OTHERS_ARE_RIGHT} true")).ok(),
-    }
+    let others = match fate {
+        // The others have lost the other ends of their pipes, or files that they have renamed since are not put back.
+        Fate::Lost => {
+            lab.sh_as(&user, "node1", "mosrun -R /srv/c/counter-*").ok();
+            OTHERS_HAVE_BEGUN
+        }
+        _ => OTHERS_ARE_RIGHT,
+    };
+    let mut wrong = lab.sh("node1", &format!("exec 2>&1; {others} true")).ok();
     wrong += &lab.sh("node1", &format!("exec 2>&1; {COUNTER_IS_RIGHT} true")).ok();
     assert_eq!(wrong, "");
     nothing_is_left(&lab, fault);

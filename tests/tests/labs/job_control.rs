@@ -8,11 +8,21 @@ use systest::require_labs;
 
 /// Waits until `ps` at home shows `cat` in such a state: stopped or not, in the foreground or not.
 fn await_cat(lab: &Lab, is_stopped: bool, has_terminal: bool) {
-    wait_for("cat's state at home", || {
+    let is_so = || {
         let state = lab.sh("node1", "ps -o stat= -p $(pgrep -xf 'cat -n')").stdout;
         let is_right = state.starts_with(['t', 'T']) == is_stopped && state.contains('+') == has_terminal;
         (!state.is_empty() && is_right).then_some(())
-    });
+    };
+    // The lab lists its processes when it goes down, which is after the terminal has hung up.
+    if let Err(panic) = std::panic::catch_unwind(|| wait_for("cat's state at home", is_so)) {
+        let list =
+            |node| lab.sh(node, "ps -eo pid,ppid,pgid,tpgid,stat,pending,wchan:20,args --cols=120").stdout;
+        eprintln!(
+            "stopped: {is_stopped}, foreground: {has_terminal}\n{}",
+            ["node1", "node2", "node3"].map(list).concat()
+        );
+        std::panic::resume_unwind(panic);
+    }
 }
 
 #[test]

@@ -49,5 +49,6 @@ mod steps;
 mod terminal;
 mod trees;
 mod unix_sockets;
+mod versions;
 mod walkers;
 mod watching;

@@ -1,0 +1,46 @@
+//! A node with the build before works with this one, and is upgraded while jobs are away. The test needs that build:
+//!
+//! ```sh
+//! OLDER_MIGD=/path/to/migd cargo test --release -p systest --test labs versions:: -- --ignored
+//! ```
+
+use systest::lab::Lab;
+use systest::{require_labs, worker};
+
+#[test]
+#[ignore = "needs an older migd in OLDER_MIGD"]
+fn jobs_move_between_two_versions_and_outlive_an_upgrade() {
+    require_labs!();
+    let older = std::env::var("OLDER_MIGD").expect("OLDER_MIGD names an older build of migd");
+    let lab = Lab::up(2);
+    let nodes = ["node1", "node2"];
+    let restart = |change: &str| {
+        lab.sh("node2", &format!("{change} /run/mos/bin/migd")).ok();
+        lab.verb("restart", &["--daemon", "node2"]).ok();
+        nodes.iter().for_each(|node| lab.await_up(node, 2));
+        nodes.iter().for_each(|node| drop(lab.sh(node, "mosctl policy set balance=off").ok()));
+    };
+    std::fs::copy(older, lab.srv("node2", "older")).expect("copied");
+    restart("mount --bind /srv/older");
+    let jobs = nodes.map(|home| {
+        worker::install(&lab, home);
+        let job = lab.start(home, &format!("mosrun -J w {} /srv/end", worker::command(16, 300, 0.02)));
+        lab.await_job(home, "w");
+        job
+    });
+    let move_both = |away: bool| {
+        for (home, other) in [("node1", "node2"), ("node2", "node1")] {
+            lab.sh(home, &format!("migrate job:w {}", if away { other } else { home })).ok();
+        }
+    };
+    [true, false, true].into_iter().for_each(move_both);
+    // The older shepherds go on under the new daemon.
+    restart("umount --lazy");
+    assert_eq!(nodes.map(|home| lab.job(home, "w").expect("it runs")["node"].clone()), ["node2", "node1"]);
+    [false, true].into_iter().for_each(move_both);
+    let wanted = worker::expected(&lab, "node1", 16, 300);
+    for (home, job) in nodes.into_iter().zip(jobs) {
+        lab.sh(home, "touch /srv/end").ok();
+        assert_eq!(job.end().ok(), wanted);
+    }
+}
