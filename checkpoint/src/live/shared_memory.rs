@@ -15,17 +15,22 @@ use super::{LiveError, Tracker};
 use crate::image::{Backing, Vma};
 use crate::inspect::tree;
 use crate::ranges::Ranges;
-use linux::proc;
 use linux::task_events::TaskEvents;
+use linux::{proc, sched};
 use nix::errno::Errno;
 use nix::unistd::{Whence, lseek};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
+use std::sync::{Mutex, PoisonError};
+use std::thread;
 
 const PAGE: u64 = 4096;
 /// Smaller memory is not worth following, bytes.
 const SMALLEST: u64 = 256 << 10;
+/// Memory from this length on is looked at by several threads, bytes: each process has a page table of it.
+const SIDE_BY_SIDE: u64 = 64 << 20;
+const MOST_THREADS: usize = 4;
 /// Largest number of memories that are followed.
 const MOST: usize = 64;
 
@@ -161,14 +166,38 @@ impl Memory {
     /// Offsets of pages that the processes may have written since they were armed, and whether the page tables tell of
     /// all writes.
     fn written(&self, trackers: &mut [&mut Tracker], data: &Ranges, only_looks: bool) -> (Ranges, bool) {
-        let (mut dirty, mut is_whole) = (Ranges::default(), true);
-        for tracker in trackers.iter_mut() {
-            let pid = tracker.pid();
-            for (_, mapping) in self.mappings.iter().filter(|(of, _)| *of == pid) {
-                is_whole &= tracker.written_to(mapping, data, only_looks, &mut dirty);
+        let threads =
+            if self.size < SIDE_BY_SIDE { 1 } else { sched::cpus().min(MOST_THREADS).min(trackers.len()) };
+        let left = Mutex::new(trackers.iter_mut());
+        let look = || {
+            let (mut dirty, mut is_whole) = (Ranges::default(), true);
+            for tracker in std::iter::from_fn(|| left.lock().unwrap_or_else(PoisonError::into_inner).next()) {
+                let pid = tracker.pid();
+                for (_, mapping) in self.mappings.iter().filter(|(of, _)| *of == pid) {
+                    is_whole &= tracker.written_to(mapping, data, only_looks, &mut dirty);
+                }
             }
-        }
-        (dirty, is_whole)
+            (dirty, is_whole)
+        };
+        let here = sched::current_cpu();
+        let help = || {
+            // A new thread may stay for milliseconds on the CPU on which it was made.
+            sched::leave(here);
+            look()
+        };
+        thread::scope(|scope| {
+            // Without helpers, this thread looks at all.
+            let helpers: Vec<_> =
+                (1..threads).flat_map(|_| thread::Builder::new().spawn_scoped(scope, help)).collect();
+            let (mut dirty, mut is_whole) = look();
+            for helper in helpers {
+                let (theirs, are_whole) =
+                    helper.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+                theirs.iter().for_each(|(start, end)| dirty.add(start, end));
+                is_whole &= are_whole;
+            }
+            (dirty, is_whole)
+        })
     }
 }
 
