@@ -35,6 +35,7 @@ mod errands;
 mod file_system;
 mod filter;
 mod hooks;
+mod inspectors;
 mod install;
 mod locks;
 mod memory;
@@ -368,7 +369,7 @@ impl Shared {
             What::ParentPid if self.hooks.is_native(call.tid) => {
                 self.settle(call, Outcome::NATIVE);
             }
-            What::Exec if program::gives_none(&call) && self.hooks.may_execute(call.tid) => {
+            What::Exec if program::runs_here(&call) && self.hooks.may_execute(call.tid) => {
                 self.settle(call, Outcome::NATIVE);
             }
             What::Ioctl => match device::answer_for_plain_file(&call, self.hooks.closes_quietly()) {
@@ -454,17 +455,7 @@ impl Shared {
             }
             What::ProcessGroup => IdentityQuestion::ProcessGroup(pid),
             What::Session => IdentityQuestion::Session(pid),
-            What::Exec if program::gives_rights(call) => {
-                if vfork::holds_its_parent(process_of(call.tid)) {
-                    if let Err(errno) = vfork::begin_program(call, self.listener.as_fd()) {
-                        tracing::warn!(%errno, "a program that gives other rights could not be begun");
-                    }
-                    return Outcome::Answered;
-                }
-                return Outcome::Retreat("a program that gives other rights".into());
-            }
-            What::Exec if !self.hooks.may_execute(call.tid) => return Outcome::Again,
-            What::Exec => return Outcome::NATIVE,
+            What::Exec => return self.execute(call),
             What::FileSystem => return file_system::describe(call, &*self.hooks),
             What::NewWatcher => return watches::make(call, self.listener.as_fd(), &*self.hooks),
             What::ProtectionKey if !has_protection_keys(CpuImage::here()) => return Outcome::NATIVE,
@@ -474,6 +465,21 @@ impl Shared {
             _ => return self.on_descriptor(call, what),
         };
         Outcome::of(self.hooks.identity(question).map(Reply::number))
+    }
+
+    /// Decides where a program is started.
+    fn execute(&self, call: &Call) -> Outcome {
+        match program::needs_home(call) {
+            Some(reason) if vfork::holds_its_parent(process_of(call.tid)) => {
+                if let Err(errno) = vfork::begin_program(call, self.listener.as_fd()) {
+                    tracing::warn!(%errno, reason, "a program that needs its home could not be begun");
+                }
+                Outcome::Answered
+            }
+            Some(reason) => Outcome::Retreat(reason),
+            None if self.hooks.may_execute(call.tid) => Outcome::NATIVE,
+            None => Outcome::Again,
+        }
     }
 
     /// Decides about a call by the open file that it names.

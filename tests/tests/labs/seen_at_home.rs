@@ -111,3 +111,37 @@ fn a_job_that_ends_just_before_the_freeze_and_leaves_a_child_has_its_status() {
         assert!(moved.stderr.contains("has just ended"), "{}", moved.stderr);
     }
 }
+
+/// Asks of processes outside of the job, of mounts and of addresses. `step` comes before each question.
+const ASKS: &str = r#"
+step 0; hostname; /srv/bin/ps script
+step 1; pgrep -cxf 'sleep 4321'
+step 2; PATH=/srv/none/bin:$PATH env df --output=source,target /run
+step 3; hostname -I
+"#;
+
+#[test]
+fn programs_that_tell_of_the_machine_are_started_at_home() {
+    require_labs!();
+    let lab = lab();
+    let _outsider = lab.start("node1", "exec sleep 4321");
+    eventually(&lab, "pgrep -xf 'sleep 4321'");
+    lab.sh("node1", "mkdir /srv/bin; printf '#!/bin/sh\\necho $*' > /srv/bin/ps; chmod 755 /srv/bin/ps").ok();
+    std::fs::write(lab.srv("node1", "asks"), ASKS).expect("written");
+    let wanted = lab.sh("node1", "step() { :; }; . /srv/asks").ok();
+    // The children of dash hold their parent up, and those of bash do not.
+    for shell in ["dash", "bash"] {
+        let step = "step() { : > $1; until [ -e $1.on ]; do sleep 0.02; done; }";
+        let job = lab.start(
+            "node1",
+            &format!("cd /srv/jobs; mosrun -J away {shell} -c '{step}; . /srv/asks; step 4'"),
+        );
+        for (step, node) in ["node1", "node2", "node1", "node1", "node1"].into_iter().enumerate() {
+            expect_at(&lab, &step.to_string(), node);
+            lab.migrate("away", "node2");
+            go_on(&lab, &step.to_string());
+        }
+        assert_eq!(job.end().ok(), wanted, "{shell}");
+        lab.sh("node1", "rm /srv/jobs/*").ok();
+    }
+}

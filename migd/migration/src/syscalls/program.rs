@@ -1,7 +1,7 @@
 //! execve(2) of a guest that was born on its host. Its program runs here, unless it would get other rights by that: the
-//! house's files give none, so such a program is started at home.
+//! house's files give none, so such a program is started at home. So is one that tells of the machine ([`inspectors`]).
 
-use super::memory;
+use super::{inspectors, memory};
 use linux::proc::status::Status;
 use linux::seccomp::Call;
 use linux::statx;
@@ -11,6 +11,7 @@ use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use std::collections::HashMap;
 use std::ffi::{CString, OsStr, OsString};
 use std::fs::File;
+use std::io::Read;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::OpenOptionsExt;
@@ -29,21 +30,37 @@ type Program = (u64, i64, u32);
 /// Whether programs have capabilities. Home is asked for these, which a build would otherwise do a thousand times.
 static KNOWN: Mutex<Option<HashMap<Program, bool>>> = Mutex::new(None);
 
-/// Whether the program that the call names gives its caller other rights. A program that is not found gives none: the
-/// kernel has the right error.
-pub fn gives_rights(call: &Call) -> bool {
-    let Some(path) = path_of(call) else { return false };
-    let Ok(caller) = Status::read(call.tid) else { return false };
+/// The reason why the program that the call names has to be started at home. A program that is not found has none: the kernel
+/// has the right error.
+pub fn needs_home(call: &Call) -> Option<String> {
+    let path = path_of(call)?;
+    let caller = Status::read(call.tid).ok()?;
     let effective = |key| caller.numbers(key).get(1).copied();
     let ids = (effective("Uid"), effective("Gid"));
-    apart::ask(move || look(call.tid, &path, ids)).unwrap_or(false)
+    let inspector = inspectors::name_of(call, &path);
+    apart::ask(|| match inspector.filter(|_| is_compiled(call.tid, &path)) {
+        Some(name) => Some(format!("{name}, which tells of the machine")),
+        None => {
+            look(call.tid, &path, ids).unwrap_or(false).then(|| "a program that gives other rights".into())
+        }
+    })
 }
 
-/// Whether the program is known to give its caller no other rights. Nobody is asked for that: what this node's kernel
-/// remembers of the path has to be enough.
-pub fn gives_none(call: &Call) -> bool {
+/// Whether there is a program in the house that is no script. A script cannot be begun twice ([`super::vfork`]).
+fn is_compiled(tid: i32, path: &Path) -> bool {
+    let mut magic = [0; 4];
+    let opened = in_house(tid, path, true).ok().and_then(|place| {
+        let link = format!("/proc/thread-self/fd/{}", place.as_raw_fd());
+        File::options().read(true).custom_flags(libc::O_NONBLOCK).open(link).ok()
+    });
+    opened.is_some_and(|mut file| file.read_exact(&mut magic).is_ok()) && magic == *b"\x7fELF"
+}
+
+/// Whether the program is known to need no home. Nobody is asked for that: what this node's kernel remembers of the path has to
+/// be enough.
+pub fn runs_here(call: &Call) -> bool {
     let look = || {
-        let path = path_of(call)?;
+        let path = path_of(call).filter(|path| inspectors::name_of(call, path).is_none())?;
         let caller = Status::read(call.tid).ok()?;
         let program =
             find(call.tid, &path, OFlag::empty(), ResolveFlag::from_bits_retain(libc::RESOLVE_CACHED))
@@ -91,7 +108,7 @@ pub fn path_at(tid: i32, directory: Option<i32>, at: u64) -> Option<PathBuf> {
 }
 
 /// Reads a string, page by page, as the next page may not be there.
-fn string(tid: i32, mut at: u64) -> Option<Vec<u8>> {
+pub fn string(tid: i32, mut at: u64) -> Option<Vec<u8>> {
     let mut text = Vec::new();
     while text.len() < MAX_PATH {
         let mut part = vec![0; (PAGE - at % PAGE) as usize];
