@@ -48,6 +48,11 @@ fn a_shell_controls_its_jobs_away() {
         // A reader in the background is stopped, and takes no keys from the shell.
         terminal.press("cat -n &\r");
         await_cat(&lab, true, false);
+        // A deputy also stands while it passes the signal on. A shell that has not heard of the stop would send no SIGCONT.
+        terminal.press(
+            "until jobs >/srv/jobs/list && grep -q Stopped /srv/jobs/list; do :; done; echo he''ard\r",
+        );
+        terminal.expect("heard");
         terminal.press("fg\r");
         await_cat(&lab, false, true);
         terminal.press("first\r");
