@@ -113,14 +113,19 @@ fn homes_shepherd_is_killed_in_the_middle_of_a_move() {
 fn homes_shepherd_is_killed_while_the_job_is_away() {
     require_labs!();
     let lab = Lab::up(2);
-    let job = lab.start("node1", "mosrun -J away sleep 1000; echo $?");
+    // A child and an orphan are born away. Their deputies hold the job's output open.
+    let script = "until [ -e /srv/go ]; do sleep 0.02; done; (sleep 1000 &); sleep 1000; true";
+    let job = lab.start("node1", &format!("mosrun -J away sh -c '{script}'; echo $?"));
     let pid = lab.await_job("node1", "away");
     lab.migrate("away", "node2");
+    let deputies = "touch /srv/go; pgrep -cxf 'sleep 1000'";
+    wait_for("their deputies", || (lab.sh("node1", deputies).stdout == "2\n").then_some(()));
     lab.sh("node1", &format!("pkill -9 -f '[s]hepherd home.*--pid {pid} '")).ok();
     // The guest cannot outlive home's shepherd, and nobody must wait for a guest that is gone.
     assert_eq!(job.end().ok(), "121\n");
     let rid = |node: &str, of: &str| !lab.sh(node, "ps -eo args").stdout.contains(of);
     wait_for("the guest's end", || rid("node2", "sleep 1000").then_some(()));
+    wait_for("the deputies' end", || rid("node1", "sleep 1000").then_some(()));
     wait_for("the shepherds' end", || {
         (rid("node1", "migd shepherd") && rid("node2", "migd shepherd")).then_some(())
     });

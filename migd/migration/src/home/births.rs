@@ -3,7 +3,7 @@
 
 use super::carry::Carried;
 use super::move_home::Homewards;
-use super::{Away, Home, Member, MoveError, Place};
+use super::{Away, Home, Member, MoveError, Place, record};
 use crate::messages::session::ToHost;
 use crate::sandbox::Kin;
 use checkpoint::deputy::{Deputy, births};
@@ -16,6 +16,9 @@ impl Home {
     /// Makes deputies for processes that were born on the host, parents first, and tells the host which of them have one.
     pub(super) fn born(&mut self, kins: &[Kin]) {
         let Place::Away(away) = &mut self.place else { return };
+        if let Err(error) = record::name(&self.args.record, away.pids(), kins.iter().map(|kin| kin.pid)) {
+            tracing::warn!(%error, "new deputies would be left if this shepherd were killed");
+        }
         for kin in kins {
             if away.member(kin.pid).is_some() {
                 continue;

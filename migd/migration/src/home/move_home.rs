@@ -76,7 +76,14 @@ impl Home {
             // The guest was not frozen: all of it is where it was.
             _ if matches!(self.place, Place::Away(_)) => course.not_made(),
             _ if !members.is_empty() => {
-                self.place = Place::Away(Box::new(Away { host, members, family, objects, rest: None }));
+                let away = Away { host, members, family, objects, rest: None };
+                // The daemon kills the processes of a record that is `refilling`, whoever has their PIDs by then.
+                let (pid, node) = (self.args.pid, away.host.name.clone());
+                let back = Record { pid, epoch, node, refilling: false, pids: away.pids(), lost: None };
+                if let Err(error) = record::commit(&self.args.record, &back) {
+                    tracing::warn!(%error, "the record could not be set right");
+                }
+                self.place = Place::Away(Box::new(away));
                 course.not_made()
             }
             _ => {
@@ -366,7 +373,8 @@ impl Homewards {
     ) -> Result<(), MoveError> {
         self.seen_ns = images.iter().map(|image| image.misc.clocks_ns.0).max().unwrap_or(0);
         let node = self.host.name.clone();
-        let pids = self.members.iter().map(|member| member.deputy.pid()).collect();
+        let deputies = self.members.iter().map(|member| member.deputy.pid()).collect();
+        let pids = record::with_new(deputies, images.iter().map(|image| image.pid));
         let refilling = Record {
             pid: home.args.pid,
             epoch: self.course.epoch - 1,

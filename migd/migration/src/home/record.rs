@@ -19,7 +19,7 @@ pub struct Record {
     /// left, nor all of what it is on the host.
     #[serde(default)]
     pub refilling: bool,
-    /// PIDs of the process and of the descendants that are with it.
+    /// PIDs of the process and of the descendants that are with it. Some of them may have ended.
     #[serde(default)]
     pub pids: Vec<i32>,
     /// Why the process was lost, if no daemon was there to hear of it.
@@ -59,6 +59,19 @@ pub fn commit(path: &Path, record: &Record) -> io::Result<()> {
     let fresh = path.with_extension("new");
     fs::write(&fresh, serde_json::to_vec(record)?)?;
     fs::rename(&fresh, path)
+}
+
+/// The PIDs for a record: those of the deputies, and of the processes that are about to get one. A PID that is in use is a
+/// stranger's, or a deputy's already.
+pub(super) fn with_new(mut deputies: Vec<i32>, new: impl Iterator<Item = i32>) -> Vec<i32> {
+    deputies.extend(new.filter(|pid| !Path::new(&format!("/proc/{pid}")).exists()));
+    deputies
+}
+
+/// Names deputies in the record before they are made. The daemon ends them if the shepherd dies.
+pub(super) fn name(path: &Path, deputies: Vec<i32>, new: impl Iterator<Item = i32>) -> io::Result<()> {
+    let record = read(path).ok_or(io::ErrorKind::NotFound)?;
+    commit(path, &Record { pids: with_new(deputies, new), ..record })
 }
 
 /// The record of a process, if it has one.
