@@ -74,7 +74,10 @@ impl HostView {
         let Some((header, body)) = InHeader::parse(frame) else {
             return tracing::error!(len = frame.len(), "the kernel's FUSE request has a bad length");
         };
-        self.attention.asked(header.pid);
+        // While guests are built, their shepherd works on their CPU and would hold a reader there up.
+        if self.hooks.may_remember() {
+            self.attention.asked(header.pid);
+        }
         self.request(header, frame, body, reply);
     }
 
