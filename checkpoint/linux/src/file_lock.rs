@@ -2,6 +2,7 @@
 
 use crate::file_owner::F_SETSIG;
 use nix::errno::Errno;
+use nix::sys::statfs::{NFS_SUPER_MAGIC, fstatfs};
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 /// Length of `struct flock`.
@@ -27,25 +28,31 @@ pub fn get_range(file: BorrowedFd<'_>, range: &mut [u8; RANGE_BYTES]) -> Result<
 /// Whether nobody has the file open for writing, or mapped so. `file` has to be open for reading only. A lease tells
 /// (`F_SETLEASE`, fcntl(2)), which is given back at once.
 pub fn nobody_writes(file: BorrowedFd<'_>) -> bool {
-    gets_lease(file, libc::F_RDLCK)
+    try_lease(file, libc::F_RDLCK).is_ok()
 }
 
 /// Whether this is the only open file description of its file, those of mappings included.
 pub fn nobody_else_has(file: BorrowedFd<'_>) -> bool {
-    gets_lease(file, libc::F_WRLCK)
+    try_lease(file, libc::F_WRLCK).is_ok()
 }
 
-fn gets_lease(file: BorrowedFd<'_>, kind: i32) -> bool {
+/// Whether the file is known to have another open file description. Only its owner can find that out, and not on NFS, which
+/// refuses most leases (`nfs4_add_lease`, fs/nfs/nfs4proc.c).
+pub fn others_have(file: BorrowedFd<'_>) -> bool {
+    let is_local = || fstatfs(file).is_ok_and(|found| found.filesystem_type() != NFS_SUPER_MAGIC);
+    try_lease(file, libc::F_WRLCK) == Err(Errno::EAGAIN) && is_local()
+}
+
+fn try_lease(file: BorrowedFd<'_>, kind: i32) -> Result<(), Errno> {
     let set = |command: i32, value: i32| {
         // SAFETY: plain numbers.
         Errno::result(unsafe { libc::fcntl(file.as_raw_fd(), command, value) })
     };
     // An open for writing in between waits until the lease is given back, and the kernel sends a signal, which is ignored
     // by default.
-    let has_signal = set(F_SETSIG, libc::SIGWINCH).is_ok();
-    let has_lease = has_signal && set(libc::F_SETLEASE, kind).is_ok();
-    let is_back = has_lease && set(libc::F_SETLEASE, libc::F_UNLCK).is_ok();
-    has_signal && set(F_SETSIG, 0).is_ok() && is_back
+    set(F_SETSIG, libc::SIGWINCH)?;
+    let leased = set(libc::F_SETLEASE, kind).and_then(|_| set(libc::F_SETLEASE, libc::F_UNLCK));
+    set(F_SETSIG, 0).and(leased).map(drop)
 }
 
 fn control(file: BorrowedFd<'_>, command: i32, range: &mut [u8; RANGE_BYTES]) -> Result<(), Errno> {

@@ -5,6 +5,7 @@
 
 use crate::image::marks::FileMark;
 use crate::inspect::marks::open_quietly;
+use linux::file_lock::others_have;
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -86,10 +87,13 @@ impl Copies {
         })
     }
 
-    /// The copy of a file, if there is one with the marked length.
+    /// The copy of a file, if there is one with the marked length. A file that another process has open is not the job's
+    /// alone, and must not be set back.
     pub fn find(&self, mark: &FileMark) -> Option<PathBuf> {
         let place = self.place(&mark.path);
-        fs::metadata(&place).is_ok_and(|found| found.is_file() && found.len() == mark.size).then_some(place)
+        let is_there = fs::metadata(&place).is_ok_and(|found| found.is_file() && found.len() == mark.size);
+        let is_in_use = || open_quietly(&mark.path).is_ok_and(|file| others_have(file.as_fd()));
+        (is_there && !is_in_use()).then_some(place)
     }
 
     /// A new name beside the copies, under which a restore keeps what it replaces of a file.
@@ -132,7 +136,7 @@ mod tests {
     use crate::inspect::marks;
 
     #[test]
-    fn a_file_comes_back_from_its_copy_unless_another_one_had_its_name() {
+    fn a_file_comes_back_from_its_copy_unless_it_was_replaced_or_is_in_use() {
         let folder = tempfile::tempdir().expect("a folder");
         let [mark, replaced] = ["db", "replaced"].map(|name| {
             let path = folder.path().join(name);
@@ -146,9 +150,11 @@ mod tests {
         draft.take([&mark, &replaced].into_iter());
         draft.commit(&copies).expect("committed");
         assert_eq!((draft.find(&mark), copies.find(&replaced)), (None, None));
+        let _in_use = File::open(folder.path().join("db")).expect("opened");
+        assert_eq!(copies.find(&mark), None);
         for since in ["short", "much longer than it was"] {
             fs::write(folder.path().join("db"), since).expect("written");
-            put_back(&copies.find(&mark).expect("a copy"), &mark.path).expect("put back");
+            put_back(&copies.place(&mark.path), &mark.path).expect("put back");
             assert_eq!(fs::read_to_string(folder.path().join("db")).expect("read"), "as it was");
         }
     }
