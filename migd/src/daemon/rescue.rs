@@ -106,7 +106,6 @@ async fn see_to(daemon: &Daemon, pid: i32) {
     if record.as_ref().is_some_and(|record| record.node != here) {
         tokio::time::sleep(SILENCE_LIMIT + LEASE_LIMIT).await;
     }
-    let home = here.clone();
     let mut pids = record.as_ref().map_or_else(Vec::new, |record| record.pids.clone());
     if !pids.contains(&pid) {
         pids.insert(0, pid);
@@ -114,7 +113,7 @@ async fn see_to(daemon: &Daemon, pid: i32) {
     let all = pids.clone();
     let stderr = shepherds::stderr_of(&daemon.lock(), pid);
     let user = User { stderr, advice: checkpoints::advice(&daemon.lock(), pid) };
-    let task = tokio::task::spawn_blocking(move || settle_all(&all, record.as_ref(), &home, &user));
+    let task = tokio::task::spawn_blocking(move || settle_all(&all, record.as_ref(), &user));
     let what = match task.await {
         Ok(Ok(Finding::Runs)) => {
             tracing::info!(pid, "it runs on, here");
@@ -125,6 +124,7 @@ async fn see_to(daemon: &Daemon, pid: i32) {
         }
         Ok(Ok(Finding::Lost)) => {
             record::remove(&path);
+            let _ = std::fs::remove_file(shepherds::home_socket(&daemon.config, pid));
             WITH_SHEPHERD.to_string()
         }
         // The process has ended already.
@@ -143,28 +143,18 @@ async fn see_to(daemon: &Daemon, pid: i32) {
 
 /// Settles all processes of a subtree, children first, so that a parent that waits for a lost child hears of it. Each
 /// process is seen to, whatever becomes of the others.
-fn settle_all(
-    pids: &[i32],
-    record: Option<&Record>,
-    here: &str,
-    user: &User,
-) -> Result<Finding, TraceeError> {
+fn settle_all(pids: &[i32], record: Option<&Record>, user: &User) -> Result<Finding, TraceeError> {
     let mut pids = pids.to_vec();
     // A shepherd's connection ends a moment before the shepherd stops being the tracer (do_exit, kernel/exit.c).
     let deadline = Instant::now() + TRACER_LIMIT;
     while pids.iter().any(|&pid| is_traced(pid)) && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(2));
     }
-    if record.is_none_or(|record| record.node == here) {
-        // The subtree had not left, or was back. Nothing says which descendants were frozen with it, so all are seen
-        // to. A process that is still traced is somebody else's.
-        let root = pids.first().copied().unwrap_or(0);
-        let fresh: Vec<i32> = descendants(root).into_iter().filter(|pid| !pids.contains(pid)).collect();
-        pids.extend(
-            fresh
-                .into_iter()
-                .filter(|&pid| Status::read(pid).is_ok_and(|status| status.decimal("TracerPid") == Some(0))),
-        );
+    // No record says which descendants were frozen with the subtree, or were just being made. A process that is still traced
+    // is somebody else's.
+    for pid in pids.clone() {
+        let is_new = |pid: &i32| !pids.contains(pid) && !is_traced(*pid);
+        pids.extend(descendants(pid).into_iter().filter(is_new).collect::<Vec<i32>>());
     }
     let found: Vec<_> = pids.iter().rev().map(|&pid| settle(pid, record, user)).collect();
     let mut all = Err(TraceeError::Died { tid: pids.first().copied().unwrap_or(0) });

@@ -97,7 +97,8 @@ pub fn folder(config: &Config) -> PathBuf {
     config.run_dir.join("shepherds")
 }
 
-fn home_socket(config: &Config, pid: i32) -> PathBuf {
+/// The control socket of the home shepherd of a process.
+pub fn home_socket(config: &Config, pid: i32) -> PathBuf {
     folder(config).join(format!("home-{pid}.sock"))
 }
 
