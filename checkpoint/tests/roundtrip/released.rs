@@ -7,13 +7,14 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 /// Restores the sample in the place where it was saved, `/var/tmp/released-sample`, with a `/var/tmp` and PIDs of its
-/// own.
+/// own. The command is copied first, as the build may lie in `/var/tmp`.
 const RESTORE: &str = r#"
+cd "$1"; cp "$2" migckpt
 mount -t tmpfs tmpfs /var/tmp
-cp -a "$1" /var/tmp/released-sample
+cp -a . /var/tmp/released-sample
 cd /var/tmp/released-sample
 : >out; touch go
-"$2" restore --other-files img </dev/null >&2
+./migckpt restore --other-files img </dev/null >&2
 status=$?
 tr -d '\0' <out
 exit $status"#;
