@@ -9,7 +9,7 @@ pub const SHORTEST_GAP_NS: u64 = 500_000;
 /// Limit of recorded gaps; the latest ones count. A busy machine makes hundreds a second.
 const MAX_GAPS: usize = 1 << 16;
 /// Limit of recorded samples; the latest ones count.
-const MAX_SAMPLES: usize = 1 << 15;
+const MAX_SAMPLES: usize = 1 << 16;
 
 /// A time in which the victim could not read its clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

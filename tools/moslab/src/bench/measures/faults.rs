@@ -84,10 +84,13 @@ fn cost(session: &Session<'_>, measure: &mut Measure) -> Result<()> {
         sleep(every / 2);
         let first = unix_ns();
         session.cluster.checkpoint(&victim.job)?;
-        // One interval, and the checkpoint at its end.
         let from = unix_ns();
-        sleep(every * 9 / 10);
-        session.cluster.checkpoint(&victim.job)?;
+        // One interval says little: its checkpoint is written on the victim's CPU or on the twin's. A victim's record holds
+        // ten intervals.
+        for _ in 0..session.plan.repeat.min(9) {
+            sleep(every * 9 / 10);
+            session.cluster.checkpoint(&victim.job)?;
+        }
         Ok([(begun, first), (from, unix_ns())])
     })?;
     let Some((times, victim, twin)) = watched else { return Ok(()) };
