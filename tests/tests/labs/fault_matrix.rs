@@ -144,6 +144,10 @@ impl Fault {
             Fault::HomeShepherdKilled => drop(lab.sh("node1", "pkill -9 -f '[s]hepherd home'").ok()),
             Fault::HomeKilled => drop(lab.verb("restart", &["node1"]).ok()),
         }
+        if let Fault::DaemonKilled(node) | Fault::DaemonUpgraded(node) = self {
+            // A new daemon has its balancer on again.
+            lab.sh(node, "mosctl policy set balance=off").ok();
+        }
         match self {
             Fault::HostKilled | Fault::HostSilent | Fault::HostShepherdKilled | Fault::GuestKilled => {
                 Fate::StartAgain

@@ -3,21 +3,28 @@
 
 use super::{Outcome, SupervisorHooks, device, person_of};
 use crate::messages::session::Question;
-use linux::fd::pidfd_getfd;
+use linux::apart;
+use linux::fd::{pidfd_getfd, pidfd_open};
 use linux::file_identity;
 use linux::seccomp::Call;
 use nix::errno::Errno;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::path::Path;
 
 /// Home's handle of a guest's descriptor, or the outcome of a call that does not concern home.
 pub fn handle_of(guest: BorrowedFd<'_>, descriptor: u64) -> Result<u64, Outcome> {
-    match pidfd_getfd(guest, descriptor as i32) {
-        Ok(file) => homefs::handle_of(file.as_fd()).map_err(|_| Outcome::NATIVE),
-        // This process has reached its own limit of open files.
-        Err(Errno::EMFILE | Errno::ENFILE) => Err(Outcome::Again),
-        Err(_) => Err(Outcome::NATIVE),
-    }
+    // The question and the closing of the copy are requests that this process serves itself.
+    apart::ask(|| {
+        let file = pidfd_open(std::process::id() as i32)
+            .and_then(|own| pidfd_getfd(own.as_fd(), guest.as_raw_fd()))
+            .and_then(|guest| pidfd_getfd(guest.as_fd(), descriptor as i32));
+        match file {
+            Ok(file) => homefs::handle_of(file.as_fd()).map_err(|_| Outcome::NATIVE),
+            // This process has reached its own limit of open files.
+            Err(Errno::EMFILE | Errno::ENFILE) => Err(Outcome::Again),
+            Err(_) => Err(Outcome::NATIVE),
+        }
+    })
 }
 
 /// The descriptors among the arguments of a call that are files of home's.
