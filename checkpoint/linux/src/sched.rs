@@ -33,7 +33,7 @@ pub fn nice_of(attributes: &[u8]) -> i32 {
     attributes.get(16..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| i32::from_ne_bytes(*bytes))
 }
 
-/// The same attributes with the policy SCHED_IDLE.
+/// Returns a copy of scheduling attributes with the policy SCHED_IDLE.
 pub fn when_idle(attributes: &[u8]) -> Vec<u8> {
     [&attributes[..4], &libc::SCHED_IDLE.to_ne_bytes(), &attributes[8..]].concat()
 }
