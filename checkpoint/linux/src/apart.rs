@@ -6,14 +6,26 @@
 //! thread keeps the device open. So the question is asked by a thread that has a table of descriptors of its own, with
 //! nothing in it (unshare(2), `CLONE_FILES`).
 
-use super::close_range::close_range;
+use super::close_range::{close_range, leave_table};
+use super::sched;
 use nix::sched::{CloneFlags, unshare};
 use std::cell::Cell;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread;
 
-/// Whether this process serves a file system.
-static SERVES: AtomicBool = AtomicBool::new(false);
+/// Most threads that wait for a question. Starting one takes longer than most questions.
+const MOST_IDLE: usize = 4;
+
+/// A question, and the way on which its asker hears that it is over.
+type Question = (&'static mut (dyn FnMut() + Send), SyncSender<()>);
+
+/// The CPUs and the scheduling attributes that this process had when it began to serve a file system. The thread that starts
+/// a further one may have others for a while.
+static SERVES: OnceLock<[Option<Vec<u8>>; 2]> = OnceLock::new();
+/// The threads that wait for a question.
+static IDLE: Mutex<Vec<SyncSender<Question>>> = Mutex::new(Vec::new());
 
 thread_local! {
     /// Whether this thread has a table of descriptors of its own.
@@ -22,35 +34,61 @@ thread_local! {
 
 /// Declares that this process serves a file system, to which its own questions may lead.
 pub fn serve() {
-    SERVES.store(true, Ordering::Release);
+    SERVES.get_or_init(|| [sched::affinity(0).ok(), sched::attributes(0).ok()]);
 }
 
 /// Gives this thread an empty table of descriptors of its own. Descriptors that are open elsewhere in this process must
 /// not be closed in this thread.
 pub fn enter() {
-    if unshare(CloneFlags::CLONE_FILES).is_ok() {
+    if leave_table().is_err() && unshare(CloneFlags::CLONE_FILES).is_ok() {
         let _ = close_range(0, u32::MAX);
     }
     APART.set(true);
 }
 
-/// Asks `question` so that this process can be killed meanwhile. The question names files by their paths, and uses no
-/// descriptor of this process.
+/// Asks `question` so that this process can be killed meanwhile. The question names files by their paths, uses no
+/// descriptor of this process, and leaves its thread as it was.
 pub fn ask<T: Send>(question: impl FnOnce() -> T + Send) -> T {
-    if !SERVES.load(Ordering::Acquire) || APART.get() {
+    if SERVES.get().is_none() || APART.get() {
         return question();
     }
-    let mut question = Some(question);
-    let answer = thread::scope(|scope| {
-        let asked = || {
-            enter();
-            question.take().map(|question| question())
-        };
-        let asked = thread::Builder::new().name("question".into()).spawn_scoped(scope, asked).ok()?;
-        asked.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    });
-    // No thread could be made: the question is asked in this one.
-    answer.or_else(|| question.take().map(|question| question())).expect("it is asked once")
+    let waiting = idle().pop();
+    let Some(thread) = waiting.or_else(start) else { return question() };
+    let (mut question, mut answer) = (Some(question), None);
+    let mut asked = || answer = question.take().map(|question| catch_unwind(AssertUnwindSafe(question)));
+    let asked: &mut (dyn FnMut() + Send) = &mut asked;
+    // SAFETY: only the lifetime changes. The other thread is done with the reference when it drops `done`, and this function
+    // neither returns nor unwinds before that.
+    let asked: &'static mut (dyn FnMut() + Send) = unsafe { std::mem::transmute(asked) };
+    let (done, is_done) = sync_channel(0);
+    drop(thread.send((asked, done)));
+    let _ = is_done.recv();
+    let mut idle = idle();
+    if idle.len() < MOST_IDLE {
+        idle.push(thread);
+    }
+    drop(idle);
+    answer.expect("a thread ends only when nobody can ask it").unwrap_or_else(|panic| resume_unwind(panic))
+}
+
+fn idle() -> MutexGuard<'static, Vec<SyncSender<Question>>> {
+    IDLE.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn start() -> Option<SyncSender<Question>> {
+    let (ask, asked) = sync_channel(1);
+    thread::Builder::new().name("question".into()).spawn(move || answer_all(asked)).ok().map(|_| ask)
+}
+
+fn answer_all(questions: Receiver<Question>) {
+    enter();
+    if let Some([cpus, attributes]) = SERVES.get() {
+        cpus.iter().for_each(|cpus| _ = sched::set_affinity(0, cpus));
+        attributes.iter().for_each(|attributes| _ = sched::set_attributes(0, attributes));
+    }
+    for (question, _done) in questions {
+        question();
+    }
 }
 
 #[cfg(test)]
@@ -67,5 +105,11 @@ mod tests {
         // The only descriptor is that of the directory itself.
         assert_eq!(ask(|| ask(open)), 1);
         assert!(file.metadata().is_ok(), "what is open here stays open");
+        assert!(catch_unwind(|| ask(|| panic!("passed on"))).is_err());
+        assert_eq!(
+            ask(|| thread::current().id()),
+            ask(|| thread::current().id()),
+            "the thread is used again"
+        );
     }
 }

@@ -12,6 +12,15 @@ pub fn close_range(first: u32, last: u32) -> Result<(), Errno> {
     Errno::result(got).map(drop)
 }
 
+/// Gives this thread an empty table of descriptors. Nothing is copied or closed for that (`CLOSE_RANGE_UNSHARE`).
+///
+/// The thread must not use the descriptors of other threads afterwards.
+pub fn leave_table() -> Result<(), Errno> {
+    // SAFETY: no pointers; the descriptors stay open in the table that the other threads have.
+    let got = unsafe { libc::syscall(libc::SYS_close_range, 0, u32::MAX, libc::CLOSE_RANGE_UNSHARE) };
+    Errno::result(got).map(drop)
+}
+
 /// dup3(2) to a descriptor number that has no owner, or whose owner does not use it any more.
 pub fn place(from: i32, to: i32, cloexec: bool) -> Result<(), Errno> {
     let flags = if cloexec { libc::O_CLOEXEC } else { 0 };

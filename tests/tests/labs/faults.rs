@@ -135,6 +135,45 @@ fn homes_shepherd_is_killed_while_the_job_is_away() {
     assert_eq!(job.end().ok(), "0\n");
 }
 
+/// A shepherd that waits for its own file system when it is killed would wait for ever, if its guard is killed too.
+#[test]
+fn all_of_migd_is_killed_while_the_host_looks_at_a_guests_descriptors() {
+    require_labs!();
+    const PROGRAM: &str = r"import fcntl, os, sys, termios, threading, time
+def ask(call):
+    while True:
+        try: call()
+        except OSError: pass
+file, (_, pipe) = open('/srv/file', 'w+'), os.pipe()
+while not os.path.exists('/srv/go' + sys.argv[1]): time.sleep(0.01)
+for call in (lambda: termios.tcgetattr(1), lambda: fcntl.flock(file, fcntl.LOCK_SH), lambda: os.splice(file.fileno(), pipe, 1)):
+    for _ in range(4): threading.Thread(target=ask, args=(call,)).start()
+open('/srv/asks' + sys.argv[1], 'w').close()
+time.sleep(1000)
+";
+    let lab = Lab::up_with(2, &["--cpus-per-node", "0"]);
+    fs::write(lab.srv("node1", "asks.py"), PROGRAM).expect("written");
+    for round in 0..6 {
+        let job = lab.start("node1", &format!("mosrun -J j{round} python3 /srv/asks.py {round}; echo $?"));
+        lab.await_job("node1", &format!("j{round}"));
+        wait_for("the move", || {
+            (lab.sh("node1", &format!("migrate job:j{round} node2")).status == 0).then_some(())
+        });
+        fs::write(lab.srv("node1", &format!("go{round}")), b"").expect("written");
+        wait_for("its calls", || lab.srv("node1", &format!("asks{round}")).exists().then_some(()));
+        // The guard goes first, so that it has no time to act.
+        lab.sh(
+            "node2",
+            "kill -9 $(pgrep -f '[s]hepherd guest-init' | head -1) $(pgrep -f '[s]hepherd host')",
+        )
+        .ok();
+        wait_for("the shepherd's end", || {
+            (!lab.sh("node2", "ps -eLo comm").stdout.contains("supervisor")).then_some(())
+        });
+        assert_eq!(job.end().ok(), "121\n");
+    }
+}
+
 /// Starts a worker that runs at `to` while most of its memory is still at `from`, and calls `during` then.
 fn in_post_copy(lab: &Lab, from: &str, to: &str, during: impl FnOnce(i64)) {
     let job = lab.start("node1", &format!("mosrun -J w {}; echo $?", worker::command(MIB, STEPS, 0.02)));

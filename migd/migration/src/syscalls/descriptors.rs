@@ -11,20 +11,35 @@ use nix::errno::Errno;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::path::Path;
 
-/// Home's handle of a guest's descriptor, or the outcome of a call that does not concern home.
-pub fn handle_of(guest: BorrowedFd<'_>, descriptor: u64) -> Result<u64, Outcome> {
+/// An open file of home's.
+pub struct Open {
+    pub handle: u64,
+    /// The file is a pipe or a terminal.
+    pub is_stream: bool,
+}
+
+/// The open file behind a guest's descriptor, or the outcome of a call that does not concern home.
+pub fn look_at(guest: BorrowedFd<'_>, descriptor: u64) -> Result<Open, Outcome> {
     // The question and the closing of the copy are requests that this process serves itself.
     apart::ask(|| {
         let file = pidfd_open(std::process::id() as i32)
             .and_then(|own| pidfd_getfd(own.as_fd(), guest.as_raw_fd()))
             .and_then(|guest| pidfd_getfd(guest.as_fd(), descriptor as i32));
         match file {
-            Ok(file) => homefs::handle_of(file.as_fd()).map_err(|_| Outcome::NATIVE),
+            Ok(file) => {
+                let handle = homefs::handle_of(file.as_fd()).map_err(|_| Outcome::NATIVE)?;
+                Ok(Open { handle, is_stream: device::is_stream(&file) })
+            }
             // This process has reached its own limit of open files.
             Err(Errno::EMFILE | Errno::ENFILE) => Err(Outcome::Again),
             Err(_) => Err(Outcome::NATIVE),
         }
     })
+}
+
+/// Home's handle of a guest's descriptor, like [`look_at`].
+pub fn handle_of(guest: BorrowedFd<'_>, descriptor: u64) -> Result<u64, Outcome> {
+    look_at(guest, descriptor).map(|open| open.handle)
 }
 
 /// The descriptors among the arguments of a call that are files of home's.
@@ -63,7 +78,7 @@ pub fn map(call: &Call, guest: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) -> O
 
 /// Decides about splice(2), tee(2) and vmsplice(2). The kernel here does not know that a stream of home's is a pipe.
 pub fn splice(call: &Call, name: &str, guest: BorrowedFd<'_>) -> Outcome {
-    match of_home(call).all(|fd| pidfd_getfd(guest, fd).is_ok_and(|file| !device::is_stream(&file))) {
+    match of_home(call).all(|fd| look_at(guest, fd as u64).is_ok_and(|open| !open.is_stream)) {
         true => Outcome::NATIVE,
         false => Outcome::Retreat(format!("{name} with a pipe at home")),
     }

@@ -1,8 +1,8 @@
 //! ioctl(2) requests of a guest. Home answers those for its own files.
 
+use super::descriptors::{Open, look_at};
 use super::{Outcome, Shared, SupervisorHooks, errno_of, memory, process_of};
 use crate::terminal::{DESPITE_BACKGROUND, IN_BACKGROUND};
-use homefs;
 use linux::fd::{pidfd_getfd, pidfd_open};
 use linux::seccomp::{Answer, Call};
 use linux::statx::statx_fd;
@@ -26,17 +26,11 @@ pub(super) fn request(
     waits: impl Fn() -> bool,
 ) -> Outcome {
     let request = call.args[1] as u32;
-    let file = match pidfd_getfd(guest, call.args[0] as i32) {
-        Ok(file) => file,
-        // This process has reached its own limit of open files.
-        Err(Errno::EMFILE | Errno::ENFILE) => return Outcome::Again,
-        Err(_) => return Outcome::NATIVE,
+    let Open { handle, is_stream } = match look_at(guest, call.args[0]) {
+        Ok(open) => open,
+        Err(outcome) => return outcome,
     };
-    let Ok(handle) = homefs::handle_of(file.as_fd()) else {
-        // The file is not home's, but was made here: the kernel knows the answer.
-        return Outcome::NATIVE;
-    };
-    match (request & 0xff00 == TERMINAL, is_stream(&file)) {
+    match (request & 0xff00 == TERMINAL, is_stream) {
         // For a plain file, the kernel answers what there is to answer (FIONREAD), and otherwise ENOTTY.
         (true, false) => Outcome::NATIVE,
         (true, true) if u64::from(request) == libc::TIOCSPGRP => {

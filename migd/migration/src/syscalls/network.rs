@@ -99,6 +99,10 @@ pub fn decide(call: &Call, name: &str, guest: BorrowedFd<'_>, hooks: &dyn Superv
     if call.nr == libc::SYS_socket {
         return made(call, name, hooks);
     }
+    // A file of home's is no socket, and closing a copy of it may be a request that this process serves itself.
+    if super::descriptors::concerns_home(call) {
+        return Outcome::NATIVE;
+    }
     let copy = match pidfd_getfd(guest, call.args[0] as i32) {
         Ok(copy) => copy,
         Err(Errno::EMFILE | Errno::ENFILE) => return Outcome::Again,
