@@ -17,6 +17,7 @@ const IN_A_ROW: u32 = 8;
 /// Longest time between an answer and a request that counts as soon.
 const SOON: Duration = Duration::from_micros(300);
 /// The guest may be on another CPU if its next request takes so long. Its CPU is looked at after so many requests in any case.
+/// A look takes longer than an answer, so each one in vain doubles the requests until the next.
 const FAR: Duration = Duration::from_micros(30);
 const FOLLOW_EVERY: u64 = 64;
 /// A request that comes between two of another thread adds this to the doubts, and any other one takes 1 away. Beyond the
@@ -37,6 +38,8 @@ pub struct Attention {
     askers: [AtomicU32; 2],
     in_a_row: AtomicU32,
     requests: AtomicU64,
+    /// The request at which the guest's CPU was last looked at, and the number of requests for which that counts.
+    followed: [AtomicU64; 2],
     answered: Mutex<Option<Instant>>,
     doubts: AtomicU32,
     /// Until when the last look at the load counts, and whether it has found a CPU for the guest.
@@ -64,8 +67,15 @@ impl Attention {
         } else if !self.is_dense.load(Relaxed) {
             self.in_a_row.store(0, Relaxed);
         }
-        if self.seat.is_ours() && last == thread && (pause >= FAR || number.is_multiple_of(FOLLOW_EVERY)) {
-            self.seat.follow(thread as i32);
+        let [at, lasts] = &self.followed;
+        let since = number.wrapping_sub(at.load(Relaxed));
+        let is_due = since >= FOLLOW_EVERY || pause >= FAR && since >= lasts.load(Relaxed);
+        if last != thread {
+            lasts.store(0, Relaxed);
+        } else if is_due && self.seat.is_ours() {
+            let has_moved = self.seat.follow(thread as i32);
+            at.store(number, Relaxed);
+            lasts.store(if has_moved { 1 } else { (2 * lasts.load(Relaxed)).clamp(2, FOLLOW_EVERY) }, Relaxed);
         }
     }
 
@@ -94,6 +104,7 @@ impl Attention {
             return self.keep_away();
         }
         self.seat.take();
+        self.followed[1].store(0, Relaxed);
         // The watchers may have been called back just before.
         if !self.is_dense.load(Relaxed) {
             self.seat.free();

@@ -79,15 +79,17 @@ impl Seat {
         }
     }
 
-    /// Moves the reader that has the seat, which calls this, to the CPU of a thread.
-    pub fn follow(&self, tid: i32) {
+    /// Moves the reader that has the seat, which calls this, to the CPU of a thread. Returns whether the reader was elsewhere.
+    pub fn follow(&self, tid: i32) -> bool {
         let cpu = Stat::read(tid).ok().and_then(|stat| stat.number(PROCESSOR));
-        let Some(cpu) = cpu.map(|cpu| cpu as usize) else { return };
+        let Some(cpu) = cpu.map(|cpu| cpu as usize) else { return false };
+        let was_elsewhere = sched::current_cpu() != cpu;
         self.change(|usual| {
             let mut only = vec![0; usual.cpus.len()];
             only.get_mut(cpu / 8).into_iter().for_each(|byte| *byte = usual.cpus[cpu / 8] & 1 << (cpu % 8));
             sched::set_affinity(0, &only).is_ok()
         });
+        was_elsewhere
     }
 
     /// Changes the calling reader's scheduling. It gets the usual one if that fails, or if the seat was freed meanwhile.
