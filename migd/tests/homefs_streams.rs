@@ -122,6 +122,67 @@ fn a_full_pipe_blocks_or_says_so() {
 }
 
 #[test]
+fn small_writes_fill_a_pipe_as_at_home() {
+    both(|m| {
+        for size in [1, 100, 2049, 4096] {
+            let fill = |mut file: File| {
+                set_nonblock(&file, true);
+                std::iter::from_fn(|| file.write(&vec![7; size]).ok()).sum::<usize>()
+            };
+            let ((_here, at_home), (_there, on_host)) = (pipe(), pipe());
+            assert_eq!(fill(writer(m, on_host)), fill(at_home.into()), "writes of {size}");
+        }
+    });
+}
+
+#[test]
+fn writes_keep_their_order_in_a_pipe_that_others_fill() {
+    both(|m| {
+        let (r, w) = pipe();
+        let mut file = writer(m, w.try_clone().expect("dup"));
+        let (mut r, mut w) = (File::from(r), File::from(w));
+        let usual = fcntl(&r, FcntlArg::F_GETPIPE_SZ).expect("its size");
+        for round in 0..200u8 {
+            file.write_all(&[round]).expect("room");
+            r.read_exact(&mut [0]).expect("it has come");
+            w.write_all(&vec![0; usual as usize]).expect("room");
+            let reader = thread::spawn(move || {
+                thread::sleep(Duration::from_millis(1));
+                let mut all = vec![0; usual as usize + 3];
+                r.read_exact(&mut all).map(|()| (r, all)).expect("all comes")
+            });
+            [1, 2, 3].iter().for_each(|byte| file.write_all(&[*byte]).expect("written"));
+            let all;
+            (r, all) = reader.join().expect("read");
+            assert_eq!(all[usual as usize..], [1, 2, 3]);
+        }
+        file.write_all(b"x").expect("room");
+        r.read_exact(&mut [0]).expect("it has come");
+        file.sync_all().expect_err("a pipe");
+        assert_eq!(fcntl(&r, FcntlArg::F_GETPIPE_SZ), Ok(usual));
+    });
+}
+
+#[test]
+fn who_has_heard_of_the_readers_end_cannot_write() {
+    both(|m| {
+        for _ in 0..100 {
+            let ((r, w), (news, tell)) = (pipe(), pipe());
+            let (mut file, mut news) = (writer(m, w), reader(m, news));
+            file.write_all(b"x").expect("room");
+            let probe = m.home.handle_file(handle_of(file.as_fd()).expect("its handle")).expect("open");
+            drop(r);
+            // A program that another test starts has a copy of the descriptor until its exec.
+            poll(&mut [PollFd::new(probe.as_fd(), PollFlags::empty())], PollTimeout::NONE)
+                .expect("no reader");
+            File::from(tell).write_all(b"!").expect("room");
+            news.read_exact(&mut [0]).expect("told");
+            assert_eq!(file.write(b"x").expect_err("no reader").kind(), ErrorKind::BrokenPipe);
+        }
+    });
+}
+
+#[test]
 fn nonblocking_reads_do_not_wait() {
     both(|m| {
         let (r, w) = pipe();

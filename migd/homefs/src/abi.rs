@@ -170,6 +170,10 @@ pub const NOTIFY_LISTED: i32 = 0x4d4a;
 pub const NOTIFY_NAMES: i32 = 0x4d4b;
 /// Private to migd: the answers that a guest would get about further files of a folder (`home/neighbours.rs`).
 pub const NOTIFY_NEIGHBOURS: i32 = 0x4d4c;
+/// Private to migd: the pipe with this handle (u64) has lost its last reader, so its [`PIPE_ROOM`] counts no more.
+pub const NOTIFY_NO_READER: i32 = 0x4d4d;
+/// Bit in the padding of `struct fuse_write_out`: the other bits are the bytes that fit into the pipe after this write.
+pub const PIPE_ROOM: u32 = 1 << 31;
 /// Length of `struct fuse_statx`.
 pub const STATX: usize = 256;
 /// Bit in the number of a reply: the answer may be used again until something changes in the folder whose node (u64)

@@ -6,7 +6,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::os::fd::OwnedFd;
-use std::sync::atomic::{AtomicBool, AtomicU8};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use nix::errno::Errno;
@@ -77,6 +77,8 @@ pub struct Stream {
     pub master: bool,
     /// Device and inode number, if the stream is a pipe or a FIFO.
     pub pipe: Option<(u64, u64)>,
+    /// The size that the pipe had before it was enlarged for a write; 0: it was not.
+    pub usual_capacity: AtomicU32,
 }
 
 /// An open file at home.

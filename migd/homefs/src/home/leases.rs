@@ -207,7 +207,7 @@ impl Leases {
     pub fn of_folder(&self, shared: &Shared, ticket: Ticket) -> FolderLease<'_> {
         let mut state = self.lock();
         shared.said.fetch_add(1, Ordering::SeqCst);
-        shared.listings.tell(shared);
+        tell_others(shared);
         self.take_changes(shared, &mut state);
         FolderLease { lets_in: state.lets_in(shared, ticket.folder), state, ticket }
     }
@@ -284,7 +284,7 @@ impl Leases {
         }
         let is_timeless = !is_late || header.opcode == op::READDIR;
         let mut unique = header.unique | brings.marks & if is_timeless { !0 } else { OWNED };
-        shared.listings.tell(shared);
+        tell_others(shared);
         self.take_changes(shared, &mut state);
         if error == 0
             && brings.knows.is_some_and(|knows| shared.listings.holds(shared, knows))
@@ -412,7 +412,7 @@ impl Leases {
 
     /// Tells hosts what has changed.
     pub fn tell(&self, shared: &Shared) {
-        shared.listings.tell(shared);
+        tell_others(shared);
         if self.events.get().is_some() {
             self.take_changes(shared, &mut self.lock());
         }
@@ -471,6 +471,12 @@ impl Leases {
         state.all_changed();
         notify(shared, std::iter::once(0));
     }
+}
+
+/// Tells hosts of the changes that no lease is about.
+fn tell_others(shared: &Shared) {
+    shared.pipe_room.tell(shared);
+    shared.listings.tell(shared);
 }
 
 /// Whether a `struct fuse_entry_out` is of a folder in its own place.

@@ -13,6 +13,7 @@
 //! | `leases` | answers that a host may use again |
 //! | `neighbours` | answers that a host gets before it asks |
 //! | `listings` | folders of which a host knows all names |
+//! | `pipe_room` | writes to pipes that a host answers before they are made |
 //! | `journal` | changes since a checkpoint, which can be taken back |
 //! | `thread`, `identity` | worker threads, and the user that each acts for |
 //! | `poller`, `terminal` | readiness and job control of streams |
@@ -37,6 +38,7 @@ mod moved;
 mod names;
 mod neighbours;
 mod nodes;
+mod pipe_room;
 mod places;
 mod poller;
 mod sockets;
@@ -200,6 +202,7 @@ struct Shared {
     moves: Moves,
     leases: leases::Leases,
     listings: listings::Listings,
+    pipe_room: pipe_room::PipeRoom,
     /// Number of words to hosts by which guests could learn of a change.
     said: AtomicU64,
     mapped: Mutex<mapped::Mapped>,
@@ -271,6 +274,7 @@ impl HomeView {
             moves: Moves::new()?,
             leases: leases::Leases::default(),
             listings: listings::Listings::default(),
+            pipe_room: pipe_room::PipeRoom::default(),
             said: AtomicU64::new(0),
             mapped: Mutex::default(),
             stand_ins: OnceLock::new(),

@@ -21,7 +21,7 @@ use super::handles::{Handle, Kind, STREAM_FLAGS, Stream};
 use super::nodes::{Node, NodeFd};
 use super::terminal::{self, Wants};
 use super::thread::{Thread, Work};
-use super::{Brings, Call, Connection, Done, Shared, files};
+use super::{Brings, Call, Connection, Done, Shared, files, pipe_room};
 use crate::abi::{Answer, InHeader, MAX_WRITE, NOTIFY_POLL, POLL_SCHEDULE_NOTIFY, Reader, Reply, op};
 
 /// Interval at which a background group is looked at, to see whether it has come to the foreground.
@@ -182,6 +182,16 @@ pub(super) fn write(
     nonblock: bool,
 ) -> Answer<Done> {
     let total = body.bytes().len();
+    if call.header.opcode == op::WRITE_AHEAD {
+        let has_reader =
+            pipe_room::write_all(&handle, body.bytes(), |data| try_write(call.shared, &handle, data))?;
+        put_written(
+            &mut call.thread.reply,
+            total,
+            if has_reader { call.shared.pipe_room.of(&handle) } else { 0 },
+        );
+        return Ok(Done::Reply);
+    }
     let mut written = 0;
     if background(call, &handle, Wants::Output).is_none() {
         match try_write(call.shared, &handle, body.bytes()) {
@@ -190,7 +200,7 @@ pub(super) fn write(
             Err(errno) => return Err(errno),
         }
         if written == total || (nonblock && written > 0) {
-            put_written(&mut call.thread.reply, written);
+            put_written(&mut call.thread.reply, written, call.shared.pipe_room.of(&handle));
             return Ok(Done::Reply);
         }
         body.skip(written);
@@ -208,16 +218,16 @@ pub(super) fn write(
         // An error after some bytes is left to the next call, as in a native write.
         match result {
             Err(errno) if written == 0 => return Err(errno),
-            _ => put_written(&mut call.thread.reply, written),
+            _ => put_written(&mut call.thread.reply, written, 0),
         }
         Ok(())
     })
 }
 
-/// `struct fuse_write_out`.
-fn put_written(out: &mut Reply, written: usize) {
+/// `struct fuse_write_out`, with the room that is left in its padding.
+fn put_written(out: &mut Reply, written: usize, room: u32) {
     out.u32(written as u32);
-    out.u32(0);
+    out.u32(room);
 }
 
 /// Repeats `attempt` until the result is not `EAGAIN`, and waits for readiness in between.

@@ -3,12 +3,15 @@
 //! Home makes them in their order, and before anything that is sent later, so nobody can see that they were answered
 //! early. Home allows it for a file only where there is room, and where no user has a limit. A write that fails all the
 //! same is reported by the next write or fsync(2).
+//!
+//! For a pipe, home tells with each answer how many bytes fit (`home/pipe_room.rs`).
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
-use crate::abi::{Reader, WRITE_CACHE};
+use crate::abi::{PIPE_ROOM, Reader, WRITE_CACHE};
 
 /// Largest write that is answered early, bytes.
 const LARGEST: u32 = 1 << 20;
@@ -17,8 +20,31 @@ const MOST: usize = 3 << 20;
 /// Bytes for which a change counts that has no contents.
 const CHANGE: u32 = 128;
 
+/// How long the room in a pipe counts. A program that writes less often hardly waits for home, and gets its `SIGPIPE` with the
+/// first write after the reader's end.
+const ROOM_LASTS: Duration = Duration::from_millis(5);
+
+/// Room in a pipe.
+struct Room {
+    bytes: u32,
+    told: Instant,
+    /// Bytes of writes that home has not answered.
+    under_way: u32,
+}
+
+/// A change that is answered before home has made it.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Early {
+    /// The bytes for which the change counts.
+    pub size: u32,
+    /// A reader at home may be waiting for the change, so it is not held back to go with others.
+    pub is_awaited: bool,
+}
+
 #[derive(Default)]
 struct State {
+    /// Pipes by their handles. `None`: the last reader has gone.
+    pipes: HashMap<u64, Option<Room>>,
     /// Handles for which home allows it.
     allowed: HashSet<u64>,
     /// Files with changes that home has not made yet, and how many these are.
@@ -39,9 +65,9 @@ impl Ahead {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the WRITE with this body (`struct fuse_write_in`) may be answered now: gives the number of its bytes, which
-    /// count as under way. An error is that of an earlier write.
-    pub fn begin(&self, node: u64, body: &[u8]) -> Result<Option<u32>, i32> {
+    /// Whether the WRITE with this body (`struct fuse_write_in`) may be answered now. Its bytes then count as under way. An
+    /// error is that of an earlier write.
+    pub fn begin(&self, node: u64, body: &[u8]) -> Result<Option<Early>, i32> {
         let mut r = Reader(body);
         let (Ok(handle), Ok(_offset), Ok(size), Ok(flags)) = (r.u64(), r.u64(), r.u32(), r.u32()) else {
             return Ok(None);
@@ -51,11 +77,20 @@ impl Ahead {
             return Err(error);
         }
         let is_small = size <= LARGEST && self.under_way.load(Ordering::SeqCst) + size as usize <= MOST;
-        if !is_small || flags & WRITE_CACHE != 0 || !state.allowed.contains(&handle) {
+        if !is_small || flags & WRITE_CACHE != 0 {
             return Ok(None);
         }
+        let is_allowed = state.allowed.contains(&handle);
+        let is_awaited = match state.pipes.get_mut(&handle) {
+            Some(Some(room)) if room.under_way + size <= room.bytes && room.told.elapsed() < ROOM_LASTS => {
+                room.under_way += size;
+                room.under_way == size
+            }
+            _ if is_allowed => false,
+            _ => return Ok(None),
+        };
         self.count(&mut state, node, size);
-        Ok(Some(size))
+        Ok(Some(Early { size, is_awaited }))
     }
 
     fn count(&self, state: &mut State, node: u64, size: u32) {
@@ -68,10 +103,10 @@ impl Ahead {
         self.under_way.load(Ordering::SeqCst) < MOST
     }
 
-    /// Notes a change without contents, which is answered before home has made it. Gives the bytes for which it counts.
-    pub fn change(&self, node: u64) -> u32 {
+    /// Notes a change without contents, which is answered before home has made it.
+    pub fn change(&self, node: u64) -> Early {
         self.count(&mut self.lock(), node, CHANGE);
-        CHANGE
+        Early { size: CHANGE, is_awaited: false }
     }
 
     /// Notes that home has made a change, or could not make it.
@@ -103,9 +138,17 @@ impl Ahead {
     /// `ahead`: the bytes of a write that was answered before.
     pub fn written(&self, (node, handle): (u64, u64), ahead: Option<u32>, error: i32, body: &[u8]) {
         let mut r = Reader(body);
-        let (written, may) = (r.u32().unwrap_or(0), r.u32() == Ok(1));
+        let (written, leave) = (r.u32().unwrap_or(0), r.u32().unwrap_or(0));
         let mut state = self.lock();
-        match error == 0 && may {
+        let (bytes, told) = (if leave & PIPE_ROOM != 0 { leave & !PIPE_ROOM } else { 0 }, Instant::now());
+        // The answer to an early write may come when its file is closed.
+        if bytes > 0 && ahead.is_none() {
+            state.pipes.entry(handle).or_insert(Some(Room { bytes, told, under_way: 0 }));
+        }
+        if let Some(Some(room)) = state.pipes.get_mut(&handle) {
+            *room = Room { bytes, told, under_way: room.under_way.saturating_sub(ahead.unwrap_or(0)) };
+        }
+        match error == 0 && leave == 1 {
             true => state.allowed.insert(handle),
             false => state.allowed.remove(&handle),
         };
@@ -118,6 +161,11 @@ impl Ahead {
         }
     }
 
+    /// Notes that a pipe has lost its last reader. An answer with room may still be on its way.
+    pub fn has_no_reader(&self, handle: u64) {
+        self.lock().pipes.insert(handle, None);
+    }
+
     /// Takes the error of an earlier write.
     pub fn failure(&self, handle: u64) -> Option<i32> {
         self.lock().failed.remove(&handle)
@@ -127,6 +175,7 @@ impl Ahead {
     pub fn close(&self, handle: u64) {
         let mut state = self.lock();
         state.allowed.remove(&handle);
+        state.pipes.remove(&handle);
         if let Some(error) = state.failed.remove(&handle) {
             tracing::warn!(error, "the last write of a guest to a file has failed, and it was not told");
         }
@@ -147,12 +196,15 @@ mod tests {
         assert_eq!(ahead.begin(7, &write(10, 0)), Ok(None));
         ahead.written((7, 5), None, 0, &answer(10, 1));
         assert!(!ahead.is_behind(7));
-        assert_eq!(ahead.begin(7, &write(10, 0)), Ok(Some(10)));
+        assert_eq!(ahead.begin(7, &write(10, 0)), Ok(Some(Early { size: 10, is_awaited: false })));
         assert!(ahead.is_behind(7) && !ahead.is_behind(8));
         assert_eq!(ahead.begin(7, &write(10, WRITE_CACHE)), Ok(None));
         assert_eq!(ahead.begin(7, &write(LARGEST + 1, 0)), Ok(None));
         for _ in 0..2 {
-            assert_eq!(ahead.begin(7, &write(LARGEST, 0)), Ok(Some(LARGEST)));
+            assert_eq!(
+                ahead.begin(7, &write(LARGEST, 0)),
+                Ok(Some(Early { size: LARGEST, is_awaited: false }))
+            );
         }
         assert_eq!(ahead.begin(7, &write(LARGEST, 0)), Ok(None), "too much is under way");
         ahead.written((7, 5), Some(LARGEST), -libc::EDQUOT, &[]);

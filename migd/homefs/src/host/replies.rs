@@ -57,6 +57,10 @@ impl HostView {
                     self.give_back_soon(self.closed.changed(body));
                     Ok(())
                 }
+                abi::NOTIFY_NO_READER => {
+                    self.ahead.has_no_reader(Reader(body).u64()?);
+                    Ok(())
+                }
                 abi::NOTIFY_NEIGHBOURS => self.take_neighbours(body),
                 abi::NOTIFY_NAME => self.twins.named(body).map_err(io::Error::from),
                 code => Err(io::Error::new(

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use nix::errno::Errno;
 
+use super::ahead::Early;
 use super::answers::{AsksHome, Question};
 use super::removals::Removals;
 use super::stat::Stat;
@@ -185,9 +186,9 @@ impl HostView {
                 let end = r.u64().unwrap_or(0).saturating_add(r.u32().unwrap_or(0).into());
                 self.owned.written(header.nodeid, end);
                 match self.ahead.begin(header.nodeid, body) {
-                    Ok(Some(size)) => {
-                        let answer = [size.to_le_bytes(), [0; 4]].concat();
-                        return self.send_ahead(header, frame, (handle, size), &answer);
+                    Ok(Some(early)) => {
+                        let answer = [early.size.to_le_bytes(), [0; 4]].concat();
+                        return self.send_ahead(header, frame, (handle, early), &answer);
                     }
                     Ok(None) => {}
                     Err(error) => return self.write(&abi::bare_reply(header.unique, error)),
@@ -195,8 +196,7 @@ impl HostView {
             }
             op::SETATTR if self.ahead.has_room() => {
                 if let Some(answer) = self.owned.set(header, body) {
-                    let size = self.ahead.change(header.nodeid);
-                    return self.send_ahead(header, frame, (0, size), &answer);
+                    return self.send_ahead(header, frame, (0, self.ahead.change(header.nodeid)), &answer);
                 }
             }
             op::UNLINK | op::RMDIR => {
@@ -204,8 +204,7 @@ impl HostView {
                 let is_listed = || header.opcode == op::UNLINK && self.listings.has(header.nodeid, name);
                 match self.removals.removes(header, name, is_listed) {
                     Ok(true) if self.ahead.has_room() => {
-                        let size = self.ahead.change(header.nodeid);
-                        return self.send_ahead(header, frame, (0, size), &[]);
+                        return self.send_ahead(header, frame, (0, self.ahead.change(header.nodeid)), &[]);
                     }
                     Ok(_) => {}
                     Err(error) => return self.write(&abi::bare_reply(header.unique, error)),
@@ -307,12 +306,12 @@ impl HostView {
         sent
     }
 
-    /// Sends a change home, and answers it. `size`: the bytes for which it counts.
+    /// Sends a change home, and answers it.
     fn send_ahead(
         &self,
         header: &InHeader,
         frame: &[u8],
-        (handle, size): (u64, u32),
+        (handle, Early { size, is_awaited }): (u64, Early),
         answer: &[u8],
     ) -> io::Result<()> {
         let mut frame = frame.to_vec();
@@ -322,7 +321,7 @@ impl HostView {
         self.fresh.clear();
         self.table().requests.insert(header.unique, request);
         // The guest's next request is sent later, and so comes later.
-        self.wire.send_soon(&frame)?;
+        if is_awaited { self.wire.send(&frame) } else { self.wire.send_soon(&frame) }?;
         let mut reply = vec![0; abi::OUT_HEADER];
         reply.extend_from_slice(answer);
         abi::put_header(&mut reply, header.unique, 0);
