@@ -4,7 +4,7 @@
 use serde_json::Value;
 use std::fs;
 use systest::lab::{Lab, Ran, wait_for};
-use systest::{require_labs, worker};
+use systest::{require_labs, skip, worker};
 
 const MIB: u32 = 192;
 const STEPS: u32 = 1200;
@@ -139,39 +139,45 @@ fn homes_shepherd_is_killed_while_the_job_is_away() {
 #[test]
 fn all_of_migd_is_killed_while_the_host_looks_at_a_guests_descriptors() {
     require_labs!();
-    const PROGRAM: &str = r"import fcntl, os, sys, termios, threading, time
+    const PROGRAM: &str = r"import ctypes, os, termios, threading, time
+def wait(name):
+    while not os.path.exists(name): time.sleep(0.01)
 def ask(call):
     while True:
         try: call()
-        except OSError: pass
-file, (_, pipe) = open('/srv/file', 'w+'), os.pipe()
-while not os.path.exists('/srv/go' + sys.argv[1]): time.sleep(0.01)
-for call in (lambda: termios.tcgetattr(1), lambda: fcntl.flock(file, fcntl.LOCK_SH), lambda: os.splice(file.fileno(), pipe, 1)):
-    for _ in range(4): threading.Thread(target=ask, args=(call,)).start()
-open('/srv/asks' + sys.argv[1], 'w').close()
-time.sleep(1000)
+        except (OSError, termios.error): pass
+wait('/srv/go')
+file, (_, pipe), libc = os.open('/srv/bound/file', os.O_RDWR | os.O_CREAT), os.pipe(), ctypes.CDLL(None)
+for call in (lambda: termios.tcgetattr(file), lambda: libc.listen(file, 1), lambda: os.splice(file, pipe, 0)):
+    threading.Thread(target=ask, args=(call,)).start()
+time.sleep(0.2)
+open('/srv/asks', 'w').close()
 ";
     let lab = Lab::up_with(2, &["--cpus-per-node", "0"]);
-    fs::write(lab.srv("node1", "asks.py"), PROGRAM).expect("written");
-    for round in 0..6 {
-        let job = lab.start("node1", &format!("mosrun -J j{round} python3 /srv/asks.py {round}; echo $?"));
-        lab.await_job("node1", &format!("j{round}"));
-        wait_for("the move", || {
-            (lab.sh("node1", &format!("migrate job:j{round} node2")).status == 0).then_some(())
-        });
-        fs::write(lab.srv("node1", &format!("go{round}")), b"").expect("written");
-        wait_for("its calls", || lab.srv("node1", &format!("asks{round}")).exists().then_some(()));
-        // The guard goes first, so that it has no time to act.
-        lab.sh(
-            "node2",
-            "kill -9 $(pgrep -f '[s]hepherd guest-init' | head -1) $(pgrep -f '[s]hepherd host')",
-        )
-        .ok();
-        wait_for("the shepherd's end", || {
-            (!lab.sh("node2", "ps -eLo comm").stdout.contains("supervisor")).then_some(())
-        });
-        assert_eq!(job.end().ok(), "121\n");
+    if lab.sh("node1", "command -v bindfs").status != 0 {
+        return skip(
+            "all_of_migd_is_killed_while_the_host_looks_at_a_guests_descriptors",
+            "there is no bindfs here",
+        );
     }
+    fs::write(lab.srv("node1", "asks.py"), PROGRAM).expect("written");
+    // On this file system every close(2) of a descriptor's copy is a question to home.
+    let _served = lab.start("node1", "cd /srv && mkdir plain bound && exec bindfs -f plain bound");
+    wait_for("the mount", || (lab.sh("node1", "grep /srv/bound /proc/mounts").status == 0).then_some(()));
+    let job = lab.start("node1", "mosrun -J j python3 /srv/asks.py; echo $?");
+    lab.await_job("node1", "j");
+    wait_for("the move", || (lab.sh("node1", "migrate job:j node2").status == 0).then_some(()));
+    fs::write(lab.srv("node1", "go"), b"").expect("written");
+    wait_for("its calls", || lab.srv("node1", "asks").exists().then_some(()));
+    lab.sh("node1", "kill -STOP $(pgrep -f '[s]hepherd home'); sleep 0.5").ok();
+    // The guard goes first, so that it has no time to act.
+    lab.sh("node2", "kill -9 $(pgrep -f '[s]hepherd guest-init' | head -1) $(pgrep -f '[s]hepherd host')")
+        .ok();
+    wait_for("the shepherd's end", || {
+        (!lab.sh("node2", "ps -eLo comm").stdout.contains("supervisor")).then_some(())
+    });
+    lab.sh("node1", "kill -CONT $(pgrep -f '[s]hepherd home')").ok();
+    assert_eq!(job.end().ok(), "121\n");
 }
 
 /// Starts a worker that runs at `to` while most of its memory is still at `from`, and calls `during` then.
