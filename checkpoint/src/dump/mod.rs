@@ -338,7 +338,7 @@ fn read_outsides(
     let known: Vec<Known> = tracees.iter().zip(seen).map(known).collect();
     let places: Vec<usize> = (0..known.len()).collect();
     let read = |at: usize| read_outside(&known[at], family);
-    spread::over(&places, read).into_iter().collect()
+    spread::over_processes(&places, read).into_iter().collect()
 }
 
 /// Reads one process from outside. With many threads, memory is read at the same time as the rest.

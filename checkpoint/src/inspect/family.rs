@@ -11,7 +11,8 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::ops::Deref;
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 /// The processes that are carried together, parents before their children. It can be used as a slice of their PIDs.
@@ -22,6 +23,7 @@ pub struct Family {
     /// All descendants of the root are carried, including those born after the count.
     grows: bool,
     pipes_outside: OnceLock<BTreeSet<u64>>,
+    two_ended: OnceLock<Option<BTreeSet<u64>>>,
     fifos_outside: OnceLock<BTreeSet<(u64, u64)>>,
     sharers: OnceLock<Sharers>,
     anonymous: OnceLock<BTreeMap<u64, Vec<i32>>>,
@@ -94,6 +96,29 @@ impl Family {
             let outside = proc::pids().into_iter().filter(|&other| !self.has(other));
             outside.flat_map(pipes_of).collect()
         })
+    }
+
+    /// Whether the members may have both ends of the pipe with this inode number, as of the first call. An end may be in flight
+    /// in any socket.
+    pub fn may_have_both_ends(&self, pipe: u64) -> bool {
+        let found = self.two_ended.get_or_init(|| {
+            let mut ends: BTreeMap<u64, u32> = BTreeMap::new();
+            for entry in
+                self.iter().filter_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).ok()).flatten().flatten()
+            {
+                let Ok(link) = fs::read_link(entry.path()) else { continue };
+                if link.as_os_str().as_encoded_bytes().starts_with(b"socket:") {
+                    return None;
+                }
+                if let Some(pipe) = pipe_named(&link) {
+                    // The rights of the link are those of the open file (proc_pid_fd(5)).
+                    *ends.entry(pipe).or_default() |= entry.metadata().map_or(0, |link| link.mode());
+                }
+            }
+            let both = libc::S_IRUSR | libc::S_IWUSR;
+            Some(ends.into_iter().filter(|(_, rights)| rights & both == both).map(|(pipe, _)| pipe).collect())
+        });
+        found.as_ref().is_none_or(|pipes| pipes.contains(&pipe))
     }
 
     /// Device and inode number of the FIFOs that processes outside have an end of, as of the first call.
@@ -197,11 +222,11 @@ impl Family {
 
 fn pipes_of(pid: i32) -> Vec<u64> {
     let Ok(dir) = fs::read_dir(format!("/proc/{pid}/fd")) else { return Vec::new() };
-    let number = |entry: fs::DirEntry| {
-        let link = fs::read_link(entry.path()).ok()?;
-        link.to_str()?.strip_prefix("pipe:[")?.strip_suffix(']')?.parse().ok()
-    };
-    dir.flatten().filter_map(number).collect()
+    dir.flatten().filter_map(|entry| pipe_named(&fs::read_link(entry.path()).ok()?)).collect()
+}
+
+fn pipe_named(link: &Path) -> Option<u64> {
+    link.to_str()?.strip_prefix("pipe:[")?.strip_suffix(']')?.parse().ok()
 }
 
 fn fifos_of(pid: i32) -> Vec<(u64, u64)> {

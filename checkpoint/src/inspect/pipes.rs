@@ -27,10 +27,10 @@ pub fn mark_internal(pid: i32, family: &Family, image: &mut FilesImage) {
         let Some(fd) = fd else { continue };
         let named = file.link.first() == Some(&b'/');
         // A missing end may be a relative's, or in flight in a socket. A FIFO may be waiting for its first writer.
-        if family.len() <= 1
-            && !has_sockets
+        if !has_sockets
             && !named
             && ends.get(&identity(file)).is_some_and(|&(reads, writes)| !(reads && writes))
+            && (family.len() <= 1 || !family.may_have_both_ends(identity(file).1))
             && !other_end_is_gone(pid, fd)
         {
             ends.remove(&identity(file));

@@ -1,15 +1,26 @@
 //! Reads many files of `/proc` at the same time, as the kernel takes most of the time for each.
 
+use linux::sched;
 use std::sync::OnceLock;
 
-/// With fewer items, starting threads costs more than it saves.
+/// With fewer items, starting threads costs more than it saves: items of a few files each, and whole processes.
 const MANY: usize = 16;
+const MANY_PROCESSES: usize = 4;
 /// Most threads that are used.
 const THREADS: usize = 8;
 
 /// Results of `look` for each item, in their order. Several threads look at many items.
 pub fn over<I: Copy + Sync, T: Send>(items: &[I], look: impl Fn(I) -> T + Sync) -> Vec<T> {
-    let threads = if items.len() < MANY { 1 } else { at_most() };
+    from(MANY, items, look)
+}
+
+/// Like [`over`], for looks at all of a process.
+pub fn over_processes<I: Copy + Sync, T: Send>(items: &[I], look: impl Fn(I) -> T + Sync) -> Vec<T> {
+    from(MANY_PROCESSES, items, look)
+}
+
+fn from<I: Copy + Sync, T: Send>(many: usize, items: &[I], look: impl Fn(I) -> T + Sync) -> Vec<T> {
+    let threads = if items.len() < many { 1 } else { at_most().min(items.len() / 2) };
     if threads < 2 {
         return items.iter().map(|&item| look(item)).collect();
     }
@@ -19,7 +30,13 @@ pub fn over<I: Copy + Sync, T: Send>(items: &[I], look: impl Fn(I) -> T + Sync) 
         let mut parts = items.chunks(items.len().div_ceil(threads));
         // This thread does a part too.
         let first = parts.next().unwrap_or_default();
-        let others: Vec<_> = parts.map(|part| scope.spawn(move || of_part(part))).collect();
+        let here = sched::current_cpu();
+        let elsewhere = move |part| {
+            // A new thread may stay for milliseconds on the CPU on which it was made.
+            sched::leave(here);
+            of_part(part)
+        };
+        let others: Vec<_> = parts.map(|part| scope.spawn(move || elsewhere(part))).collect();
         let mut all = of_part(first);
         all.extend(others.into_iter().flat_map(|part| part.join().expect("who looks does not panic")));
         all

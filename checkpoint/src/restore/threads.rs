@@ -26,6 +26,9 @@ pub fn unregister_rseq(tracee: &mut Tracee) -> Result<(), RestoreError> {
 
 /// Index in the tracee of each thread of the image.
 pub fn order(tracee: &mut Tracee, image: &ProcessImage) -> Result<Vec<usize>, RestoreError> {
+    if (tracee.thread_count(), image.threads.len()) == (1, 1) {
+        return Ok(vec![0]);
+    }
     let inner = inner_tids(tracee)?;
     image
         .threads

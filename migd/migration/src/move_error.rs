@@ -14,6 +14,9 @@ pub(crate) enum MoveError {
     Node(String),
     #[error("{0}")]
     Failed(String),
+    /// The target had made ready for other processes or working directories than those that were frozen.
+    #[error("its processes changed just before the freeze")]
+    Unsettled,
     #[error("the time given for the move is over")]
     TimeOver,
     #[error("the move was called off")]
@@ -69,7 +72,7 @@ impl MoveError {
             MoveError::Node(_) => {
                 (ErrorKind::NodeDown, format!("see `mosctl nodes`; is {to} up and reachable?"), Vec::new())
             }
-            MoveError::Failed(_) => {
+            MoveError::Failed(_) | MoveError::Unsettled => {
                 (ErrorKind::Failed, "it runs on where it was; try again, or see the log".into(), Vec::new())
             }
             MoveError::TimeOver => {

@@ -128,11 +128,9 @@ impl Leaving {
         let memory = &mut self.memory;
         let pids = tree.pids();
         node.tell_directories(tree)?;
-        if let Some(now) = node.relations() {
-            let told = memory.tell_standing(&mut out, &now, node.work_where_shown(&pids));
-            if told.map_err(MoveError::failed)? {
-                tree.tracees().for_each(|tracee| memory.stands_with(tracee));
-            }
+        let now = node.relations();
+        if memory.tell_standing(&mut out, now.as_deref(), node.work_where_shown(&pids))? {
+            tree.tracees().for_each(|tracee| memory.stands_with(tracee));
         }
 
         let beating = out.pulse_while_reading(&pids);

@@ -206,6 +206,7 @@ fn begin_within(daemon: &Arc<Daemon>, wish: Wish, within: Option<u64>) -> Result
         taken_up: false,
         arrived: false,
         called_off: false,
+        is_restless: false,
     };
     state.migrations.insert(id, flight);
     let daemon = Arc::clone(daemon);
@@ -356,27 +357,36 @@ pub async fn be_let_go(daemon: &Daemon, root: i32) {
 
 /// Tries a move that somebody has asked for. A descriptor that blocks only the frozen processes is mostly a connection
 /// between them that is just being made or closed, so a quick move is tried again. The balancer comes again by itself.
+/// Any move is tried again whose processes have changed after the target had made ready for them.
 async fn attempts(daemon: &Arc<Daemon>, id: u64, root: i32, wish: &Wish) -> Result<MoveFigures, ApiError> {
     const MOST: u32 = 5;
     const WITHIN: Duration = Duration::from_secs(2);
     let (begun, mut made) = (Instant::now(), 0);
     loop {
+        let was_restless = is_restless(daemon, id);
         let result = attempt(daemon, id, root, wish).await;
         made += 1;
         let was_frozen =
             daemon.lock().migrations.get_mut(&id).is_some_and(|flight| std::mem::take(&mut flight.taken_up));
+        if is_restless(daemon, id) && !was_restless {
+            continue;
+        }
         let may_pass = result.as_ref().is_err_and(|error| {
             error.kind == ErrorKind::NotMigratable
                 && error.blockers.iter().all(|blocker| blocker.kind == "fd")
         });
         let is_asked_for = matches!(wish.cause, Cause::User | Cause::Expel);
         if !(was_frozen && may_pass && is_asked_for)
-            || made == MOST
+            || made >= MOST
             || begun.elapsed() > WITHIN.min(wish.limit)
         {
             return result;
         }
     }
+}
+
+fn is_restless(daemon: &Daemon, id: u64) -> bool {
+    daemon.lock().migrations.get(&id).is_some_and(|flight| flight.is_restless)
 }
 
 async fn attempt(daemon: &Arc<Daemon>, id: u64, root: i32, wish: &Wish) -> Result<MoveFigures, ApiError> {
@@ -398,7 +408,8 @@ async fn attempt(daemon: &Arc<Daemon>, id: u64, root: i32, wish: &Wish) -> Resul
         let (bytes_per_sec, keep_ms) = (settings.migration_bandwidth, settings.keep_memory_ms);
         Manner { bytes_per_sec, keep_ms, ..wish.manner }
     };
-    let order = HomeOrder::Move { id, target, dry_run: wish.dry_run, manner, timeout_ms };
+    let is_restless = is_restless(daemon, id);
+    let order = HomeOrder::Move { id, target, dry_run: wish.dry_run, manner, timeout_ms, is_restless };
     // A shepherd that has just brought the process home is still there, and ends before it reads the order. Then
     // another one is started.
     const SHEPHERDS: usize = 3;

@@ -528,8 +528,10 @@ fn home_event(daemon: &Arc<Daemon>, pid: i32, event: HomeEvent) {
                 let _ = outcome.send(Ok(figures));
             }
         }
-        HomeEvent::MoveFailed { id, error } => {
-            if let Some(outcome) = state.flight(id, pid).and_then(|flight| flight.outcome.take()) {
+        HomeEvent::MoveFailed { id, error, is_restless } => {
+            let Some(flight) = state.flight(id, pid) else { return };
+            flight.is_restless |= is_restless;
+            if let Some(outcome) = flight.outcome.take() {
                 let _ = outcome.send(Err(error));
             }
         }

@@ -67,6 +67,8 @@ pub struct InFlight {
     pub arrived: bool,
     /// The migration was called off: nobody wants it any more.
     pub called_off: bool,
+    /// An attempt has failed as the processes changed just before the freeze.
+    pub is_restless: bool,
 }
 
 /// All that the daemon knows and that its tasks share.

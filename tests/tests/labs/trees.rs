@@ -40,6 +40,41 @@ wait
 cat a b c
 ";
 
+/// The target makes ready for a family that has not changed for a while, and the family changes just then.
+#[test]
+fn a_family_that_changes_just_before_its_freeze_moves_all_the_same() {
+    require_labs!();
+    const PROGRAM: &str = r"import os, random, sys, time
+children = [os.fork() or (os.read(os.pipe()[0], 1), os._exit(0)) for _ in range(2)]
+while not os.path.exists('/srv/jobs/' + sys.argv[1]):
+    time.sleep(random.random() / 20)
+    if sys.argv[1] == 'walks':
+        place = random.choice(['/srv', '/srv/jobs'])
+        os.chdir(place)
+        time.sleep(0.02)
+        assert os.getcwd() == place
+    else:
+        assert os.waitpid(os.fork() or (time.sleep(0.02), os._exit(3)), 0)[1] == 3 << 8
+for child in children: os.kill(child, 9)
+print('right')
+";
+    let lab = lab(2);
+    let cd = script(&lab, "node1", PROGRAM);
+    let second_attempts = || lab.verb("logs", &["node1"]).stdout.matches("just before the freeze").count();
+    for kind in ["walks", "forks"] {
+        let running = lab.start("node1", &format!("{cd} mosrun -J {kind} python3 script {kind}"));
+        await_processes(&lab, kind, 3);
+        let before = second_attempts();
+        wait_for("a second attempt", || {
+            lab.migrate(kind, "node2");
+            lab.migrate(kind, "home");
+            (second_attempts() > before).then_some(())
+        });
+        fs::write(lab.srv("node1", &format!("jobs/{kind}")), b"").expect("written");
+        assert_eq!(running.end().ok(), "right\n");
+    }
+}
+
 #[test]
 fn children_that_compute_go_out_and_come_home() {
     require_labs!();

@@ -75,7 +75,8 @@ impl Attention {
         } else if is_due && self.seat.is_ours() {
             let has_moved = self.seat.follow(thread as i32);
             at.store(number, Relaxed);
-            lasts.store(if has_moved { 1 } else { (2 * lasts.load(Relaxed)).clamp(2, FOLLOW_EVERY) }, Relaxed);
+            lasts
+                .store(if has_moved { 1 } else { (2 * lasts.load(Relaxed)).clamp(2, FOLLOW_EVERY) }, Relaxed);
         }
     }
 

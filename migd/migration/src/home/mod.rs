@@ -117,12 +117,14 @@ pub(super) enum Event {
 }
 
 /// Options of a move.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 struct How {
     /// Do everything but the commit.
     dry_run: bool,
     /// How the memory is moved.
     manner: Manner,
+    /// An attempt has failed as the processes changed just before the freeze. So the target does not rely on them before then.
+    is_restless: bool,
 }
 
 /// Where the process is.
@@ -391,8 +393,8 @@ impl Home {
     /// Handles one event; `true`: the shepherd's work is done.
     fn handle(&mut self, event: Event) -> anyhow::Result<bool> {
         match event {
-            Event::Order(HomeOrder::Move { id, target, dry_run, manner, timeout_ms }) => {
-                let how = How { dry_run, manner };
+            Event::Order(HomeOrder::Move { id, target, dry_run, manner, timeout_ms, is_restless }) => {
+                let how = How { dry_run, manner, is_restless };
                 return Ok(self.order_move(id, target, how, Duration::from_millis(timeout_ms)));
             }
             // The thread that has read the order has noted it.

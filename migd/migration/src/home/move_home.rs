@@ -110,7 +110,7 @@ impl Home {
             return Err(MoveError::Ended);
         };
         let Away { host, members, family, objects, .. } = *away;
-        let course = Course::new(0, self.next_epoch(), How { dry_run: false, manner: Manner::default() });
+        let course = Course::new(0, self.next_epoch(), How::default());
         let mut homewards =
             Homewards { members, family, objects, takes_locks: true, ..Homewards::new(course, host) };
         if let Err(error) = homewards.fill(self, images, stream) {

@@ -42,7 +42,7 @@ impl Home {
         how: How,
         back: Option<(Host, BTreeMap<i32, Followable>)>,
     ) -> (Place, Result<MoveFigures, MoveError>) {
-        let How { dry_run, manner } = how;
+        let How { dry_run, manner, is_restless } = how;
         self.progress(id, "preparing", 0, 0);
         let epoch = self.next_epoch();
         let keeps = manner.keep_ms > 0 && !manner.stop && !dry_run && self.keeping.has_room();
@@ -65,6 +65,7 @@ impl Home {
             leaving: None,
             asked: None,
             keeps,
+            is_restless,
             known,
             ahead: Ahead::new(),
             followed: BTreeSet::new(),
@@ -197,6 +198,8 @@ struct Out {
     known: BTreeMap<i32, Followable>,
     /// Whether home retains for a while the memory that was sent ahead.
     keeps: bool,
+    /// See [`How::is_restless`].
+    is_restless: bool,
     /// Files that the target opened while the process still ran.
     ahead: Ahead,
     /// PIDs of the processes whose memory was sent ahead.
@@ -363,10 +366,14 @@ impl Out {
         }
         let lanes = Outbound::start(lanes, Pace::new(manner.bytes_per_sec)).map_err(MoveError::failed)?;
         let (slower, mut throttle) = (leaving.parts()?.0.slower(), Throttle::new(home.args.pid));
-        let sent = leaving.send_ahead(lanes, &mut || {
+        let mut attend = || {
             throttle.attend(slower.get()).map_err(io::Error::other)?;
             home.limit.check().map_err(io::Error::other)
-        });
+        };
+        let mut sent = leaving.send_ahead(lanes, &mut attend);
+        if sent.is_ok() && !self.is_restless {
+            sent = settle(home, leaving, &mut attend);
+        }
         sent.and(throttle.let_run().map_err(MoveError::from))
     }
 
@@ -429,6 +436,20 @@ impl Out {
             }
         }
         self.objects.empty();
+    }
+}
+
+/// Lets the target make ready for a family that has stayed as it was announced.
+fn settle(
+    home: &Home,
+    leaving: &mut Leaving,
+    attend: &mut dyn FnMut() -> io::Result<()>,
+) -> Result<(), MoveError> {
+    let (memory, out) = leaving.parts()?;
+    let stays = |one: &Candidate| home.view.as_ref().is_some_and(|view| view.works_where_shown(one.pid));
+    match memory.may_settle().then(|| Candidate::all_at_home(home.args.pid)).flatten() {
+        Some(now) if now.iter().all(stays) => memory.settle(out, &now, attend).map_err(MoveError::failed),
+        _ => Ok(()),
     }
 }
 

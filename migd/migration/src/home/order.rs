@@ -122,7 +122,12 @@ impl Home {
             Err(error) => {
                 let error = self.with_names(error);
                 tracing::warn!(pid = self.args.pid, %to, %error, "move failed");
-                self.control.send(&HomeEvent::MoveFailed { id, error: error.to_api(self.args.pid, &to) });
+                let is_restless = matches!(error, MoveError::Unsettled);
+                self.control.send(&HomeEvent::MoveFailed {
+                    id,
+                    error: error.to_api(self.args.pid, &to),
+                    is_restless,
+                });
             }
         }
         match &self.place {

@@ -71,7 +71,7 @@ pub(super) struct Course {
 
 impl Course {
     pub fn new(id: u64, epoch: u64, how: How) -> Course {
-        let How { dry_run, manner } = how;
+        let How { dry_run, manner, .. } = how;
         let sent = SendFigures::default();
         Course { id, epoch, dry_run, manner, sent, why: None, frozen: None, ready: None, figures: None }
     }

@@ -97,7 +97,14 @@ impl Home {
         }
         tracing::warn!(pid, reason, "it comes home although no daemon has ordered it");
         let timeout_ms = RETREAT_LIMIT.as_millis() as u64;
-        let order = HomeOrder::Move { id: 0, target, dry_run: false, manner: Manner::default(), timeout_ms };
+        let order = HomeOrder::Move {
+            id: 0,
+            target,
+            dry_run: false,
+            manner: Manner::default(),
+            timeout_ms,
+            is_restless: false,
+        };
         self.put_off.push_back(Event::Order(order));
     }
 

@@ -398,7 +398,7 @@ pub(super) struct Coming {
     pub token: [u8; 16],
     /// The parts that the tasks have already, by PIDs at home.
     pub readied: BTreeMap<i32, Readied>,
-    /// The processes were frozen at their source as they had been announced, and their tasks have filters.
+    /// The processes come as they were announced, and their tasks have filters.
     pub stands: bool,
 }
 

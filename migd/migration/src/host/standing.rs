@@ -1,4 +1,4 @@
-//! Work that a target does while the source reads the state of frozen processes.
+//! Work that a target does while the source reads the state of frozen processes, or before a steady family is frozen.
 //!
 //! If the processes are those that were announced, their tasks need not make any others. They stop being programs of
 //! the house, and get their programs and filters. Both nodes work at the same time, which shortens the freeze.
@@ -34,7 +34,7 @@ fn settle_in(house: &mut GuestHouse, tracee: &mut Tracee, inside: i32, is_top: b
 }
 
 impl Coming {
-    /// Readies the tasks of processes that were frozen at their source. `stays`: the processes work in the directories
+    /// Readies the tasks of processes that will come as they were announced. `stays`: the processes work in the directories
     /// that they had when home was last asked.
     pub(super) fn make_stand(&mut self, house: &mut GuestHouse, stays: bool) -> anyhow::Result<()> {
         if std::mem::replace(&mut self.stands, true) {

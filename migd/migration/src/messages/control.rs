@@ -36,6 +36,9 @@ pub enum HomeOrder {
         manner: Manner,
         /// Time after which the move is given up, and the process runs on where it was.
         timeout_ms: u64,
+        /// An attempt before this one has failed with [`HomeEvent::MoveFailed::is_restless`].
+        #[serde(default)]
+        is_restless: bool,
     },
     /// Call a migration off. If it is not committed, it fails, and the process runs on where it was.
     Cancel {
@@ -157,6 +160,9 @@ pub enum HomeEvent {
         id: u64,
         /// The reason, and what to do next.
         error: api::ApiError,
+        /// The processes have changed just before the freeze. An order that says so does not fail for that.
+        #[serde(default)]
+        is_restless: bool,
     },
     /// The guest did something it can only do at home (fork, exec, a socket…) and waits for the
     /// daemon to order the way home.

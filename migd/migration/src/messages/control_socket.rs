@@ -262,7 +262,7 @@ mod tests {
         let (kind, what, why, next) =
             (ErrorKind::Failed, "not moved".into(), "no room".into(), String::new());
         let error = ApiError { kind, what, why, next, blockers: Vec::new() };
-        server.send(&HomeEvent::MoveFailed { id: 3, error });
+        server.send(&HomeEvent::MoveFailed { id: 3, error, is_restless: false });
 
         let mut first = UnixStream::connect(&path).expect("connects");
         let heard = lines(&first, 3);

@@ -9,8 +9,8 @@
 //! b"MGUS" PID, length (u32)          ranges of mapped files that are in use, by the codec: to be read ahead
 //! b"MGFL" length                     the program of a process, and its open files if it comes alone, by the codec:
 //!                                    they can be opened ahead
-//! b"MGST" 1 or 2                     the processes are frozen, and are those that were announced; their state is
-//!                                    being read; 2: they work where they did when home was last asked
+//! b"MGST" 1 or 2                     the processes that will come are those that were announced; 2:
+//!                                    they work where they did when home was last asked
 //! b"MGIM" 0                          the image follows, without the memory that the rounds have told
 //! ```
 
@@ -66,7 +66,7 @@ pub enum Piece {
     InUse(i32, Vec<(u64, u64)>),
     /// The open files so far of a process.
     Files(FilesAhead),
-    /// The processes are frozen, and are those that were announced.
+    /// The processes that will come are those that were announced.
     Stands {
         /// The processes work in the directories that they had when home was last asked.
         stays: bool,
@@ -154,7 +154,7 @@ pub fn in_use(out: &mut impl Write, pid: i32, ranges: &[(u64, u64)]) -> Result<(
     tell(out, IN_USE, pid, &ranges)
 }
 
-/// Tells that the processes are frozen, and are those that were announced. `stays`: they work in the directories that
+/// Tells that the processes that will come are those that were announced. `stays`: they work in the directories that
 /// they had when home was last asked.
 pub fn stands(out: &mut impl Write, stays: bool) -> Result<(), StreamError> {
     tag(out, STANDS, if stays { 2 } else { 1 })?;

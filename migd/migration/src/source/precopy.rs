@@ -9,6 +9,7 @@ use super::shared_memory::{Frozen, SharedSource};
 use super::side_by_side::write_parts;
 use crate::messages::rounds::{self, MAX_FOLLOWED};
 use crate::messages::session::{RoundFigures, SendFigures};
+use crate::move_error::MoveError;
 use crate::sandbox::Kin;
 use crate::transport::link::ImageWriter;
 use crate::transport::page_streams::outbound::Outbound;
@@ -48,6 +49,9 @@ const MANY_PAGES: u64 = 2048;
 const MOST_LEAVING: u32 = 6;
 /// A number of pages so small that the target drops its copies of them in no time.
 const FEW_PAGES: u64 = 256;
+
+/// Fewest processes for which the target does its part before the freeze. For fewer, it is done while the source reads the state.
+const MANY_PROCESSES: usize = 3;
 
 /// A function that is called between two parts of a round.
 type Attend<'a> = RefCell<&'a mut dyn FnMut() -> io::Result<()>>;
@@ -171,6 +175,8 @@ pub struct PreCopy {
     shared: SharedSource,
     /// Objects of the image whose contents the target has.
     shared_ahead: BTreeSet<ObjectKey>,
+    /// The target was told before the freeze that the processes stay those that were announced.
+    is_settled: bool,
 }
 
 fn trackers(sources: &mut [Followed]) -> Vec<&mut Tracker> {
@@ -228,6 +234,7 @@ impl PreCopy {
             guarded: BTreeMap::new(),
             shared: SharedSource::default(),
             shared_ahead: BTreeSet::new(),
+            is_settled: false,
         }
     }
 
@@ -244,19 +251,51 @@ impl PreCopy {
         self.manner.may_leave_pages() && (at_once || self.hopeless > LONG) && self.follows_all(pids)
     }
 
+    /// Whether the processes of the subtree (`now`) are those that were announced, and all followed.
+    fn is_known(&self, now: &[Candidate]) -> bool {
+        self.sources.len() == now.len() && self.family.iter().eq(now.iter().map(|candidate| &candidate.kin))
+    }
+
+    /// Whether a family leaves no pages for later, and is large enough for [`PreCopy::settle`].
+    pub fn may_settle(&self) -> bool {
+        let is_whole = self.hopeless <= LONG && self.manner.post_copy != PostCopy::AtOnce;
+        is_whole && self.family.len() >= MANY_PROCESSES
+    }
+
+    /// Has the target do now what it would do in the freeze, if no process has come or gone during the rounds. The target
+    /// cannot take that back, so the move fails if one does before the freeze.
+    pub fn settle(
+        &mut self,
+        out: &mut ImageWriter,
+        now: &[Candidate],
+        attend: &mut dyn FnMut() -> io::Result<()>,
+    ) -> Result<(), SourceError> {
+        if !self.is_known(now) {
+            return Ok(());
+        }
+        rounds::stands(out, true)?;
+        self.is_settled = true;
+        let pulse = out.pulse();
+        let mut attend = || pulse.beat().and_then(|()| attend());
+        // The target is done when it has placed a further round.
+        self.round(out, &RefCell::new(&mut attend), false)
+    }
+
     /// Tells the target that the processes are frozen. The target goes on with what it can do before the state comes.
     /// `now`: the processes of the subtree. Returns whether they are as they were announced, and all followed; otherwise
     /// nothing is told. `stays`: they work in the directories that they had when home was last asked.
-    pub fn tell_standing(
+    pub(crate) fn tell_standing(
         &self,
         out: &mut impl Write,
-        now: &[Candidate],
+        now: Option<&[Candidate]>,
         stays: bool,
-    ) -> Result<bool, StreamError> {
-        let kins = now.iter().map(|candidate| &candidate.kin);
-        let is_known = self.sources.len() == now.len() && self.family.iter().eq(kins);
+    ) -> Result<bool, MoveError> {
+        let is_known = now.is_some_and(|now| self.is_known(now));
+        if self.is_settled {
+            return if is_known && stays { Ok(true) } else { Err(MoveError::Unsettled) };
+        }
         if is_known {
-            rounds::stands(out, stays)?;
+            rounds::stands(out, stays).map_err(MoveError::failed)?;
         }
         Ok(is_known)
     }

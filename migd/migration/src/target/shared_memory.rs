@@ -9,7 +9,7 @@ use checkpoint::image::objects::ObjectKey;
 use checkpoint::image::{Backing, MappedFile, Vma};
 use checkpoint::restore::objects::Source;
 use checkpoint::restore::{FileSource, RestoreError};
-use checkpoint::tracee::{Tracee, TraceeError};
+use checkpoint::tracee::{Call, Tracee, TraceeError};
 use linux::fd::{pidfd_getfd, pidfd_open};
 use linux::rlimit::Lifted;
 use nix::errno::Errno;
@@ -93,18 +93,21 @@ fn pass(tracee: &mut Tracee, file: BorrowedFd<'_>) -> Result<i32, TraceeError> {
     let pair: [i32; 2] = words(tracee, scratch)?;
     let ours = pidfd_open(pid).and_then(|pidfd| pidfd_getfd(pidfd.as_fd(), pair[0])).map_err(failed)?;
     let sent = send_files(&UnixStream::from(ours), &[file]);
-    let got = match sent {
-        Ok(()) => receive(tracee, pair[1]),
-        Err(error) => Err(failed(error.raw_os_error().map_or(Errno::EIO, Errno::from_raw))),
-    };
-    for end in pair {
-        tracee.syscall(0, libc::SYS_close, [end as u64, 0, 0, 0, 0, 0])?;
+    match sent {
+        Ok(()) => receive(tracee, pair),
+        Err(error) => {
+            tracee.batch(0, &pair.map(close))?;
+            Err(failed(error.raw_os_error().map_or(Errno::EIO, Errno::from_raw)))
+        }
     }
-    got
 }
 
-/// Runs recvmsg(2) in a task for a message with one descriptor. Returns the number of the descriptor.
-fn receive(tracee: &mut Tracee, socket: i32) -> Result<i32, TraceeError> {
+fn close(fd: i32) -> Call {
+    Call::may("closing a socket", libc::SYS_close, [fd as u64, 0, 0, 0, 0, 0])
+}
+
+/// Runs recvmsg(2) in a task for a message with one descriptor, and closes the sockets. Returns the number of the descriptor.
+fn receive(tracee: &mut Tracee, pair: [i32; 2]) -> Result<i32, TraceeError> {
     /// Length of a `struct cmsghdr` with one descriptor, and with the padding behind it.
     const LENGTHS: [u64; 2] = [20, 24];
     let base = tracee.scratch();
@@ -114,11 +117,12 @@ fn receive(tracee: &mut Tracee, socket: i32) -> Result<i32, TraceeError> {
         let bytes: Vec<u8> = values.iter().flat_map(|value| value.to_le_bytes()).collect();
         tracee.write_mem(at, &bytes)?;
     }
-    let args = [socket as u64, header, libc::MSG_CMSG_CLOEXEC as u64, 0, 0, 0];
-    tracee.must(0, "receiving a descriptor", libc::SYS_recvmsg, args)?;
+    let args = [pair[1] as u64, header, libc::MSG_CMSG_CLOEXEC as u64, 0, 0, 0];
+    let receive = Call::may("receiving a descriptor", libc::SYS_recvmsg, args);
+    let has_come = tracee.batch(0, &[receive, close(pair[0]), close(pair[1])])?[0].errno().is_none();
     // struct cmsghdr: len (two words), level, type, then the descriptor.
     let came: [i32; 5] = words(tracee, control)?;
-    match came[0] as u64 == LENGTHS[0] && came[2..4] == [libc::SOL_SOCKET, libc::SCM_RIGHTS] {
+    match has_come && came[0] as u64 == LENGTHS[0] && came[2..4] == [libc::SOL_SOCKET, libc::SCM_RIGHTS] {
         true => Ok(came[4]),
         false => Err(TraceeError::Unfit { pid: tracee.pid(), what: "it did not receive its shared memory" }),
     }
