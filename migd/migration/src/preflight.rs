@@ -22,8 +22,24 @@ const FREEZE_MS_PER_GIB: u64 = 25;
 /// Pauses before processes that have a blocker are looked at again, ms.
 const LOOK_AGAIN_MS: [u64; 3] = [5, 20, 50];
 
+const RESTORED: &str =
+    "it has gone on from a checkpoint, and has namespaces of its own for its PIDs or clocks";
+
+/// Whether a process is `migckpt restore`, which stands for the processes that it has restored.
+pub(crate) fn is_restorer(pid: i32) -> bool {
+    let command = linux::proc::read(pid, "cmdline").unwrap_or_default();
+    let mut words = command.split(|&byte| byte == 0);
+    let program = words.next().and_then(|path| path.rsplit(|&byte| byte == b'/').next());
+    program == Some(b"migckpt") && words.next() == Some(b"restore")
+}
+
 /// Advice for the user about blockers.
 pub fn advice(blockers: &[Blocker]) -> String {
+    if blockers.iter().any(|blocker| blocker.what == RESTORED) {
+        return "let it end on this node, or take a checkpoint and go on from it on another one: `mosctl checkpoint`, \
+                `mosrun -R`"
+            .into();
+    }
     inspect::advice(blockers.iter().map(|blocker| blocker.kind.as_str()), Rules::Homed)
 }
 
@@ -40,6 +56,9 @@ type Found = Vec<(i32, inspect::Inventory)>;
 fn inspect(pid: i32) -> Result<(Found, Vec<Blocker>), InventoryError> {
     let mut found = inspect::inspect_tree(pid, Rules::Homed)?;
     let mut blockers = of_all(pid, &found);
+    if blockers.iter().any(|blocker| blocker.kind == "namespace") && is_restorer(pid) {
+        return Ok((found, vec![Blocker { kind: "namespace".into(), what: RESTORED.into() }]));
+    }
     for pause_ms in LOOK_AGAIN_MS {
         if blockers.is_empty() {
             break;

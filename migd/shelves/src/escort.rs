@@ -46,6 +46,9 @@ pub struct EscortArgs {
     /// How many of them stay there
     #[arg(long)]
     keep: usize,
+    /// Milliseconds between two of them
+    #[arg(long)]
+    every_ms: u64,
     /// Let other nodes take the job over, with a lease of so many milliseconds
     #[arg(long)]
     lease_ms: Option<u64>,
@@ -138,6 +141,8 @@ async fn escort(args: &EscortArgs, shelf: &Shelf, since: u64) -> Result<()> {
             pid: args.pid,
             series: series.name.clone(),
             lease_ms: time.as_millis() as u64,
+            every_ms: args.every_ms,
+            keep: args.keep,
             environment,
         };
         tokio::select! {

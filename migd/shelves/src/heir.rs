@@ -5,7 +5,7 @@ use crate::lease::{Claim, Lease};
 use crate::shelf::Shelf;
 use anyhow::{Context, Result, bail};
 use api::advice::advised;
-use api::{Inheritance, beside};
+use api::{Inheritance, Will, beside};
 use checkpoint::series::store::Checkpoint;
 use nix::unistd::{Uid, User, initgroups, setgid, setsid, setuid};
 use std::ffi::CString;
@@ -49,7 +49,7 @@ pub fn main() -> Result<ExitCode> {
                 }
                 false => newest_in(will.series.as_ref())?,
             };
-            start(&image, &user).map(|()| image)
+            start(&image, &user, &will).map(|()| image)
         };
         match started.await {
             Ok(image) => println!("{}", image.display()),
@@ -65,8 +65,22 @@ fn newest_in(folder: &Path) -> Result<PathBuf> {
     checkpoint::series::store::manifests(folder)?.concat().pop().context("it has no checkpoint")
 }
 
+/// The options of `mosrun` by which the job gets checkpoints in the same place again, and so can outlive this node too.
+fn options_of(will: &Will) -> Vec<String> {
+    let Some((place, _)) = will.series.rsplit_once('/').filter(|_| will.every_ms > 0) else {
+        return Vec::new();
+    };
+    vec![
+        format!("--checkpoint-every={}ms", will.every_ms),
+        format!("--keep={}", will.keep),
+        format!("--checkpoint-to={place}/"),
+        format!("--patience={}ms", will.lease_ms),
+        "--restart=anywhere".into(),
+    ]
+}
+
 /// Starts the job as one of this node, if a trial shows that it can run here.
-fn start(image: &Path, user: &User) -> Result<()> {
+fn start(image: &Path, user: &User, will: &Will) -> Result<()> {
     let command = |program: &str| {
         let mut command = Command::new(beside(program));
         command.env_clear().env("HOME", &user.dir).stdin(Stdio::null());
@@ -74,7 +88,7 @@ fn start(image: &Path, user: &User) -> Result<()> {
         command
     };
     let mut why = String::new();
-    // Root's job keeps its PIDs if they are free, and can then move on.
+    // Root's job keeps its PIDs if they are free.
     for words in [&["restore", "--truncate-outputs"][..], &["restore", "--truncate-outputs", "--own-pids"]] {
         let tried =
             command("migckpt").args(words).arg("--dry-run").arg(image).output().context("running migckpt")?;
@@ -87,8 +101,13 @@ fn start(image: &Path, user: &User) -> Result<()> {
         let job = Checkpoint::at(image)?.manifest.job;
         let mut mosrun = command("mosrun");
         mosrun.arg("--fallback").args(api::is_job_name(&job).then(|| format!("--job={job}")));
+        mosrun.args(options_of(will)).envs(will.environment.iter().cloned());
+        // A pipe is replaced at the next restore. A file would have to be there, and this one may be on a disk of this node.
+        let (reader, writer) = std::io::pipe()?;
+        let mut copier = Command::new("cat");
+        copier.stdin(reader).stdout(output).stderr(Stdio::null()).spawn().context("running cat")?;
         mosrun.arg("--").arg(beside("migckpt")).args(words).arg(image);
-        mosrun.stdout(output.try_clone()?).stderr(output).spawn().context("running mosrun")?;
+        mosrun.stdout(writer.try_clone()?).stderr(writer).spawn().context("running mosrun")?;
         return Ok(());
     }
     bail!(advised(why, format!("`mosrun -R {}` on a node that has the job's files", image.display())))

@@ -63,6 +63,40 @@ fn a_job_at_home_gets_small_checkpoints_and_goes_on_from_one() {
     assert_eq!(as_user(&lab, "mosctl checkpoints rm c >/dev/null; ls -A c").ok(), "");
 }
 
+/// Counts in a pipeline with a child for each line, until there is a file `end`.
+const PIPELINE: &str = "n=0; until [ -e end ]; do n=$(expr $n + 1); echo $n; sleep 0.02; done | cat";
+
+#[test]
+fn a_job_that_has_gone_on_from_a_checkpoint_gets_further_ones() {
+    require_labs!();
+    let lab = lab(2);
+    fs::write(lab.srv("node1", "pipeline"), PIPELINE).expect("written");
+    let script = format!(
+        r#"{CLOSE_OTHERS}; cd /srv/w; n=0; what='bash /srv/pipeline'
+        for to in a b c; do
+            mosrun -J $to -A 200ms -N 99 -C $to $what >>out 2>>err </dev/null &
+            until [ -e $to/*/000004.json ] || grep 'no checkpoints' -A1 err; do sleep 0.05; done
+            [ $to != c ] || migrate job:c node2 2>&1 | grep -c 'from a checkpoint, and\|next: let it end'
+            mosctl kill -s KILL job:$to >/dev/null; wait; while pgrep -f '[/]srv/pipeline$' >/dev/null; do sleep 0.05; done
+            what="-R $to"
+        done
+        mosrun -I c | grep -c migckpt; touch end; mosrun -R c && seq $(wc -l <out) | cmp - out"#
+    );
+    fs::write(lab.srv("node1", "generations"), script).expect("written");
+    assert_eq!(lab.sh_as(&lab.user(), "node1", "bash /srv/generations").ok(), "2\n0\n");
+    assert_eq!(lab.sh("node1", "rm -r /srv/w/*; bash /srv/generations").ok(), "2\n0\n");
+}
+
+#[test]
+fn a_job_in_namespaces_of_its_own_is_told_that_it_gets_no_checkpoints() {
+    require_labs!();
+    let lab = lab(1);
+    let job =
+        "mosrun -A 100ms -C /srv/w/c unshare -n sh -c 'until grep -q next: /srv/err; do sleep 0.1; done'";
+    let said = lab.sh("node1", &format!("{job} 2>/srv/err; cat /srv/err; find /srv/w/c -type f")).ok();
+    assert!(said.contains("is in another net namespace") && !said.contains(".json"), "{said}");
+}
+
 /// Counts in a database of the given journal mode and size, and ends in the middle of a large transaction unless there is a file
 /// `again`. It waits after its first transactions until there is a file `go`.
 const COUNTS: &str = r#"

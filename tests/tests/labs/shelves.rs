@@ -104,6 +104,16 @@ impl Site {
         job
     }
 
+    /// Kills the first heir when it has checkpoints of its own. Returns the last node, when the job runs there.
+    fn outlive(&self, heir: &str, place: &str) -> &'static str {
+        let is_late = |one: &Value| one["node"] == heir && one["number"].as_u64() >= Some(10);
+        wait_for("the heir's checkpoints", || self.listed(place).iter().any(is_late).then_some(()));
+        self.lab.verb("kill", &[heir]).ok();
+        let last = if heir == "node2" { "node3" } else { "node2" };
+        wait_for("the second heir", || self.count().trim_end().ends_with(last).then_some(()));
+        last
+    }
+
     fn await_heir(&self) -> String {
         wait_for("an heir", || {
             Some(self.count().lines().last()?.split_once(' ')?.1.to_string())
@@ -167,7 +177,8 @@ fn one_node_takes_over_the_job_of_a_dead_home_but_not_of_one_that_is_only_cut_of
     let heir = site.await_heir();
     site.lab.await_job(&heir, "count");
     assert_eq!(site.sh("node2", "cat c/*/heir").ok().trim(), heir);
-    assert_eq!(site.end_count(&heir), ["node1", &heir]);
+    let last = site.outlive(&heir, "c");
+    assert_eq!(site.end_count(last), ["node1", &heir, last]);
 }
 
 #[test]
@@ -181,6 +192,9 @@ fn a_home_that_cannot_reach_the_bucket_stops_its_job_and_ends_it_when_another_ha
     site.lab.verb("heal", &[]).ok();
     let ran = job.end();
     assert!(ran.status == 137 && ran.stderr.contains(&format!("has gone on at {heir}")), "{ran:?}");
+    wait_for("the heir's checkpoints", || {
+        site.listed("s3://jobs").iter().any(|one| one["node"] == *heir).then_some(())
+    });
     assert_eq!(site.end_count(&heir), ["node1", &heir]);
 }
 

@@ -111,6 +111,7 @@ impl Checkpoints {
         }
         let mut escort = checkpoints::shelf("escort");
         escort.args([format!("--pid={}", std::process::id()), format!("--keep={}", wishes.keep)]);
+        escort.arg(format!("--every-ms={}", wishes.every_ms));
         escort
             .args(["--folder", &wishes.folder, "--socket"])
             .arg(std::path::absolute(socket).unwrap_or(socket.into()));

@@ -3,6 +3,7 @@
 //! One of a job at home is an ordinary image. One of a job that is just leaving has the state with which its guests begin,
 //! so that the job can start again from the first moment on.
 
+use super::subject::Subject;
 use super::writer::Source;
 use super::{Begun, Marking};
 use crate::home::{Home, MoveError};
@@ -51,6 +52,7 @@ impl Home {
         earlier: Chain,
         wish: CheckpointWish,
     ) -> Result<(), String> {
+        let subject = Subject::of(self.args.pid).ok_or("it is still being restored")?;
         self.forget_visited();
         let series = self.checkpoints.series.take();
         let mut series = series.unwrap_or_else(|| Series::for_user(wish.reader));
@@ -62,11 +64,10 @@ impl Home {
             Begun { epoch: 0, id, shelf: shelf.clone(), host: None, marking: None, is_called_off: false };
         let Some(mut out) = self.write_from_here(begun, earlier)? else { return Ok(()) };
         let reflinked = &mut self.checkpoints.reflinked;
-        let outcome =
-            take(self.args.pid, &shelf, &mut series, reflinked, &mut out).map_err(|error| match error {
-                MoveError::Ended => "it has ended".into(),
-                other => other.why(),
-            });
+        let outcome = take(&subject, &shelf, &mut series, reflinked, &mut out).map_err(|error| match error {
+            MoveError::Ended => "it has ended".into(),
+            other => other.why(),
+        });
         if out.end(&outcome).is_ok() && outcome.is_ok() && wish.goes_on {
             self.checkpoints.series = Some(series);
         } else {
@@ -96,13 +97,13 @@ impl Home {
 
 /// Takes a checkpoint. `reflinked`: the files of which the last one has reflinks.
 fn take(
-    pid: i32,
+    subject: &Subject,
     shelf: &Shelf,
     series: &mut Series,
     reflinked: &mut Vec<Vec<u8>>,
     out: &mut Out,
 ) -> Result<Taken, MoveError> {
-    let mut pids = inspect::tree::descendants(pid);
+    let mut pids = inspect::tree::descendants(subject.pid);
     pids.retain(|&pid| inspect::tree::lives(pid));
     series.follow(&pids);
     if !reflinked.is_empty() {
@@ -111,8 +112,11 @@ fn take(
     let mut part = Part::new(out).map_err(MoveError::failed)?;
     series.write_ahead(&mut part).map_err(MoveError::failed)?;
     let begun = Instant::now();
-    let mut frozen = FrozenTree::freeze(pid)?;
-    let taken = read_frozen(&mut frozen, shelf, series, reflinked, &mut part);
+    let mut frozen = FrozenTree::freeze(subject.pid)?;
+    let taken = match subject.outsider(&frozen.pids()) {
+        Some(why) => Err(MoveError::Failed(why)),
+        None => read_frozen(&mut frozen, shelf, series, reflinked, &mut part),
+    };
     let taken = frozen.thaw().map_err(MoveError::from).and(taken)?;
     let freeze_us = begun.elapsed().as_micros() as u64;
     part.finish().map_err(MoveError::failed)?;

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | this one | when a checkpoint is taken, and what follows from it |
 //! | `here` | checkpoints of processes that stand here: at home, or just as they leave |
+//! | `subject` | which processes at home belong into one |
 //! | `writer` | the thread that writes them with their owner's rights |
 //! | `pins` | the files that guests had open at a checkpoint |
 //! | `closes` | pipes stay open until it is sure that the job has closed them itself |
@@ -14,6 +15,7 @@ mod here;
 mod pins;
 mod pipes;
 mod restart;
+mod subject;
 mod writer;
 
 pub(super) use here::Departure;
@@ -31,6 +33,7 @@ use pins::Pins;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use subject::Subject;
 use writer::{Source, Task, Writer, Written};
 
 /// A checkpoint is taken early when the journal has grown by so many bytes.
@@ -159,7 +162,13 @@ impl Home {
         let has_much = || self.view.as_ref().is_some_and(|view| view.kept_bytes() > MOST_KEPT);
         let is_due = |due: Instant| Instant::now() >= due || self.checkpoints.failures == 0 && has_much();
         let due = self.checkpoints.plan.as_ref().filter(|(_, due)| is_due(*due));
-        let due = due.map(|(plan, _)| (None, plan.shelf.clone()));
+        let mut due = due.map(|(plan, _)| (None, plan.shelf.clone()));
+        if due
+            .take_if(|_| matches!(self.place, Place::Home) && Subject::of(self.args.pid).is_none())
+            .is_some()
+        {
+            self.checkpoints.plan.iter_mut().for_each(|(_, due)| *due = Instant::now() + AGAIN);
+        }
         if let Some((id, shelf)) =
             self.checkpoints.asked.pop_front().map(|(id, shelf)| (Some(id), shelf)).or(due)
             && let Err(why) = self.begin_checkpoint(id, shelf)
