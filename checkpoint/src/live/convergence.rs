@@ -119,8 +119,12 @@ impl Rule {
     }
 
     fn has_lost_patience(&self, rounds: &[Measured]) -> bool {
-        let stays = |round: &&Measured| round.left as f64 > round.pages as f64 * self.shrinks_to;
-        rounds.iter().rev().take_while(stays).count() as u64 >= u64::from(self.patience.max(1))
+        let stays = |&at: &usize| {
+            // A round also sends pages that become dirty while it goes on, so it may be larger than what the last one has left.
+            let before = rounds[..at].last().map_or(u64::MAX, |before| before.left).min(rounds[at].pages);
+            rounds[at].left as f64 > before as f64 * self.shrinks_to
+        };
+        (0..rounds.len()).rev().take_while(stays).count() as u64 >= u64::from(self.patience.max(1))
     }
 }
 
@@ -182,6 +186,14 @@ mod tests {
         let (verdict, rounds) = simulate(&Rule::default(), &costs(1000.0), GIB, 1e6, 1000);
         assert!(matches!(verdict, Verdict::StopNow { .. }), "{verdict:?} after {rounds:?}");
         assert!(rounds.len() <= 4);
+    }
+
+    #[test]
+    fn rounds_that_leave_as_much_as_before_end_although_they_send_more() {
+        let round = Measured { pages: 1000, left: 500, took: Duration::from_millis(40) };
+        let verdict = |rounds| Rule::default().judge(&vec![round; rounds], &costs(100.0));
+        assert_eq!(verdict(2), Verdict::AnotherRound);
+        assert!(matches!(verdict(3), Verdict::DoesNotConverge { .. }));
     }
 
     #[test]
