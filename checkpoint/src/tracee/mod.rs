@@ -44,6 +44,7 @@ pub use install::install_stubs;
 pub use new_threads::NewThread;
 pub use offspring::Offspring;
 pub use pause::Pause;
+pub use tasks::let_late_go;
 pub use vdso::mark_copy as mark_copy_of_vdso;
 
 use crate::image::RseqImage;

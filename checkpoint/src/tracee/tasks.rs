@@ -1,11 +1,12 @@
 //! Stopping, reading and letting go of single tasks.
 
 use super::naps::Naps;
-use super::{ALL_SIGNALS, ThreadState, TraceeError};
+use super::{ALL_SIGNALS, ThreadState, TraceeError, restart};
 use crate::image::RseqImage;
 use linux::bpf::threads;
 use linux::ptrace::{self, Regs, Stop};
 use nix::errno::Errno;
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -80,6 +81,7 @@ pub enum Seized {
 pub fn seize(pid: i32, tid: i32) -> Result<Seized, TraceeError> {
     /// Most refusals of a thread that nobody traces. Either it was let go just now, or tracing is not allowed.
     const MOST_REFUSALS: usize = 40;
+    LATE.with_borrow_mut(|late| late.remove(&tid));
     let deadline = Instant::now() + super::STOP_LIMIT;
     let mut refusals = 0;
     loop {
@@ -336,20 +338,94 @@ pub fn detach(tid: i32) -> Result<(), TraceeError> {
     }
 }
 
+thread_local! {
+    /// Tasks that this thread was to let go, and that had not stopped by then.
+    static LATE: RefCell<BTreeSet<i32>> = const { RefCell::new(BTreeSet::new()) };
+}
+
 /// Lets go of a traced task that may run. Only a task that stands can be let go, so it is asked to stop, and given a
-/// moment for that. A task in an uninterruptible wait stays traced, and is taken up by the next freeze ([`seize`]).
+/// moment for that. A task that waits for longer stays traced until [`let_late_go`], or the next freeze ([`seize`]).
 pub fn let_go(tid: i32) {
     let deadline = Instant::now() + LET_GO_LIMIT;
-    // ESRCH means that the task has ended, or is not traced by this thread.
-    while ptrace::interrupt(tid).is_ok() && Instant::now() < deadline {
-        let signal = match ptrace::wait(tid, false) {
-            Ok(Some(Stop::Gone(_))) | Err(_) => return,
-            Ok(Some(Stop::Signal(signal))) => signal,
-            Ok(_) => 0,
-        };
-        if ptrace::detach(tid, signal).is_ok() {
-            return;
+    while !let_go_now(tid) {
+        if Instant::now() >= deadline {
+            return LATE.with_borrow_mut(|late| _ = late.insert(tid));
         }
         std::thread::sleep(Duration::from_micros(100));
+    }
+}
+
+/// Lets go of the tasks that have stopped only after this thread had given them up. A tracer that lives on after a
+/// failed freeze must call this again and again.
+pub fn let_late_go() {
+    LATE.with_borrow_mut(|late| late.retain(|&tid| !let_go_now(tid)));
+}
+
+/// Lets go of a task if it stands, and hides the stop from its call. Returns whether the task is not traced any more.
+fn let_go_now(tid: i32) -> bool {
+    // ESRCH means that the task has ended, or is not traced by this thread.
+    if ptrace::interrupt(tid).is_err() {
+        return true;
+    }
+    // The report of a stop may have been taken already, so the registers tell whether the task stands.
+    let stands = ptrace::regs(tid).is_ok();
+    let signal = match ptrace::wait(tid, false) {
+        Ok(Some(Stop::Gone(_))) | Err(_) => return true,
+        Ok(Some(Stop::Signal(signal))) => signal,
+        Ok(None) if !stands => return false,
+        Ok(_) => 0,
+    };
+    if let Ok(mut regs) = ptrace::regs(tid)
+        && (restart::hide_interrupt(&mut regs) || restart::repeat_stat(&mut regs))
+    {
+        // An error means that the task has been killed.
+        let _ = ptrace::set_regs(tid, &regs);
+    }
+    ptrace::detach(tid, signal).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::process::{Child, Command, Stdio};
+
+    /// Starts a program of Perl, and seizes it when it waits in the call with this number.
+    fn seized_in(program: &str, call: i64) -> (Child, i32) {
+        let mut perl = Command::new("perl");
+        let child =
+            perl.args(["-e", program]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("perl");
+        let pid = child.id() as i32;
+        while linux::proc::call_of(pid).is_none_or(|(number, _)| number != call) {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        assert!(matches!(seize(pid, pid), Ok(Seized::Yes)));
+        (child, pid)
+    }
+
+    #[test]
+    fn a_task_that_is_given_up_does_not_see_the_stop() {
+        // The program waits for SIGUSR1 by rt_sigtimedwait(2), which a stop ends with EINTR.
+        let program = "$set = pack 'Q', 512; syscall 14, 0, $set, 0, 8; print syscall 128, $set, 0, 0, 8";
+        let (child, pid) = seized_in(program, libc::SYS_rt_sigtimedwait);
+        let_go(pid);
+        while tracer_of(pid).is_ok_and(|tracer| tracer != 0) {
+            let_late_go();
+        }
+        linux::wait::kill(pid, libc::SIGUSR1).expect("it lives");
+        assert_eq!(child.wait_with_output().expect("it ends").stdout, b"10");
+    }
+
+    #[test]
+    fn a_task_that_stops_late_is_let_go_then() {
+        // With CLONE_VFORK, the parent cannot stop before its child has ended.
+        let program = "if (syscall 56, 0x4011, 0, 0, 0, 0) { print 'went on' } else { <STDIN> }";
+        let (mut child, pid) = seized_in(program, libc::SYS_clone);
+        let_go(pid);
+        assert!(tracer_of(pid).is_ok_and(|tracer| tracer != 0));
+        drop(child.stdin.take());
+        while LATE.with_borrow(|late| !late.is_empty()) {
+            let_late_go();
+        }
+        assert_eq!(child.wait_with_output().expect("it ends").stdout, b"went on");
     }
 }

@@ -321,6 +321,7 @@ impl Home {
             if self.attend_deputy()? {
                 return Ok(());
             }
+            checkpoint::tracee::let_late_go();
             self.attend_surroundings();
             self.attend_silence();
             self.attend_addresses();

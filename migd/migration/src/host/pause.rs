@@ -29,6 +29,8 @@ impl Host {
 
     /// Begins the pause, extends it to threads that could not be held before, or ends it.
     pub(super) fn attend_silence(&mut self) {
+        // A thread that waits for a silent home does not stop in time for a freeze.
+        checkpoint::tracee::let_late_go();
         if !self.released || self.silence() < PAUSE_AFTER {
             return self.end_pause();
         }
