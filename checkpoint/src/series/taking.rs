@@ -160,6 +160,10 @@ impl Series {
         // A part that is whole begins a chain, in which a process that has missed it has no pages.
         self.followed.retain(|one| looked.contains(&one.tracker.pid()));
         write_image(part, tree, images, objects, carried)?;
+        // A process that is killed meanwhile seems to have no pages. The kernel refuses its registers from the kill on.
+        for tid in tree.tracees().map(|tracee| tracee.tid(0)) {
+            linux::ptrace::regs(tid).map_err(|_| TraceeError::Died { tid })?;
+        }
         Ok(taken)
     }
 

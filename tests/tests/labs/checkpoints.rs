@@ -88,6 +88,26 @@ fn a_job_that_has_gone_on_from_a_checkpoint_gets_further_ones() {
 }
 
 #[test]
+fn a_job_whose_first_process_is_killed_at_a_checkpoint_starts_again_with_it() {
+    require_labs!();
+    let lab = lab(2);
+    let parent = r#"perl -e 'system "until test -e go; do sleep 0.1; done"; print "whole"'"#;
+    let job = start(&lab, &format!("mosrun -J j -A 100ms -C c {parent}"));
+    lab.await_job("node1", "j");
+    lab.migrate("j", "node2");
+    wait_for("a checkpoint away", || (listed(&lab).last()?["node"] == "node2").then_some(()));
+    // The host has the order for a checkpoint at the death, and home reads of both at once.
+    let (host, home) = ("-f '[s]hepherd host'", "-f '[s]hepherd home'");
+    lab.sh("node2", &format!("pkill -STOP {host}; sleep 0.3")).ok();
+    lab.sh("node1", &format!("pkill -STOP {home}")).ok();
+    lab.sh("node2", &format!("pkill -9 -x perl; sleep 0.1; pkill -CONT {host}; sleep 0.3")).ok();
+    lab.sh("node1", &format!("pkill -CONT {home}")).ok();
+    wait_for("the restart", || lab.sh("node1", "mosctl history").ok().contains("restarted").then_some(()));
+    as_user(&lab, "touch go").ok();
+    assert_eq!(job.end().ok(), "whole");
+}
+
+#[test]
 fn a_job_in_namespaces_of_its_own_is_told_that_it_gets_no_checkpoints() {
     require_labs!();
     let lab = lab(1);

@@ -120,6 +120,9 @@ impl Home {
             return Err(error);
         }
         homewards.commit(self);
+        if let Some(error) = &homewards.course.why {
+            tracing::error!(pid = self.args.pid, %error, "a process did not go on from its checkpoint");
+        }
         (self.pids, self.place) = (homewards.released, Place::Home);
         Ok(())
     }

@@ -79,7 +79,7 @@ impl Home {
     /// Begins the checkpoint of the move with this epoch, if the job is to outlive its host.
     pub(in crate::home) fn depart(&mut self, epoch: u64) -> Option<Departure> {
         let shelf = self.checkpoints.plan.as_ref().filter(|(plan, _)| plan.restarts)?.0.shelf.clone();
-        let (marking, reader) = (self.checkpoints.marking(epoch, &shelf), shelf.owner.uid);
+        let (marking, reader) = (self.checkpoints.marking(epoch, &shelf, None), shelf.owner.uid);
         // If it fails, the first checkpoint away follows at once.
         let begun = Begun {
             epoch,

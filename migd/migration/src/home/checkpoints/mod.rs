@@ -108,8 +108,8 @@ impl Checkpoints {
         self.plan.as_ref().is_some_and(|(plan, _)| plan.restarts)
     }
 
-    fn marking(&self, epoch: u64, shelf: &Shelf) -> Arc<Marking> {
-        Marking::new(epoch, shelf.clone(), self.restart().then(|| self.closes.held.clone()))
+    fn marking(&self, epoch: u64, shelf: &Shelf, first: Option<i32>) -> Arc<Marking> {
+        Marking::new(epoch, shelf.clone(), self.restart().then(|| self.closes.held.clone()), first)
     }
 
     pub fn are_under_way(&self) -> bool {
@@ -195,16 +195,18 @@ impl Home {
         let earlier = growing.map(|(_, chain)| chain).unwrap_or_default();
         // Retained memory is followed too, and only one can do that at a time.
         self.give_back_kept();
-        let host = match &self.place {
+        let (host, first) = match &self.place {
             Place::Home => return self.checkpoint_here(id, shelf, earlier, wish),
-            Place::Away(away) => away.host.clone(),
+            Place::Away(away) => {
+                (away.host.clone(), away.pids().into_iter().find(|&pid| pid == self.args.pid))
+            }
             Place::Gone => return Err("it has ended".into()),
         };
         if host.link.version() == OLDEST {
             return Err(format!("the migd of node {}, where it runs, is too old for checkpoints", host.name));
         }
         let epoch = self.next_epoch();
-        let marking = self.checkpoints.marking(epoch, &shelf);
+        let marking = self.checkpoints.marking(epoch, &shelf, first);
         host.expect_stands(Arc::clone(&marking));
         host.queue.reset();
         let begun = Begun {

@@ -263,6 +263,9 @@ pub struct Marking {
     /// For a job that is to start again: the files that home keeps open for it.
     held: Option<Held>,
     shelf: Shelf,
+    /// The job's first process, unless home knows of its end. If it is killed just now, the job needs the last checkpoint
+    /// that has it.
+    first: Option<i32>,
     state: Mutex<State>,
 }
 
@@ -274,8 +277,8 @@ struct State {
 }
 
 impl Marking {
-    pub(super) fn new(epoch: u64, shelf: Shelf, held: Option<Held>) -> Arc<Marking> {
-        Arc::new(Marking { epoch, held, shelf, state: Mutex::default() })
+    pub(super) fn new(epoch: u64, shelf: Shelf, held: Option<Held>, first: Option<i32>) -> Arc<Marking> {
+        Arc::new(Marking { epoch, held, shelf, first, state: Mutex::default() })
     }
 
     /// Whether changes of files are to be kept from the mark on.
@@ -302,8 +305,12 @@ impl Marking {
 
     /// Marks the files of guests that stand. No later request of theirs may have been taken.
     pub fn mark(&self, view: &HomeView, stands: &Stands) {
-        let pins =
-            Pins::of(view, stands, &self.shelf).map_err(|error| format!("looking at its files: {error}"));
+        let pins = match self.first.is_none_or(|first| stands.pids.contains(&first)) {
+            true => {
+                Pins::of(view, stands, &self.shelf).map_err(|error| format!("looking at its files: {error}"))
+            }
+            false => Err("its first process has just ended".into()),
+        };
         if let (Ok(pins), Some(held)) = (&pins, &self.held) {
             let is_shared = |pin: &Pin| pin.kind == HandleKind::Stream || pin.position.is_some();
             pins.open
