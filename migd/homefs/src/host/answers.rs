@@ -6,6 +6,9 @@
 use foldhash::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+use std::{io, thread};
+
+use linux::apart;
 
 use super::closed::CONFIRMED;
 use crate::abi::{ATTR, InHeader, OUT_HEADER, Reader, STATX, op, put_header};
@@ -82,7 +85,21 @@ static ASK_HOME: Mutex<Vec<i32>> = Mutex::new(Vec::new());
 pub struct AsksHome(i32);
 
 impl AsksHome {
-    pub fn begin() -> AsksHome {
+    /// Asks a question that is meant for home, [apart](apart::ask) and in a new thread. Home leads a thread that has looked a link
+    /// up along the way as it was then (`home/places.rs`), so a thread that has asked before would get an old answer.
+    pub fn ask<T: Send>(question: impl FnOnce() -> T + Send) -> io::Result<T> {
+        let ask = || {
+            apart::enter();
+            let _asks = AsksHome::begin();
+            question()
+        };
+        thread::scope(|scope| {
+            let asked = thread::Builder::new().name("question".into()).spawn_scoped(scope, ask)?;
+            Ok(asked.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+        })
+    }
+
+    fn begin() -> AsksHome {
         let thread = nix::unistd::gettid().as_raw();
         ASK_HOME.lock().unwrap_or_else(PoisonError::into_inner).push(thread);
         AsksHome(thread)

@@ -11,7 +11,6 @@ use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
-use linux::apart;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use nix::sys::stat::Mode;
@@ -70,8 +69,7 @@ pub fn look(root: &Path, path: &[u8]) {
     let path = OsStr::from_bytes(path);
     let flags = OFlag::O_PATH | OFlag::O_CLOEXEC;
     let how = OpenHow::new().flags(flags).resolve(ResolveFlag::RESOLVE_IN_ROOT);
-    apart::ask(|| {
-        let _asks = AsksHome::begin();
+    let asked = AsksHome::ask(|| {
         let Ok(root) = nix::fcntl::open(root, flags, Mode::empty()) else { return };
         for _ in 0..TRIES {
             // These errors mean that something was moved at the same time.
@@ -80,4 +78,7 @@ pub fn look(root: &Path, path: &[u8]) {
             }
         }
     });
+    if let Err(error) = asked {
+        tracing::warn!(%error, "a guest may not notice that its directory has another name");
+    }
 }

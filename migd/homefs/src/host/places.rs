@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use linux::{apart, file_handle, file_identity, statx};
+use linux::{file_handle, file_identity, statx};
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
 
@@ -78,12 +78,11 @@ fn node_of_file(file: BorrowedFd<'_>) -> io::Result<u64> {
 pub fn works_in(here: i32, token: &[u8; 16], thread: i32) -> Option<bool> {
     let link = format!("/proc/{here}/root{}", crate::directory_path(token, thread).display());
     // Home gives the number of the node as the link's size, in its answer to the look-up of the name.
-    let wanted = apart::ask(|| {
-        let _asks = AsksHome::begin();
+    let wanted = AsksHome::ask(|| {
         let path = CString::new(link).map_err(io::Error::other)?;
         let flags = libc::AT_SYMLINK_NOFOLLOW | libc::AT_STATX_DONT_SYNC;
         statx::statx(nix::fcntl::AT_FDCWD, &path, flags, libc::STATX_SIZE)
     });
-    let wanted = wanted.ok()?.stx_size;
+    let wanted = wanted.ok()?.ok()?.stx_size;
     Some(node_of(here, "cwd").ok().flatten() == Some(wanted))
 }
