@@ -61,6 +61,10 @@ const TELLING: [i64; 7] = [0xef53, 0x5846_5342, 0x9123_683e, 0xf2f5_2010, 0x7371
 /// Linux 6.13): ext4, xfs, btrfs.
 const TELLING_AT_ONCE: [i64; 3] = [0xef53, 0x5846_5342, 0x9123_683e];
 
+/// File systems that only this node changes: ext2 to ext4, xfs, btrfs, tmpfs, overlayfs, f2fs, squashfs.
+const CHANGED_ONLY_HERE: [i64; 7] =
+    [0xef53, 0x5846_5342, 0x9123_683e, 0x0102_1994, 0x794c_7630, 0xf2f5_2010, 0x7371_7368];
+
 /// A file system, as far as serving its files goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Device {
@@ -73,6 +77,8 @@ pub struct Device {
     pub tells_changes: bool,
     /// Every change shows in the times at once, unless the file was already being written when they were looked at.
     pub tells_at_once: bool,
+    /// No other machine changes the files, so inotify(7) tells of every change.
+    pub changes_only_here: bool,
     /// Attributes of the files are known without asking a server.
     local: bool,
     /// Users may have limits there (quotas).
@@ -191,9 +197,18 @@ impl Devices {
         }
         let next = u16::try_from(state.indexes.len()).unwrap_or(u16::MAX);
         let index = *state.indexes.entry(dev).or_insert(next);
-        let Kind { cached, local, tells_changes, tells_at_once } = kind;
-        let device =
-            Device { index, cached, tells_changes, tells_at_once, local, limits_users, refused, only };
+        let Kind { cached, local, tells_changes, tells_at_once, changes_only_here } = kind;
+        let device = Device {
+            index,
+            cached,
+            tells_changes,
+            tells_at_once,
+            changes_only_here,
+            local,
+            limits_users,
+            refused,
+            only,
+        };
         state.mounts.insert(key, device);
         Ok(device)
     }
@@ -210,6 +225,7 @@ struct Kind {
     local: bool,
     tells_changes: bool,
     tells_at_once: bool,
+    changes_only_here: bool,
 }
 
 fn classify(fd: BorrowedFd<'_>) -> Answer<Kind> {
@@ -220,6 +236,7 @@ fn classify(fd: BorrowedFd<'_>) -> Answer<Kind> {
         local,
         tells_changes: TELLING.contains(&magic),
         tells_at_once: TELLING_AT_ONCE.contains(&magic) && linux::kernel::version() >= (6, 13),
+        changes_only_here: CHANGED_ONLY_HERE.contains(&magic),
     }))
 }
 

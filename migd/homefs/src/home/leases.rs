@@ -24,10 +24,11 @@ use super::attributes::put_stat;
 use super::devices::{Shown, put_attr};
 use super::nodes::{Body, Node};
 use super::thread::Thread;
+use super::watch_limit::WatchLimit;
 use super::{Brings, Connection, Shared};
 use crate::abi::{
-    ATTR, Answer, ENTRY, InHeader, NAME_SECONDS, NOTIFY_CHANGED, OWNED, Reader, Reply, TOKEN_DIR_ID,
-    WITH_FILE, fopen, op, opened_len,
+    ATTR, ENTRY, InHeader, NAME_SECONDS, NOTIFY_CHANGED, OWNED, Reader, Reply, TOKEN_DIR_ID, WITH_FILE,
+    fopen, op, opened_len,
 };
 use crate::home_stat;
 
@@ -35,10 +36,9 @@ use crate::home_stat;
 const FLAGS_AT: usize = 8;
 /// How long a folder is left alone in which something has changed.
 const AT_REST: Duration = Duration::from_secs(10);
-/// Most folders and files that are watched, and most files whose folder is known.
-const MOST: usize = 32_768;
-/// The part of the user's watches that one job may take: a 16th.
-const SHARE: usize = 16;
+/// Least time between two ends of the oldest watches.
+const OLDEST_END_EVERY: Duration = Duration::from_secs(10);
+/// Most files whose folder is known.
 const MOST_FILES: usize = 65_536;
 /// How often the thread looks whether the view is still there, ms.
 const LOOK_EVERY_MS: u16 = 1000;
@@ -50,9 +50,6 @@ const CHANGES: u32 = libc::IN_ATTRIB
     | libc::IN_MODIFY
     | libc::IN_MOVE
     | libc::IN_MOVE_SELF;
-/// File systems that only this node changes (statfs(2)): ext2 to ext4, xfs, btrfs, tmpfs, overlayfs, f2fs, squashfs.
-const LOCAL: [i64; 7] =
-    [0xef53, 0x5846_5342, 0x9123_683e, 0x0102_1994, 0x794c_7630, 0xf2f5_2010, 0x7371_7368];
 
 /// Places of the name's time-out, the mode and the number of links in `struct fuse_entry_out`.
 const VALID_AT: usize = 16;
@@ -61,9 +58,13 @@ const LINKS_AT: usize = 40 + 64;
 
 #[derive(Default)]
 struct State {
-    /// Watched folders by their watches, and the other way round.
-    folders: HashMap<i32, u64>,
+    /// Watched folders by their watches, and the other way round. A folder has one watch, and a number for each mount
+    /// that leads to it.
+    folders: HashMap<i32, Vec<u64>>,
     watches: HashMap<u64, i32>,
+    limit: WatchLimit,
+    /// When the oldest watches have last made room.
+    oldest_ended: Option<Instant>,
     /// Watched folders in which not everybody may look names up.
     guarded: HashSet<u64>,
     /// Folders in which something has changed, and when.
@@ -212,16 +213,28 @@ impl Leases {
         FolderLease { lets_in: state.lets_in(shared, ticket.folder), state, ticket }
     }
 
-    /// Ends the oldest eighth of the watches if the job has all that it may have. A walk through a large tree would otherwise
-    /// leave none for later.
+    /// Ends an eighth of the watches if the job has all that it may have. Now and then these are the oldest ones, which
+    /// earlier work has left. Mostly they are the last but one eighth: if a tree is too large, its first files stay for the next
+    /// walk, and the last ones for the present one.
     fn make_room(&self, shared: &Shared, state: &mut State) {
-        if state.watches.len() >= most() {
-            // Watch descriptors rise.
-            let mut all: Vec<(i32, u64)> =
-                state.folders.iter().map(|(watch, node)| (*watch, *node)).collect();
-            all.sort_unstable();
-            self.end(shared, state, all.iter().take(all.len().div_ceil(8)).map(|(_, node)| *node).collect());
+        let is_full = |state: &State| state.watches.len() >= state.limit.most();
+        if is_full(state) {
+            state.limit.raise();
         }
+        if !is_full(state) {
+            return;
+        }
+        // Watch descriptors rise.
+        let mut all: Vec<(i32, u64)> = state.watches.iter().map(|(node, watch)| (*watch, *node)).collect();
+        all.sort_unstable();
+        let eighth = all.len().div_ceil(8);
+        let now = Instant::now();
+        let ended = state.oldest_ended.get_or_insert(now);
+        let mut from = all.len().saturating_sub(2 * eighth);
+        if now - *ended >= OLDEST_END_EVERY {
+            (*ended, from) = (now, 0);
+        }
+        self.end(shared, state, all[from..].iter().take(eighth).map(|(_, node)| *node).collect());
     }
 
     /// Appends the attributes of what a LOOKUP has found, which a program mostly asks for next. `false`: it is not watched.
@@ -428,7 +441,7 @@ impl Leases {
                 let word =
                     |at: usize| u32::from_ne_bytes([event[at], event[at + 1], event[at + 2], event[at + 3]]);
                 all |= word(4) & libc::IN_Q_OVERFLOW != 0;
-                changed.extend(state.folders.get(&(word(0) as i32)).copied());
+                changed.extend(state.folders.get(&(word(0) as i32)).into_iter().flatten());
                 rest = names.get(word(12) as usize..).unwrap_or_default();
             }
         }
@@ -443,10 +456,15 @@ impl Leases {
     fn end(&self, shared: &Shared, state: &mut State, mut changed: HashSet<u64>) {
         let (Some(Some(events)), false) = (self.events.get(), changed.is_empty()) else { return };
         for folder in changed.clone() {
-            if let Some(watch) = state.watches.remove(&folder) {
-                state.folders.remove(&watch);
-                // The watch may have gone with its folder.
-                let _ = inotify::remove(events.as_fd(), watch);
+            if let Some(watch) = state.watches.remove(&folder)
+                && let Some(numbers) = state.folders.get_mut(&watch)
+            {
+                numbers.retain(|number| *number != folder);
+                if numbers.is_empty() {
+                    state.folders.remove(&watch);
+                    // The watch may have gone with its folder.
+                    let _ = inotify::remove(events.as_fd(), watch);
+                }
             }
             // Answers about names in the folder above have the folder's own times.
             changed.extend(state.above.get(&folder).map(|(above, _)| above));
@@ -487,12 +505,6 @@ fn is_plain_folder(shared: &Shared, entry: &[u8]) -> bool {
         && node().is_ok_and(|node| matches!(node.body, Body::File(_)) && node.view == 0)
 }
 
-/// Whether a file system is one that only this node changes.
-pub(super) fn is_local(file: BorrowedFd<'_>) -> Answer<bool> {
-    let kind = nix::sys::statfs::fstatfs(file)?.filesystem_type().0;
-    Ok(LOCAL.contains(&(kind as i64)))
-}
-
 /// Watches a folder, or a file like a folder, unless it is to be left alone.
 fn watch(events: &OwnedFd, state: &mut State, folder: &Node) -> bool {
     if state.watches.contains_key(&folder.id) {
@@ -500,11 +512,11 @@ fn watch(events: &OwnedFd, state: &mut State, folder: &Node) -> bool {
     }
     let is_plain = matches!(folder.body, Body::File(_)) && folder.view == 0 && folder.id != TOKEN_DIR_ID;
     let is_at_rest = state.changed.get(&folder.id).is_none_or(|at| at.elapsed() >= AT_REST);
-    if !is_plain || !is_at_rest || state.watches.len() >= most() {
+    if !is_plain || !is_at_rest || state.watches.len() >= state.limit.most() {
         return false;
     }
     let added = folder.fd().and_then(|fd| {
-        if !is_local(fd.as_fd())? {
+        if !folder.device.is_some_and(|device| device.changes_only_here) {
             return Err(Errno::EOPNOTSUPP);
         }
         let path =
@@ -516,10 +528,7 @@ fn watch(events: &OwnedFd, state: &mut State, folder: &Node) -> bool {
         state.leave_alone(folder.id);
         return false;
     };
-    // A folder has one watch, under however many numbers it is known.
-    if let Some(other) = state.folders.insert(watch, folder.id) {
-        state.watches.remove(&other);
-    }
+    state.folders.entry(watch).or_default().push(folder.id);
     state.watches.insert(folder.id, watch);
     state.changed.remove(&folder.id);
     if folder.kind == libc::S_IFDIR {
@@ -529,16 +538,6 @@ fn watch(events: &OwnedFd, state: &mut State, folder: &Node) -> bool {
         };
     }
     true
-}
-
-/// Most watches of this job. Other programs of the user need some too.
-fn most() -> usize {
-    static SHARED: OnceLock<usize> = OnceLock::new();
-    *SHARED.get_or_init(|| {
-        let limit = std::fs::read_to_string("/proc/sys/fs/inotify/max_user_watches");
-        let limit: Option<usize> = limit.ok().and_then(|limit| limit.trim().parse().ok());
-        limit.map_or(MOST, |limit| MOST.min(limit / SHARE))
-    })
 }
 
 /// Whether everybody may look names up in a folder.

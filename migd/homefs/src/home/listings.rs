@@ -22,7 +22,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::stat::Mode;
 
 use super::directories::entry;
-use super::leases::{is_local, lets_everybody_in};
+use super::leases::lets_everybody_in;
 use super::nodes::{Body, Node};
 use super::{Connection, Shared};
 use crate::abi::{Answer, NOTIFY_LISTED, NOTIFY_NAMES, ROOT_ID, Reader, Reply};
@@ -290,7 +290,7 @@ impl State {
         let fd = folder.fd()?;
         let path =
             CString::new(format!("/proc/self/fd/{}", fd.as_fd().as_raw_fd())).map_err(|_| Errno::EINVAL)?;
-        if !is_local(fd.as_fd())? {
+        if !folder.device.is_some_and(|device| device.changes_only_here) {
             return Err(Errno::EOPNOTSUPP);
         }
         let watch = inotify::add(events.as_fd(), &path, CHANGES)?;

@@ -46,6 +46,7 @@ mod streams;
 mod terminal;
 mod thread;
 mod unchanged;
+mod watch_limit;
 
 use std::collections::HashMap;
 use std::fmt::Write as _;

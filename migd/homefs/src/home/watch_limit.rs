@@ -1,0 +1,63 @@
+//! The number of inotify watches that a job may have. All shepherds of a node share the superuser's limit with its other programs.
+
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::sync::OnceLock;
+
+/// Most watches of a job. The tables of a host have room for the answers about so many files.
+const MOST: usize = 56 << 10;
+/// The part of the limit that every job may take, and that which a job with a large tree may take.
+const USUAL_PART: usize = 16;
+const LARGE_PART: usize = 4;
+/// Jobs of a node that may have the large part at the same time.
+const LARGE_JOBS: usize = 2;
+
+/// The limit of a job.
+#[derive(Default)]
+pub struct WatchLimit {
+    /// One of the names that stand for a large part. The kernel frees it when this process ends.
+    large: Option<UnixDatagram>,
+}
+
+impl WatchLimit {
+    /// Most watches at present.
+    pub fn most(&self) -> usize {
+        static OF_USER: OnceLock<Option<usize>> = OnceLock::new();
+        let read =
+            || std::fs::read_to_string("/proc/sys/fs/inotify/max_user_watches").ok()?.trim().parse().ok();
+        let part = if self.large.is_some() { LARGE_PART } else { USUAL_PART };
+        OF_USER.get_or_init(read).map_or(MOST, |limit: usize| MOST.min(limit / part))
+    }
+
+    /// Takes a large part, if one is free and would help.
+    pub fn raise(&mut self) {
+        let take = |number| {
+            UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(format!("migd-watches-{number}"))?)
+        };
+        if self.large.is_none() && self.most() < MOST {
+            self.large = (0..LARGE_JOBS).find_map(|number| take(number).ok());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn few_jobs_have_the_large_part_at_a_time() {
+        let raised = || {
+            let mut limit = WatchLimit::default();
+            limit.raise();
+            limit
+        };
+        let usual = WatchLimit::default().most();
+        if usual == MOST {
+            return skips::skip_this("every job has all watches that it can use");
+        }
+        let jobs: Vec<WatchLimit> = (0..=LARGE_JOBS).map(|_| raised()).collect();
+        assert!(jobs[0].most() > usual && jobs[LARGE_JOBS].most() == usual);
+        drop(jobs);
+        assert!(raised().most() > usual);
+    }
+}
