@@ -47,6 +47,7 @@ pub mod socket;
 pub mod socket_address;
 pub mod socket_message;
 pub mod soft_dirty;
+pub mod stat_board;
 pub mod statx;
 pub mod stdio;
 pub mod task_events;

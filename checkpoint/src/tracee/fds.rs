@@ -5,6 +5,7 @@
 //! kernel allows. The very open file descriptions arrive, with their positions and flags.
 
 use crate::tracee::{Call, Tracee, TraceeError};
+use linux::fd::{pidfd_getfd, pidfd_open};
 use linux::rlimit::Lifted;
 use nix::errno::Errno;
 use nix::sys::socket::{
@@ -13,7 +14,7 @@ use nix::sys::socket::{
 };
 use std::collections::BTreeSet;
 use std::io::IoSlice;
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Bound on descriptor numbers.
@@ -82,6 +83,27 @@ pub fn pass_one(tracee: &mut Tracee, file: BorrowedFd<'_>) -> Result<i32, Tracee
     let door = Door::open(tracee, &BTreeSet::new())?;
     let got = door.send(tracee.pid(), &[file]).and_then(|()| door.receive_inside(tracee, 1));
     tracee.syscall(0, libc::SYS_close, [door.inside as u64, 0, 0, 0, 0, 0])?;
+    got.map(|numbers| numbers[0])
+}
+
+/// Like [`pass_one`], for a process in another network namespace, from which no name leads to this program.
+pub fn pass_by_pair(tracee: &mut Tracee, file: BorrowedFd<'_>) -> Result<i32, TraceeError> {
+    let pid = tracee.pid();
+    let _lifted = Lifted::of(pid, &[libc::RLIMIT_NOFILE]);
+    let arguments = [libc::AF_UNIX as u64, (libc::SOCK_SEQPACKET | libc::SOCK_CLOEXEC) as u64, 0, 0, 0, 0];
+    let made =
+        tracee.must_all(0, &[Call::must("making sockets", libc::SYS_socketpair, arguments).output(3, 8)])?;
+    let (ends, _) = made[0].answer(0).as_chunks::<4>();
+    let [inside, other] = [ends[0], ends[1]].map(i32::from_le_bytes);
+    let got = pidfd_open(pid)
+        .and_then(|process| pidfd_getfd(process.as_fd(), other))
+        .map_err(|errno| TraceeError::Kernel { operation: "taking a socket", tid: pid, errno })
+        .and_then(|ours| {
+            let door = Door { ours, inside };
+            door.send(pid, &[file]).and_then(|()| door.receive_inside(tracee, 1))
+        });
+    let close = |fd: i32| Call::may("closing a socket", libc::SYS_close, [fd as u64, 0, 0, 0, 0, 0]);
+    tracee.must_all(0, &[inside, other].map(close))?;
     got.map(|numbers| numbers[0])
 }
 

@@ -32,6 +32,7 @@ mod one_thread;
 mod pause;
 pub mod restart;
 pub mod siginfo;
+pub mod stat_board;
 mod stops;
 pub mod stub;
 mod tasks;

@@ -44,6 +44,7 @@ mod shared_memory;
 mod shelves;
 mod soak;
 mod spreading;
+mod stat_board;
 mod staying;
 mod steps;
 mod terminal;

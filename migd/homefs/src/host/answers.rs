@@ -4,18 +4,21 @@
 //! example. Home is asked only once.
 
 use foldhash::{HashMap, HashSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use linux::apart;
+use linux::stat_board::{Board, Notice};
 
+use super::ahead::Ahead;
+use super::board;
 use super::closed::CONFIRMED;
 use crate::abi::{ATTR, InHeader, OUT_HEADER, Reader, STATX, op, put_header};
 use crate::home_stat;
 
 /// Most answers that are kept. Beyond them, all are dropped.
-const MOST: usize = 1 << 17;
+const MOST: usize = 1 << 18;
 
 /// Body of a question by which the kernel asks for a file's attributes for itself.
 const KERNELS: [u8; 1] = [1];
@@ -64,6 +67,11 @@ impl Question {
     /// Whether the question is of this kind.
     pub fn is(&self, opcode: u32) -> bool {
         self.opcode == opcode
+    }
+
+    /// Whether a stat(2) asks the question.
+    fn is_stat(&self) -> bool {
+        (self.is(op::GETATTR) || self.is(op::STATX)) && self.body.is_empty()
     }
 
     /// Whether the question opens a file.
@@ -132,6 +140,8 @@ struct Known {
     until: Option<Instant>,
     /// Home has counted a look-up of the node that the kernel has not made yet.
     is_unasked: bool,
+    /// The form in which a board shows the answer.
+    notice: Option<Notice>,
 }
 
 #[derive(Default)]
@@ -146,6 +156,9 @@ struct State {
     unused: Vec<u64>,
     /// Some guest asks for times of birth (statx(2)).
     wants_births: bool,
+    /// The board on which guests find attributes. Each notice there is that of a known answer.
+    board: Option<Arc<Board>>,
+    ahead: Arc<Ahead>,
 }
 
 /// The answers that are known.
@@ -153,6 +166,11 @@ struct State {
 pub struct Answers(Mutex<State>);
 
 impl Answers {
+    /// No attributes are shown on a board of a file that has changes `ahead`.
+    pub fn new(ahead: Arc<Ahead>) -> Answers {
+        Answers(Mutex::new(State { ahead, ..State::default() }))
+    }
+
     fn lock(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -185,6 +203,34 @@ impl Answers {
         if judge_pages {
             state.keep(question(op::GETATTR, &KERNELS), node, 0, &[&[0; 16], attributes], false);
         }
+    }
+
+    /// Shows attributes on this board from now on.
+    pub fn show_on(&self, board: Option<Arc<Board>>) {
+        let mut state = self.lock();
+        state.board = board;
+        if state.board.is_some() {
+            state.known.iter().for_each(|(question, known)| state.show(question, known));
+        }
+    }
+
+    /// Shows the answer to a question again, which another answer about the same file may have taken down. Returns whether a
+    /// board can show it.
+    pub fn show(&self, question: &Question) -> bool {
+        let state = self.lock();
+        state
+            .known
+            .get(question)
+            .inspect(|known| state.show(question, known))
+            .is_some_and(|it| it.notice.is_some())
+    }
+
+    /// Takes the attributes of a file down, as a change of it is about to be answered early.
+    pub fn hide(&self, node: u64) {
+        let state = self.lock();
+        let Some(questions) = state.board.as_ref().and_then(|_| state.of_node.get(&node)) else { return };
+        let about_it = questions.iter().filter(|question| question.is_stat());
+        about_it.filter_map(|question| state.known.get(question)).for_each(|known| state.hide(known));
     }
 
     /// A watched folder in which a regular file was found.
@@ -274,11 +320,30 @@ impl State {
         }
         self.in_folder.entry(folder).or_default().insert(question.clone());
         let until = question.lasts().map(|lasts| Instant::now() + lasts);
-        self.known.insert(question, Known { reply, error, found, folder, until, is_unasked });
+        let notice =
+            question.is_stat().then(|| board::notice_of(question.opcode, &reply[OUT_HEADER..])).flatten();
+        let known = Known { reply, error, found, folder, until, is_unasked, notice };
+        self.show(&question, &known);
+        self.known.insert(question, known);
+    }
+
+    fn show(&self, question: &Question, known: &Known) {
+        if let (Some(board), Some(notice)) = (&self.board, &known.notice)
+            && !self.ahead.is_behind(question.nodeid)
+        {
+            board.show(notice);
+        }
+    }
+
+    fn hide(&self, known: &Known) {
+        if let (Some(board), Some(notice)) = (&self.board, &known.notice) {
+            board.hide(notice);
+        }
     }
 
     fn discard(&mut self, question: &Question) {
         let Some(known) = self.known.remove(question) else { return };
+        self.hide(&known);
         self.unused.extend(known.found.filter(|_| known.is_unasked));
         remove(&mut self.in_folder, known.folder, question);
         for node in [question.nodeid].into_iter().chain(known.found) {
@@ -287,6 +352,7 @@ impl State {
     }
 
     fn forget_all(&mut self) {
+        self.known.values().for_each(|known| self.hide(known));
         self.unused
             .extend(self.known.drain().filter_map(|(_, known)| known.found.filter(|_| known.is_unasked)));
         self.in_folder.clear();

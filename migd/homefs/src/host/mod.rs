@@ -9,6 +9,7 @@
 mod ahead;
 mod answers;
 mod attention;
+mod board;
 mod closed;
 mod disk_cache;
 mod fresh;
@@ -46,6 +47,7 @@ use nix::sys::stat::Mode;
 
 use self::ahead::Ahead;
 use self::answers::{Answers, Question};
+use self::board::{Boards, Closure};
 use self::closed::Closed;
 pub use self::disk_cache::DiskCache;
 use self::fresh::Fresh;
@@ -95,6 +97,10 @@ pub trait HostHooks: Send + Sync {
         let _ = tid;
         Hold::No
     }
+
+    /// Called when the thread `tid` has made one of many calls of stat(2) that [`HostView::board`] could have answered. The
+    /// calls end at the address `behind`.
+    fn wants_board(&self, _tid: i32, _behind: u64) {}
 }
 
 /// Answer of [`HostHooks::may_hold`].
@@ -196,10 +202,11 @@ pub struct HostView {
     names: Names,
     openings: Openings,
     answers: Answers,
+    boards: Arc<Boards>,
     remembered: Remembered,
     closed: Closed,
     fresh: Fresh,
-    ahead: Ahead,
+    ahead: Arc<Ahead>,
     owned: Owned,
     listings: Listings,
     removals: Removals,
@@ -250,6 +257,7 @@ impl HostView {
         thread_kick::prepare()?;
         super::allow_descriptors()?;
         apart::serve();
+        let (ahead, boards) = (Arc::<Ahead>::default(), Arc::<Boards>::default());
         let view = Arc::new_cyclic(|weak| HostView {
             device: RwLock::new(Some(Arc::new(File::from(device)))),
             wire,
@@ -258,11 +266,12 @@ impl HostView {
             twins: Twins::new(),
             names: Names::default(),
             openings: Openings::default(),
-            answers: Answers::default(),
-            remembered: Remembered::default(),
+            answers: Answers::new(ahead.clone()),
+            remembered: Remembered::new(boards.clone()),
+            boards,
             closed: Closed::default(),
             fresh: Fresh::default(),
-            ahead: Ahead::default(),
+            ahead,
             owned: Owned::default(),
             listings: Listings::default(),
             removals: Removals::default(),
@@ -366,6 +375,7 @@ impl HostView {
     /// device is closed, and the guest's further calls fail.
     pub fn stop(&self) {
         self.refusing.store(true, Ordering::SeqCst);
+        self.boards.set(Closure::Stopped, true);
         self.fail_all();
         // The thread that tells the kernel to ask again may wait for a folder, and so for an answer to a guest.
         for _ in 0..STOP_STEPS {

@@ -7,16 +7,17 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use linux::proc::call_of;
 
 use super::HostView;
+use super::board::{Boards, Closure};
 use crate::abi::{InHeader, NAME_SECONDS, NOTIFY_INVAL_ENTRY, Reader, Reply, op};
 
 /// Most names that the kernel is allowed to remember.
-const MOST: usize = 1 << 15;
+const MOST: usize = 1 << 16;
 /// Delays after which the kernel is told to ask again. An answer from before the change may still be on its way to its
 /// thread, which then takes the name for valid.
 const PASSES: [Duration; 3] = [Duration::ZERO, Duration::from_millis(20), Duration::from_secs(1)];
@@ -73,9 +74,20 @@ pub struct Remembered {
     is_looking: AtomicBool,
     /// The thread that tells the kernel has been started.
     is_started: AtomicBool,
+    boards: Arc<Boards>,
 }
 
 impl Remembered {
+    /// The board is closed while the kernel is unsure: a guest that uses it makes no request that could be refused.
+    pub fn new(boards: Arc<Boards>) -> Remembered {
+        Remembered { boards, ..Remembered::default() }
+    }
+
+    fn note_unsure(&self, state: &State) {
+        self.is_unsure.store(state.unsure > 0, Ordering::Release);
+        self.boards.set(Closure::Names, state.unsure > 0);
+    }
+
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -140,7 +152,7 @@ impl Remembered {
                 state.expire(folder, names);
             }
         }
-        self.is_unsure.store(state.unsure > 0, Ordering::Release);
+        self.note_unsure(&state);
         drop(state);
         self.changed.notify_all();
         has_missing
@@ -152,7 +164,7 @@ impl Remembered {
         if self.is_started.load(Ordering::Acquire) {
             let mut state = self.lock();
             state.expire(folder, HashSet::from([name.to_vec()]));
-            self.is_unsure.store(true, Ordering::Release);
+            self.note_unsure(&state);
             drop(state);
             self.changed.notify_all();
         }
@@ -233,7 +245,7 @@ impl Remembered {
             let number = pass.number + 1;
             if number == UNSURE_PASSES {
                 state.unsure -= 1;
-                self.is_unsure.store(state.unsure > 0, Ordering::Release);
+                self.note_unsure(&state);
             }
             if let Some(delay) = PASSES.get(number) {
                 let due = Instant::now() + *delay;

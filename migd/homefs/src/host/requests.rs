@@ -11,6 +11,7 @@ use nix::errno::Errno;
 
 use super::ahead::Early;
 use super::answers::{AsksHome, Question};
+use super::board::Closure;
 use super::removals::Removals;
 use super::stat::Stat;
 use super::{HostView, InterruptReply, Request, init, remembered, writes};
@@ -233,6 +234,11 @@ impl HostView {
             false if header.opcode == op::READ => fresh.or_else(|| self.closed.read(header.unique, body)),
             false => fresh.or_else(|| self.known(asked.as_ref()?, header)),
         };
+        let could_know =
+            stat.is_some() && !is_behind && asked.as_ref().is_some_and(|it| self.answers.show(it));
+        if stat.is_some() {
+            self.boards.set(Closure::InVain, !could_know);
+        }
         let mut own = (header.opcode == op::READ && known.is_none()).then(|| self.twins.read(body)).flatten();
         if let Some(own) = own.as_mut().filter(|own| own.is_sure && !is_behind) {
             abi::put_header(&mut own.reply, header.unique, 0);
@@ -293,7 +299,7 @@ impl HostView {
         };
         if let Some(stat) = stat {
             match sent {
-                Ok(()) => self.see_to(tid, &stat),
+                Ok(()) => self.see_to(tid, &stat, could_know),
                 Err(_) => self.let_have(&stat),
             }
             self.table().stats.remove(&header.unique);
@@ -319,6 +325,7 @@ impl HostView {
         let (opcode, node) = (header.opcode, header.nodeid);
         let request = Request { opcode, node, handle, ahead: Some(size), ..Request::default() };
         self.fresh.clear();
+        self.answers.hide(node);
         self.table().requests.insert(header.unique, request);
         // The guest's next request is sent later, and so comes later.
         if is_awaited { self.wire.send(&frame) } else { self.wire.send_soon(&frame) }?;

@@ -101,19 +101,21 @@ impl Stat {
     }
 
     /// Waits for the end of the call of a thread that is held ([`hold`]), corrects the call's result and lets the
-    /// thread run.
-    pub fn complete(&self, tid: i32) {
+    /// thread run. Returns the address at which the thread goes on.
+    pub fn complete(&self, tid: i32) -> Option<u64> {
         let signal = match ptrace::wait(tid, true) {
             Ok(Some(Stop::Signal(signal))) => signal,
-            Ok(Some(Stop::Gone(_))) | Err(_) => return,
+            Ok(Some(Stop::Gone(_))) | Err(_) => return None,
             Ok(_) => 0,
         };
         let home = self.state().home;
-        if let Err(errno) = set_right(tid, home) {
+        let behind = ptrace::regs(tid).and_then(|regs| set_right(tid, regs, home).map(|()| regs.rip()));
+        if let Err(errno) = behind {
             tracing::warn!(tid, %errno, "a guest sees this node's number of a file system");
         }
         // ESRCH: the thread was killed.
         let _ = ptrace::detach(tid, signal);
+        behind.ok()
     }
 }
 
@@ -127,8 +129,7 @@ pub fn hold(tid: i32) -> bool {
     held
 }
 
-fn set_right(tid: i32, home: Option<HomeStat>) -> Result<(), Errno> {
-    let mut regs = ptrace::regs(tid)?;
+fn set_right(tid: i32, mut regs: Regs, home: Option<HomeStat>) -> Result<(), Errno> {
     match home {
         // The kernel has asked once more, because the name led to another file by then. The numbers of that answer are
         // not known here.
@@ -190,15 +191,17 @@ impl HostView {
         stat.answered(frame, home).map_or(Ok(()), |frame| self.write(&frame))
     }
 
-    /// Completes a stat(2): holds the thread at the end of the call, and corrects the result there.
-    pub(super) fn see_to(&self, tid: i32, stat: &Stat) {
+    /// Completes a stat(2): holds the thread at the end of the call, and corrects the result there. `could_know`: a board could
+    /// have answered the call.
+    pub(super) fn see_to(&self, tid: i32, stat: &Stat, could_know: bool) {
         // On its way out, the thread may make requests that other readers have to read.
         let others = self.free_readers.fetch_sub(1, Ordering::SeqCst) - 1;
         let is_served = others >= FREE_READERS || self.add_reader().is_ok();
         let is_held = is_served && self.hold_for(tid, stat);
         self.let_have(stat);
-        if is_held {
-            stat.complete(tid);
+        let behind = is_held.then(|| stat.complete(tid)).flatten();
+        if let Some(behind) = behind.filter(|&behind| could_know && self.boards.count(behind)) {
+            self.hooks.wants_board(tid, behind);
         }
         self.free_readers.fetch_add(1, Ordering::SeqCst);
     }

@@ -54,7 +54,7 @@ impl Host {
                         return Err(NoStep::HomeLost(why));
                     }
                     // A process that needs its deputy asks again.
-                    Event::WantsDeputies | Event::Continues => {}
+                    Event::WantsDeputies | Event::Continues | Event::WantsBoard { .. } => {}
                     Event::Message(ToHost::Kill { pid, signal }) => self.kill(pid, signal),
                     Event::Message(ToHost::HaveDeputies { pids }) => self.new_deputies.extend(pids),
                     Event::Message(_) => {}

@@ -22,6 +22,7 @@ mod retained_memory;
 mod send;
 mod serve;
 mod standing;
+mod stat_board;
 mod wiring;
 
 use super::inbox::Inbox;
@@ -52,7 +53,7 @@ use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use wiring::{Sink, Wiring};
@@ -103,6 +104,11 @@ enum Event {
     WantsDeputies,
     /// A guest is about to send others SIGCONT.
     Continues,
+    /// A thread calls stat(2) often, and these calls end at this address.
+    WantsBoard {
+        tid: i32,
+        behind: u64,
+    },
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
@@ -205,6 +211,7 @@ struct Host {
     pause: Pause,
     /// Follows the guests' memory from one checkpoint to the next.
     series: Option<Series>,
+    is_checkpointing: bool,
 }
 
 /// The main loop's next step after an event.
@@ -238,6 +245,7 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
         credits: Arc::default(),
         sender: inbox.sender(),
         freezing: AtomicBool::new(false),
+        frozen_alone: AtomicI32::new(0),
         released: AtomicBool::new(false),
         guests: Mutex::default(),
         staff: Mutex::default(),
@@ -297,6 +305,7 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
         patience: SILENCE_LIMIT,
         pause: Pause::default(),
         series: None,
+        is_checkpointing: false,
     };
     let detail = host.run()?;
     host.control.send(&HostEvent::Gone { detail });
@@ -415,6 +424,7 @@ impl Host {
                 self.tell_appearances();
             }
             Event::Continues => self.continued = Some(Instant::now()),
+            Event::WantsBoard { tid, behind } => self.give_board(tid, behind),
             Event::Pulled(pulled) => self.pulled = Some(pulled),
             Event::Lost(why) => return self.home_lost(&why),
         }
@@ -428,6 +438,7 @@ impl Host {
             StepKind::PreCopy { manner, kept } if !self.guests.is_empty() => {
                 (self.manner, self.known) = (manner, kept);
                 self.stop_series();
+                self.take_board();
                 self.as_source(epoch, SourceEvent::Order(Order::PreCopy))
             }
             StepKind::Freeze { tops } if !self.guests.is_empty() => {
@@ -439,7 +450,10 @@ impl Host {
                 Ok(Next::Go)
             }
             StepKind::Checkpoint(wish) if self.released => {
+                self.take_board();
+                self.is_checkpointing = true;
                 self.checkpoint(epoch, wish);
+                self.is_checkpointing = false;
                 Ok(Next::Go)
             }
             // Before its guests run, this host is the target of the move that is aborted.
@@ -606,6 +620,21 @@ impl Host {
     /// Freezes one guest by its supervisor, which alone can let go a call that waits in the guest's filter.
     fn freeze_one(&self, pid: i32) -> Result<Tracee, TraceeError> {
         syscalls::freeze(pid, self.supervisors.iter())
+    }
+
+    /// Freezes one guest, acts in it with a stub, and lets it run on. The other guests notice nothing.
+    fn act_in<T>(
+        &self,
+        pid: i32,
+        act: impl FnOnce(&mut Tracee) -> Result<T, TraceeError>,
+    ) -> Result<T, TraceeError> {
+        self.wiring.frozen_alone.store(pid, Ordering::Release);
+        let done = self.freeze_one(pid).and_then(|mut tracee| {
+            let done = tracee.install_stub(&[]).and_then(|()| act(&mut tracee));
+            tracee.thaw().and(done)
+        });
+        self.wiring.frozen_alone.store(0, Ordering::Release);
+        done
     }
 
     /// Stops tracking what the guests write: nobody needs to know it any more.

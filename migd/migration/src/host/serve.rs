@@ -23,16 +23,11 @@ impl Host {
     pub(super) fn pass_signal(&mut self, pid: i32, tid: Option<i32>, info: &[u8]) {
         let guest = self.guests.iter().find(|guest| guest.inside == pid);
         let (Some(guest), Ok(info)) = (guest, SigInfo::try_from(info)) else { return };
-        let queue = |mut tracee: Tracee| -> Result<(), TraceeError> {
-            tracee.install_stub(&[])?;
-            let thread = tid.and_then(|tid| crate::preflight::index_inside(&tracee, tid));
-            deputy::requeue_signal(&mut tracee, thread, &info)?;
-            tracee.thaw()
+        let queue = |tracee: &mut Tracee| {
+            let thread = tid.and_then(|tid| crate::preflight::index_inside(tracee, tid));
+            deputy::requeue_signal(tracee, thread, &info)
         };
-        self.wiring.freezing.store(true, Ordering::Release);
-        let result = self.freeze_one(guest.pid).and_then(queue);
-        self.thawed();
-        match result {
+        match self.act_in(guest.pid, queue) {
             // A guest that has just ended needs no signal.
             Ok(()) | Err(TraceeError::Died { .. }) => {}
             Err(error) => tracing::error!(%error, "a signal could not be passed on"),
@@ -176,7 +171,7 @@ impl SupervisorHooks for Hooks {
     }
 
     fn is_freezing(&self) -> bool {
-        self.wiring.freezing.load(Ordering::Acquire)
+        self.wiring.freezing.load(Ordering::Acquire) || self.wiring.frozen_alone.load(Ordering::Acquire) != 0
     }
 
     fn has_mapped(&self) {

@@ -11,7 +11,7 @@ use homefs::{Hold, HostHooks, HostView, InterruptReply, Wire};
 use nix::errno::Errno;
 use std::collections::HashMap;
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, mpsc};
 
 /// Everything that other threads need of a link.
@@ -23,8 +23,10 @@ pub(super) struct Wiring {
     /// The page streams.
     pub lanes: Arc<Lanes>,
     pub sender: Sender<Event>,
-    /// The guest is being frozen: interrupted calls end at once, and the freeze repairs them.
+    /// The guests are being frozen: interrupted calls end at once, and the freeze repairs them.
     pub freezing: AtomicBool,
+    /// The PID on this node of a guest for which alone that holds; else 0.
+    pub frozen_alone: AtomicI32,
     /// The guests have been let run.
     pub released: AtomicBool,
     /// The guests that home knows: their PIDs on this node and [`Guest::born`], by their PIDs at home.
@@ -141,6 +143,13 @@ impl Wiring {
             .send(Channel::Control, body.map_err(io::Error::other)?)
     }
 
+    /// Whether the process of a thread is being frozen, if it is a guest.
+    fn is_frozen(&self, tid: i32) -> bool {
+        let alone = self.frozen_alone.load(Ordering::Acquire);
+        self.freezing.load(Ordering::Acquire)
+            || alone != 0 && std::path::Path::new(&format!("/proc/{alone}/task/{tid}")).exists()
+    }
+
     /// Ends the home file system's service if home answers no more while guests are built. The thread that
     /// builds them may wait for a page of a file, in its own write to a guest's memory, which no signal ends.
     /// Guests that run just stand still, and are left alone.
@@ -166,7 +175,7 @@ impl Wire for Wiring {
 
 impl HostHooks for Wiring {
     fn interrupted(&self, tid: i32, reply: InterruptReply) {
-        if self.freezing.load(Ordering::Acquire) {
+        if self.is_frozen(tid) {
             reply.interrupted();
         } else {
             interrupts::repair_soon(tid, reply);
@@ -190,9 +199,13 @@ impl HostHooks for Wiring {
         if !self.released.load(Ordering::Acquire) || executes() {
             return Hold::No;
         }
-        match self.freezing.load(Ordering::Acquire) && self.is_guest(tid) {
+        match self.is_frozen(tid) && self.is_guest(tid) {
             true => Hold::Later,
             false => Hold::Yes,
         }
+    }
+
+    fn wants_board(&self, tid: i32, behind: u64) {
+        self.sender.push(Event::WantsBoard { tid, behind });
     }
 }

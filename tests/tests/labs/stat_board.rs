@@ -1,0 +1,197 @@
+//! Tests guests that answer stat(2) themselves, from the board of their host: they must see what a program at home sees.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Child, ChildStdout, Stdio};
+use systest::lab::{Lab, wait_for};
+use systest::require_labs;
+
+/// Prints the value of each line of its input. `look` gives all that stat(2) tells but the time of the last access.
+const LOOKER: &str = r#"
+import hashlib, os, sys, threading
+def look(path, how=os.lstat):
+    try:
+        found = how(path)
+    except OSError as error:
+        return error.errno
+    return found[:7], found.st_mtime_ns, found.st_ctime_ns, found.st_blocks, found.st_blksize, found.st_rdev
+def walk(top="rest"):
+    names = sorted(os.path.join(at, name) for at, folders, files in os.walk(top) for name in folders + files)
+    return hashlib.md5(repr([(look(name), look(name, os.stat)) for name in names]).encode()).hexdigest()
+def waits():
+    return int(next(line for line in open("/proc/self/status") if line.startswith("voluntary")).split()[1])
+def is_quick(path="rest/0/0"):
+    before = waits()
+    for _ in range(1000): look(path)
+    return waits() - before < 100
+def has_board():
+    return "mos-stat-board" in open("/proc/self/maps").read()
+def walk_on(wanted, wrong=[]):
+    def go():
+        while True: wrong.extend({walk()} - {wanted})
+    for _ in range(2): threading.Thread(target=go, daemon=True).start()
+    return wrong
+for line in sys.stdin:
+    print(eval(line), flush=True)
+"#;
+
+/// Files that nothing changes, on two file systems, and one folder for each change.
+const FILES: &str = "cd /srv && mkdir -p rest/0 rest/other && mount -t tmpfs other rest/other &&
+    for n in $(seq 0 99); do seq $n >rest/0/$n; seq $n >rest/other/$n; ln -s 0/$n rest/$n; done &&
+    mkfifo rest/fifo && ln -s nothing rest/lost && chown 7:9 rest/0/1 && chmod 4751 rest/0/2 &&
+    for n in $(seq 0 19); do mkdir -p w$n/d; echo old >w$n/d/f; done";
+
+/// The looker, with pipes from and to this test.
+struct Looker {
+    child: Child,
+    said: BufReader<ChildStdout>,
+}
+
+impl Looker {
+    fn start(lab: &Lab, how: &str) -> Looker {
+        let mut command = lab.command("node1", &format!("cd /srv && exec {how} python3 looker.py"));
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("started");
+        let mut looker = Looker { said: BufReader::new(child.stdout.take().expect("a pipe")), child };
+        looker.ask("0");
+        looker
+    }
+
+    fn ask(&mut self, question: &str) -> String {
+        writeln!(self.child.stdin.as_ref().expect("a pipe"), "{question}").expect("asked");
+        let mut answer = String::new();
+        assert_ne!(self.said.read_line(&mut answer).expect("read"), 0, "the looker has ended at {question}");
+        answer.trim().to_string()
+    }
+
+    /// Waits until the looker needs nobody for the attributes of a file.
+    fn await_board(&mut self, path: &str) {
+        let question = format!("is_quick('{path}') and has_board()");
+        wait_for(&format!("answers from the board about {path}"), || {
+            (self.ask(&question) == "True").then_some(())
+        });
+    }
+}
+
+impl Drop for Looker {
+    fn drop(&mut self) {
+        drop(self.child.stdin.take());
+        // The lab's end takes a looker that goes on.
+        let _ = self.child.kill().and_then(|()| self.child.wait());
+    }
+}
+
+/// A lab, a looker at home, and one on node 2.
+fn lookers(options: &str) -> (Lab, Looker, Looker) {
+    let lab = Lab::up_with(3, &["--cpus-per-node", "0"]);
+    fs::write(lab.srv("node1", "looker.py"), LOOKER).expect("written");
+    lab.sh("node1", &format!("mosctl policy set balance=off && {FILES}")).ok();
+    let (home, away) = (Looker::start(&lab, ""), Looker::start(&lab, &format!("mosrun -J looker {options}")));
+    lab.migrate("looker", "node2");
+    (lab, home, away)
+}
+
+#[test]
+fn the_board_tells_what_home_would_and_each_change_at_once() {
+    require_labs!();
+    let (lab, mut home, mut away) = lookers("");
+    away.await_board("rest/other/5");
+    for _ in 0..3 {
+        assert_eq!(away.ask("walk()"), home.ask("walk()"));
+    }
+    lab.sh("node1", "cd /srv && ln w7/d/f w7/other && mkdir w8/bound && mount --bind w8/d w8/bound").ok();
+    let changes = [
+        "echo more >>d/f",
+        "printf new 1<>d/f",
+        "chmod 600 d/f",
+        "rm d/f",
+        "echo new >new && mv new d/f",
+        "mv d gone && mkdir d && echo new >d/f",
+        "ln d/f link",
+        "echo more >>other",
+        "echo more >>bound/f",
+        "mount -t tmpfs over d",
+    ];
+    for (number, change) in changes.into_iter().enumerate() {
+        away.await_board(&format!("w{number}/d/f"));
+        away.ask(&format!("look('w{number}/bound/f')"));
+        let question = format!("look('w{number}/d/f'), look('w{number}/d')");
+        let before = away.ask(&question);
+        lab.sh("node1", &format!("cd /srv/w{number} && {change}")).ok();
+        let now = home.ask(&question);
+        assert_ne!(now, before, "{change}");
+        // Home hears of a mount from a thread of its own.
+        if change.starts_with("mount") {
+            wait_for("the mount", || (away.ask(&question) == now).then_some(()));
+        }
+        assert_eq!(away.ask(&question), now, "{change}");
+    }
+    let own_changes = [
+        "os.write(os.open('F', os.O_WRONLY), b'new')",
+        "os.truncate('F', 1)",
+        "os.utime('F', (5, 5))",
+        "os.unlink('F')",
+        "os.rename('F', 'F2')",
+    ];
+    for (number, change) in (10..).zip(own_changes) {
+        let path = format!("w{number}/d/f");
+        away.await_board(&path);
+        let seen = away.ask(&format!("({}, look('{path}'))[1]", change.replace('F', &path)));
+        assert_eq!(seen, home.ask(&format!("look('{path}')")), "{change}");
+    }
+}
+
+#[test]
+fn a_guest_leaves_the_board_behind_and_gets_the_next_one() {
+    require_labs!();
+    let (lab, mut home, mut away) = lookers("");
+    let way = ["node2", "home", "node2", "node3", "node2", "home", "node3"];
+    for (number, (from, to)) in way.into_iter().zip(&way[1..]).enumerate() {
+        let path = format!("w{number}/d/f");
+        if from != "home" {
+            away.await_board(&path);
+        }
+        lab.migrate("looker", to);
+        lab.sh("node1", &format!("echo more >>/srv/{path}")).ok();
+        let question = format!("has_board(), look('{path}'), walk()");
+        assert_eq!(away.ask(&question), home.ask(&question), "on {to}");
+    }
+    // Threads are in the middle of the board's code when they are frozen.
+    away.ask("(wrong := walk_on(walk()))");
+    for to in ["node2", "node3", "home", "node3"].into_iter().cycle().take(12) {
+        lab.migrate("looker", to);
+        if to != "home" {
+            wait_for("the board", || (away.ask("has_board()") == "True").then_some(()));
+        }
+    }
+    assert_eq!(away.ask("wrong"), "[]");
+}
+
+#[test]
+fn a_child_has_its_parents_board_and_goes_home_without_it() {
+    require_labs!();
+    let (lab, _, mut away) = lookers("");
+    away.await_board("w0/d/f");
+    let child = "(has_board(), open('go').read(), has_board(), look('w0/d/f')[0][6])";
+    lab.sh("node1", "mkfifo /srv/go").ok();
+    away.ask(&format!("os.fork() or os._exit(print({child}, flush=True) or 0)"));
+    lab.migrate("looker", "home");
+    lab.sh("node1", "cd /srv && echo more >>w0/d/f && printf x >go").ok();
+    let mut said = String::new();
+    away.said.read_line(&mut said).expect("read");
+    assert_eq!(said, "(True, 'x', False, 9)\n");
+}
+
+#[test]
+fn a_checkpoint_has_no_board() {
+    require_labs!();
+    let (lab, mut home, mut away) = lookers("-A 1h -C /srv/c");
+    for _ in 0..2 {
+        away.await_board("w0/d/f");
+        lab.sh("node1", "mosctl checkpoint job:looker").ok();
+    }
+    lab.verb("kill", &["node2"]).ok();
+    wait_for("the restart", || lab.sh("node1", "mosctl history").ok().contains("restarted").then_some(()));
+    lab.sh("node1", "echo more >>/srv/w0/d/f").ok();
+    let question = "has_board(), look('w0/d/f'), walk()";
+    assert_eq!(away.ask(question), home.ask(question));
+}
