@@ -185,7 +185,8 @@ pub const LEASED: u64 = 1 << 61;
 pub const WITH_FILE: u64 = 1 << 59;
 /// Bit in the number of a reply [`WITH_FILE`]: the whole contents of the file follow. Of a READDIR: the list ends here.
 pub const WHOLE: u64 = 1 << 58;
-/// Bit in the number of a reply to a GETATTR: the answer is right until home's next word.
+/// Bit in the number of a reply to a GETATTR or a LOOKUP: the attributes are right until home's next word. For a LOOKUP, they
+/// are those of a folder or a regular file whose inode number has 48 bits at most.
 pub const FRESH: u64 = 1 << 57;
 /// Bit in the number of a reply to a CREATE: the caller owns the file, and only a full or broken disk can hinder changes of
 /// it. The host may answer them before home has made them. In a reply to an UNLINK, the same holds for the caller's next

@@ -12,6 +12,9 @@ use super::abi::{Answer, Reader, Reply, op};
 /// (`fuse_getattr`, fs/fuse/dir.c).
 const NAMES_FILE: u32 = 1;
 
+/// The bits of an inode number that a host's kernel is told as they are. Those above them tell file systems apart.
+pub const INODE_BITS: u32 = 48;
+
 /// The numbers of stat(2) that home appends to a reply.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct HomeStat {

@@ -8,7 +8,9 @@ use systest::require_labs;
 
 /// Prints the value of each line of its input. `look` gives all that stat(2) tells but the time of the last access.
 const LOOKER: &str = r#"
-import hashlib, os, sys, threading
+import hashlib, os, sys, threading, time
+def is_late(begun=time.time()):
+    return time.sleep(0.001) or time.time() > begun + 60
 def look(path, how=os.lstat):
     try:
         found = how(path)
@@ -58,8 +60,12 @@ impl Looker {
 
     fn ask(&mut self, question: &str) -> String {
         writeln!(self.child.stdin.as_ref().expect("a pipe"), "{question}").expect("asked");
+        self.hear()
+    }
+
+    fn hear(&mut self) -> String {
         let mut answer = String::new();
-        assert_ne!(self.said.read_line(&mut answer).expect("read"), 0, "the looker has ended at {question}");
+        assert_ne!(self.said.read_line(&mut answer).expect("read"), 0, "the looker has ended");
         answer.trim().to_string()
     }
 
@@ -176,9 +182,24 @@ fn a_child_has_its_parents_board_and_goes_home_without_it() {
     away.ask(&format!("os.fork() or os._exit(print({child}, flush=True) or 0)"));
     lab.migrate("looker", "home");
     lab.sh("node1", "cd /srv && echo more >>w0/d/f && printf x >go").ok();
-    let mut said = String::new();
-    away.said.read_line(&mut said).expect("read");
-    assert_eq!(said, "(True, 'x', False, 9)\n");
+    assert_eq!(away.hear(), "(True, 'x', False, 9)");
+}
+
+#[test]
+fn a_guest_that_only_looks_at_an_open_file_sees_each_change() {
+    require_labs!();
+    let (lab, _, mut away) = lookers("");
+    away.ask("(log := os.open('w0/d/f', os.O_RDONLY))");
+    for (length, look) in
+        [(4, "os.fstat(log).st_size"), (6, "os.fstat(log).st_size"), (8, "len(os.pread(log, 99, 0))")]
+    {
+        // No word of home's comes between the first look and the change.
+        let wait = format!("next(n for n in iter(lambda: {look}, None) if n > {length} or is_late())");
+        writeln!(away.child.stdin.as_ref().expect("a pipe"), "print(flush=True) or {wait}").expect("asked");
+        away.hear();
+        lab.sh("node1", "sleep 0.1; echo x >>/srv/w0/d/f").ok();
+        assert_eq!(away.hear(), (length + 2).to_string());
+    }
 }
 
 #[test]

@@ -14,7 +14,7 @@ use linux::statx::{self, Statx};
 use nix::errno::Errno;
 
 use crate::abi::{Answer, Reply};
-use crate::home_stat::HomeStat;
+use crate::home_stat::{HomeStat, INODE_BITS};
 
 /// `STATX_MNT_ID_UNIQUE` (Linux 6.8): a mount number that is never used again.
 const MNT_ID_UNIQUE: u32 = 0x4000;
@@ -102,7 +102,7 @@ impl Device {
 
     /// The inode number the host is told.
     pub fn inode(&self, ino: u64) -> u64 {
-        ino ^ u64::from(self.index) << 48
+        ino ^ u64::from(self.index) << INODE_BITS
     }
 }
 

@@ -19,8 +19,9 @@ use super::handles::{Handle, HandleKind, Kind};
 use super::nodes::{Body, Key, Node, NodeFd};
 use super::places::{Goal, Known};
 use super::unchanged::Seen;
-use super::{Call, Connection, Intent, Shared, files, number, places, sockets};
-use crate::abi::{Answer, InHeader, OWNED, ROOT_ID, Reader, Reply, TOKEN_DIR_ID, op};
+use super::{Brings, Call, Connection, Intent, Shared, files, number, places, sockets};
+use crate::abi::{Answer, FRESH, InHeader, OWNED, ROOT_ID, Reader, Reply, TOKEN_DIR_ID, op};
+use crate::home_stat::INODE_BITS;
 
 /// A name as system calls want it.
 fn c_name(r: &mut Reader<'_>) -> Answer<CString> {
@@ -51,15 +52,22 @@ pub(super) fn lookup(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     }
     let name = CString::new(name).map_err(|_| Errno::EINVAL)?;
     call.assume();
-    let found = enter_name(call, &parent, &name);
-    if found == Err(Errno::EACCES) {
-        call.shared.moves.refuse(call.shared, parent.id, name.as_bytes());
+    let said = call.shared.said.load(Ordering::SeqCst);
+    let found = enter_name(call, &parent, &name).inspect_err(|errno| {
+        if *errno == Errno::EACCES {
+            call.shared.moves.refuse(call.shared, parent.id, name.as_bytes());
+        }
+    })?;
+    // A stat(2) asks for the attributes next. The look-up of a network file system may have brought old ones.
+    let is_plain = matches!(found.kind(), libc::S_IFREG | libc::S_IFDIR) && found.device.changes_only_here;
+    if is_plain && found.st.stx_ino >> INODE_BITS == 0 {
+        call.brings = Brings { marks: FRESH, said, ..call.brings };
     }
-    found
+    Ok(())
 }
 
 /// Looks `name` up below `parent` and writes the entry.
-pub(super) fn enter_name(call: &mut Call<'_>, parent: &Node, name: &CString) -> Answer<()> {
+pub(super) fn enter_name(call: &mut Call<'_>, parent: &Node, name: &CString) -> Answer<Found> {
     let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let fd = nix::fcntl::openat(parent.fd()?, name.as_c_str(), flags, Mode::empty())?;
     let found = call.shared.devices.find(fd.as_fd())?;
@@ -71,7 +79,7 @@ pub(super) fn enter_name(call: &mut Call<'_>, parent: &Node, name: &CString) -> 
     let stream = matches!(found.kind(), libc::S_IFIFO | libc::S_IFCHR);
     let shown = if stream { Shown::StreamEntry } else { Shown::Plain };
     put_entry_as(&mut call.thread.reply, id, &found, shown, if covered { COVERED_SECONDS } else { 0 });
-    Ok(())
+    Ok(found)
 }
 
 /// The node for an `O_PATH` descriptor, counted as looked up.
@@ -366,7 +374,7 @@ pub(super) fn symlink(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     let target = r.string()?;
     call.assume();
     make(call, &parent, &name, |folder| nix::unistd::symlinkat(target, folder, name.as_c_str()))?;
-    enter_name(call, &parent, &name)
+    enter_name(call, &parent, &name).map(drop)
 }
 
 pub(super) fn mkdir(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
@@ -410,7 +418,7 @@ pub(super) fn mknod(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
         bound.unwrap_or_else(|| nix::sys::stat::mknodat(folder, name.as_c_str(), flag, permissions, rdev))
     })?;
     if !matches!(kind, libc::S_IFIFO | libc::S_IFCHR) {
-        return enter_name(call, &parent, &name);
+        return enter_name(call, &parent, &name).map(drop);
     }
     // The kernel insists on the type it asked for (create_new_entry), where a LOOKUP would show a
     // stream: so this answer has a node of its own, which the next lookup of the name replaces.
@@ -504,5 +512,5 @@ pub(super) fn link(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     make(call, &parent, &name, |folder| {
         nix::unistd::linkat(descriptors, from.as_str(), folder, name.as_c_str(), AtFlags::AT_SYMLINK_FOLLOW)
     })?;
-    enter_name(call, &parent, &name)
+    enter_name(call, &parent, &name).map(drop)
 }

@@ -1,21 +1,28 @@
 //! Attributes of files that home has just sent, and the contents of small files that were opened.
 //!
-//! A program that opens a file asks for these next, and the kernel asks for the attributes before each read(2). They are
-//! right until home's next word: nobody here can know before that something has changed since.
+//! A program that opens a file asks for these next, and so does a stat(2) that has looked a name up. The kernel asks for the
+//! attributes before each read(2). They are right until home's next word: nobody here can know before that something has
+//! changed since. They also end after a moment, as a program may do nothing but wait for a file to change.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
-use crate::abi::{self, ATTR, InHeader, OUT_HEADER, Reader, op};
-use crate::home_stat::{self, HomeStat};
+use crate::abi::{self, ATTR, Answer, ENTRY, InHeader, OUT_HEADER, Reader, Reply, op};
+use crate::home_stat::{self, HomeStat, INODE_BITS};
 
 /// Most files of which something is known.
 const MOST: usize = 64;
+/// Longest time for which something is known.
+const LASTS: Duration = Duration::from_millis(10);
+/// Place of the mode in `struct fuse_attr`, which begins with the inode number.
+const MODE_AT: usize = 60;
 
 struct File {
     /// Number of home's words up to the one that told of the file.
     heard: u64,
+    told: Instant,
     attributes: Vec<u8>,
     /// The numbers of [`HomeStat`], which a regular file keeps; empty: not known yet.
     numbers: Vec<u8>,
@@ -24,10 +31,18 @@ struct File {
 }
 
 /// The files that home has just opened, by their nodes.
-#[derive(Default)]
 pub struct Fresh {
+    lasts: Duration,
     heard: AtomicU64,
     files: Mutex<HashMap<u64, File>>,
+    /// Home's devices, by the upper bits of the inode numbers that the kernel is told.
+    devices: Mutex<HashMap<u64, (u32, u32)>>,
+}
+
+impl Default for Fresh {
+    fn default() -> Fresh {
+        Fresh { lasts: LASTS, heard: AtomicU64::new(0), files: Mutex::default(), devices: Mutex::default() }
+    }
 }
 
 impl Fresh {
@@ -49,13 +64,7 @@ impl Fresh {
     pub fn note(&self, node: u64, told: &[u8], has_contents: bool) {
         let Some((attributes, rest)) = told.split_at_checked(ATTR) else { return };
         let Some((numbers, contents)) = rest.split_at_checked(HomeStat::LEN) else { return };
-        let file = File {
-            heard: self.heard.load(Ordering::SeqCst),
-            attributes: attributes.to_vec(),
-            numbers: numbers.to_vec(),
-            contents: has_contents.then(|| contents.to_vec()),
-        };
-        self.insert(node, file);
+        self.insert(node, attributes, numbers.to_vec(), has_contents.then(|| contents.to_vec()));
     }
 
     /// Notes home's answer to a GETATTR: `struct fuse_attr_out`, and perhaps the numbers of [`HomeStat`].
@@ -65,11 +74,31 @@ impl Fresh {
         };
         let known = || self.lock().get(&node).map_or(Vec::new(), |file| file.numbers.clone());
         let numbers = if numbers.is_empty() { known() } else { numbers.to_vec() };
-        let (heard, attributes) = (self.heard.load(Ordering::SeqCst), attributes.to_vec());
-        self.insert(node, File { heard, attributes, numbers, contents: None });
+        self.insert(node, attributes, numbers, None);
     }
 
-    fn insert(&self, node: u64, file: File) {
+    /// Notes home's answer to a LOOKUP (`struct fuse_entry_out`), if the number of the file's device is known.
+    pub fn note_found(&self, entry: &[u8]) {
+        let Some(attributes) = entry.get(ENTRY - ATTR..ENTRY) else { return };
+        let (Ok(node), Ok((shown, mode))) = (Reader(entry).u64(), inode_and_mode(attributes)) else { return };
+        let index = shown >> INODE_BITS;
+        let Some(device) = self.devices().get(&index).copied() else { return };
+        let mut numbers = Reply::default();
+        numbers.clear();
+        HomeStat { device, inode: shown ^ index << INODE_BITS, mode, stands_for: (0, 0) }.put(&mut numbers);
+        self.insert(node, attributes, numbers.body().to_vec(), None);
+    }
+
+    fn devices(&self) -> MutexGuard<'_, HashMap<u64, (u32, u32)>> {
+        self.devices.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn insert(&self, node: u64, attributes: &[u8], numbers: Vec<u8>, contents: Option<Vec<u8>>) {
+        if let (Ok((shown, _)), Ok((_, home))) = (inode_and_mode(attributes), HomeStat::split_off(&numbers)) {
+            self.devices().insert((shown ^ home.inode) >> INODE_BITS, home.device);
+        }
+        let (heard, told) = (self.heard.load(Ordering::SeqCst), Instant::now());
+        let file = File { heard, told, attributes: attributes.to_vec(), numbers, contents };
         let mut files = self.lock();
         if files.len() >= MOST {
             files.clear();
@@ -91,8 +120,10 @@ impl Fresh {
             }
         }
         let files = self.lock();
-        let file =
-            files.get(&header.nodeid).filter(|file| file.heard == self.heard.load(Ordering::SeqCst))?;
+        let is_right = |file: &&File| {
+            file.heard == self.heard.load(Ordering::SeqCst) && file.told.elapsed() < self.lasts
+        };
+        let file = files.get(&header.nodeid).filter(is_right)?;
         let mut reply = vec![0; OUT_HEADER];
         if header.opcode == op::GETATTR {
             reply.extend_from_slice(&[0; 16]); // the time-out, and padding
@@ -111,6 +142,11 @@ impl Fresh {
     }
 }
 
+/// Reads a `struct fuse_attr`.
+fn inode_and_mode(attributes: &[u8]) -> Answer<(u64, u32)> {
+    Ok((Reader(attributes).u64()?, Reader(&attributes[MODE_AT..]).u32()?))
+}
+
 /// The part of a file's contents that a READ asks for (`struct fuse_read_in`).
 pub fn part<'a>(contents: &'a [u8], read: &[u8]) -> Option<&'a [u8]> {
     let mut r = Reader(read);
@@ -125,7 +161,7 @@ mod tests {
 
     #[test]
     fn what_home_has_told_is_right_until_its_next_word() {
-        let fresh = Fresh::default();
+        let fresh = Fresh { lasts: Duration::MAX, ..Fresh::default() };
         let told = [&[7; ATTR][..], &[8; HomeStat::LEN], b"contents"].concat();
         let header = |opcode| InHeader { len: 0, opcode, unique: 1, nodeid: 5, uid: 0, gid: 0, pid: 0 };
         let read = [&9u64.to_le_bytes()[..], &3u64.to_le_bytes(), &4u32.to_le_bytes(), &[0; 20]].concat();
@@ -148,5 +184,30 @@ mod tests {
         assert_eq!(asked(0), Some(OUT_HEADER + 16 + ATTR + HomeStat::LEN));
         // A guest changes something.
         assert!(fresh.answer(&header(op::WRITE), &[]).is_none() && asked(1).is_none());
+    }
+
+    #[test]
+    fn a_look_up_answers_its_stat_once_the_device_is_known() {
+        let fresh = Fresh { lasts: Duration::MAX, ..Fresh::default() };
+        let attributes = |inode: u64| {
+            let mut all = [0; ATTR];
+            all[..8].copy_from_slice(&(3 << INODE_BITS | inode).to_le_bytes());
+            all[MODE_AT..][..4].copy_from_slice(&0o100_644_u32.to_le_bytes());
+            all
+        };
+        let home = |inode| HomeStat { device: (8, 17), inode, mode: 0o100_644, stands_for: (0, 0) };
+        let found = || {
+            fresh.note_found(&[&5u64.to_le_bytes()[..], &[0; ENTRY - ATTR - 8], &attributes(70)].concat());
+            let header =
+                InHeader { len: 0, opcode: op::GETATTR, unique: 1, nodeid: 5, uid: 0, gid: 0, pid: 0 };
+            fresh.answer(&header, &[0; 16]).map(|reply| HomeStat::split_off(&reply).expect("numbers").1)
+        };
+        assert_eq!(found(), None);
+        let mut told = Reply::default();
+        told.clear();
+        told.bytes(&attributes(9));
+        home(9).put(&mut told);
+        fresh.note(6, told.body(), false);
+        assert_eq!(found(), Some(home(70)));
     }
 }

@@ -155,8 +155,10 @@ impl HostView {
         {
             return self.write(&abi::bare_reply(header.unique, error));
         }
-        if is_fresh && header.error == 0 && request.opcode == op::GETATTR {
-            self.fresh.note_again(request.node, body);
+        match request.opcode {
+            op::GETATTR if is_fresh && header.error == 0 => self.fresh.note_again(request.node, body),
+            op::LOOKUP if is_fresh && header.error == 0 => self.fresh.note_found(body),
+            _ => {}
         }
         if with_file && header.error == 0 {
             // A new file's node comes with the answer.
