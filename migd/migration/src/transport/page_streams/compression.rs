@@ -118,14 +118,27 @@ pub struct Squeeze {
     all: u64,
     /// When a codec that did not pay may be tried again.
     next_try: Instant,
+    clocks: Clocks,
+}
+
+/// The time, and the CPU time that the calling thread has used.
+#[derive(Clone, Copy)]
+struct Clocks {
+    now: fn() -> Instant,
+    cpu_time: fn() -> io::Result<Duration>,
 }
 
 impl Squeeze {
     pub fn new(traffic: Arc<Traffic>) -> io::Result<Squeeze> {
+        let cpu_time = || Ok(clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID)?.into());
+        Squeeze::with(traffic, Clocks { now: Instant::now, cpu_time })
+    }
+
+    fn with(traffic: Arc<Traffic>, clocks: Clocks) -> io::Result<Squeeze> {
         let compressor = zstd::bulk::Compressor::new(LEVELS[0])?;
         // A frame that does not become smaller is sent as it is.
         let bound = zstd::zstd_safe::compress_bound(CONTENTS).max(lz4::block::compress_bound(CONTENTS)?);
-        let last = (Instant::now(), 0);
+        let last = ((clocks.now)(), 0);
         Ok(Squeeze {
             zstd: Judge::default(),
             lz4: Judge::default(),
@@ -140,6 +153,7 @@ impl Squeeze {
             all: traffic.bytes.load(Ordering::Relaxed),
             traffic,
             next_try: last.0,
+            clocks,
         })
     }
 
@@ -158,7 +172,8 @@ impl Squeeze {
             false => return Ok(None),
         };
         // A trial compresses the whole frame too: a short piece takes several times as long for each byte.
-        let (begun, cpu_time) = (Instant::now(), own_cpu_time()?);
+        let Clocks { now, cpu_time: own_cpu_time } = self.clocks;
+        let (begun, cpu_time) = (now(), own_cpu_time()?);
         let length = match codec {
             Codec::Zstd => self.compressor.compress_to_buffer(contents, self.buffer.as_mut_slice())?,
             Codec::Lz4 => lz4::block::compress_to_buffer(contents, Some(LZ4), false, &mut self.buffer)?,
@@ -166,12 +181,12 @@ impl Squeeze {
         // Only CPU time counts. Where others have the CPU meanwhile, frames that are sent as they are go no
         // faster either.
         let cpu_time = own_cpu_time()?.saturating_sub(cpu_time) * TO_BOTH.0 / TO_BOTH.1;
-        let took = begun.elapsed();
+        let took = now() - begun;
         let judge = self.judge(codec);
         let tries = judge.verdict() == Verdict::Sample;
         judge.coded(contents.len(), length, cpu_time);
         if tries {
-            self.next_try = Instant::now() + took * TRYING;
+            self.next_try = now() + took * TRYING;
         }
         self.coded = (codec == Codec::Zstd).then_some(took);
         Ok((length < contents.len() - contents.len() / 20).then(|| (codec, &self.buffer[..length])))
@@ -186,7 +201,7 @@ impl Squeeze {
 
     /// Whether a codec is to have the next frame: it pays, or it is to be found out whether it does.
     fn is_for(&mut self, codec: Codec) -> bool {
-        let may_try = Instant::now() >= self.next_try;
+        let may_try = (self.clocks.now)() >= self.next_try;
         let judge = self.judge(codec);
         let is_for = match judge.verdict() {
             Verdict::Compress => true,
@@ -209,7 +224,7 @@ impl Squeeze {
     /// to TCP, bytes a second.
     pub fn wrote(&mut self, bytes: usize, held: Duration, unsent: [usize; 2], delivered: Option<f64>) {
         self.held = !held.is_zero();
-        let now = Instant::now();
+        let now = (self.clocks.now)();
         let [before, after] = unsent;
         let (since, waited) = std::mem::replace(&mut self.last, (now, after));
         let took = now - since;
@@ -251,33 +266,54 @@ impl Squeeze {
     }
 }
 
-/// The CPU time that this thread has used.
-fn own_cpu_time() -> io::Result<Duration> {
-    Ok(clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID)?.into())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::cell::Cell;
+
+    /// The time for compressing a frame, at 300 MB/s.
+    const CODING: Duration = Duration::from_micros(CONTENTS as u64 / 300);
+
+    thread_local! {
+        /// The beginning of a test's own time, and how much of it has passed.
+        static TIME: (Instant, Cell<Duration>) = (Instant::now(), Cell::default());
+    }
+
+    /// Lets a test's time pass, and returns all that has passed.
+    fn pass(time: Duration) -> Duration {
+        TIME.with(|(_, passed)| {
+            passed.set(passed.get() + time);
+            passed.get()
+        })
+    }
+
+    fn now() -> Instant {
+        TIME.with(|(begun, _)| *begun) + pass(Duration::from_micros(1))
+    }
+
+    /// The CPU time is read before and after a frame is compressed.
+    fn squeeze() -> Squeeze {
+        Squeeze::with(Traffic::of(1), Clocks { now, cpu_time: || Ok(pass(CODING / 2) * 2) }).expect("zstd")
+    }
 
     /// Sends text over a link that takes so many bytes a millisecond. `delivered`: what TCP has measured,
     /// bytes a second, which may be another figure. Returns which part of the last 50 frames was compressed.
     fn compressed(bytes_per_ms: usize, delivered: Option<f64>) -> f64 {
         let text: Vec<u8> =
             (0..).flat_map(|n: u32| format!("{n} and so on\n").into_bytes()).take(CONTENTS).collect();
-        let mut squeeze = Squeeze::new(Traffic::of(1)).expect("zstd");
+        let mut squeeze = squeeze();
         let (mut count, mut unsent) = (0, 0);
         for sent in 0..50 + MEASURED * 2 {
-            let begun = Instant::now();
+            let begun = now();
             let length = squeeze.compress(&text, unsent).expect("compressed").map(|(_, sent)| sent.len());
             count += u32::from(length.is_some() && sent >= MEASURED * 2);
             let length = length.unwrap_or(CONTENTS);
-            let leaves = |since: Instant| since.elapsed().as_micros() as usize * bytes_per_ms / 1000;
+            let leaves = |since: Instant| (now() - since).as_micros() as usize * bytes_per_ms / 1000;
             let before = usize::saturating_sub(unsent, leaves(begun));
-            let writing = Instant::now();
+            let writing = now();
             let mut after = before + length;
             while after > CONTENTS {
-                std::thread::sleep(Duration::from_micros(100));
+                pass(Duration::from_micros(100));
                 after = (before + length).saturating_sub(leaves(writing));
             }
             squeeze.wrote(length, Duration::ZERO, [before, after], delivered);
@@ -288,7 +324,6 @@ mod tests {
 
     #[test]
     fn a_slow_link_gets_less_although_no_write_has_to_wait() {
-        // A busy machine may look like a fast link now and then.
         assert!(compressed(12_500, None) > 0.5);
         assert!(compressed(12_500, Some(12.5e6)) > 0.5);
         assert_eq!(compressed(usize::MAX >> 40, None), 0.0);
@@ -301,13 +336,13 @@ mod tests {
 
     #[test]
     fn what_a_limit_holds_back_gets_less_too() {
-        let mut squeeze = Squeeze::new(Traffic::of(1)).expect("zstd");
+        let mut squeeze = squeeze();
         let text = b"and so on\n".repeat(CONTENTS / 10);
         let mut sent = |_| {
             let length =
                 squeeze.compress(&text, 0).expect("compressed").map_or(text.len(), |(_, sent)| sent.len());
             let held = Duration::from_millis(5);
-            std::thread::sleep(held);
+            pass(held);
             squeeze.wrote(length, held, [0, 0], Some(1e9));
             length
         };
