@@ -53,6 +53,7 @@ pub(super) fn open(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
                 handed_over: false,
                 append: AtomicBool::new(false),
                 append_seen: AtomicBool::new(false),
+                last_change: Default::default(),
             })?
         }
     };

@@ -60,6 +60,7 @@ fn new_handle(id: u64, file: OwnedFd, cached: bool, flags: OFlag, device: Option
         handed_over: false,
         append: AtomicBool::new(flags.contains(OFlag::O_APPEND)),
         append_seen: AtomicBool::new(flags.contains(OFlag::O_APPEND)),
+        last_change: Default::default(),
     }
 }
 
@@ -152,6 +153,9 @@ pub(super) fn open(call: &mut Call<'_>, body: Request) -> Answer<Done> {
         .add(Some(call.connection.id), |id| new_handle(id, file, cached, wanted(flags), node.device))?;
     if cached && wanted(flags) & OFlag::O_ACCMODE == OFlag::O_RDONLY {
         name_to_host(call, &handle);
+    }
+    if flags & FMODE_EXEC != 0 {
+        handle.last_change.ignore();
     }
     call.is_opened = cached;
     put_open_with(call, &handle, handle.open_flags | keep);
@@ -329,6 +333,7 @@ impl Shared {
             handed_over: true,
             append: AtomicBool::new(flags.contains(OFlag::O_APPEND)),
             append_seen: AtomicBool::new(false),
+            last_change: Default::default(),
         })?;
         Ok(handle.id)
     }

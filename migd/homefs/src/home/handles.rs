@@ -5,12 +5,13 @@
 //! the table ([`Handles::hold`], during a move) none ends.
 
 use std::collections::{HashMap, HashSet};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use nix::errno::Errno;
 
+use super::changed::LastChange;
 use super::poller::Poller;
 use crate::abi::{Answer, fopen};
 
@@ -97,6 +98,8 @@ pub struct Handle {
     pub append: AtomicBool,
     /// The guest's last request had O_APPEND. A request without it then means that the guest has taken the flag off.
     pub append_seen: AtomicBool,
+    /// For a regular file: its last change.
+    pub last_change: LastChange,
 }
 
 impl Handle {
@@ -181,6 +184,9 @@ impl Handles {
         table.next += 1;
         let id = table.next;
         let handle = Arc::new(make(id));
+        if matches!(handle.kind, Kind::Regular(_)) {
+            handle.last_change.renew(handle.file.as_fd());
+        }
         let opens = connection.map(|c| (c, 1)).into_iter().collect();
         let opened = connection.is_some();
         table.handles.insert(id, Entry { handle: Arc::clone(&handle), opens, opened });

@@ -21,6 +21,7 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::attributes::put_stat;
+use super::changed::Looks;
 use super::devices::{Shown, put_attr};
 use super::nodes::{Body, Node};
 use super::thread::Thread;
@@ -253,15 +254,18 @@ impl Leases {
                 .is_ok()
     }
 
-    /// The instance of inotify(7). The first call makes it, with a thread that tells of changes when no answer does.
+    /// The instance of inotify(7). The first call makes it, with a thread that tells of changes when no answer does,
+    /// those of open files among them.
     fn events(&self, shared: &Arc<Shared>) -> Option<&OwnedFd> {
         let make = || {
             let events = inotify::make(true).ok()?;
             let (copy, all) = (events.try_clone().ok()?, Arc::downgrade(shared));
             let follow = move || {
                 let mounts = std::fs::File::open("/proc/self/mountinfo").ok();
+                let mut open_files = Looks::default();
                 while let Some(shared) = all.upgrade() {
                     shared.leases.tell(&shared);
+                    open_files.attend(&shared);
                     drop(shared);
                     let mut asked = vec![PollFd::new(copy.as_fd(), PollFlags::POLLIN)];
                     asked.extend(mounts.as_ref().map(|file| PollFd::new(file.as_fd(), PollFlags::POLLPRI)));

@@ -23,6 +23,7 @@
 //! one follows the renames of directories that guests hold.
 
 mod attributes;
+mod changed;
 mod devices;
 mod directories;
 mod exec;

@@ -95,6 +95,7 @@ pub(super) fn open(call: &mut Call<'_>, node: &Arc<Node>, flags: OFlag) -> Answe
             handed_over: false,
             append: false.into(),
             append_seen: false.into(),
+            last_change: Default::default(),
         })?;
         files::put_open(call, &handle);
         Ok(())

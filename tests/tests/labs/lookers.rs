@@ -1,4 +1,5 @@
-//! Tests guests that answer stat(2) themselves, from the board of their host: they must see what a program at home sees.
+//! Tests guests that look at files again and again, most of them by the board of their host. They must see what a program at
+//! home sees.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -8,7 +9,8 @@ use systest::require_labs;
 
 /// Prints the value of each line of its input. `look` gives all that stat(2) tells but the time of the last access.
 const LOOKER: &str = r#"
-import hashlib, os, sys, threading, time
+import hashlib, mmap, os, sys, threading, time
+maps = []
 def is_late(begun=time.time()):
     return time.sleep(0.001) or time.time() > begun + 60
 def look(path, how=os.lstat):
@@ -199,6 +201,26 @@ fn a_guest_that_only_looks_at_an_open_file_sees_each_change() {
         away.hear();
         lab.sh("node1", "sleep 0.1; echo x >>/srv/w0/d/f").ok();
         assert_eq!(away.hear(), (length + 2).to_string());
+    }
+}
+
+#[test]
+fn a_mapping_for_reading_follows_its_file() {
+    require_labs!();
+    let (lab, _, mut away) = lookers("");
+    let map = |number| {
+        format!("maps.append(mmap.mmap(os.open('w{number}/d/f', os.O_RDONLY), 0, prot=mmap.PROT_READ))")
+    };
+    // One mapping comes with a move, and one is made away.
+    away.ask(&map(0));
+    lab.migrate("looker", "node3");
+    away.ask(&map(1));
+    for (old, new) in [("old", "one"), ("one", "two")] {
+        let mut has =
+            |text: &str| away.ask("b' '.join(map[:3] for map in maps).decode()") == format!("{text} {text}");
+        assert!(has(old));
+        lab.sh("node1", &format!("cd /srv && printf {new} 1<>w0/d/f && printf {new} 1<>w1/d/f")).ok();
+        wait_for("the new bytes", || has(new).then_some(()));
     }
 }
 

@@ -1,0 +1,86 @@
+//! Open files that change at home. A host's kernel looks whether its pages of a file are still right before each read(2), but
+//! never for a mapping. So home looks at the open files once a second, and has hosts read those again that have changed.
+
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use linux::statx;
+use nix::fcntl::{FcntlArg, fcntl};
+
+use super::Shared;
+use super::handles::Handle;
+use super::nodes::Key;
+use crate::abi::{Answer, NOTIFY_INVAL_INODE, Reply};
+
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// The time of a file's last change when it was last looked at, ns.
+#[derive(Default)]
+pub struct LastChange(AtomicI64);
+
+impl LastChange {
+    const IGNORED: i64 = i64::MIN;
+
+    /// Has no change told. That is for a program which runs away: nothing keeps home from overwriting it, and its old pages are
+    /// all that it has.
+    pub fn ignore(&self) {
+        self.0.store(Self::IGNORED, Ordering::Relaxed);
+    }
+
+    /// Looks at the file, and says whether it has changed. No server is asked.
+    pub fn renew(&self, file: BorrowedFd<'_>) -> bool {
+        let Ok(found) = statx::statx_fd(file, libc::AT_STATX_DONT_SYNC) else { return false };
+        let ns =
+            found.stx_ctime.tv_sec.wrapping_mul(1_000_000_000).wrapping_add(found.stx_ctime.tv_nsec.into());
+        let other = |last| (last != ns && last != Self::IGNORED).then_some(ns);
+        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, other).is_ok()
+    }
+}
+
+/// The looks of one thread.
+#[derive(Default)]
+pub struct Looks {
+    last: Option<Instant>,
+    /// Files that had changed at the last look. A write sets the time before it changes the bytes, so hosts hear of them twice.
+    changed: Vec<Weak<Handle>>,
+}
+
+impl Looks {
+    /// Looks at all open files, if that is due.
+    pub fn attend(&mut self, shared: &Shared) {
+        if self.last.is_some_and(|last| last.elapsed() < LOOK_EVERY) {
+            return;
+        }
+        self.last = Some(Instant::now());
+        let mut changed = shared.handles.regular();
+        changed.retain(|handle| handle.last_change.renew(handle.file.as_fd()));
+        let before = std::mem::replace(&mut self.changed, changed.iter().map(Arc::downgrade).collect());
+        changed.extend(before.iter().filter_map(Weak::upgrade));
+        let mut nodes: Vec<u64> =
+            changed.iter().filter_map(|handle| node_to_read_again(shared, handle).ok()?).collect();
+        nodes.sort_unstable();
+        nodes.dedup();
+        for node in nodes {
+            let mut notice = Reply::default();
+            notice.clear();
+            // From the beginning, to the end.
+            [node, 0, 0].into_iter().for_each(|word| notice.u64(word));
+            let frame = notice.finish_notification(NOTIFY_INVAL_INODE);
+            let connections = shared.connections.read().unwrap_or_else(PoisonError::into_inner);
+            connections.values().for_each(|connection| connection.send(frame));
+        }
+    }
+}
+
+/// The node of a file that guests may have mapped for reading. One that they write through memory changes by their own doing.
+fn node_to_read_again(shared: &Shared, handle: &Handle) -> Answer<Option<u64>> {
+    let file = handle.file.as_fd();
+    if fcntl(file, FcntlArg::F_GETFL)? & libc::O_ACCMODE == libc::O_WRONLY || shared.is_mapped(file) {
+        return Ok(None);
+    }
+    let found = shared.devices.find(file)?;
+    let key = Key { view: 0, mount: found.mount(), dev: found.dev(), ino: found.st.stx_ino };
+    Ok(shared.nodes.number(&key).filter(|_| found.device.cached))
+}
