@@ -369,7 +369,7 @@ impl Shared {
             What::ParentPid if self.hooks.is_native(call.tid) => {
                 self.settle(call, Outcome::NATIVE);
             }
-            What::Exec if program::runs_here(&call) && self.hooks.may_execute(call.tid) => {
+            What::Exec if program::runs_here(&call, &*self.hooks) && self.hooks.may_execute(call.tid) => {
                 self.settle(call, Outcome::NATIVE);
             }
             What::Ioctl => match device::answer_for_plain_file(&call, self.hooks.closes_quietly()) {
@@ -469,7 +469,7 @@ impl Shared {
 
     /// Decides where a program is started.
     fn execute(&self, call: &Call) -> Outcome {
-        match program::needs_home(call) {
+        match program::needs_home(call, &*self.hooks) {
             Some(reason) if vfork::holds_its_parent(process_of(call.tid)) => {
                 if let Err(errno) = vfork::begin_program(call, self.listener.as_fd()) {
                     tracing::warn!(%errno, reason, "a program that needs its home could not be begun");

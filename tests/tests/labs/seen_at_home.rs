@@ -112,12 +112,35 @@ fn a_job_that_ends_just_before_the_freeze_and_leaves_a_child_has_its_status() {
     }
 }
 
+#[test]
+fn a_process_is_there_as_soon_as_its_pid_is_written() {
+    require_labs!();
+    let lab = lab();
+    let script = "step() { : > $1; until [ -e $1.on ]; do sleep 0.02; done; }; step 0
+        for n in 1 2 3 4 5; do sleep 60 & echo $! >pid; wait $!; echo $?; done 2>/dev/null; step 1";
+    let job = lab.start("node1", &format!("cd /srv/jobs; mkfifo pid; mosrun -J away sh -c '{script}'"));
+    expect_at(&lab, "0", "node1");
+    lab.migrate("away", "node2");
+    go_on(&lab, "0");
+    lab.sh(
+        "node1",
+        "cd /srv/jobs; exec 3<>pid; for n in 1 2 3 4 5; do read pid <&3; kill $pid || exit; done",
+    )
+    .ok();
+    expect_at(&lab, "1", "node2");
+    go_on(&lab, "1");
+    assert_eq!(job.end().ok(), "143\n".repeat(5));
+}
+
 /// Asks of processes outside of the job, of mounts and of addresses. `step` comes before each question.
 const ASKS: &str = r#"
 step 0; hostname; /srv/bin/ps script
 step 1; pgrep -cxf 'sleep 4321'
 step 2; PATH=/srv/none/bin:$PATH env df --output=source,target /run
 step 3; hostname -I
+step 4; grep -c ' /srv ' /proc/mounts
+step 5; cat /proc/1/comm
+step 6; cat /proc/$$/oom_score_adj /proc/self/comm
 "#;
 
 #[test]
@@ -134,9 +157,11 @@ fn programs_that_tell_of_the_machine_are_started_at_home() {
         let step = "step() { : > $1; until [ -e $1.on ]; do sleep 0.02; done; }";
         let job = lab.start(
             "node1",
-            &format!("cd /srv/jobs; mosrun -J away {shell} -c '{step}; . /srv/asks; step 4'"),
+            &format!("cd /srv/jobs; mosrun -J away {shell} -c '{step}; . /srv/asks; step 7'"),
         );
-        for (step, node) in ["node1", "node2", "node1", "node1", "node1"].into_iter().enumerate() {
+        for (step, node) in
+            ["node1", "node2", "node1", "node1", "node1", "node1", "node1", "node2"].into_iter().enumerate()
+        {
             expect_at(&lab, &step.to_string(), node);
             lab.migrate("away", "node2");
             go_on(&lab, &step.to_string());

@@ -98,6 +98,9 @@ pub trait HostHooks: Send + Sync {
         Hold::No
     }
 
+    /// Called before a write of the thread `tid` goes home that has nothing but this number, as a PID file has.
+    fn writes_number(&self, _tid: i32, _number: i32) {}
+
     /// Called when the thread `tid` has made one of many calls of stat(2) that [`HostView::board`] could have answered. The
     /// calls end at the address `behind`.
     fn wants_board(&self, _tid: i32, _behind: u64) {}

@@ -14,9 +14,8 @@ use crate::abi::{InHeader, MAX_FRAME, Reply};
 
 /// Threads that read the device: one that waits in [`Wire::send`] must not hold up the others.
 pub(super) const READERS: usize = 4;
-/// Fewest readers that stay free while others complete a guest's stat(2). Further readers are started if there are
-/// fewer.
-pub(super) const FREE_READERS: usize = 2;
+/// Fewest readers that stay free while others wait. Further readers are started if there are fewer.
+const FREE_READERS: usize = 2;
 /// Most free readers. Further ones end.
 const MAX_FREE_READERS: usize = 16;
 
@@ -30,6 +29,15 @@ impl HostView {
             self.free_readers.fetch_sub(1, Ordering::SeqCst);
         }
         started.map(drop)
+    }
+
+    /// Runs something that may wait for other requests, which other readers have to read. `wait` is told whether enough of
+    /// them are free.
+    pub(super) fn beside_readers<T>(&self, wait: impl FnOnce(bool) -> T) -> T {
+        let others = self.free_readers.fetch_sub(1, Ordering::SeqCst) - 1;
+        let done = wait(others >= FREE_READERS || self.add_reader().is_ok());
+        self.free_readers.fetch_add(1, Ordering::SeqCst);
+        done
     }
 
     fn run(self: Arc<Self>) {

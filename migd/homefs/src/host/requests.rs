@@ -186,6 +186,10 @@ impl HostView {
                 let mut r = Reader(body.get(8..).unwrap_or_default());
                 let end = r.u64().unwrap_or(0).saturating_add(r.u32().unwrap_or(0).into());
                 self.owned.written(header.nodeid, end);
+                if let Some(number) = writes::lone_number(body) {
+                    let tell = || self.hooks.writes_number(header.pid as i32, number);
+                    self.beside_readers(|is_served| is_served.then(tell));
+                }
                 match self.ahead.begin(header.nodeid, body) {
                     Ok(Some(early)) => {
                         let answer = [early.size.to_le_bytes(), [0; 4]].concat();

@@ -38,7 +38,6 @@ use linux::process_vm;
 use linux::ptrace::{self, Regs, Stop};
 use nix::errno::Errno;
 
-use super::readers::FREE_READERS;
 use super::{Hold, HostView};
 use crate::abi::{self, OutHeader};
 use crate::home_stat::HomeStat;
@@ -194,16 +193,15 @@ impl HostView {
     /// Completes a stat(2): holds the thread at the end of the call, and corrects the result there. `could_know`: a board could
     /// have answered the call.
     pub(super) fn see_to(&self, tid: i32, stat: &Stat, could_know: bool) {
-        // On its way out, the thread may make requests that other readers have to read.
-        let others = self.free_readers.fetch_sub(1, Ordering::SeqCst) - 1;
-        let is_served = others >= FREE_READERS || self.add_reader().is_ok();
-        let is_held = is_served && self.hold_for(tid, stat);
-        self.let_have(stat);
-        let behind = is_held.then(|| stat.complete(tid)).flatten();
+        // On its way out, the thread may make further requests.
+        let behind = self.beside_readers(|is_served| {
+            let is_held = is_served && self.hold_for(tid, stat);
+            self.let_have(stat);
+            is_held.then(|| stat.complete(tid))?
+        });
         if let Some(behind) = behind.filter(|&behind| could_know && self.boards.count(behind)) {
             self.hooks.wants_board(tid, behind);
         }
-        self.free_readers.fetch_add(1, Ordering::SeqCst);
     }
 
     /// Notes that the thread may have its answer, and writes the answer if it has come.

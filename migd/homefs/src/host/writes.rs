@@ -1,6 +1,7 @@
-//! The kernel's question before each write(2): whether the file has capabilities, which a write takes away.
+//! What the host reads out of the requests of a write(2).
 //!
-//! Home's kernel takes them away by itself, as the write is made there. So here the answer is that there are none.
+//! Before each write, the kernel asks whether the file has capabilities, which a write takes away. Home's kernel takes them away
+//! by itself, as the write is made there. So here the answer is that there are none.
 
 use linux::proc::call_of;
 
@@ -28,4 +29,12 @@ pub fn asks_for_rights(header: &InHeader, body: &[u8], is_new: impl FnOnce() -> 
     }
     // The thread may not have come to rest yet, and then nobody can say which call it makes.
     is_new() || call_of(header.pid as i32).is_some_and(|(number, _)| WRITES.contains(&number))
+}
+
+/// The number that a WRITE (`struct fuse_write_in`) has, if it has only blanks beside it.
+pub fn lone_number(body: &[u8]) -> Option<i32> {
+    const WRITE_IN: usize = 40;
+    const LONGEST: usize = 16;
+    let bytes = body.get(WRITE_IN..).filter(|bytes| bytes.len() <= LONGEST)?;
+    str::from_utf8(bytes.trim_ascii()).ok()?.parse().ok()
 }

@@ -248,6 +248,7 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
         frozen_alone: AtomicI32::new(0),
         released: AtomicBool::new(false),
         guests: Mutex::default(),
+        new_pids: OnceLock::new(),
         staff: Mutex::default(),
         lacks_memory: AtomicBool::new(false),
         has_mapped: AtomicBool::new(false),
@@ -385,6 +386,7 @@ impl Host {
         }
         match event {
             Event::Message(ToHost::Welcome(welcome)) => {
+                let _ = self.wiring.new_pids.set(welcome.setup.tid_base..welcome.setup.pid_max);
                 self.welcome = Some(*welcome);
                 self.tell_daemon("arriving");
             }

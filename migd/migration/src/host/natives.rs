@@ -1,10 +1,10 @@
 //! Natives: processes that guests have made on this host. They are guests like the others, but home does not know them
 //! until it is told. It then makes deputies for them.
 //!
-//! Most natives live for a moment, as the programs that a script starts. Home hears only of those that stay, and of all
-//! that are left when a guest ends: home can make their deputies only as long as it has a relative of theirs.
+//! Most natives live for a moment, as the programs that a script starts. Home hears only of those that stay or
+//! whose PID is written down for others, and of all that are left when a guest ends: home can make their deputies only as long as it has a relative of theirs.
 
-use super::{Guest, Host, Wiring, lock};
+use super::{Event, Guest, Host, Wiring, lock};
 use crate::messages::session::ToHome;
 use crate::preflight::{self, Usage};
 use crate::sandbox::Kin;
@@ -20,6 +20,9 @@ use std::time::{Duration, Instant};
 const STAYS: Duration = Duration::from_secs(1);
 /// How long home may take to make a deputy before it is asked again.
 const ASK_AGAIN: Duration = Duration::from_secs(10);
+
+/// Longest time for which the write of a native's PID waits for its deputy.
+const WRITE_WAITS: Duration = Duration::from_secs(1);
 
 /// The processes of a house, as far as they are no guests.
 #[derive(Debug, Default)]
@@ -162,6 +165,23 @@ impl Wiring {
         }
         *is_native = tell(inside);
         *is_native
+    }
+
+    /// Has home make a deputy if a number that the thread `writer` writes is a native's PID, and waits for that. A process at home
+    /// that reads the number may look for the process at once, to signal it or to see whether its lock is stale.
+    pub fn await_deputy_of(&self, inside: i32, writer: i32) {
+        let is_new = self.new_pids.get().is_some_and(|new| new.contains(&inside));
+        let has_deputy = || lock(&self.guests).contains_key(&inside);
+        if !is_new || has_deputy() || !linux::apart::ask(|| self.is_relative(inside)) {
+            return;
+        }
+        let Some(pid) = self.pid_here(inside) else { return };
+        self.sender.push(Event::WantsDeputies);
+        let begun = Instant::now();
+        // A freeze waits for the write.
+        while !has_deputy() && tree::lives(pid) && !self.is_frozen(writer) && begun.elapsed() < WRITE_WAITS {
+            std::thread::sleep(Duration::from_micros(500));
+        }
     }
 
     /// The PID on this node of a process of the house.

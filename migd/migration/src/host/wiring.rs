@@ -11,6 +11,7 @@ use homefs::{Hold, HostHooks, HostView, InterruptReply, Wire};
 use nix::errno::Errno;
 use std::collections::HashMap;
 use std::io;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, mpsc};
 
@@ -33,6 +34,8 @@ pub(super) struct Wiring {
     pub guests: Mutex<HashMap<i32, (i32, bool)>>,
     /// The guests' memory is followed in a move. To be read and changed while `guests` is locked.
     pub leaving: AtomicBool,
+    /// The PIDs that the house gives to new processes.
+    pub new_pids: OnceLock<Range<i32>>,
     /// The other processes of the house.
     pub staff: Mutex<natives::Staff>,
     /// A guest has mapped a file of home's here, in order to write it.
@@ -144,7 +147,7 @@ impl Wiring {
     }
 
     /// Whether the process of a thread is being frozen, if it is a guest.
-    fn is_frozen(&self, tid: i32) -> bool {
+    pub(super) fn is_frozen(&self, tid: i32) -> bool {
         let alone = self.frozen_alone.load(Ordering::Acquire);
         self.freezing.load(Ordering::Acquire)
             || alone != 0 && std::path::Path::new(&format!("/proc/{alone}/task/{tid}")).exists()
@@ -203,6 +206,10 @@ impl HostHooks for Wiring {
             true => Hold::Later,
             false => Hold::Yes,
         }
+    }
+
+    fn writes_number(&self, tid: i32, number: i32) {
+        self.await_deputy_of(number, tid);
     }
 
     fn wants_board(&self, tid: i32, behind: u64) {

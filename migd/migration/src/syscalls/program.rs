@@ -1,7 +1,7 @@
 //! execve(2) of a guest that was born on its host. Its program runs here, unless it would get other rights by that: the
 //! house's files give none, so such a program is started at home. So is one that tells of the machine ([`inspectors`]).
 
-use super::{inspectors, memory};
+use super::{SupervisorHooks, inspectors, memory};
 use linux::proc::status::Status;
 use linux::seccomp::Call;
 use linux::statx;
@@ -32,12 +32,12 @@ static KNOWN: Mutex<Option<HashMap<Program, bool>>> = Mutex::new(None);
 
 /// The reason why the program that the call names has to be started at home. A program that is not found has none: the kernel
 /// has the right error.
-pub fn needs_home(call: &Call) -> Option<String> {
+pub fn needs_home(call: &Call, hooks: &dyn SupervisorHooks) -> Option<String> {
     let path = path_of(call)?;
     let caller = Status::read(call.tid).ok()?;
     let effective = |key| caller.numbers(key).get(1).copied();
     let ids = (effective("Uid"), effective("Gid"));
-    let inspector = inspectors::name_of(call, &path);
+    let inspector = inspectors::name_of(call, &path, hooks);
     apart::ask(|| match inspector.filter(|_| is_compiled(call.tid, &path)) {
         Some(name) => Some(format!("{name}, which tells of the machine")),
         None => {
@@ -58,9 +58,9 @@ fn is_compiled(tid: i32, path: &Path) -> bool {
 
 /// Whether the program is known to need no home. Nobody is asked for that: what this node's kernel remembers of the path has to
 /// be enough.
-pub fn runs_here(call: &Call) -> bool {
+pub fn runs_here(call: &Call, hooks: &dyn SupervisorHooks) -> bool {
     let look = || {
-        let path = path_of(call).filter(|path| inspectors::name_of(call, path).is_none())?;
+        let path = path_of(call).filter(|path| inspectors::name_of(call, path, hooks).is_none())?;
         let caller = Status::read(call.tid).ok()?;
         let program =
             find(call.tid, &path, OFlag::empty(), ResolveFlag::from_bits_retain(libc::RESOLVE_CACHED))
