@@ -33,9 +33,9 @@ pub fn give(tracee: &mut Tracee, behind: u64, board: &Board) -> Result<bool, Tra
     let pages = pages(tracee, &vmas);
     let page = match Site::read(site, bytes) {
         Some(Site::Led(page)) => pages.contains(&page).then_some(page),
-        Some(Site::Plain(number)) => {
+        Some(Site::Plain(mov)) => {
             let near = pages.into_iter().find(|page| page.abs_diff(site) < REACH);
-            lead(tracee, (site, number), near, &vmas)?
+            lead(tracee, (site, mov), near, &vmas)?
         }
         None => None,
     };
@@ -82,7 +82,7 @@ fn pages(tracee: &Tracee, vmas: &[Vma]) -> Vec<u64> {
 /// Leads a site into the page `near`, or into a new one. Returns the page.
 fn lead(
     tracee: &mut Tracee,
-    (site, number): (u64, u32),
+    (site, mov): (u64, [u8; 5]),
     near: Option<u64>,
     vmas: &[Vma],
 ) -> Result<Option<u64>, TraceeError> {
@@ -94,7 +94,7 @@ fn lead(
         map(tracee, (at, PAGE + BOARD_LEN), libc::PROT_READ, ZEROS | libc::MAP_FIXED_NOREPLACE, -1)?;
         map(tracee, (at, PAGE), libc::PROT_READ | libc::PROT_EXEC, ZEROS | libc::MAP_FIXED, -1)?;
     }
-    let Some(jump) = code::add_entry(&mut page, at, site, number) else { return Ok(None) };
+    let Some(jump) = code::add_entry(&mut page, at, site, mov) else { return Ok(None) };
     tracee.write_mem(at, &page)?;
     // One instruction replaces one, so no thread stands inside it.
     tracee.write_mem(site, &jump).map(|()| Some(at))

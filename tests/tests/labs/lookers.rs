@@ -9,7 +9,7 @@ use systest::require_labs;
 
 /// Prints the value of each line of its input. `look` gives all that stat(2) tells but the time of the last access.
 const LOOKER: &str = r#"
-import hashlib, mmap, os, sys, threading, time
+import ctypes, hashlib, mmap, os, sys, threading, time
 maps = []
 def is_late(begun=time.time()):
     return time.sleep(0.001) or time.time() > begun + 60
@@ -24,7 +24,11 @@ def walk(top="rest"):
     return hashlib.md5(repr([(look(name), look(name, os.stat)) for name in names]).encode()).hexdigest()
 def waits():
     return int(next(line for line in open("/proc/self/status") if line.startswith("voluntary")).split()[1])
-def is_quick(path="rest/0/0"):
+def by_number(path, call=ctypes.CDLL(None).syscall):
+    found = ctypes.create_string_buffer(256)
+    assert call(332, -100, path.encode(), 0, 0xfff, found) == 0 and call(39) == os.getpid()
+    return (found.raw[16:56] + found.raw[80:144]).hex()
+def is_quick(path, look=look):
     before = waits()
     for _ in range(1000): look(path)
     return waits() - before < 100
@@ -106,6 +110,10 @@ fn the_board_tells_what_home_would_and_each_change_at_once() {
     for _ in 0..3 {
         assert_eq!(away.ask("walk()"), home.ask("walk()"));
     }
+    wait_for("answers to syscall(3)", || {
+        (away.ask("is_quick('rest/0/7', by_number)") == "True").then_some(())
+    });
+    assert_eq!(away.ask("by_number('rest/0/7')"), home.ask("by_number('rest/0/7')"));
     lab.sh("node1", "cd /srv && ln w7/d/f w7/other && mkdir w8/bound && mount --bind w8/d w8/bound").ok();
     let changes = [
         "echo more >>d/f",

@@ -4,6 +4,8 @@
 //! replaced by a jump to an entry in the page. The entry goes on behind the `syscall` if the board has the answer, and else
 //! at the `syscall` itself. Like that instruction, it changes only `rax`, `rcx`, `r11`, and the flags.
 //!
+//! glibc's syscall(3) has a site too, whose `mov` loads the last argument. libuv, and so Node.js, calls statx(2) by it.
+//!
 //! ```text
 //! +0     MAGIC
 //! +16    the code that all sites share
@@ -22,6 +24,8 @@ const ENTRIES: usize = 1024;
 const ENTRY_LEN: usize = 32;
 const JUMP: u8 = 0xe9;
 const JUMP_LEN: u64 = 5;
+/// `mov r9, [rsp + 8]`.
+const LAST_ARGUMENT: [u8; 5] = [0x4c, 0x8b, 0x4c, 0x24, 0x08];
 const CALLS: [i64; 5] =
     [libc::SYS_stat, libc::SYS_fstat, libc::SYS_lstat, libc::SYS_newfstatat, libc::SYS_statx];
 
@@ -214,8 +218,8 @@ pub fn new_page() -> [u8; PAGE] {
 /// The bytes around a `syscall` instruction of a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Site {
-    /// The site is as its program has it, and makes the call with this number.
-    Plain(u32),
+    /// The site is as its program has it, and has this `mov`.
+    Plain([u8; 5]),
     /// The site jumps into the page at this address.
     Led(u64),
 }
@@ -225,32 +229,32 @@ impl Site {
     pub fn read(at: u64, bytes: [u8; 1 + SITE_LEN]) -> Option<Site> {
         let [before, operation, a, b, c, d, 0x0f, 0x05] = bytes else { return None };
         let value = i32::from_le_bytes([a, b, c, d]);
+        let mov = [operation, a, b, c, d];
         match operation {
             JUMP => Some(Site::Led((at + JUMP_LEN).wrapping_add_signed(value.into()) & !(PAGE as u64 - 1))),
             // With the prefix REX.B, the `mov` is to another register.
-            0xb8 if before & 0xf1 != 0x41 && CALLS.contains(&value.into()) => Some(Site::Plain(value as u32)),
-            _ => None,
+            0xb8 if before & 0xf1 != 0x41 && CALLS.contains(&value.into()) => Some(Site::Plain(mov)),
+            _ => (mov == LAST_ARGUMENT).then_some(Site::Plain(mov)),
         }
     }
 }
 
 /// Adds an entry for a plain site to a page that lies at `at`. Returns the bytes with which the site is to begin. `None`: the
 /// page is full, or too far away.
-pub fn add_entry(page: &mut [u8; PAGE], at: u64, site: u64, number: u32) -> Option<[u8; JUMP_LEN as usize]> {
+pub fn add_entry(page: &mut [u8; PAGE], at: u64, site: u64, mov: [u8; 5]) -> Option<[u8; JUMP_LEN as usize]> {
     let offset = (ENTRIES..PAGE).step_by(ENTRY_LEN).find(|&offset| page[offset] == 0)?;
     let entry = at + offset as u64;
     let distance =
         |from: u64, to: u64| i32::try_from(to.wrapping_sub(from) as i64).ok().map(i32::to_le_bytes);
     let [a, b, c, d] = distance(site + JUMP_LEN, entry)?;
-    let code = [
-        &[0xb8][..], // mov eax, NUMBER
-        &number.to_le_bytes(),
-        &[0x48, 0x8d, 0x0d], // lea rcx, [the site's syscall]
-        &distance(entry + 12, site + JUMP_LEN)?,
-        &[JUMP],
-        &distance(entry + 17, at + MAGIC.len() as u64)?,
-    ]
-    .concat();
+    // lea rcx, [the site's syscall]
+    let mut code = [&mov[..], &[0x48, 0x8d, 0x0d], &distance(entry + 12, site + JUMP_LEN)?].concat();
+    if mov == LAST_ARGUMENT {
+        // cmp eax, statx; je +2; jmp rcx
+        code.extend([&[0x3d][..], &(libc::SYS_statx as u32).to_le_bytes(), &[0x74, 2, 0xff, 0xe1]].concat());
+    }
+    code.push(JUMP);
+    code.extend(distance(entry + code.len() as u64 + 4, at + MAGIC.len() as u64)?);
     page[offset..][..code.len()].copy_from_slice(&code);
     Some([JUMP, a, b, c, d])
 }

@@ -51,10 +51,10 @@ impl Bench {
             let [a, b, ..] = number.to_le_bytes();
             function.copy_from_slice(&[0x49, 0x89, 0xca, 0xb8, a, b, 0, 0, 0x0f, 0x05, 0xc3]);
             let read = |function: &[u8]| Site::read(site, function[2..10].try_into().expect("eight bytes"));
-            assert_eq!(read(function), Some(Site::Plain(number as u32)));
-            function[3..8].copy_from_slice(
-                &code::add_entry(page, at + PAGE as u64, site, number as u32).expect("room"),
-            );
+            let mov = [0xb8, a, b, 0, 0];
+            assert_eq!(read(function), Some(Site::Plain(mov)));
+            function[3..8]
+                .copy_from_slice(&code::add_entry(page, at + PAGE as u64, site, mov).expect("room"));
             assert_eq!(read(function), Some(Site::Led(at + PAGE as u64)));
             // SAFETY: the bytes are a function of this type.
             (number, unsafe { std::mem::transmute::<*const u8, Call>(function.as_ptr()) })
@@ -187,6 +187,9 @@ fn numbers_that_the_board_cannot_tell_have_no_notice() {
 #[test]
 fn a_site_is_a_mov_to_eax_before_a_call_of_the_family() {
     let site = |before, number| Site::read(0x1000, [before, 0xb8, number, 0, 0, 0, 0x0f, 0x05]);
-    assert_eq!([site(0xca, 4), site(0x41, 4), site(0xca, 3)], [Some(Site::Plain(4)), None, None]);
-    assert_eq!(code::add_entry(&mut code::new_page(), 0x7f00_0000_0000, 0x40_0000, 4), None);
+    assert_eq!(
+        [site(0xca, 4), site(0x41, 4), site(0xca, 3)],
+        [Some(Site::Plain([0xb8, 4, 0, 0, 0])), None, None]
+    );
+    assert_eq!(code::add_entry(&mut code::new_page(), 0x7f00_0000_0000, 0x40_0000, [0xb8, 4, 0, 0, 0]), None);
 }
