@@ -54,12 +54,12 @@ impl Looks {
             return;
         }
         self.last = Some(Instant::now());
-        let mut changed = shared.handles.regular();
-        changed.retain(|handle| handle.last_change.renew(handle.file.as_fd()));
-        let before = std::mem::replace(&mut self.changed, changed.iter().map(Arc::downgrade).collect());
-        changed.extend(before.iter().filter_map(Weak::upgrade));
-        let mut nodes: Vec<u64> =
-            changed.iter().filter_map(|handle| node_to_read_again(shared, handle).ok()?).collect();
+        // A file that a guest closes meanwhile must not stay open: its locks end with it.
+        let mut changed: Vec<Weak<Handle>> = shared.handles.regular().iter().map(Arc::downgrade).collect();
+        changed.retain(|handle| handle.upgrade().is_some_and(|it| it.last_change.renew(it.file.as_fd())));
+        let before = std::mem::replace(&mut self.changed, changed);
+        let handles = before.iter().chain(&self.changed).filter_map(Weak::upgrade);
+        let mut nodes: Vec<u64> = handles.filter_map(|it| node_to_read_again(shared, &it).ok()?).collect();
         nodes.sort_unstable();
         nodes.dedup();
         for node in nodes {
