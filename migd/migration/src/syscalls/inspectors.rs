@@ -1,7 +1,8 @@
 //! Programs that tell of the machine: its processes, mounts and network. They read that in `/proc`, which shows a guest only its
 //! house, so they are started at home.
 //!
-//! Such a program is known by its name, or by a file of `/proc` among its arguments. Nothing reports a look into `/proc`, and a move in the middle of it would come too late.
+//! Such a program is known by its name, or by a file of `/proc` among its arguments. Nothing reports a look into
+//! `/proc`, and a move in the middle of it would come too late.
 
 use super::{SupervisorHooks, memory, program};
 use linux::seccomp::Call;
@@ -19,7 +20,9 @@ const MOST_ARGUMENTS: usize = 16;
 
 /// The name of the program at this path, if that is one of them. The program need not exist.
 pub fn name_of<'a>(call: &Call, path: &'a Path, hooks: &dyn SupervisorHooks) -> Option<&'a str> {
-    if arguments(call).any(|word| is_of_the_machine(&word, |pid| hooks.is_relative(pid))) {
+    // The way to the house's `/proc` leads through home's files, which this process serves itself.
+    let is_guest = |pid| linux::apart::ask(|| hooks.is_relative(pid));
+    if arguments(call).any(|word| is_of_the_machine(&word, is_guest)) {
         return path.file_name()?.to_str();
     }
     // A user's own `./top` is something else.
