@@ -3,7 +3,7 @@
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use linux::statx;
@@ -23,8 +23,8 @@ pub struct LastChange(AtomicI64);
 impl LastChange {
     const IGNORED: i64 = i64::MIN;
 
-    /// Has no change told. That is for a program which runs away: nothing keeps home from overwriting it, and its old pages are
-    /// all that it has.
+    /// Leaves this file out of the looks. A program that runs away can be overwritten at home, and then has only its
+    /// old pages.
     pub fn ignore(&self) {
         self.0.store(Self::IGNORED, Ordering::Relaxed);
     }
@@ -67,9 +67,7 @@ impl Looks {
             notice.clear();
             // From the beginning, to the end.
             [node, 0, 0].into_iter().for_each(|word| notice.u64(word));
-            let frame = notice.finish_notification(NOTIFY_INVAL_INODE);
-            let connections = shared.connections.read().unwrap_or_else(PoisonError::into_inner);
-            connections.values().for_each(|connection| connection.send(frame));
+            shared.tell_hosts(notice.finish_notification(NOTIFY_INVAL_INODE));
         }
     }
 }

@@ -557,7 +557,5 @@ fn notify(shared: &Shared, folders: impl Iterator<Item = u64>) {
     let mut notice = Reply::default();
     notice.clear();
     folders.for_each(|folder| notice.u64(folder));
-    let frame = notice.finish_notification(NOTIFY_CHANGED);
-    let connections = shared.connections.read().unwrap_or_else(PoisonError::into_inner);
-    connections.values().for_each(|connection| connection.send(frame));
+    shared.tell_hosts(notice.finish_notification(NOTIFY_CHANGED));
 }

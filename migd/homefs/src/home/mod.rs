@@ -564,6 +564,13 @@ impl Shared {
         self.connections.read().unwrap_or_else(PoisonError::into_inner).get(&id).map(Arc::clone)
     }
 
+    /// Sends a notice to all hosts, and returns their number.
+    fn tell_hosts(&self, frame: &[u8]) -> usize {
+        let connections = self.connections.read().unwrap_or_else(PoisonError::into_inner);
+        connections.values().for_each(|connection| connection.send(frame));
+        connections.len()
+    }
+
     /// The path of a link in the guest's file system.
     fn link_path(&self, goal: places::Goal) -> Vec<u8> {
         format!("/{}/{}", self.token_name, goal.name(0)).into_bytes()

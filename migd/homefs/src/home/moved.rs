@@ -315,8 +315,5 @@ fn look_at(
     let mut notice = Reply::default();
     notice.clear();
     notice.bytes(&path);
-    let frame = notice.finish_notification(NOTIFY_LOOK);
-    let connections = shared.connections.read().unwrap_or_else(PoisonError::into_inner);
-    connections.values().for_each(|connection| connection.send(frame));
-    Ok(connections.len())
+    Ok(shared.tell_hosts(notice.finish_notification(NOTIFY_LOOK)))
 }

@@ -1,4 +1,4 @@
-//! What the host reads out of the requests of a write(2).
+//! Requests of a write(2) that the host looks into: the question for capabilities, and writes of a lone number.
 //!
 //! Before each write, the kernel asks whether the file has capabilities, which a write takes away. Home's kernel takes them away
 //! by itself, as the write is made there. So here the answer is that there are none.

@@ -211,6 +211,7 @@ struct Host {
     pause: Pause,
     /// Follows the guests' memory from one checkpoint to the next.
     series: Option<Series>,
+    /// A checkpoint is being taken, so no guest may get the board of attributes.
     is_checkpointing: bool,
 }
 

@@ -2,7 +2,8 @@
 //! until it is told. It then makes deputies for them.
 //!
 //! Most natives live for a moment, as the programs that a script starts. Home hears only of those that stay or
-//! whose PID is written down for others, and of all that are left when a guest ends: home can make their deputies only as long as it has a relative of theirs.
+//! whose PID is written down for others, and of all that are left when a guest ends: home can make their deputies only
+//! as long as it has a relative of theirs.
 
 use super::{Event, Guest, Host, Wiring, lock};
 use crate::messages::session::ToHome;

@@ -26,7 +26,7 @@ pub(super) struct Wiring {
     pub sender: Sender<Event>,
     /// The guests are being frozen: interrupted calls end at once, and the freeze repairs them.
     pub freezing: AtomicBool,
-    /// The PID on this node of a guest for which alone that holds; else 0.
+    /// The PID on this node of a guest that is being frozen without the others; 0: there is none.
     pub frozen_alone: AtomicI32,
     /// The guests have been let run.
     pub released: AtomicBool,
