@@ -28,6 +28,7 @@ pub mod mapping;
 pub mod next_pid;
 pub mod pagemap_scan;
 mod parallel;
+pub mod path_call;
 pub mod pipe;
 pub mod proc;
 pub mod process_vm;

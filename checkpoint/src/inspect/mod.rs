@@ -18,6 +18,7 @@ pub mod objects;
 pub mod owners;
 pub mod pipes;
 mod plain_files;
+pub mod proc_files;
 pub mod process_settings;
 pub mod relations;
 pub mod shares;
@@ -283,6 +284,7 @@ fn inspect_prepared(
     nameless::blockers(face, family, &files, rules, &mut blockers);
     if rules == Rules::Homed {
         mapped_files::blockers(face, family, &vmas, &mut blockers);
+        blockers.extend(proc_files::blockers(&files));
     }
     if rules == Rules::Standalone {
         aio::blockers(face, &vmas, &mut blockers);
@@ -305,6 +307,7 @@ pub fn image_blockers(image: &ProcessImage, rules: Rules) -> Vec<Blocker> {
     mappings::blockers(&image.mm.vmas, rules, &mut blockers);
     file_blockers(&image.files, rules, &mut blockers);
     if rules == Rules::Homed {
+        blockers.extend(proc_files::half_read(&image.files));
         // The others have become a [`FileKind::MovingSocket`].
         let left = sockets::of_table(&image.files).into_iter();
         blockers.extend(left.map(|(_, fd, what)| Blocker { kind: "fd", what: format!("fd {fd}: {what}") }));
@@ -340,9 +343,6 @@ fn why_not_file(file: &OpenFile, fd: i32, rules: Rules) -> Option<String> {
     let signals = file.flags & libc::O_ASYNC as u32 != 0 && !leased;
     match rules {
         Rules::Homed if signals => Some("signal-driven (F_SETOWN, O_ASYNC)".into()),
-        Rules::Homed if matches!(file.kind, FileKind::Proc { .. }) => {
-            Some(format!("a file of the process file system, {}", name()))
-        }
         Rules::Homed => match &file.kind {
             FileKind::Memfd if !file.locks.is_empty() => Some(format!("a memfd with a lock, {}", name())),
             FileKind::HugeMemfd => Some("a memfd of huge pages (MFD_HUGETLB)".into()),

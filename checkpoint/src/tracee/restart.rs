@@ -9,6 +9,7 @@
 //!
 //! The codes are in the kernel's `include/linux/errno.h`. signal(7) lists the calls that give a bare `EINTR`.
 
+use linux::path_call::PathCall;
 use linux::ptrace::Regs;
 
 const ERESTARTSYS: i64 = -512;
@@ -16,6 +17,7 @@ const ERESTARTNOINTR: i64 = -513;
 const ERESTARTNOHAND: i64 = -514;
 const ERESTART_RESTARTBLOCK: i64 = -516;
 const EINTR: i64 = -(libc::EINTR as i64);
+const ENOMEM: i64 = -(libc::ENOMEM as i64);
 const EFAULT: i64 = -(libc::EFAULT as i64);
 /// Length of the `syscall` instruction.
 const SYSCALL_LEN: u64 = 2;
@@ -37,8 +39,12 @@ const BARE_EINTR_WAITS: [libc::c_long; 8] = [
 ];
 
 /// Transfers that answer a bare `EINTR` too: on a socket with a time-out (socket(7), SO_RCVTIMEO), and on a FUSE file
-/// whose server was told of the interrupt (FUSE cannot answer `ERESTARTSYS`, fs/fuse/dev.c).
-const BARE_EINTR_TRANSFERS: [libc::c_long; 20] = [
+/// whose server was told of the interrupt (FUSE cannot answer `ERESTARTSYS`, fs/fuse/dev.c). Opening a FIFO is among them.
+const BARE_EINTR_TRANSFERS: [libc::c_long; 24] = [
+    libc::SYS_open,
+    libc::SYS_openat,
+    libc::SYS_openat2,
+    libc::SYS_creat,
     libc::SYS_read,
     libc::SYS_write,
     libc::SYS_readv,
@@ -88,6 +94,8 @@ pub fn is_forgotten(nr: i64) -> bool {
 ///
 /// `EFAULT` of a sleep is hidden as well: the kernel writes the time left only when it interrupts the sleep
 /// (`nanosleep_copyout`, kernel/time/hrtimer.c). A sleep whose own argument is at a bad address fails again.
+///
+/// `ENOMEM` is the only error by which FUSE can end a path that leads on to another mount (`fuse_dentry_revalidate`).
 pub fn hide_interrupt(regs: &mut Regs) -> bool {
     let nr = regs.orig_rax() as i64;
     let code = match regs.rax() as i64 {
@@ -97,6 +105,7 @@ pub fn hide_interrupt(regs: &mut Regs) -> bool {
         // The kernel has no restart block of this sleep yet.
         EFAULT if [libc::SYS_nanosleep, libc::SYS_clock_nanosleep].contains(&nr) => ERESTARTNOHAND,
         EFAULT if nr == libc::SYS_restart_syscall => ERESTART_RESTARTBLOCK,
+        ENOMEM if PathCall::knows(nr) => ERESTARTNOINTR,
         _ => return false,
     };
     regs.set_rax(code as u64);
@@ -332,6 +341,8 @@ mod tests {
         for (nr, result, code) in [
             (libc::SYS_epoll_wait, EINTR, ERESTARTNOHAND),
             (libc::SYS_read, EINTR, ERESTARTSYS),
+            (libc::SYS_openat, EINTR, ERESTARTSYS),
+            (libc::SYS_statx, ENOMEM, ERESTARTNOINTR),
             (libc::SYS_clock_nanosleep, EFAULT, ERESTARTNOHAND),
             (libc::SYS_restart_syscall, EFAULT, ERESTART_RESTARTBLOCK),
         ] {
@@ -343,6 +354,7 @@ mod tests {
             stopped_in(libc::SYS_read, 17),
             stopped_in(libc::SYS_read, EFAULT),
             stopped_in(libc::SYS_connect, EINTR),
+            stopped_in(libc::SYS_mmap, ENOMEM),
         ] {
             assert!(!hide_interrupt(&mut regs) && !is_interrupted(&regs));
         }

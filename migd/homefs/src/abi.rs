@@ -37,6 +37,8 @@ pub fn opened_len(opcode: u32) -> usize {
 
 /// The root directory's node.
 pub const ROOT_ID: u64 = 1;
+/// Names in the root on which each host mounts a file system of its own.
+pub const COVERED: [&[u8]; 2] = [b"dev", b"proc"];
 /// The node of the directory of handles.
 pub const TOKEN_DIR_ID: u64 = 2;
 

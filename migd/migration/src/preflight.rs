@@ -115,6 +115,16 @@ pub fn blockers_of_images(images: &[ProcessImage]) -> Vec<Blocker> {
     out
 }
 
+/// Further blockers in images whose target is a host.
+pub fn blockers_for_hosts(images: &[ProcessImage]) -> Vec<Blocker> {
+    let root = images.first().map_or(0, |image| image.pid);
+    let of_image = |image: &ProcessImage| {
+        let (pid, found) = (image.pid, named(inspect::proc_files::blockers(&image.files)));
+        found.into_iter().map(move |blocker| of_one(root, pid, blocker))
+    };
+    images.iter().flat_map(of_image).collect()
+}
+
 /// Whether a file of this kind can be opened before the processes that inherit it. An epoll cannot: the
 /// kernel knows its targets by their numbers in one descriptor table.
 fn carried_shared(kind: &FileKind) -> bool {

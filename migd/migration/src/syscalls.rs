@@ -35,7 +35,6 @@ mod errands;
 mod file_system;
 mod filter;
 mod hooks;
-mod inspectors;
 mod install;
 mod locks;
 mod memory;
@@ -55,6 +54,7 @@ pub use install::install;
 pub use locks::LockRequest;
 pub use network::{AddressRequest, Endpoint};
 pub use own_locks::OwnLocks;
+pub use vfork::holds_its_parent;
 pub use watches::WatchRequest;
 
 use super::messages::session::{IdentityQuestion, Question, Reply};
@@ -369,8 +369,11 @@ impl Shared {
             What::ParentPid if self.hooks.is_native(call.tid) => {
                 self.settle(call, Outcome::NATIVE);
             }
-            What::Exec if program::runs_here(&call, &*self.hooks) && self.hooks.may_execute(call.tid) => {
+            What::Exec if program::runs_here(&call) && self.hooks.may_execute(call.tid) => {
                 self.settle(call, Outcome::NATIVE);
+            }
+            What::Ioctl if network::asks_about_devices(&call) => {
+                self.settle(call, Outcome::Retreat(network::DEVICES.into()));
             }
             What::Ioctl => match device::answer_for_plain_file(&call, self.hooks.closes_quietly()) {
                 Some(answer) => self.settle(call, Outcome::Answer(answer)),
@@ -469,14 +472,14 @@ impl Shared {
 
     /// Decides where a program is started.
     fn execute(&self, call: &Call) -> Outcome {
-        match program::needs_home(call, &*self.hooks) {
+        match program::needs_home(call) {
             Some(reason) if vfork::holds_its_parent(process_of(call.tid)) => {
                 if let Err(errno) = vfork::begin_program(call, self.listener.as_fd()) {
                     tracing::warn!(%errno, reason, "a program that needs its home could not be begun");
                 }
                 Outcome::Answered
             }
-            Some(reason) => Outcome::Retreat(reason),
+            Some(reason) => Outcome::Retreat(reason.into()),
             None if self.hooks.may_execute(call.tid) => Outcome::NATIVE,
             None => Outcome::Again,
         }

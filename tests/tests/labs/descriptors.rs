@@ -135,3 +135,36 @@ fn descriptors_are_what_they_would_be_without_a_move() {
     }
     running.into_iter().for_each(|one| drop(one.end().ok()));
 }
+
+/// Opens a FIFO twice, without Python's own repetition: first through moves and signals with `SA_RESTART`, then until a signal
+/// without it.
+const OPENS_A_FIFO: &str = r#"
+import ctypes, signal
+c = ctypes.CDLL(None, use_errno=True)
+os.mkfifo("fifo")
+signal.signal(signal.SIGALRM, lambda *_: None)
+signal.siginterrupt(signal.SIGALRM, False)
+wait("0")
+signal.setitimer(signal.ITIMER_REAL, 0.05, 0.05)
+print(os.read(c.open(b"fifo", os.O_RDONLY), 9))
+wait("1")
+signal.siginterrupt(signal.SIGALRM, True)
+print(c.open(b"fifo", os.O_RDONLY), ctypes.get_errno())
+signal.setitimer(signal.ITIMER_REAL, 0)
+"#;
+
+#[test]
+fn the_wait_for_the_other_end_of_a_fifo_outlasts_moves_and_signals() {
+    require_labs!();
+    let lab = crate::steps::lab();
+    let job = crate::steps::start(&lab, OPENS_A_FIFO);
+    crate::steps::tour(&lab, &["node2"]);
+    for to in ["node3", "home", "node2"] {
+        std::thread::sleep(std::time::Duration::from_millis(200));
+        lab.migrate("away", to);
+    }
+    lab.sh("node1", "timeout 30 sh -c 'echo word >/srv/jobs/fifo'").ok();
+    crate::steps::expect_at(&lab, "1", "node2");
+    crate::steps::go_on(&lab, "1");
+    assert_eq!(job.end().ok(), "b'word\\n'\n-1 4\n");
+}

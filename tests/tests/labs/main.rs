@@ -28,6 +28,7 @@ mod jobs;
 mod lab;
 mod lookers;
 mod loopback;
+mod machine_files;
 mod mapped_files;
 mod natives;
 mod owners;

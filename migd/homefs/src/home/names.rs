@@ -20,7 +20,7 @@ use super::nodes::{Body, Key, Node, NodeFd};
 use super::places::{Goal, Known};
 use super::unchanged::Seen;
 use super::{Brings, Call, Connection, Intent, Shared, files, number, places, sockets};
-use crate::abi::{Answer, FRESH, InHeader, OWNED, ROOT_ID, Reader, Reply, TOKEN_DIR_ID, op};
+use crate::abi::{Answer, COVERED, FRESH, InHeader, OWNED, ROOT_ID, Reader, Reply, TOKEN_DIR_ID, op};
 use crate::home_stat::INODE_BITS;
 
 /// A name as system calls want it.
@@ -106,11 +106,7 @@ pub(super) fn enter(
     shared.nodes.enter_file(connection.id, Some(key), found.mount(), fd, make)
 }
 
-/// Names in the root on which each host mounts a file system of its own. Nobody sees what home has there, so a path
-/// through them need not ask home.
-const COVERED: [&[u8]; 2] = [b"dev", b"proc"];
-
-/// Time for which a host may remember these names, s.
+/// Time for which a host may remember the [`COVERED`] names, s.
 const COVERED_SECONDS: u64 = 3600;
 
 /// Writes `struct fuse_entry_out`, of which the host may remember nothing.

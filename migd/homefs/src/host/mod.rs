@@ -13,6 +13,7 @@ mod board;
 mod closed;
 mod disk_cache;
 mod fresh;
+mod gates;
 mod init;
 mod listings;
 mod local_copies;
@@ -40,6 +41,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use linux::path_call::PathCall;
 use linux::{apart, thread_kick};
 use nix::fcntl::OFlag;
 use nix::mount::MsFlags;
@@ -97,6 +99,19 @@ pub trait HostHooks: Send + Sync {
         let _ = tid;
         Hold::No
     }
+
+    /// Whether this node may have the wrong answer to a call whose path leads to `/proc` or `/dev`. Must not wait.
+    fn may_concern_home(&self, _call: &PathCall) -> bool {
+        false
+    }
+
+    /// The reason why the thread `tid` has to make such a call at home, if it has to. May use home's files.
+    fn needs_home(&self, _tid: i32, _call: &PathCall) -> Option<String> {
+        None
+    }
+
+    /// Asks for the way home. A thread waits meanwhile, and this is called again every few seconds.
+    fn retreat(&self, _reason: &str) {}
 
     /// Called before a write of the thread `tid` goes home that has nothing but this number, as a PID file has.
     fn writes_number(&self, _tid: i32, _number: i32) {}
@@ -179,7 +194,7 @@ struct Table {
     requests: HashMap<u64, Request>,
     /// Handles that home opened as streams, with the number of opens.
     streams: HashMap<u64, u32>,
-    /// Each stat(2) whose thread has not been let go yet, by the number of its request.
+    /// Each stat(2) whose thread has not been let go yet, and each thread at a gate, by the number of its request.
     stats: HashMap<u64, Arc<Stat>>,
 }
 
@@ -209,6 +224,7 @@ pub struct HostView {
     remembered: Remembered,
     closed: Closed,
     fresh: Fresh,
+    gates: gates::Gates,
     ahead: Arc<Ahead>,
     owned: Owned,
     listings: Listings,
@@ -274,6 +290,7 @@ impl HostView {
             boards,
             closed: Closed::default(),
             fresh: Fresh::default(),
+            gates: Default::default(),
             ahead,
             owned: Owned::default(),
             listings: Listings::default(),

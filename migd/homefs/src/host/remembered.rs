@@ -29,7 +29,7 @@ const LOOKS_WITHIN: Duration = Duration::from_secs(60);
 /// `FUSE_EXPIRE_ONLY`: the kernel asks again for the name, and keeps the file if it is the same (since Linux 6.2).
 const EXPIRE_ONLY: u32 = 1;
 /// Place of the name's time-out in `struct fuse_entry_out`.
-const VALID_AT: usize = 16;
+pub(super) const VALID_AT: usize = 16;
 
 struct Pass {
     due: Instant,

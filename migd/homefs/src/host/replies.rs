@@ -178,6 +178,11 @@ impl HostView {
             }
         }
         match (request.opcode, &request.names[..]) {
+            (op::LOOKUP, [(folder, name)])
+                if self.gates.is_one(*folder, name) && Reader(body).u64().unwrap_or(0) != 0 =>
+            {
+                self.gates.keep(name, &mut frame.to_mut()[abi::OUT_HEADER..]);
+            }
             (op::LOOKUP | op::MKDIR, [(folder, name)]) => {
                 if header.error == 0 && remembered::is_to_be(body) {
                     self.remembered.note(self, *folder, name, &mut frame.to_mut()[abi::OUT_HEADER..]);

@@ -24,6 +24,12 @@ const AGAIN: Duration = Duration::from_micros(100);
 
 impl HostView {
     pub(super) fn request(&self, header: InHeader, frame: &[u8], body: &[u8], reply: &mut Reply) {
+        if let Some(answer) = self.gates.answer(&header, body) {
+            if let Err(error) = self.pass_gate(&header, &answer) {
+                tracing::error!(%error, "an answer to the kernel was refused");
+            }
+            return;
+        }
         // `struct fuse_read_in` and `struct fuse_release_in` begin with the handle, and the first goes on with the position.
         let mut r = Reader(body);
         let is_of_list = matches!(header.opcode, op::READDIR | op::RELEASEDIR);

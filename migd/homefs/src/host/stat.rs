@@ -89,12 +89,17 @@ impl Stat {
         self.state().is_interrupted = true;
     }
 
+    /// Whether the thread was interrupted while it waited.
+    pub fn is_interrupted(&self) -> bool {
+        self.state().is_interrupted
+    }
+
     /// Whether the thread will stop at the end of its call without this view's doing, or is gone. A freeze seizes all
     /// threads before it interrupts the first: one that got its answer in between would run on.
     pub fn is_stopped_by_others(&self, tid: i32) -> bool {
-        match Status::read(tid).ok().and_then(|status| status.decimal("TracerPid")) {
+        match tracer_of(tid) {
             Some(0) => false,
-            Some(_) => self.state().is_interrupted,
+            Some(_) => self.is_interrupted(),
             None => true,
         }
     }
@@ -116,6 +121,11 @@ impl Stat {
         let _ = ptrace::detach(tid, signal);
         behind.ok()
     }
+}
+
+/// The tracer of a thread; 0: it has none. `None`: the thread is gone.
+pub fn tracer_of(tid: i32) -> Option<u64> {
+    Status::read(tid).ok()?.decimal("TracerPid")
 }
 
 /// Makes a thread that waits for an answer stop at the end of its call. `false`: the thread cannot be traced.
@@ -214,7 +224,7 @@ impl HostView {
     }
 
     /// Makes the thread stop at the end of its call. `false`: it will be stopped by others, or cannot be.
-    fn hold_for(&self, tid: i32, stat: &Stat) -> bool {
+    pub(super) fn hold_for(&self, tid: i32, stat: &Stat) -> bool {
         let mut is_refused = false;
         while !self.stopping.load(Ordering::SeqCst) {
             match self.hooks.may_hold(tid) {

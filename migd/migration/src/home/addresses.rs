@@ -315,7 +315,7 @@ fn all() -> Result<Vec<u8>, Errno> {
         let of_ipv4 = address.as_sockaddr_in().map(|address| address.ip().to_ipv6_mapped());
         of_ipv4.or_else(|| address.as_sockaddr_in6().map(|address| address.ip()))
     });
-    let of_machine = |ip: &Ipv6Addr| !ip.to_canonical().is_loopback() && !ip.is_unicast_link_local();
+    let of_machine = |ip: &Ipv6Addr| !ip.to_canonical().is_loopback();
     Ok(found.filter(of_machine).flat_map(|ip| ip.octets()).collect())
 }
 

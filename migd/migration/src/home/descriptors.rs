@@ -6,8 +6,16 @@ use super::{Home, MoveError};
 use checkpoint::deputy::{self, Locks};
 use checkpoint::image::{FileKind, OpenFile, ProcessImage};
 use checkpoint::tracee::Tracee;
+use linux::in_person::Person;
+use linux::proc::status::Status;
+use nix::fcntl::{FcntlArg, OFlag, OpenHow, ResolveFlag, fcntl, openat2};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 
 impl Home {
     /// Makes the deputy's descriptor table that of the guest. Returns the locks that the deputy has to keep.
@@ -71,9 +79,32 @@ impl Home {
     }
 }
 
+/// Opens a file of `/proc` that a guest had open on its host, with the rights of its deputy. A host may name any file, so the path
+/// must follow no link, and not lead to this process, whose threads may see all of it.
+pub(super) fn open_of_proc(file: &OpenFile, deputy: i32) -> Result<OwnedFd, MoveError> {
+    let path = Path::new(OsStr::from_bytes(&file.link));
+    let open = || {
+        let proc = File::open("/proc")?;
+        let below = Path::new(".").join(path.strip_prefix("/proc").map_err(io::Error::other)?);
+        let is_ours = |name: &OsStr| Path::new("/proc/self/task").join(name).exists();
+        if below.iter().any(|name| name == "..") || below.iter().nth(1).is_some_and(is_ours) {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
+        let flags = file.flags as i32 & (libc::O_ACCMODE | libc::O_NONBLOCK) | libc::O_CLOEXEC;
+        let how = OpenHow::new().flags(OFlag::from_bits_retain(flags));
+        let how = how.resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS);
+        let status = Status::read(deputy)?;
+        let effective = |key| status.numbers(key).get(1).copied().ok_or(io::ErrorKind::InvalidData);
+        let person = Person { uid: effective("Uid")?, gid: effective("Gid")? };
+        io::Result::Ok(person.act_in(&status.numbers("Groups"), || openat2(&proc, &below, how))??)
+    };
+    let opened = open().map_err(|error| MoveError::while_(&format!("opening {}", path.display()), error))?;
+    settle(opened.as_fd(), file, file.pos > 0);
+    Ok(opened)
+}
+
 /// Applies the position and the status flags that the guest has changed on the host.
 fn settle(ours: BorrowedFd<'_>, file: &OpenFile, moved: bool) {
-    use nix::fcntl::{FcntlArg, OFlag, fcntl};
     const SETTABLE: i32 = libc::O_APPEND | libc::O_NONBLOCK | libc::O_DIRECT | libc::O_NOATIME;
     if moved {
         // A stream answers ESPIPE, which is right.

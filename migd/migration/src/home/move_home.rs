@@ -1,6 +1,5 @@
 //! The way home: the guest's image is rebuilt in the deputy, which then simply is the process again.
 
-use super::addresses;
 use super::births::run_program;
 use super::carry::Carried;
 use super::listen::Parties;
@@ -11,6 +10,7 @@ use super::record::{self, Record};
 use super::run::{Course, Phases};
 use super::serve::{end_deputy, is_echo};
 use super::{Away, Home, How, Member, MoveError, Place, STEP_LIMIT};
+use super::{addresses, descriptors};
 use crate::commit::{HomeEvent, Outcome};
 use crate::messages::control::MoveFigures;
 use crate::messages::session::StepKind;
@@ -549,11 +549,12 @@ struct Files<'a> {
 }
 
 impl Files<'_> {
-    fn make(&mut self, file: &OpenFile) -> Result<OwnedFd, MoveError> {
+    fn make(&mut self, file: &OpenFile, deputy: i32) -> Result<OwnedFd, MoveError> {
         let mut make = || match file.kind {
             FileKind::Memfd | FileKind::Regular { .. } => objects::open(self.objects, file),
             FileKind::Pipe { .. } => self.pipes.open(file).map_err(MoveError::failed),
             FileKind::MovingSocket => self.sockets.open(file).map_err(MoveError::failed),
+            FileKind::Proc { .. } => descriptors::open_of_proc(file, deputy),
             _ => restore::make_local(file).map_err(MoveError::failed),
         };
         if file.shared == 0 {
@@ -592,7 +593,7 @@ impl Home {
         tracee.make_way(&wanted)?;
         let unknown: Vec<i32> = image.zombies.iter().map(|zombie| zombie.pid).collect();
         deputy::reap_ended_children(tracee, &unknown)?;
-        let locks = self.place_files(tracee, image, carried, &mut |file| files.make(file))?;
+        let locks = self.place_files(tracee, image, carried, &mut |file| files.make(file, image.pid))?;
         // Only a guest that stopped a moment ago has a deputy that is not stopped yet.
         let stop = image.signals.stopped_by.is_some() && !*stopped;
         let options = RebuildOptions {

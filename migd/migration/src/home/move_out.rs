@@ -471,6 +471,10 @@ impl SourceNode for FromHome<'_> {
     }
 
     fn translate(&mut self, tree: &mut FrozenTree, images: &mut [ProcessImage]) -> Result<(), MoveError> {
+        let blockers = preflight::blockers_for_hosts(images);
+        if !blockers.is_empty() {
+            return Err(MoveError::Blocked(blockers));
+        }
         super::carry::choose_pipes(images);
         tree.read_pipes(images).map_err(|error| MoveError::while_("reading its pipes", error))
     }

@@ -1,4 +1,4 @@
-//! Repairs a read or write of a pipe or terminal of home's that a signal ends.
+//! Repairs an open, read or write of a pipe or terminal of home's that a signal ends.
 //!
 //! FUSE can only answer `EINTR`, never "restart". So the thread is taken to an event stop, where its result is changed
 //! to `ERESTARTSYS` before the kernel looks at the signal's action (kernel/signal.c).

@@ -14,6 +14,7 @@ mod groups;
 mod handles;
 mod interrupts;
 mod listen;
+mod machine_files;
 mod natives;
 mod objects;
 mod pause;
@@ -200,6 +201,8 @@ struct Host {
     source: Source,
     /// Why the shepherd ends, or why a move has failed.
     why: String,
+    /// The reasons why this host cannot take the processes that have come.
+    blockers: Vec<api::Blocker>,
     /// Home cannot be reached any more.
     is_cut: bool,
     last_stat: Instant,
@@ -300,6 +303,7 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
         target: Target::default(),
         source: Source::default(),
         why: String::new(),
+        blockers: Vec::new(),
         is_cut: false,
         last_stat: Instant::now(),
         continued: None,
@@ -499,7 +503,7 @@ impl Host {
     fn fail(&self, epoch: u64, error: &anyhow::Error) {
         tracing::warn!(epoch, "{error:#}");
         let why = format!("on {}: {error:#}", self.args.name);
-        self.reply(epoch, StepKind::Failed { blockers: Vec::new(), why });
+        self.reply(epoch, StepKind::Failed { blockers: self.blockers.clone(), why });
     }
 
     fn tell_daemon(&self, state: &str) {

@@ -8,12 +8,11 @@
 use super::{Event, Guest, Host, Wiring, lock};
 use crate::messages::session::ToHome;
 use crate::preflight::{self, Usage};
-use crate::sandbox::Kin;
+use crate::sandbox::{self, Kin};
 use checkpoint::inspect::tree;
 use linux::fd::pidfd_open;
 use linux::proc::status::Status;
 use std::collections::{BTreeSet, HashMap};
-use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -173,7 +172,7 @@ impl Wiring {
     pub fn await_deputy_of(&self, inside: i32, writer: i32) {
         let is_new = self.new_pids.get().is_some_and(|new| new.contains(&inside));
         let has_deputy = || lock(&self.guests).contains_key(&inside);
-        if !is_new || has_deputy() || !linux::apart::ask(|| self.is_relative(inside)) {
+        if !is_new || has_deputy() || !self.is_relative(inside) {
             return;
         }
         let Some(pid) = self.pid_here(inside) else { return };
@@ -192,15 +191,16 @@ impl Wiring {
         tree::descendants(init).into_iter().find(is_it)
     }
 
+    /// Whether a number in the house is that of PID 1, or of another process that is no guest.
+    pub fn is_staff(&self, inside: i32) -> bool {
+        inside == 1 || lock(&self.staff).inside.contains(&inside)
+    }
+
     /// Whether a process of the house, by its number there, is a guest.
     pub fn is_relative(&self, inside: i32) -> bool {
-        if inside <= 1 {
-            return false;
-        }
-        let staff = lock(&self.staff);
+        let init = lock(&self.staff).init;
         // The house's own `/proc` has its processes only.
-        !staff.inside.contains(&inside)
-            && Path::new(&format!("/proc/{}/root/proc/{inside}/stat", staff.init)).exists()
+        inside > 0 && !self.is_staff(inside) && sandbox::proc_of(init).join(format!("{inside}/stat")).exists()
     }
 }
 

@@ -240,6 +240,11 @@ impl Host {
         }
         let mut stream = StreamReader::new(reader).context("receiving the image")?;
         let mut images = stream.states().context("receiving the states")?;
+        // Another host does not know where its guests go.
+        self.blockers = crate::preflight::blockers_for_hosts(&images);
+        if !self.blockers.is_empty() {
+            bail!("its processes have something that can only go home");
+        }
         self.seen_ns = images.iter().map(|image| image.misc.clocks_ns.0).max().unwrap_or(0);
         for image in &images {
             self.relations.insert(image.pid, (image.pgid, image.sid));

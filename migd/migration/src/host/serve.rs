@@ -7,6 +7,7 @@ use crate::sandbox::HouseEvent;
 use crate::syscalls::{LockRequest, OwnLocks, SupervisorHooks};
 use checkpoint::deputy::{self, SigInfo};
 use checkpoint::tracee::{Tracee, TraceeError};
+use homefs::HostHooks;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -227,6 +228,6 @@ impl SupervisorHooks for Hooks {
     }
 
     fn retreat(&self, reason: String) {
-        let _ = self.wiring.tell(&ToHome::Retreat { reason });
+        HostHooks::retreat(&*self.wiring, &reason);
     }
 }

@@ -1,6 +1,6 @@
 //! The part of a host shepherd that its other threads share: the link, its receiver, and the hooks of the home view.
 
-use super::{Event, interrupts, lock, natives};
+use super::{Event, interrupts, lock, machine_files, natives};
 use crate::inbox::Sender;
 use crate::messages::session::{Reply, Step, StepKind, ToHome, ToHost};
 use crate::syscalls::OwnLocks;
@@ -8,6 +8,7 @@ use crate::transport::link::{Channel, Credits, ImageQueue, Link, LinkSink};
 use crate::transport::page_streams::arrivals::Lanes;
 use checkpoint::image::codec;
 use homefs::{Hold, HostHooks, HostView, InterruptReply, Wire};
+use linux::path_call::PathCall;
 use nix::errno::Errno;
 use std::collections::HashMap;
 use std::io;
@@ -206,6 +207,19 @@ impl HostHooks for Wiring {
             true => Hold::Later,
             false => Hold::Yes,
         }
+    }
+
+    fn may_concern_home(&self, call: &PathCall) -> bool {
+        machine_files::may_concern_home(call)
+    }
+
+    fn needs_home(&self, tid: i32, call: &PathCall) -> Option<String> {
+        Wiring::needs_home(self, tid, call)
+    }
+
+    fn retreat(&self, reason: &str) {
+        // A lost link is reported by the link itself.
+        let _ = self.tell(&ToHome::Retreat { reason: reason.into() });
     }
 
     fn writes_number(&self, tid: i32, number: i32) {

@@ -12,12 +12,13 @@ use anyhow::{Context, Result, bail};
 use linux::kernel;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
+use nix::unistd::dup2_stdin;
 use std::ffi::OsStr;
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File};
 use std::io::{ErrorKind, Write};
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::{Component, Path, PathBuf};
 
 /// Directories of any Linux system that may be hidden in our own mount namespace to build in.
@@ -29,6 +30,9 @@ const DEVICES: [(&str, u64, u64); 5] =
 const HIDDEN: [&str; 7] = ["kcore", "keys", "key-users", "kmsg", "kpagecount", "kpageflags", "timer_list"];
 /// Parts of `/proc` that are made read-only.
 const READ_ONLY: [&str; 6] = ["sys", "sysrq-trigger", "irq", "bus", "fs", "acpi"];
+
+/// Home's tree without the house's mounts. Only root may enter the folder above.
+pub const UNCOVERED: &str = "/dev/.home/tree";
 
 /// Where the house is built before PID 1 enters it.
 #[derive(Debug, Clone)]
@@ -73,11 +77,21 @@ pub fn open_switch(stage: &Stage) -> Result<File> {
 /// whose house it is.
 pub fn furnish(stage: &Stage) -> Result<Numbering> {
     fill_dev(&stage.dev)?;
+    let uncovered = stage.dev.join(UNCOVERED.trim_start_matches("/dev/"));
+    DirBuilder::new().recursive(true).mode(0o700).create(&uncovered).context("cannot make a directory")?;
+    bind(&stage.root, &uncovered)?;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
     mount(Some("proc"), &stage.proc, Some("proc"), flags, NONE).context("cannot mount /proc")?;
+    dup2_stdin(File::open(&stage.proc).context("cannot open /proc")?).context("cannot keep /proc open")?;
     let numbering = Numbering::open(&stage.proc)?;
     close_proc(&stage.proc, &stage.dev.join("null"))?;
     Ok(numbering)
+}
+
+/// The `/proc` of the house whose PID 1 this is. PID 1 has it as its standard input, so that the way there does not lead through
+/// home's file system.
+pub fn proc_of(init: i32) -> PathBuf {
+    PathBuf::from(format!("/proc/{init}/fd/0"))
 }
 
 /// Puts `/dev` and `/proc` into home's tree, and makes that tree this process' root. Nothing of the host's

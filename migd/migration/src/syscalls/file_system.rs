@@ -3,6 +3,7 @@
 
 use super::{Outcome, SupervisorHooks, memory, process_of, program};
 use crate::messages::session::Question;
+use linux::path_call::path_at;
 use linux::seccomp::{Answer, Call};
 
 /// Has home answer for a file of its own. The kernel here answers for all others, and gives the errors.
@@ -22,6 +23,6 @@ fn place_of(call: &Call) -> Option<u64> {
     if call.nr == libc::SYS_fstatfs {
         return homefs::host::place_of(process_of(tid), call.args[0] as i32).ok()?;
     }
-    let path = program::path_at(tid, None, call.args[0])?;
+    let path = path_at(tid, None, call.args[0])?;
     program::place_of(tid, &path, true).ok()?
 }

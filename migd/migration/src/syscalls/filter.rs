@@ -47,10 +47,10 @@ const fn high(arg: u8) -> u32 {
 }
 
 /// Types of ioctl(2) requests (bits 8 to 15) that ask what is behind a file: `T` terminal, `f` and
-/// `X` file system, 0x12 block device.
-const REQUEST_TYPES: [u32; 4] = [0x5400, 0x6600, 0x5800, 0x1200];
-/// Requests of type `T` that are the kernel's own business: FIONBIO, FIOCLEX, FIONCLEX.
-const LOCAL_REQUESTS: [u32; 3] = [0x5421, 0x5451, 0x5450];
+/// `X` file system, 0x12 block device, 0x89 socket.
+const REQUEST_TYPES: [u32; 5] = [0x5400, 0x6600, 0x5800, 0x1200, 0x8900];
+/// Requests of these types that are the kernel's own business: FIONBIO, FIOCLEX, FIONCLEX, SIOCATMARK, SIOCOUTQNSD.
+const LOCAL_REQUESTS: [u32; 5] = [0x5421, 0x5451, 0x5450, 0x8905, 0x894b];
 
 /// The filter of a guest with PID `own` whose stub's code page is at `stub`. `native`: answers that the
 /// kernel gives here as at home.

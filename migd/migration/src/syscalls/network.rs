@@ -35,6 +35,9 @@ const TRIES: usize = 8;
 /// Most messages of one sendmmsg(2) (`UIO_MAXIOV`).
 const MAX_MESSAGES: u64 = 1024;
 
+/// The reason for which a guest goes home that asks about the network.
+pub const DEVICES: &str = "a question about the network's devices";
+
 /// A socket of a guest, as home needs to know it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoint {
@@ -61,7 +64,7 @@ pub enum AddressRequest {
     Listen(Endpoint, i32),
     /// Whether a program at home can be reached at the address: 1, or 0.
     IsServed(Endpoint),
-    /// Addresses of home, without those of the loopback device and of single links: each 16 bytes, IPv4 mapped into IPv6.
+    /// Addresses of home, without those of the loopback device: each 16 bytes, IPv4 mapped into IPv6.
     List,
 }
 
@@ -117,7 +120,7 @@ pub fn decide(call: &Call, name: &str, guest: BorrowedFd<'_>, hooks: &dyn Superv
         };
     match family {
         libc::AF_INET | libc::AF_INET6 => {}
-        libc::AF_NETLINK => return to_kernel(call, name),
+        libc::AF_NETLINK => return to_kernel(call),
         libc::AF_UNIX => {
             return unix_sockets::decide(call, name, copy.as_fd(), kind, hooks).unwrap_or(Outcome::NATIVE);
         }
@@ -198,14 +201,28 @@ fn know_home(tid: i32, hooks: &dyn SupervisorHooks) -> Outcome {
     Outcome::NATIVE
 }
 
-/// A question to the kernel is answered here. Whoever subscribes to changes wants those of home.
-fn to_kernel(call: &Call, name: &str) -> Outcome {
+/// Decides about a call on a socket of rtnetlink(7). The house has home's addresses, which getaddrinfo(3) asks for, but neither its
+/// devices nor its routes. Whoever subscribes to changes wants those of home.
+fn to_kernel(call: &Call) -> Outcome {
     /// `struct sockaddr_nl`: family, padding, PID, groups.
     const GROUPS_AT: u64 = 8;
-    let mut groups = [0; 4];
-    let asks = call.nr != libc::SYS_bind
-        || memory::read(call.tid, call.args[1] + GROUPS_AT, &mut groups).is_ok() && groups == [0; 4];
-    if asks { Outcome::NATIVE } else { Outcome::Retreat(name.into()) }
+    /// `struct nlmsghdr`: length, type.
+    const TYPE_AT: u64 = 4;
+    let has = |at: u64, wanted: &[u8]| {
+        let mut found = vec![0; wanted.len()];
+        memory::read(call.tid, call.args[1].wrapping_add(at), &mut found).is_ok() && found == wanted
+    };
+    let is_known = match call.nr {
+        libc::SYS_bind => has(GROUPS_AT, &[0; 4]),
+        libc::SYS_sendto => has(TYPE_AT, &libc::RTM_GETADDR.to_ne_bytes()),
+        _ => false,
+    };
+    if is_known { Outcome::NATIVE } else { Outcome::Retreat(DEVICES.into()) }
+}
+
+/// Whether a request of ioctl(2) is about the network's devices, routes or neighbours (netdevice(7)).
+pub fn asks_about_devices(call: &Call) -> bool {
+    (libc::SIOCADDRT..=0x89ff).contains(&u64::from(call.args[1] as u32))
 }
 
 /// The address in the guest's memory. `None`: it is no address of IPv4 or IPv6.

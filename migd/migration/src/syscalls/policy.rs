@@ -44,7 +44,7 @@ pub enum When {
     SharedWritable,
     /// mknod(2): if this argument, the mode, is that of a device.
     Device(u8),
-    /// ioctl(2): if the request asks the terminal, the file system or the block device behind a file.
+    /// ioctl(2): if the request asks the terminal, the file system, the block device or the network behind a file.
     DeviceRequest,
 }
 

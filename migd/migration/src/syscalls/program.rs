@@ -1,7 +1,7 @@
 //! execve(2) of a guest that was born on its host. Its program runs here, unless it would get other rights by that: the
-//! house's files give none, so such a program is started at home. So is one that tells of the machine ([`inspectors`]).
+//! house's files give none, so such a program is started at home.
 
-use super::{SupervisorHooks, inspectors, memory};
+use linux::path_call::path_at;
 use linux::proc::status::Status;
 use linux::seccomp::Call;
 use linux::statx;
@@ -9,18 +9,13 @@ use linux::{apart, file_identity};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use std::collections::HashMap;
-use std::ffi::{CString, OsStr, OsString};
+use std::ffi::CString;
 use std::fs::File;
-use std::io::Read;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-/// The kernel's limit of a path (`PATH_MAX`).
-const MAX_PATH: usize = 4096;
-const PAGE: u64 = 4096;
 /// Most programs of which it is remembered whether they have capabilities.
 const MAX_KNOWN: usize = 4096;
 
@@ -32,35 +27,19 @@ static KNOWN: Mutex<Option<HashMap<Program, bool>>> = Mutex::new(None);
 
 /// The reason why the program that the call names has to be started at home. A program that is not found has none: the kernel
 /// has the right error.
-pub fn needs_home(call: &Call, hooks: &dyn SupervisorHooks) -> Option<String> {
+pub fn needs_home(call: &Call) -> Option<&'static str> {
     let path = path_of(call)?;
     let caller = Status::read(call.tid).ok()?;
     let effective = |key| caller.numbers(key).get(1).copied();
     let ids = (effective("Uid"), effective("Gid"));
-    let inspector = inspectors::name_of(call, &path, hooks);
-    apart::ask(|| match inspector.filter(|_| is_compiled(call.tid, &path)) {
-        Some(name) => Some(format!("{name}, which tells of the machine")),
-        None => {
-            look(call.tid, &path, ids).unwrap_or(false).then(|| "a program that gives other rights".into())
-        }
-    })
-}
-
-/// Whether there is a program in the house that is no script. A script cannot be begun twice ([`super::vfork`]).
-fn is_compiled(tid: i32, path: &Path) -> bool {
-    let mut magic = [0; 4];
-    let opened = in_house(tid, path, true).ok().and_then(|place| {
-        let link = format!("/proc/thread-self/fd/{}", place.as_raw_fd());
-        File::options().read(true).custom_flags(libc::O_NONBLOCK).open(link).ok()
-    });
-    opened.is_some_and(|mut file| file.read_exact(&mut magic).is_ok()) && magic == *b"\x7fELF"
+    apart::ask(|| look(call.tid, &path, ids)).unwrap_or(false).then_some("a program that gives other rights")
 }
 
 /// Whether the program is known to need no home. Nobody is asked for that: what this node's kernel remembers of the path has to
 /// be enough.
-pub fn runs_here(call: &Call, hooks: &dyn SupervisorHooks) -> bool {
+pub fn runs_here(call: &Call) -> bool {
     let look = || {
-        let path = path_of(call).filter(|path| inspectors::name_of(call, path, hooks).is_none())?;
+        let path = path_of(call)?;
         let caller = Status::read(call.tid).ok()?;
         let program =
             find(call.tid, &path, OFlag::empty(), ResolveFlag::from_bits_retain(libc::RESOLVE_CACHED))
@@ -91,38 +70,6 @@ fn path_of(call: &Call) -> Option<PathBuf> {
         libc::SYS_execveat => path_at(call.tid, Some(call.args[0] as i32), call.args[1]),
         _ => path_at(call.tid, None, call.args[0]),
     }
-}
-
-/// The path at an address in a thread's memory, from the root of the house. A relative path begins at the `directory` that
-/// is open under this number, or at the working directory.
-pub fn path_at(tid: i32, directory: Option<i32>, at: u64) -> Option<PathBuf> {
-    let name = string(tid, at)?;
-    let directory = directory.filter(|&fd| fd != libc::AT_FDCWD);
-    let from = match directory {
-        _ if name.first() == Some(&b'/') => return Some(PathBuf::from(OsStr::from_bytes(&name))),
-        Some(fd) => linux::proc::link(tid, &format!("fd/{fd}")).ok()?,
-        None => linux::proc::link(tid, "cwd").ok()?,
-    };
-    let from = PathBuf::from(OsString::from_vec(from));
-    Some(if name.is_empty() { from } else { from.join(OsStr::from_bytes(&name)) })
-}
-
-/// Reads a string, page by page, as the next page may not be there.
-pub fn string(tid: i32, mut at: u64) -> Option<Vec<u8>> {
-    let mut text = Vec::new();
-    while text.len() < MAX_PATH {
-        let mut part = vec![0; (PAGE - at % PAGE) as usize];
-        memory::read(tid, at, &mut part).ok()?;
-        at += part.len() as u64;
-        match part.iter().position(|&byte| byte == 0) {
-            Some(end) => {
-                text.extend_from_slice(&part[..end]);
-                return Some(text);
-            }
-            None => text.extend_from_slice(&part),
-        }
-    }
-    None
 }
 
 /// Whether a program in the house gives a caller with these effective ids other rights.

@@ -5,6 +5,7 @@ use super::{Outcome, SupervisorHooks, descriptors, person_of, program};
 use crate::messages::session::Question;
 use linux::apart;
 use linux::fd::{pidfd_getfd, pidfd_open};
+use linux::path_call::path_at;
 use linux::seccomp::{self, Answer, Call};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open};
@@ -68,7 +69,7 @@ pub fn decide(call: &Call, name: &str, guest: BorrowedFd<'_>, hooks: &dyn Superv
         WatchRequest::Remove { handle, wd: call.args[1] as i32 }
     } else {
         let mask = call.args[2] as u32;
-        let Some(path) = program::path_at(call.tid, None, call.args[1]) else {
+        let Some(path) = path_at(call.tid, None, call.args[1]) else {
             return Outcome::Answer(Answer::Error(Errno::EFAULT));
         };
         match program::place_of(call.tid, &path, mask & libc::IN_DONT_FOLLOW == 0) {

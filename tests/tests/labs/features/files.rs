@@ -1,9 +1,9 @@
 //! Rows of the feature table about files and pipes.
 
 use super::{
-    AIO, CHANGED_FILES, DUMPED_AIO, Feature, GONE_PROGRAMS, GUEST_VIEW, IN_SUBMISSION, INVENTORY, Instead,
-    JOBS, LOCKS, MAPPINGS, MOVED_TREES, NAMELESS, OBJECTS, OPEN_FILES, POSIX_LOCKS, PROGRAMS, Refused, Same,
-    TREES, VICTIMS, WALKERS, WATCHING, Yes,
+    AIO, CHANGED_FILES, DUMPED_AIO, Feature, GONE_PROGRAMS, GUEST_VIEW, IN_SUBMISSION, Instead, JOBS, LOCKS,
+    MACHINE_FILES, MAPPINGS, MOVED_TREES, NAMELESS, OBJECTS, OPEN_FILES, POSIX_LOCKS, PROC_FILES, PROGRAMS,
+    Refused, Same, TREES, VICTIMS, WALKERS, WATCHING, Yes,
 };
 
 pub const FEATURES: &[Feature] = &[
@@ -23,7 +23,7 @@ pub const FEATURES: &[Feature] = &[
         "device and inode numbers of files (stat, fstat, statx, directory entries)",
         Instead("the file systems' own"),
         Yes(GUEST_VIEW, "a_file_is_the_same_file_wherever_one_looks"),
-        "away, `/dev` and `/proc` are the host's, and `mountinfo` and `maps` have numbers of its own",
+        "away, the host's files in `/dev` and `/proc` have numbers of its own, and so has `maps`",
     ),
     (
         "files unlinked, renamed or replaced, open and mapped; O_TMPFILE, removed directories",
@@ -100,8 +100,14 @@ pub const FEATURES: &[Feature] = &[
     (
         "files of /proc",
         Yes(WATCHING, "files_of_proc_and_places"),
-        Refused(INVENTORY, "a file of the process file system"),
-        "of the system, and of processes in the image",
+        Refused(PROC_FILES, "a file of the process file system"),
+        "of the system, and of processes in the image; those that were opened away go home",
+    ),
+    (
+        "other processes, mounts, devices and the network in `/proc` and `/dev`",
+        Instead("the machine's own"),
+        Yes(MACHINE_FILES, "a_script_gets_the_answers_of_home"),
+        "home serves them, or the job [goes there](internals/machine-files.md)",
     ),
     (
         "open files and positions shared between processes",

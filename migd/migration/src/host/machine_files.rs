@@ -1,0 +1,203 @@
+//! The files in `/proc` and `/dev` that tell of home's machine. A house has only its own processes, mounts and network there, and
+//! the few devices that are the same everywhere.
+//!
+//! The home file system reports each path that leads to either folder (`homefs::host`, `gates.rs`). A file that home can serve is
+//! mounted over the house's when a guest first names it. A guest goes home for the others.
+
+use super::{Wiring, lock};
+use crate::sandbox::UNCOVERED;
+use crate::syscalls::holds_its_parent;
+use linux::path_call::{PathCall, Purpose};
+use linux::proc::status::Status;
+use linux::{apart, file_identity};
+use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, setns, unshare};
+use std::fs::{self, File};
+use std::path::{Component, Path, PathBuf};
+use std::{io, thread};
+
+/// Entries of `/dev` that every house has.
+const DEVICES: &str = "fd full null ptmx random shm stderr stdin stdout tty urandom zero";
+/// Entries of a process' folder that are about its surroundings.
+const SURROUNDINGS: &str = "cgroup mountinfo mounts mountstats net";
+/// Lists of sockets in `net`. Neither node has all of them.
+const SOCKET_LISTS: &str = "tcp tcp6 udp udp6 unix";
+/// Entries of `/proc` that are home's. The others tell of the CPUs, the memory and the kernel on which a guest runs.
+const OF_HOME: &str = "cmdline devices diskstats locks mdstat modules partitions swaps sysvipc";
+const BOOT_ID: &str = "sys/kernel/random/boot_id";
+/// Most symbolic links that are followed on the way to `/proc` or `/dev`.
+const MOST_LINKS: usize = 8;
+
+/// What a path leads to, as far as its words tell.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Goal<'a> {
+    /// The house has the right answer.
+    House,
+    /// Only home has the right answer.
+    Home,
+    /// This entry of `/proc` is home's.
+    Served(&'a str),
+    /// The folder of a process, or of the caller's; and the entry in it that is home's.
+    Process(Option<i32>, Option<&'a str>),
+    /// A name below `/dev` that a house need not have.
+    Device,
+    /// The path leads on through a symbolic link.
+    Link,
+}
+
+fn is_among(names: &str, name: &str) -> bool {
+    names.split(' ').any(|one| one == name)
+}
+
+/// The names of a path without `.` and `..`.
+fn names_of(path: &Path) -> Vec<&str> {
+    let mut names = Vec::new();
+    for part in path.components() {
+        match part {
+            Component::Normal(name) => names.push(name.to_str().unwrap_or("?")),
+            Component::ParentDir => drop(names.pop()),
+            _ => {}
+        }
+    }
+    names
+}
+
+fn goal_of(path: &Path, purpose: Purpose) -> Goal<'_> {
+    let looks = purpose == Purpose::Look;
+    let of_process = |pid, below: &[&str]| match below {
+        ["net", list, ..] if is_among(SOCKET_LISTS, list) => Goal::Home,
+        ["task", _, name, ..] if is_among(SURROUNDINGS, name) => Goal::Home,
+        _ => Goal::Process(pid, SURROUNDINGS.split(' ').find(|name| below.first() == Some(name))),
+    };
+    let goal = match names_of(path)[..] {
+        ["proc" | "dev"] if looks => Goal::House,
+        ["proc" | "dev"] => Goal::Home,
+        ["dev", "pts"] if !looks => Goal::Home,
+        ["dev", name, ..] if is_among(DEVICES, name) => Goal::House,
+        ["dev", ..] => Goal::Device,
+        ["proc", "self", ref below @ ..] => of_process(None, below),
+        ["proc", "thread-self", name, ..] if is_among(SURROUNDINGS, name) => Goal::Home,
+        ["proc", "thread-self", ..] => Goal::House,
+        ["proc", ref below @ ..] if matches!(below[0], "mounts" | "net") => of_process(None, below),
+        ["proc", name, ref below @ ..] if name.parse::<i32>().is_ok() => of_process(name.parse().ok(), below),
+        ["proc", ..] if matches!(purpose, Purpose::Change | Purpose::Make) => Goal::Home,
+        ["proc", name, ..] if is_among(OF_HOME, name) => Goal::Served(name),
+        ["proc", ref below @ ..] if below.iter().copied().eq(BOOT_ID.split('/')) => Goal::Served(BOOT_ID),
+        ["proc", ..] => Goal::House,
+        _ => Goal::Link,
+    };
+    if goal == Goal::Process(None, None) { Goal::House } else { goal }
+}
+
+/// Whether the words of a path leave it open that the house has the wrong answer.
+pub(super) fn may_concern_home(call: &PathCall) -> bool {
+    goal_of(&call.path, call.purpose) != Goal::House
+}
+
+impl Wiring {
+    /// Gives the house what a thread's call needs of home, if that can be done. Otherwise returns why the thread has to go home.
+    pub(super) fn needs_home(&self, tid: i32, call: &PathCall) -> Option<String> {
+        let status = Status::read(tid).ok().filter(|_| self.is_guest(tid))?;
+        let (process, inside) = (status.decimal("Tgid")? as i32, *status.numbers("NStgid").last()? as i32);
+        let decide = || {
+            apart::enter();
+            let house = File::open(format!("/proc/{tid}/ns/mnt"))?;
+            unshare(CloneFlags::CLONE_FS)?;
+            setns(house, CloneFlags::CLONE_NEWNS)?;
+            self.provide(inside, call)
+        };
+        let is_provided = thread::scope(|scope| {
+            let deciding = thread::Builder::new().name("machine-files".into()).spawn_scoped(scope, decide)?;
+            deciding.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        });
+        let path = call.path.display();
+        let is_provided =
+            is_provided.inspect_err(|error| tracing::debug!(%error, %path, "not served by home"));
+        // A child that holds its parent up cannot be frozen.
+        (!is_provided.unwrap_or(false) && !holds_its_parent(process)).then(|| format!("home's {path}"))
+    }
+
+    /// Makes the house answer a call of the process `caller` rightly. `false`: it cannot. The calling thread sees the house's mounts.
+    fn provide(&self, caller: i32, call: &PathCall) -> io::Result<bool> {
+        let path = behind_links(&call.path);
+        let at_home = |names: &[&str]| Path::new(UNCOVERED).join(names.join("/"));
+        let is_there = |path: &Path| fs::symlink_metadata(path).is_ok();
+        let (served, over) = match goal_of(&path, call.purpose) {
+            Goal::House | Goal::Link => return Ok(true),
+            Goal::Home => return Ok(false),
+            Goal::Device => {
+                let is_wanted = || call.purpose == Purpose::Make || is_there(&at_home(&names_of(&path)));
+                return Ok(is_there(&path) || !is_wanted());
+            }
+            Goal::Served(name) => (at_home(&["proc", name]), format!("/proc/{name}")),
+            Goal::Process(Some(pid), _)
+                if self.is_staff(pid) || !is_there(Path::new(&format!("/proc/{pid}"))) =>
+            {
+                return Ok(!is_there(&at_home(&["proc", &pid.to_string()])));
+            }
+            Goal::Process(_, None) => return Ok(true),
+            Goal::Process(pid, Some(name)) => {
+                let pid = pid.unwrap_or(caller);
+                // All deputies of a job have the same surroundings.
+                let guests = lock(&self.guests);
+                let deputy =
+                    guests.contains_key(&pid).then_some(pid).or_else(|| guests.keys().copied().min());
+                (at_home(&["proc", &deputy.unwrap_or(pid).to_string(), name]), format!("/proc/{pid}/{name}"))
+            }
+        };
+        if !is_there(Path::new(&over)) {
+            return Ok(!is_there(&served));
+        }
+        // The file of a deputy that has ended cannot be opened any more.
+        let device = |path: &str| file_identity::of(Path::new(path)).map(|found| found.dev);
+        if device(&over)? != device("/")? || File::open(&over).is_err() {
+            // A mount in the folder of a process goes when the process ends.
+            mount(Some(&served), over.as_str(), None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
+        }
+        Ok(true)
+    }
+}
+
+/// Follows symbolic links, such as `/etc/mtab`, until a path begins with `/proc` or `/dev`.
+fn behind_links(path: &Path) -> PathBuf {
+    let mut path = path.to_path_buf();
+    for _ in 0..MOST_LINKS {
+        let follow = |link: &Path| {
+            let target = link.parent()?.join(fs::read_link(link).ok()?);
+            Some(target.join(path.strip_prefix(link).ok()?))
+        };
+        let mut ancestors: Vec<&Path> = path.ancestors().collect();
+        ancestors.reverse();
+        let is_open = goal_of(&path, Purpose::Look) == Goal::Link;
+        match is_open.then(|| ancestors.into_iter().find_map(follow)).flatten() {
+            Some(next) => path = next.components().collect(),
+            None => break,
+        }
+    }
+    path
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_words_of_a_path_tell_whose_it_is() {
+        let check = |paths: &str, purpose, goal: Goal<'_>| {
+            paths.split(' ').for_each(|path| assert_eq!(goal_of(Path::new(path), purpose), goal, "{path}"));
+        };
+        let of_house =
+            "/proc/self/fd/3 /proc/cpuinfo /proc/sys/net /dev/null /dev/shm/x /proc/thread-self/attr";
+        check(of_house, Purpose::Read, Goal::House);
+        check("/proc /dev/ /proc/self/..", Purpose::Look, Goal::House);
+        check("/proc/self/oom_score_adj /dev/stdout", Purpose::Make, Goal::House);
+        check("/proc /dev/. /dev/pts /proc/net/tcp /proc/7/task/8/mounts", Purpose::Read, Goal::Home);
+        check("/proc/sys/vm/drop_caches /proc/sysrq-trigger", Purpose::Make, Goal::Home);
+        check("/proc/mounts /etc/../proc//self/mounts", Purpose::Read, Goal::Process(None, Some("mounts")));
+        check("/proc/7 /proc/7/stat", Purpose::Look, Goal::Process(Some(7), None));
+        check("/proc/7/net/dev", Purpose::Read, Goal::Process(Some(7), Some("net")));
+        check("/proc/sys/kernel/random/boot_id", Purpose::Read, Goal::Served(BOOT_ID));
+        check("/dev/sda /dev/pts/3", Purpose::Look, Goal::Device);
+        check("/etc/mtab /srv/proc/9", Purpose::Read, Goal::Link);
+    }
+}

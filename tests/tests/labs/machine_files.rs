@@ -1,0 +1,127 @@
+//! Tests what guests find in `/proc` and `/dev`, and of the network's devices: the answers of home, whichever program asks.
+
+use crate::steps::{expect_at, go_on, lab, start, tour};
+use systest::lab::{Lab, wait_for};
+use systest::require_labs;
+
+/// Questions of a script, each with the node on which it is answered. `$OTHER` is a process outside of the job.
+const QUESTIONS: [(&str, &str); 21] = [
+    ("hostname; getent ahosts localhost", "node2"),
+    ("[ -d /proc/$OTHER ] && echo lives", "node1"),
+    ("[ -d /proc/4000000 ] || echo dead; true & wait; [ -d /proc/$$ ] && echo lives", "node2"),
+    ("read name </proc/$OTHER/comm; echo $name", "node1"),
+    ("cd /; cat proc/../proc/1/comm; cd /srv/jobs", "node1"),
+    ("pgrep -cxf 'sleep 4321'; ps -o args= -p $OTHER", "node1"),
+    ("set -- /proc/[0-9]*; echo \" $* \" | grep -c \" /proc/$OTHER \"", "node1"),
+    ("cat /proc/mounts /srv/bin/mounts /proc/$$/mountinfo /proc/self/cgroup | cksum", "node2"),
+    ("df --output=source,target /run /srv; mountpoint /srv; find /srv -maxdepth 0 -printf '%F\\n'", "node2"),
+    ("cut -d: -f1 /proc/net/dev; cat /proc/sys/kernel/random/boot_id", "node2"),
+    ("head -n 1 /proc/net/tcp", "node1"),
+    ("cat /proc/$$/oom_score_adj /proc/self/comm /dev/stdin </dev/null; readlink /proc/$$/cwd", "node2"),
+    ("[ -e /dev/nothing ] || echo missing; ls -l /dev/null | cut -c 1-10", "node2"),
+    ("[ -c /dev/fuse ] && echo there", "node1"),
+    ("ls /dev | grep -cx fuse", "node1"),
+    ("mkdir /dev/fuse 2>&1", "node1"),
+    ("hostname -I", "node1"),
+    ("ip -brief link", "node1"),
+    ("ss -xH src @nobody; ip route", "node1"),
+    ("/usr/bin/python3 -c 'import socket; print(socket.if_nameindex())'", "node1"),
+    ("/usr/bin/python3 -c 'import socket; print(socket.if_nametoindex(\"eth0\"))'", "node1"),
+];
+
+fn outsider(lab: &Lab) -> String {
+    wait_for("the outsider", || Some(lab.sh("node1", "pgrep -xf 'sleep 4321'")).filter(|ran| ran.status == 0))
+        .stdout
+}
+
+#[test]
+fn a_script_gets_the_answers_of_home() {
+    require_labs!();
+    let lab = lab();
+    let _outsider = lab.start("node1", "exec sleep 4321");
+    lab.sh("node1", "mkdir /srv/bin; ln -s ../../proc/self/mounts /srv/bin").ok();
+    let steps: String = QUESTIONS
+        .iter()
+        .enumerate()
+        .map(|(step, (question, _))| format!("step {step}; {question}\n"))
+        .collect();
+    let script = format!("cd /srv/jobs; OTHER={}{steps}step {}", outsider(&lab), QUESTIONS.len());
+    std::fs::write(lab.srv("node1", "asks"), script).expect("written");
+    let wanted = lab.sh("node1", "step() { :; }; . /srv/asks").ok();
+    // The children of dash hold their parent up, and those of bash do not.
+    for shell in ["dash", "bash"] {
+        let step = "step() { : > $1; until [ -e $1.on ]; do sleep 0.02; done; }";
+        let job = lab.start("node1", &format!("mosrun -J away {shell} -c '{step}; . /srv/asks'"));
+        let mut at = "node1";
+        for (step, (_, next)) in QUESTIONS.into_iter().chain([("", "")]).enumerate() {
+            expect_at(&lab, &step.to_string(), at);
+            if at == "node1" {
+                lab.migrate("away", "node2");
+            }
+            go_on(&lab, &step.to_string());
+            at = next;
+        }
+        assert_eq!(job.end().ok(), wanted, "{shell}");
+        lab.sh("node1", "rm /srv/jobs/*").ok();
+    }
+    wait_for("the houses to end", || {
+        (lab.sh("node2", "pgrep -f '[s]hepherd host'").status == 1).then_some(())
+    });
+    let log = lab.verb("logs", &["node2"]).stdout;
+    assert!(!log.contains("ERROR"), "{log}");
+}
+
+/// Keeps files of `/proc` open, as programs do that watch themselves, and then needs its home.
+const WATCHES_ITSELF: &str = r#"
+wait("0")
+own, memory, mounts = (open("/proc/" + name, "rb", 0) for name in ("self/stat", "meminfo", "mounts"))
+files, first = os.open("/proc/self/fd", os.O_RDONLY), memory.read(4) + mounts.read(1)
+wait("open")
+listed = str(os.getppid()) in os.listdir("/proc")
+wait("home")
+print(listed, int(own.read().split()[0]) == os.getpid(), str(own.fileno()) in os.listdir(files))
+print(first[:4] + memory.read(5), first[4:] + mounts.read() == open("/proc/mounts", "rb").read())
+"#;
+
+#[test]
+fn open_files_of_proc_go_home_and_nowhere_else() {
+    require_labs!();
+    let lab = lab();
+    let job = start(&lab, WATCHES_ITSELF);
+    tour(&lab, &["node2"]);
+    expect_at(&lab, "open", "node2");
+    let refused = lab.sh("node1", "migrate job:away node3");
+    assert!(refused.status == 4 && refused.stderr.contains("/proc/meminfo"), "{}", refused.stderr);
+    go_on(&lab, "open");
+    expect_at(&lab, "home", "node1");
+    go_on(&lab, "home");
+    assert_eq!(job.end().ok(), "True True True\nb'MemTotal:' True\n");
+}
+
+/// Signals interrupt each wait at the gate, and other processes are killed on their way through it.
+const DISTURBED: &str = r#"
+import signal
+signal.signal(signal.SIGALRM, lambda *_: None)
+for step in range(4):
+    wait(str(step))
+    for _ in range(30):
+        child = os.fork()
+        while not child: os.stat("/proc/self"); os.stat("/dev/null")
+        time.sleep(0.002); os.kill(child, 9); os.wait()
+    signal.setitimer(signal.ITIMER_REAL, 0.001, 0.001)
+    print(os.stat("/proc/1").st_uid, open("/proc/1/stat").read(2))
+    signal.setitimer(signal.ITIMER_REAL, 0)
+"#;
+
+#[test]
+fn signals_do_not_disturb_the_way_to_proc() {
+    require_labs!();
+    let lab = lab();
+    let job = start(&lab, DISTURBED);
+    for step in ["0", "1", "2", "3"] {
+        expect_at(&lab, step, "node1");
+        lab.migrate("away", "node2");
+        go_on(&lab, step);
+    }
+    assert_eq!(job.end().ok(), "0 1 \n".repeat(4));
+}
