@@ -69,6 +69,26 @@ fn a_second_walk_asks_seldom_too(m: &Mounted) {
     assert!(!tells_at_once(m) || again < FOLDERS * FILES / 2, "{again} files were opened one by one");
 }
 
+/// A compiler reads its headers again when it has worked for seconds. Nothing reports a write through memory meanwhile.
+fn files_stay_open_at_home_until_they_change_through_memory(m: &Mounted) {
+    const WRITE: &str = "import mmap, os, sys; mmap.mmap(os.open(sys.argv[1], os.O_RDWR), 0)[:4] = b'FILE'";
+    if !tells_at_once(m) {
+        return;
+    }
+    let files = fill(&m.scratch.join("headers"));
+    until("no file is opened at home after a pause", || {
+        std::thread::sleep(Duration::from_millis(1200));
+        sent(&[]);
+        files.iter().for_each(|file| look(m, file));
+        sent(&[op::OPEN, op::READ]) == 0
+    });
+    let written = std::process::Command::new("python3").args(["-c", WRITE]).arg(&files[0]).status();
+    assert!(written.expect("python3").success());
+    let changed = |file: &Path| fs::metadata(file).and_then(|found| found.modified()).expect("a time");
+    until("the change is seen", || changed(&m.path(&files[0])) == changed(&files[0]));
+    look(m, &files[0]);
+}
+
 /// Perl and Python ask that of every file.
 fn a_file_stays_open_at_home_after_the_question_whether_it_is_a_terminal(m: &Mounted) {
     const TIMES: usize = 50;
@@ -178,6 +198,7 @@ fn walks() {
     mounted(Join::Memory, |m| {
         a_walk_asks_seldom(m);
         a_second_walk_asks_seldom_too(m);
+        files_stay_open_at_home_until_they_change_through_memory(m);
         a_file_stays_open_at_home_after_the_question_whether_it_is_a_terminal(m);
         changes_ahead_of_a_walk_are_seen(m);
         a_user_gets_only_what_he_may_read(m);

@@ -1,5 +1,6 @@
 //! Open files that change at home. A host's kernel looks whether its pages of a file are still right before each read(2), but
 //! never for a mapping. So home looks at the open files once a second, and has hosts read those again that have changed.
+//! That also finds writes through memory, of which inotify(7) tells nothing.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -62,6 +63,7 @@ impl Looks {
         let mut nodes: Vec<u64> = handles.filter_map(|it| node_to_read_again(shared, &it).ok()?).collect();
         nodes.sort_unstable();
         nodes.dedup();
+        shared.leases.have_changed(shared, &nodes);
         for node in nodes {
             let mut notice = Reply::default();
             notice.clear();

@@ -154,15 +154,24 @@ pub(super) fn open(call: &mut Call<'_>, body: Request) -> Answer<Done> {
     if cached && wanted(flags) & OFlag::O_ACCMODE == OFlag::O_RDONLY {
         name_to_host(call, &handle);
     }
-    if flags & FMODE_EXEC != 0 {
-        handle.last_change.ignore();
-    }
+    let stays = match flags & FMODE_EXEC {
+        0 => stays(call.shared),
+        _ => {
+            handle.last_change.ignore();
+            0
+        }
+    };
     call.is_opened = cached;
-    put_open_with(call, &handle, handle.open_flags | keep);
+    put_open_with(call, &handle, handle.open_flags | keep | stays);
     if cached && wanted(flags) & OFlag::O_ACCMODE == OFlag::O_RDONLY {
         put_file(call, &handle, keep == 0);
     }
     Ok(Done::Reply)
+}
+
+/// [`fopen::STAYS`], if there are descriptors to spare.
+pub(super) fn stays(shared: &Shared) -> u32 {
+    if shared.handles.len() < shared.spare_descriptors { fopen::STAYS } else { 0 }
 }
 
 /// Opens and reads a small file that the guest has not asked for yet, if any change of it would show. The host's pages of

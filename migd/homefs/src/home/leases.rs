@@ -482,6 +482,15 @@ impl Leases {
         notify(shared, changed.into_iter());
     }
 
+    /// Ends the answers about files that have changed without an event.
+    pub fn have_changed(&self, shared: &Shared, files: &[u64]) {
+        let mut state = self.lock();
+        let changed: HashSet<u64> =
+            files.iter().copied().filter(|file| state.watches.contains_key(file)).collect();
+        changed.iter().for_each(|file| state.leave_alone(*file));
+        self.end(shared, &mut state, changed);
+    }
+
     /// Ends all marks.
     pub fn end_all(&self, shared: &Shared) {
         shared.listings.end_all(shared);

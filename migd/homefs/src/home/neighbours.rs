@@ -115,6 +115,7 @@ fn send(call: &Call<'_>, ticket: Ticket, (folder, next): (u64, i64), neighbours:
     let mut notice = Reply::default();
     notice.clear();
     [call.header.unique, folder, next as u64].into_iter().for_each(|word| notice.u64(word));
+    let stays = files::stays(shared);
     shared.moves.settle();
     let mut lease = shared.leases.of_folder(shared, ticket);
     let (right, changed): (Vec<_>, Vec<_>) =
@@ -131,7 +132,7 @@ fn send(call: &Call<'_>, ticket: Ticket, (folder, next): (u64, i64), neighbours:
         attributes::put_stat(&mut notice, &one.found);
         notice.u64(one.opened.as_ref().map_or(0, |(handle, _)| handle.id));
         if let Some((handle, contents)) = &one.opened {
-            notice.u32(handle.open_flags);
+            notice.u32(handle.open_flags | stays);
             notice.u32(contents.len() as u32);
             notice.bytes(contents);
         }

@@ -205,6 +205,14 @@ impl Answers {
         }
     }
 
+    /// Renews the answer by which the kernel judges its pages of the file that a question is about.
+    pub fn confirm(&self, asked: &Question) {
+        let question = Question { opcode: op::GETATTR, body: KERNELS.to_vec(), ..*asked };
+        if let Some(known) = self.lock().known.get_mut(&question) {
+            known.until = Some(Instant::now() + CONFIRMED);
+        }
+    }
+
     /// Shows attributes on this board from now on.
     pub fn show_on(&self, board: Option<Arc<Board>>) {
         let mut state = self.lock();

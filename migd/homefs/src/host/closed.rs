@@ -3,20 +3,25 @@
 //! Programs open the same files again and again: libraries, headers, lists of names. Such an open costs a way to home and
 //! back, unless the host still has a handle from the last one. Home allows it for files that do not change, and has the
 //! host close them when something changes in their folder (`home/leases.rs`).
+//!
+//! Nothing reports a change through memory. So a file serves for a second only, unless home has promised to look at its times
+//! ([`fopen::STAYS`]).
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use foldhash::HashMap;
 
 use super::answers::Question;
 use crate::abi::{self, OUT_HEADER, Reader, fopen};
 
-/// Most files that are kept open.
-const MOST: usize = 512;
-/// Files that are closed together when there are too many.
-const AT_ONCE: usize = 64;
 /// How long home's word counts that the pages of a file are right: a change through memory is seen that much later.
 pub const CONFIRMED: Duration = Duration::from_secs(1);
+/// Most files that are kept, and the time for which they are: those that home does not look at, and those that it does.
+const LIMITS: [(usize, Duration); 2] = [(512, CONFIRMED), (16_384, Duration::from_secs(30))];
+/// Files that are closed together when there are too many.
+const AT_ONCE: usize = 64;
 
 /// An open file of home's.
 #[derive(Debug, Clone)]
@@ -25,17 +30,65 @@ struct Opened {
     handle: u64,
     flags: u32,
     folder: u64,
-    confirmed: Instant,
+    /// The time of home's answer; of a file that stays, that of the last close.
+    since: Instant,
     /// The contents of a file that home has opened unasked, until the first guest closes it.
     contents: Option<Vec<u8>>,
+}
+
+impl Opened {
+    /// The file's place in [`LIMITS`].
+    fn class(&self) -> usize {
+        usize::from(self.flags & fopen::STAYS != 0 && self.contents.is_none())
+    }
+
+    fn is_of_use(&self) -> bool {
+        self.since.elapsed() < LIMITS[self.class()].1
+    }
 }
 
 #[derive(Default)]
 struct State {
     /// Files that guests have open, by handle.
     open: HashMap<u64, Opened>,
-    /// Files that guests have closed, the last ones at the end.
-    closed: VecDeque<Opened>,
+    /// Files that guests have closed, by their classes and in the order of the closes.
+    closed: [BTreeMap<u64, Opened>; LIMITS.len()],
+    /// The numbers of the closes, by the questions that the files answer.
+    by_question: HashMap<Question, Vec<u64>>,
+    closes: u64,
+}
+
+impl State {
+    fn keep(&mut self, opened: Opened) {
+        self.closes += 1;
+        self.by_question.entry(opened.question.clone()).or_default().push(self.closes);
+        self.closed[opened.class()].insert(self.closes, opened);
+    }
+
+    fn take(&mut self, close: u64) -> Option<Opened> {
+        let opened = self.closed.iter_mut().find_map(|class| class.remove(&close))?;
+        let closes = self.by_question.get_mut(&opened.question)?;
+        closes.retain(|other| *other != close);
+        if closes.is_empty() {
+            self.by_question.remove(&opened.question);
+        }
+        Some(opened)
+    }
+
+    /// Gives up the files of these closes, and returns their handles.
+    fn give_up(&mut self, closes: Vec<u64>) -> Vec<u64> {
+        closes.into_iter().filter_map(|close| Some(self.take(close)?.handle)).collect()
+    }
+}
+
+/// A file that a guest has opened without asking home.
+pub struct Reopened {
+    /// The answer to the guest's request.
+    pub reply: Vec<u8>,
+    /// Home had opened the file unasked.
+    pub was_unasked: bool,
+    /// Home has looked at the file's times all along.
+    pub is_confirmed: bool,
 }
 
 /// The files that may be opened again without asking home.
@@ -51,64 +104,69 @@ impl Closed {
     pub fn opened(&self, question: Question, folder: u64, body: &[u8]) {
         let mut r = Reader(body);
         if let (Ok(handle), Ok(flags)) = (r.u64(), r.u32()) {
-            let opened =
-                Opened { question, handle, flags, folder, confirmed: Instant::now(), contents: None };
+            let opened = Opened { question, handle, flags, folder, since: Instant::now(), contents: None };
             self.lock().open.insert(handle, opened);
         }
     }
 
     /// Keeps a file that home has opened and read unasked, until the file `node` changes.
     pub fn opened_ahead(&self, question: Question, node: u64, (handle, flags): (u64, u32), contents: &[u8]) {
-        let (confirmed, contents) = (Instant::now(), Some(contents.to_vec()));
-        self.lock().closed.push_back(Opened { question, handle, flags, folder: node, confirmed, contents });
+        let (since, contents) = (Instant::now(), Some(contents.to_vec()));
+        self.lock().keep(Opened { question, handle, flags, folder: node, since, contents });
     }
 
     /// Answers a READ (`struct fuse_read_in`) of a file whose contents have come unasked.
     pub fn read(&self, unique: u64, body: &[u8]) -> Option<Vec<u8>> {
         let state = self.lock();
-        let opened = state
-            .open
-            .get(&Reader(body).u64().ok()?)
-            .filter(|opened| opened.confirmed.elapsed() < CONFIRMED)?;
+        let opened = state.open.get(&Reader(body).u64().ok()?).filter(|opened| opened.is_of_use())?;
         let mut reply = [&[0; OUT_HEADER], super::fresh::part(opened.contents.as_ref()?, body)?].concat();
         abi::put_header(&mut reply, unique, 0);
         Some(reply)
     }
 
-    /// Opens a file that was closed before. Gives the answer to the request `unique`, and whether home had opened the file
-    /// unasked.
-    pub fn reopen(&self, question: &Question, unique: u64) -> Option<(Vec<u8>, bool)> {
+    /// Opens a file that was closed before, for the request `unique`.
+    pub fn reopen(&self, question: &Question, unique: u64) -> Option<Reopened> {
         let mut state = self.lock();
-        let fits = |opened: &Opened| opened.question == *question && opened.confirmed.elapsed() < CONFIRMED;
-        let at = state.closed.iter().rposition(fits)?;
-        let opened = state.closed.remove(at)?;
-        let mut reply = vec![0; OUT_HEADER];
-        reply.extend_from_slice(&opened.handle.to_le_bytes());
+        let is_of_use =
+            |close: &u64| state.closed.iter().any(|all| all.get(close).is_some_and(Opened::is_of_use));
+        let close = state.by_question.get(question)?.iter().copied().rfind(is_of_use)?;
+        let opened = state.take(close)?;
         // Nobody has judged the kernel's pages of a file that was opened unasked.
-        let is_unasked = opened.contents.is_some();
-        reply.extend_from_slice(
-            &(opened.flags | if is_unasked { 0 } else { fopen::KEEP_CACHE }).to_le_bytes(),
-        );
-        reply.extend_from_slice(&[0; 4]);
+        let was_unasked = opened.contents.is_some();
+        let flags = opened.flags | if was_unasked { 0 } else { fopen::KEEP_CACHE };
+        let mut reply =
+            [&[0; OUT_HEADER][..], &opened.handle.to_le_bytes(), &u64::from(flags).to_le_bytes()].concat();
         abi::put_header(&mut reply, unique, 0);
+        let is_confirmed = opened.class() == 1;
         state.open.insert(opened.handle, opened);
-        Some((reply, is_unasked))
+        Some(Reopened { reply, was_unasked, is_confirmed })
     }
 
-    /// Keeps a file that a guest closes. `false`: home is to close it.
-    pub fn close(&self, handle: u64) -> bool {
+    /// Keeps a file that a guest closes, and only for a moment unless it `may_stay`. `false`: home is to close it.
+    pub fn close(&self, handle: u64, may_stay: bool) -> bool {
         let mut state = self.lock();
-        let Some(opened) = state.open.remove(&handle) else { return false };
-        state.closed.push_back(Opened { contents: None, ..opened });
+        let Some(mut opened) = state.open.remove(&handle) else { return false };
+        opened.contents = None;
+        if opened.class() == 1 {
+            opened.since = Instant::now();
+        }
+        if !may_stay {
+            opened.flags &= !fopen::STAYS;
+        }
+        state.keep(opened);
         true
     }
 
     /// Gives up the files that were kept for longest, if there are too many or some are of no use. Home is to close them.
     pub fn surplus(&self) -> Vec<u64> {
-        let closed = &mut self.lock().closed;
-        let late = closed.iter().take_while(|opened| opened.confirmed.elapsed() >= CONFIRMED).count();
-        let many = if closed.len() > MOST { closed.len() - MOST + AT_ONCE } else { 0 };
-        closed.drain(..late.max(many)).map(|opened| opened.handle).collect()
+        let mut state = self.lock();
+        let mut closes = Vec::new();
+        for (class, (most, _)) in state.closed.iter().zip(LIMITS) {
+            let late = class.values().take_while(|opened| !opened.is_of_use()).count();
+            let many = if class.len() > most { class.len() - most + AT_ONCE } else { 0 };
+            closes.extend(class.keys().take(late.max(many)));
+        }
+        state.give_up(closes)
     }
 
     /// Leaves the close of a file to home, which others know by its handle.
@@ -118,15 +176,16 @@ impl Closed {
 
     /// Ends what is kept of these folders (u64 each; 0: all), and gives the files that home is to close.
     pub fn changed(&self, folders: &[u8]) -> Vec<u64> {
+        let folders: foldhash::HashSet<u64> =
+            folders.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect();
+        let is_all = folders.contains(&0);
+        let is_there = |opened: &Opened| is_all || folders.contains(&opened.folder);
         let mut state = self.lock();
-        let (mut reader, mut gone) = (Reader(folders), Vec::new());
-        while let Ok(folder) = reader.u64() {
-            let is_there = |opened: &Opened| folder == 0 || opened.folder == folder;
-            state.open.retain(|_, opened| !is_there(opened));
-            gone.extend(state.closed.iter().filter(|opened| is_there(opened)).map(|opened| opened.handle));
-            state.closed.retain(|opened| !is_there(opened));
-        }
-        gone
+        state.open.retain(|_, opened| !is_there(opened));
+        let closes =
+            state.closed.iter().flatten().filter(|(_, opened)| is_there(opened)).map(|(close, _)| *close);
+        let closes = closes.collect();
+        state.give_up(closes)
     }
 }
 
@@ -136,26 +195,46 @@ mod tests {
     use crate::abi::InHeader;
     use crate::abi::op;
 
+    fn question(nodeid: u64) -> Question {
+        let header = InHeader { len: 0, opcode: op::OPEN, unique: 0, nodeid, uid: 0, gid: 0, pid: 0 };
+        Question::of(&header, &[0; 8]).expect("an open")
+    }
+
+    fn answer(handle: u64, flags: u32) -> Vec<u8> {
+        [handle, flags.into()].map(u64::to_le_bytes).concat()
+    }
+
     #[test]
     fn a_closed_file_serves_one_open_until_its_folder_changes() {
-        let header = InHeader { len: 0, opcode: op::OPEN, unique: 0, nodeid: 7, uid: 0, gid: 0, pid: 0 };
-        let question = Question::of(&header, &[0; 8]).expect("an open");
-        let closed = Closed::default();
-        let answer = [&5u64.to_le_bytes()[..], &fopen::NOFLUSH.to_le_bytes(), &[0; 4]].concat();
+        let (closed, question, answer) = (Closed::default(), question(7), answer(5, fopen::STAYS));
         closed.opened(question.clone(), 3, &answer);
         assert!(closed.reopen(&question, 1).is_none(), "the guest has it open");
-        assert!(closed.close(5));
-        let (reply, _) = closed.reopen(&question, 1).expect("kept");
-        assert_eq!(&reply[16..24], &answer[..8]);
+        assert!(closed.close(5, true));
+        assert_eq!(&closed.reopen(&question, 1).expect("kept").reply[16..24], &answer[..8]);
         assert!(closed.reopen(&question, 2).is_none(), "once only");
-        assert!(closed.close(5));
+        assert!(closed.close(5, true));
         assert_eq!(closed.changed(&2u64.to_le_bytes()), vec![0u64; 0]);
         assert_eq!(closed.changed(&3u64.to_le_bytes()), vec![5]);
-        assert!(closed.reopen(&question, 3).is_none());
-        assert!(!closed.close(5));
+        assert!(closed.reopen(&question, 3).is_none() && closed.lock().by_question.is_empty());
+        assert!(!closed.close(5, true));
         // A file that others know is closed at home.
         closed.opened(question, 3, &answer);
         closed.leave(5);
-        assert!(!closed.close(5));
+        assert!(!closed.close(5, true));
+    }
+
+    #[test]
+    fn only_files_that_home_looks_at_stay_in_numbers() {
+        for (flags, may_stay, stay) in
+            [(fopen::STAYS, true, true), (fopen::STAYS, false, false), (0, true, false)]
+        {
+            let closed = Closed::default();
+            for file in 1..=1000 {
+                closed.opened(question(file), file, &answer(file, flags));
+                closed.close(file, may_stay);
+            }
+            assert_eq!(closed.surplus().is_empty(), stay);
+            assert_eq!(closed.reopen(&question(1), 1).is_some_and(|file| file.is_confirmed), stay);
+        }
     }
 }

@@ -170,6 +170,12 @@ impl Twins {
         }
     }
 
+    /// Whether a file has a local copy whose place others may need.
+    pub fn is_in_the_way(&self, handle: u64) -> bool {
+        let files = self.files();
+        files.len() > MOST / 2 && files.contains_key(&handle)
+    }
+
     /// Forgets a file that home has closed.
     pub fn forget(&self, handle: u64) {
         drop(self.files().remove(&handle));

@@ -93,7 +93,7 @@ pub trait HostHooks: Send + Sync {
         true
     }
 
-    /// Whether the thread `tid`, which waits in a stat(2), may be traced until the call has ended, so that it gets
+    /// Whether the thread `tid`, which waits in a stat(2) or at a gate, may be traced until the call has ended, so that it gets
     /// home's numbers.
     fn may_hold(&self, tid: i32) -> Hold {
         let _ = tid;
@@ -373,6 +373,11 @@ impl HostView {
     pub fn give_up_closed(&self) {
         // If home cannot be reached, nobody waits for it either.
         let _ = self.close_at_home(self.closed.changed(&0u64.to_le_bytes()));
+    }
+
+    /// Gives up those of these files that nobody has opened for long. To be called now and then.
+    pub fn give_up_unused(&self) {
+        let _ = self.close_at_home(self.closed.surplus());
     }
 
     /// Waits until home knows of every file that the guests have closed so far, but not for long.

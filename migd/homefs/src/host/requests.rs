@@ -56,7 +56,7 @@ impl HostView {
                 return self
                     .answer(&header, reply, |out| ioctl(body, out).map(|told| self.closed.leave(told)));
             }
-            op::RELEASE | op::RELEASEDIR if self.closed.close(Reader(body).u64().unwrap_or(0)) => self
+            op::RELEASE | op::RELEASEDIR if self.keep_closed(Reader(body).u64().unwrap_or(0)) => self
                 .write(&abi::bare_reply(header.unique, 0))
                 .and_then(|()| self.close_at_home(self.closed.surplus())),
             op::FSYNC if self.spares_disk.load(Ordering::Acquire) => {
@@ -139,6 +139,11 @@ impl HostView {
         }
     }
 
+    /// Keeps a file that a guest closes. `false`: home is to close it.
+    fn keep_closed(&self, handle: u64) -> bool {
+        self.closed.close(handle, !self.twins.is_in_the_way(handle))
+    }
+
     /// Has home close files that the guests have closed before.
     pub(super) fn close_at_home(&self, files: Vec<u64>) -> io::Result<()> {
         files.iter().for_each(|&handle| self.twins.forget(handle));
@@ -161,7 +166,13 @@ impl HostView {
     pub(super) fn known(&self, question: &Question, header: &InHeader) -> Option<Vec<u8>> {
         let may = || self.may_know(header);
         let (mut answer, was_unasked) = match question.opens() {
-            true => may().then(|| self.closed.reopen(question, header.unique))??,
+            true => {
+                let file = may().then(|| self.closed.reopen(question, header.unique))??;
+                if file.is_confirmed {
+                    self.answers.confirm(question);
+                }
+                (file.reply, file.was_unasked)
+            }
             false => self.answers.find(question, header.unique, may)?,
         };
         if was_unasked {

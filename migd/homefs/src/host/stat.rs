@@ -45,6 +45,10 @@ use crate::home_stat::HomeStat;
 /// Interval at which a thread is looked at whose process is being frozen.
 const LOOK_AGAIN: Duration = Duration::from_micros(50);
 
+/// Calls that fill a `struct stat` or `statx`.
+const STATS: [libc::c_long; 5] =
+    [libc::SYS_stat, libc::SYS_fstat, libc::SYS_lstat, libc::SYS_newfstatat, libc::SYS_statx];
+
 /// A stat(2) that waits for home's answer.
 #[derive(Debug, Default)]
 pub struct Stat(Mutex<State>);
@@ -203,6 +207,11 @@ impl HostView {
     /// Completes a stat(2): holds the thread at the end of the call, and corrects the result there. `could_know`: a board could
     /// have answered the call.
     pub(super) fn see_to(&self, tid: i32, stat: &Stat, could_know: bool) {
+        // The kernel asks the same for itself in other calls. In getdents(2) a further request follows, for which no reader may be free.
+        // In execve(2) the thread cannot be seized before it has the answer (`cred_guard_mutex`, fs/exec.c).
+        if !self.hooks.may_remember() || !linux::proc::waits_in(tid, &STATS) {
+            return self.let_have(stat);
+        }
         // On its way out, the thread may make further requests.
         let behind = self.beside_readers(|is_served| {
             let is_held = is_served && self.hold_for(tid, stat);

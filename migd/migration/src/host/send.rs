@@ -152,6 +152,8 @@ impl Host {
     fn pre_copy(&mut self, epoch: u64) -> Result<(), MoveError> {
         let link = self.wiring.link.get().ok_or(MoveError::Failed("there is no link".into()))?.clone();
         let out = ImageWriter::new(link, Arc::clone(&self.wiring.credits), epoch, STEP_LIMIT);
+        // Home would close these files in the freeze.
+        self.wiring.view.get().inspect(|view| view.give_up_closed());
         // Calls that wait at home are interrupted for a moment.
         self.wiring.freezing.store(true, Ordering::Release);
         self.take_in_programs();

@@ -68,6 +68,7 @@ impl Host {
             self.tell_appearances();
             self.tell_cpu_time();
             self.cpu_time.enforce_limits();
+            self.wiring.view.get().inspect(|view| view.give_up_unused());
         }
         for (pid, .., Usage { cpu_ms, rss_bytes, state, runnable, .. }) in self.usage_of_all() {
             self.tell(&ToHome::Stat { pid, cpu_ms, rss_bytes, state, runnable });

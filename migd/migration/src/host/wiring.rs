@@ -195,12 +195,7 @@ impl HostHooks for Wiring {
     }
 
     fn may_hold(&self, tid: i32) -> Hold {
-        // In execve(2), a thread cannot be seized before it has the answer (`cred_guard_mutex`, fs/exec.c).
-        let executes = || {
-            let call = linux::proc::call_of(tid);
-            call.is_none_or(|(number, _)| matches!(number, libc::SYS_execve | libc::SYS_execveat))
-        };
-        if !self.released.load(Ordering::Acquire) || executes() {
+        if !self.released.load(Ordering::Acquire) {
             return Hold::No;
         }
         match self.is_frozen(tid) && self.is_guest(tid) {
