@@ -291,7 +291,8 @@ fn from_host_to_host_with_the_same_files() {
         });
         m.host.stop();
         let error = File::open(m.path(&path)).expect_err("the first host is cut off");
-        assert_eq!(error.raw_os_error(), Some(libc::ENOTCONN));
+        // The kernel has the other error for a request that comes while the device is being closed.
+        assert!(matches!(error.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED)), "{error}");
     });
 }
 

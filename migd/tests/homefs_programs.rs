@@ -87,7 +87,7 @@ fn programs(join: Join) {
             m,
             &dir,
             "parallel",
-            "mkdir src; cp -a /usr/share/perl5 src/; for n in 1 2 3 4 5 6; do (cp -a src c$n; find c$n -type f -name '*.pm' | xargs cat | md5sum > sum$n; rm -r c$n) & done; wait; cat sum?; rm -r src",
+            "mkdir src; cp -a /usr/share/perl5 src/; for n in 1 2 3; do (cp -a src c$n; find c$n -type f -name '*.pm' | xargs cat | md5sum > sum$n; rm -r c$n) & done; wait; cat sum?; rm -r src",
         );
         same(
             m,

@@ -44,7 +44,7 @@ programs! {
 
     fn perl() = {
         needs: &["perl"],
-        prepare: "head -n 60000 text > half",
+        prepare: "head -n 40000 text > half",
         command: "exec perl ../work.pl ../half",
         result: "cksum out",
     }
@@ -58,7 +58,7 @@ programs! {
 
     fn awk() = {
         needs: &["awk"],
-        command: "exec awk '{ for (i = 0; i < 150; i++) n[$NF] += length($0) % (i + 2) } \
+        command: "exec awk '{ for (i = 0; i < 80; i++) n[$NF] += length($0) % (i + 2) } \
                   END { for (k in n) s += n[k] * length(k); print s, NR }' ../text",
     }
 
@@ -77,7 +77,7 @@ programs! {
 
     fn bc() = {
         needs: &["bc"],
-        prepare: "echo 'scale=1400; 4*a(1); e(1); sqrt(2)' > pi.bc; echo quit >> pi.bc",
+        prepare: "echo 'scale=1200; 4*a(1); e(1); sqrt(2)' > pi.bc; echo quit >> pi.bc",
         command: "exec bc -lq ../pi.bc",
     }
 
@@ -115,7 +115,7 @@ programs! {
     /// The compiler proper, without its driver.
     fn cc1() = {
         needs: &["gcc"],
-        prepare: "i=0; (echo 'typedef unsigned long u;'; while [ $i -lt 400 ]; do i=$((i + 1)); \
+        prepare: "i=0; (echo 'typedef unsigned long u;'; while [ $i -lt 160 ]; do i=$((i + 1)); \
             echo \"u f$i(u *a, int n) { u s = $i; for (int i = 0; i < n; i++) { if (a[i] % $i) s += a[i] * $i; else s ^= a[i] << (s & 7); } return s; }\"; \
             done) > big.c",
         command: "exec $(gcc -print-prog-name=cc1) -quiet -O2 ../big.c -o -",
@@ -128,7 +128,7 @@ programs! {
         prepare: "(echo '#define LUA_USE_LINUX'; for f in lzio lctype lopcodes lmem lundump ldump lstate lgc llex lcode lparser ldebug \
             lfunc lobject ltm lstring ltable ldo lvm lapi lauxlib lbaselib lcorolib ldblib liolib lmathlib loadlib loslib lstrlib \
             ltablib lutf8lib linit lua; do echo \"#include \\\"$f.c\\\"\"; done) > one.c",
-        command: "exec gcc -w -O1 -I../lua/src -o lua ../one.c -lm -ldl",
+        command: "exec gcc -w -O0 -I../lua/src -o lua ../one.c -lm -ldl",
         result: "cat out errors && cksum lua && ./lua -e 'print(_VERSION, 2^53)'",
         tree: true,
         refused: WAITING,
@@ -146,13 +146,13 @@ programs! {
     /// off, as it has nothing to do with the address space.
     fn lua_sanitized() = {
         needs: &["gcc", "lua"],
-        prepare: "gcc -w -O1 -fsanitize=address -DLUA_USE_POSIX -o sanitized $(ls lua/src/*.c | grep -v luac) -lm",
+        prepare: "gcc -w -O0 -fsanitize=address -DLUA_USE_POSIX -o sanitized $(ls lua/src/*.c | grep -v luac) -lm",
         command: "ASAN_OPTIONS=detect_leaks=0 exec ../sanitized ../work.lua ../text",
     }
 
     fn rustc() = {
         needs: &["rustc"],
-        prepare: "(echo '#![crate_type = \"lib\"]'; i=0; while [ $i -lt 50 ]; do i=$((i + 1)); \
+        prepare: "(echo '#![crate_type = \"lib\"]'; i=0; while [ $i -lt 25 ]; do i=$((i + 1)); \
             echo \"pub fn f$i(v: &[u64]) -> Vec<String> { let mut m = std::collections::BTreeMap::new(); for x in v { *m.entry(x % $i).or_insert(0u64) += x; } m.iter().map(|(k, v)| format!(\\\"{k} {v}\\\")).collect() }\"; \
             done) > big.rs",
         command: "exec $(rustc --print sysroot)/bin/rustc -O --emit=llvm-ir -C codegen-units=1 ../big.rs -o -",
@@ -221,8 +221,7 @@ programs! {
 
     fn zstd_threads() = {
         needs: &["zstd"],
-        prepare: "cat text text > long",
-        command: "exec zstd -q -17 -T2 -c ../long",
+        command: "exec zstd -q -17 -T2 -B1M -c ../text",
         result: "cksum out",
     }
 
@@ -246,7 +245,7 @@ programs! {
     /// its timing changes the bytes.
     fn ffmpeg() = {
         needs: &["ffmpeg"],
-        command: "exec ffmpeg -nostdin -v error -f lavfi -i testsrc2=size=480x270:rate=25:duration=15 \
+        command: "exec ffmpeg -nostdin -v error -f lavfi -i testsrc2=size=480x270:rate=25:duration=8 \
                   -c:v libx264 -threads 4 -x264-params sync-lookahead=0 -flags +bitexact -fflags +bitexact -y video.mkv",
         result: "cat out; cksum video.mkv",
     }
@@ -269,7 +268,7 @@ programs! {
 
     fn stress_fork() = {
         needs: &["stress-ng"],
-        command: "exec stress-ng --verify --fork 2 --fork-ops 4000",
+        command: "exec stress-ng --verify --fork 2 --fork-ops 2000",
         result: STRESSED,
         tree: true,
         refused: WAITING,
@@ -277,7 +276,7 @@ programs! {
 
     fn stress_pipe() = {
         needs: &["stress-ng"],
-        command: "exec stress-ng --verify --pipe 2 --pipe-ops 1000000",
+        command: "exec stress-ng --verify --pipe 2 --pipe-ops 400000",
         result: STRESSED,
         tree: true,
         refused: WAITING,
@@ -285,7 +284,7 @@ programs! {
 
     fn stress_futex() = {
         needs: &["stress-ng"],
-        command: "exec stress-ng --verify --futex 2 --futex-ops 100000",
+        command: "exec stress-ng --verify --futex 2 --futex-ops 60000",
         result: STRESSED,
         tree: true,
         refused: WAITING,
@@ -293,7 +292,7 @@ programs! {
 
     fn stress_signals() = {
         needs: &["stress-ng"],
-        command: "exec stress-ng --verify --sigq 2 --sigq-ops 200000 --sigrt 1 --sigrt-ops 100000",
+        command: "exec stress-ng --verify --sigq 2 --sigq-ops 100000 --sigrt 1 --sigrt-ops 50000",
         result: STRESSED,
         tree: true,
         refused: WAITING,

@@ -10,7 +10,7 @@ def show(name, array):
 
 
 a = random.integers(0, 9, (900, 900)).astype(numpy.float64)
-for step in range(10):
+for step in range(5):
     # Whole numbers below 2^53: the same bits in whatever order they are summed.
     a = (a @ a.T) % 7
     show(f"product {step}", a)

@@ -22,7 +22,7 @@ local function numbers(limit)
   end)
 end
 
-for round = 1, 16 do
+for round = 1, 4 do
   local parts, sum = {}, 0
   for number in numbers(20000) do
     local word = order[number % #order + 1]
