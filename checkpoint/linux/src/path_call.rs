@@ -33,7 +33,8 @@ pub struct PathCall {
     pub purpose: Purpose,
 }
 
-/// The places of a call's folder and path among its arguments, and its purpose. `None` as the purpose: flags follow the path.
+/// The places of a call's folder and path among its arguments, and its purpose. `None` as the purpose: flags follow the
+/// path.
 fn form(number: libc::c_long) -> Option<(Option<usize>, usize, Option<Purpose>)> {
     use Purpose::*;
     Some(match number {
@@ -83,8 +84,8 @@ impl PathCall {
     }
 }
 
-/// The path at an address in a thread's memory, from the thread's root. A relative path begins at the `directory` that is
-/// open under this number, or at the working directory.
+/// The path at an address in a thread's memory, from the thread's root. A relative path begins at the `directory` that
+/// is open under this number, or at the working directory.
 pub fn path_at(tid: i32, directory: Option<i32>, at: u64) -> Option<PathBuf> {
     let name = string_at(tid, at)?;
     let directory = directory.filter(|&fd| fd != libc::AT_FDCWD);

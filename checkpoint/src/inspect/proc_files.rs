@@ -1,5 +1,5 @@
-//! Open files of `/proc` in a move. Home can open each of them again, so a guest may take them home. No host can, as its `/proc`
-//! shows only the job.
+//! Open files of `/proc` in a move. Home can open each of them again, so a guest may take them home. No host can, as
+//! its `/proc` shows only the job.
 
 use super::Blocker;
 use crate::image::{FileKind, FilesImage, OpenFile};
@@ -9,8 +9,8 @@ pub fn blockers(files: &FilesImage) -> Vec<Blocker> {
     named(files, |_| true)
 }
 
-/// The files that keep a process from moving at all. Many programs read their mappings when they start, and the lines of these
-/// have other lengths on another node.
+/// The files that keep a process from moving at all. Many programs read their mappings when they start, and the lines
+/// of these have other lengths on another node.
 pub(super) fn half_read(files: &FilesImage) -> Vec<Blocker> {
     named(files, |file| file.pos > 0 && file.link.ends_with(b"maps"))
 }

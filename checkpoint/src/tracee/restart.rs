@@ -39,7 +39,8 @@ const BARE_EINTR_WAITS: [libc::c_long; 8] = [
 ];
 
 /// Transfers that answer a bare `EINTR` too: on a socket with a time-out (socket(7), SO_RCVTIMEO), and on a FUSE file
-/// whose server was told of the interrupt (FUSE cannot answer `ERESTARTSYS`, fs/fuse/dev.c). Opening a FIFO is among them.
+/// whose server was told of the interrupt (FUSE cannot answer `ERESTARTSYS`, fs/fuse/dev.c). Opening a FIFO is among
+/// them.
 const BARE_EINTR_TRANSFERS: [libc::c_long; 24] = [
     libc::SYS_open,
     libc::SYS_openat,

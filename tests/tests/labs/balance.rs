@@ -11,7 +11,7 @@ use systest::require_labs;
 /// CPUs of the nodes, as 1 : 1 : 2.
 const SPEEDS: [f64; 3] = [0.4, 0.4, 0.8];
 /// CPU time of the jobs, s.
-const LENGTHS: [f64; 12] = [2.7, 7.5, 1.8, 9.3, 4.2, 1.2, 6.6, 3.3, 10.8, 2.4, 5.7, 0.9];
+const LENGTHS: [f64; 12] = [4.5, 12.5, 3.0, 15.5, 7.0, 2.0, 11.0, 5.5, 18.0, 4.0, 9.5, 1.5];
 /// A job that computes in one process, and prints its result.
 const JOB: &str = "x=$1; i=0; while [ $i -lt $1 ]; do x=$(( (x * 1103515245 + 12345) % 2147483648 )); \
                    i=$((i+1)); done; echo $x\n";

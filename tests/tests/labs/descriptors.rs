@@ -136,8 +136,8 @@ fn descriptors_are_what_they_would_be_without_a_move() {
     running.into_iter().for_each(|one| drop(one.end().ok()));
 }
 
-/// Opens a FIFO twice, without Python's own repetition: first through moves and signals with `SA_RESTART`, then until a signal
-/// without it.
+/// Opens a FIFO twice, without Python's own repetition: first through moves and signals with `SA_RESTART`, then until a
+/// signal without it.
 const OPENS_A_FIFO: &str = r#"
 import ctypes, signal
 c = ctypes.CDLL(None, use_errno=True)

@@ -1,4 +1,5 @@
-//! Tests what guests find in `/proc` and `/dev`, and of the network's devices: the answers of home, whichever program asks.
+//! Tests what guests find in `/proc` and `/dev`, and of the network's devices: the answers of home, whichever program
+//! asks.
 
 use crate::steps::{expect_at, go_on, lab, start, tour};
 use systest::lab::{Lab, wait_for};

@@ -4,8 +4,8 @@
 //! back, unless the host still has a handle from the last one. Home allows it for files that do not change, and has the
 //! host close them when something changes in their folder (`home/leases.rs`).
 //!
-//! Nothing reports a change through memory. So a file serves for a second only, unless home has promised to look at its times
-//! ([`fopen::STAYS`]).
+//! Nothing reports a change through memory. So a file serves for a second only, unless home has promised to look at its
+//! times ([`fopen::STAYS`]).
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -1,8 +1,8 @@
 //! The gates to `/proc` and `/dev`, on which a host mounts file systems of its own.
 //!
-//! Nothing tells what a guest looks for in those. But each path leads there through a name in home's root, for which the kernel
-//! asks every time. The host answers that itself, after a look at the path that the thread has named. If only home has the
-//! answer to the call, the thread waits here until a freeze takes it there.
+//! Nothing tells what a guest looks for in those. But each path leads there through a name in home's root, for which
+//! the kernel asks every time. The host answers that itself, after a look at the path that the thread has named. If
+//! only home has the answer to the call, the thread waits here until a freeze takes it there.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -35,8 +35,8 @@ impl Gates {
         Some(&self.0[index])
     }
 
-    /// Whether a name is to be a gate. Old kernels unmount what covers a name if a thread is killed while it asks for the name
-    /// (`fuse_dentry_revalidate`, mended in 6.5 and 6.1.42).
+    /// Whether a name is to be a gate. Old kernels unmount what covers a name if a thread is killed while it asks for
+    /// the name (`fuse_dentry_revalidate`, mended in 6.5 and 6.1.42).
     pub fn is_one(&self, folder: u64, name: &[u8]) -> bool {
         self.of(folder, name).is_some() && !matches!(kernel::version(), (6, 0 | 2..=4))
     }
@@ -85,7 +85,8 @@ impl HostView {
         passed
     }
 
-    /// Asks for the way home, and waits until a freeze or a signal interrupts the thread. `false`: the thread has to go on here.
+    /// Asks for the way home, and waits until a freeze or a signal interrupts the thread. `false`: the thread has to go
+    /// on here.
     fn await_interrupt(&self, tid: i32, waiting: &Stat, reason: &str) -> bool {
         let (mut asked, mut untraced) = (None::<Instant>, Instant::now());
         loop {

@@ -93,8 +93,8 @@ pub trait HostHooks: Send + Sync {
         true
     }
 
-    /// Whether the thread `tid`, which waits in a stat(2) or at a gate, may be traced until the call has ended, so that it gets
-    /// home's numbers.
+    /// Whether the thread `tid`, which waits in a stat(2) or at a gate, may be traced until the call has ended, so that
+    /// it gets home's numbers.
     fn may_hold(&self, tid: i32) -> Hold {
         let _ = tid;
         Hold::No

@@ -207,8 +207,9 @@ impl HostView {
     /// Completes a stat(2): holds the thread at the end of the call, and corrects the result there. `could_know`: a board could
     /// have answered the call.
     pub(super) fn see_to(&self, tid: i32, stat: &Stat, could_know: bool) {
-        // The kernel asks the same for itself in other calls. In getdents(2) a further request follows, for which no reader may be free.
-        // In execve(2) the thread cannot be seized before it has the answer (`cred_guard_mutex`, fs/exec.c).
+        // The kernel asks the same for itself in other calls. In getdents(2) a further request follows, for which no
+        // reader may be free. In execve(2) the thread cannot be seized before it has the answer (`cred_guard_mutex`,
+        // fs/exec.c).
         if !self.hooks.may_remember() || !linux::proc::waits_in(tid, &STATS) {
             return self.let_have(stat);
         }

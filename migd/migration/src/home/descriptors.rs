@@ -79,8 +79,8 @@ impl Home {
     }
 }
 
-/// Opens a file of `/proc` that a guest had open on its host, with the rights of its deputy. A host may name any file, so the path
-/// must follow no link, and not lead to this process, whose threads may see all of it.
+/// Opens a file of `/proc` that a guest had open on its host, with the rights of its deputy. A host may name any file,
+/// so the path must follow no link, and not lead to this process, whose threads may see all of it.
 pub(super) fn open_of_proc(file: &OpenFile, deputy: i32) -> Result<OwnedFd, MoveError> {
     let path = Path::new(OsStr::from_bytes(&file.link));
     let open = || {

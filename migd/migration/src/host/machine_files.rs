@@ -1,8 +1,8 @@
-//! The files in `/proc` and `/dev` that tell of home's machine. A house has only its own processes, mounts and network there, and
-//! the few devices that are the same everywhere.
+//! The files in `/proc` and `/dev` that tell of home's machine. A house has only its own processes, mounts and network
+//! there, and the few devices that are the same everywhere.
 //!
-//! The home file system reports each path that leads to either folder (`homefs::host`, `gates.rs`). A file that home can serve is
-//! mounted over the house's when a guest first names it. A guest goes home for the others.
+//! The home file system reports each path that leads to either folder (`homefs::host`, `gates.rs`). A file that home
+//! can serve is mounted over the house's when a guest first names it. A guest goes home for the others.
 
 use super::{Wiring, lock};
 use crate::sandbox::UNCOVERED;
@@ -95,7 +95,8 @@ pub(super) fn may_concern_home(call: &PathCall) -> bool {
 }
 
 impl Wiring {
-    /// Gives the house what a thread's call needs of home, if that can be done. Otherwise returns why the thread has to go home.
+    /// Gives the house what a thread's call needs of home, if that can be done. Otherwise returns why the thread has to
+    /// go home.
     pub(super) fn needs_home(&self, tid: i32, call: &PathCall) -> Option<String> {
         let status = Status::read(tid).ok().filter(|_| self.is_guest(tid))?;
         let (process, inside) = (status.decimal("Tgid")? as i32, *status.numbers("NStgid").last()? as i32);
@@ -117,7 +118,8 @@ impl Wiring {
         (!is_provided.unwrap_or(false) && !holds_its_parent(process)).then(|| format!("home's {path}"))
     }
 
-    /// Makes the house answer a call of the process `caller` rightly. `false`: it cannot. The calling thread sees the house's mounts.
+    /// Makes the house answer a call of the process `caller` rightly. `false`: it cannot. The calling thread sees the
+    /// house's mounts.
     fn provide(&self, caller: i32, call: &PathCall) -> io::Result<bool> {
         let path = behind_links(&call.path);
         let at_home = |names: &[&str]| Path::new(UNCOVERED).join(names.join("/"));
@@ -148,9 +150,9 @@ impl Wiring {
         if !is_there(Path::new(&over)) {
             return Ok(!is_there(&served));
         }
-        // The file of a deputy that has ended cannot be opened any more.
-        let device = |path: &str| file_identity::of(Path::new(path)).map(|found| found.dev);
-        if device(&over)? != device("/")? || File::open(&over).is_err() {
+        // The file that is mounted already may be that of a deputy which has ended.
+        let identity = |path: &Path| file_identity::of(path).map(|found| (found.dev, found.ino));
+        if identity(Path::new(&over))? != identity(&served)? {
             // A mount in the folder of a process goes when the process ends.
             mount(Some(&served), over.as_str(), None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
         }

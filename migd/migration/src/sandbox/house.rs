@@ -387,7 +387,8 @@ impl GuestHouse {
     }
 
     fn reap_traced(&self) {
-        // Processes that were born in the house are frozen too, and PID 1 cannot end before their tracer has seen them die.
+        // Processes that were born in the house are frozen too, and PID 1 cannot end before their tracer has seen them
+        // die.
         let born = if self.init > 0 { checkpoint::inspect::tree::descendants(self.init) } else { Vec::new() };
         for guest in self.guests.iter().chain(&self.traced).chain(&born) {
             let Ok(tasks) = fs::read_dir(format!("/proc/{guest}/task")) else { continue };

@@ -88,8 +88,8 @@ pub fn furnish(stage: &Stage) -> Result<Numbering> {
     Ok(numbering)
 }
 
-/// The `/proc` of the house whose PID 1 this is. PID 1 has it as its standard input, so that the way there does not lead through
-/// home's file system.
+/// The `/proc` of the house whose PID 1 this is. PID 1 has it as its standard input, so that the way there does not
+/// lead through home's file system.
 pub fn proc_of(init: i32) -> PathBuf {
     PathBuf::from(format!("/proc/{init}/fd/0"))
 }

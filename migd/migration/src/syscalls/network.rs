@@ -201,8 +201,8 @@ fn know_home(tid: i32, hooks: &dyn SupervisorHooks) -> Outcome {
     Outcome::NATIVE
 }
 
-/// Decides about a call on a socket of rtnetlink(7). The house has home's addresses, which getaddrinfo(3) asks for, but neither its
-/// devices nor its routes. Whoever subscribes to changes wants those of home.
+/// Decides about a call on a socket of rtnetlink(7). The house has home's addresses, which getaddrinfo(3) asks for, but
+/// neither its devices nor its routes. Whoever subscribes to changes wants those of home.
 fn to_kernel(call: &Call) -> Outcome {
     /// `struct sockaddr_nl`: family, padding, PID, groups.
     const GROUPS_AT: u64 = 8;
