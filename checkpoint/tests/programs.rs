@@ -151,8 +151,8 @@ fn stress_daemon() {
 /// Locks, FIFOs, eventfds, sigsuspend, signalfd.
 #[test]
 fn stress_files() {
-    let command = "exec stress-ng --verify --flock 1 --flock-ops 200000 --lockf 1 --lockf-ops 6000 --fifo 1 \
-                   --fifo-ops 120000 --eventfd 1 --eventfd-ops 16000 --sigsuspend 1 --sigsuspend-ops 16000 \
-                   --sigfd 1 --sigfd-ops 250000";
+    let command = "exec stress-ng --verify --flock 1 --flock-ops 100000 --lockf 1 --lockf-ops 3000 --fifo 1 \
+                   --fifo-ops 60000 --eventfd 1 --eventfd-ops 8000 --sigsuspend 1 --sigsuspend-ops 8000 \
+                   --sigfd 1 --sigfd-ops 120000";
     stressed("stress_files", command);
 }

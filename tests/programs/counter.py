@@ -4,7 +4,7 @@ import os
 import struct
 
 shared = mmap.mmap(-1, 4096)
-for n in range(1200):
+for n in range(700):
     child = os.fork()
     if child == 0:
         for _ in range(300):

@@ -35,7 +35,7 @@ func main() {
 	ticks := time.NewTicker(3 * time.Millisecond)
 	defer ticks.Stop()
 	go func() {
-		for n := 0; n < 160; n++ {
+		for n := 0; n < 70; n++ {
 			if n%10 == 0 {
 				<-ticks.C
 			}

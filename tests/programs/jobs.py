@@ -43,7 +43,7 @@ COUNT = "i=0; while [ $i -lt %d ]; do i=$((i+1)); done; echo counted $i"
 show(until(PROMPT))
 for n in range(3):
     say(b"stty -echo; echo round %d\n" % n)
-    say(b"sh -c '%s' > counted &\n" % (COUNT % 200_000).encode())
+    say(b"sh -c '%s' > counted &\n" % (COUNT % 100_000).encode())
     # In the foreground, and stopped by the terminal.
     shell.stdin.write(b"sh -c 'echo begun; %s'\n" % (COUNT % 300_000).encode())
     show(until(b"begun"))

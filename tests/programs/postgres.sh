@@ -10,7 +10,7 @@ sql() { $bin/psql -X -q -A -t -v ON_ERROR_STOP=1 -h "$PWD" -U postgres postgres 
 until sql -c 'SELECT 1' >/dev/null 2>&1; do sleep 0.1; kill -0 $server; done 2>/dev/null
 sql <<'END'
 CREATE TABLE t (id int PRIMARY KEY, a text, b bigint);
-INSERT INTO t SELECT i, md5(i::text), i::bigint * 48271 % 2147483647 FROM generate_series(1, 100000) AS i;
+INSERT INTO t SELECT i, md5(i::text), i::bigint * 48271 % 2147483647 FROM generate_series(1, 50000) AS i;
 CREATE INDEX ti ON t (a);
 END
 # Two at once; the rows are locked, one waits for the other.

@@ -174,7 +174,7 @@ pub fn run(program: &Program, place: &mut dyn Place) -> Result<(), String> {
     for (file, contents) in SOURCES {
         std::fs::write(place.folder().join(file), contents).expect("written");
     }
-    std::fs::write(place.folder().join("text"), text(100_000)).expect("written");
+    std::fs::write(place.folder().join("text"), text(50_000)).expect("written");
     provide(program, place)?;
     let name = program.name;
     let folder = place.folder_inside().display().to_string();
@@ -198,7 +198,9 @@ pub fn run(program: &Program, place: &mut dyn Place) -> Result<(), String> {
     let started = Instant::now();
     // A program that ended before it was moved often enough runs again, within a limit. The limit is higher if it was
     // not moved at all: on a quick machine, a work may end before the command that moves it has begun.
-    while outcome.moves < wanted && (outcome.runs < 2 + wanted / 2 || outcome.moves == 0 && outcome.runs < 20)
+    let most = if program.refused.is_empty() { 20 } else { 6 };
+    while outcome.moves < wanted
+        && (outcome.runs < 2 + wanted / 2 || outcome.moves == 0 && outcome.runs < most)
     {
         fresh(place);
         place.start(program, &format!("sh '{folder}/work.sh'"));

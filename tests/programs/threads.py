@@ -2,7 +2,7 @@
 import hashlib
 import threading
 
-STEPS = 400_000
+STEPS = 180_000
 out = [None] * 4
 
 

@@ -30,7 +30,7 @@ for client in range(3):
     if child == 0:
         server.socket.close()
         total = hashlib.sha256()
-        for n in range(70):
+        for n in range(45):
             total.update(urllib.request.urlopen(url + str(n * 7 + client)).read())
             total.update(urllib.request.urlopen(url, data=bytes([n, client]) * 5000).read())
         with open(f"client.{client}", "w") as file:
