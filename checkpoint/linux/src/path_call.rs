@@ -11,7 +11,7 @@ const MAX_PATH: usize = 4096;
 /// Bytes of a string that are read at once. Pages end at multiples of this.
 const PART: u64 = 256;
 
-/// What a call does with its path.
+/// The purpose for which a call names its path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     /// The call asks whether the file is there, or for its attributes.
@@ -29,7 +29,7 @@ pub enum Purpose {
 pub struct PathCall {
     /// The path, from the root of the thread.
     pub path: PathBuf,
-    /// What the call does with it.
+    /// The purpose for which the call names the path.
     pub purpose: Purpose,
 }
 

@@ -124,7 +124,7 @@ pub fn repeat_undecided(regs: &mut Regs) -> bool {
 }
 
 /// Calls that fill a `struct stat` or `statx`.
-const STATS: [libc::c_long; 5] =
+pub const STATS: [libc::c_long; 5] =
     [libc::SYS_stat, libc::SYS_fstat, libc::SYS_lstat, libc::SYS_newfstatat, libc::SYS_statx];
 
 /// Whether the thread stands at the end of a stat(2) that has succeeded.

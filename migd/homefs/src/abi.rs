@@ -128,8 +128,8 @@ pub mod fopen {
     pub const STREAM: u32 = 1 << 4;
     pub const NOFLUSH: u32 = 1 << 5;
     pub const PARALLEL_DIRECT_WRITES: u32 = 1 << 6;
-    /// Ours, which the kernel ignores: home looks at the times of this file as long as it is open, and has room to keep
-    /// it so.
+    /// A flag of ours, which the kernel ignores: home looks at the times of this file as long as it is open, and has
+    /// room to keep it so.
     pub const STAYS: u32 = 1 << 30;
 }
 

@@ -37,9 +37,14 @@ struct Opened {
 }
 
 impl Opened {
+    /// Whether the file may be kept for long. Contents that have come unasked may not.
+    fn stays(&self) -> bool {
+        self.flags & fopen::STAYS != 0 && self.contents.is_none()
+    }
+
     /// The file's place in [`LIMITS`].
     fn class(&self) -> usize {
-        usize::from(self.flags & fopen::STAYS != 0 && self.contents.is_none())
+        usize::from(self.stays())
     }
 
     fn is_of_use(&self) -> bool {
@@ -137,7 +142,7 @@ impl Closed {
         let mut reply =
             [&[0; OUT_HEADER][..], &opened.handle.to_le_bytes(), &u64::from(flags).to_le_bytes()].concat();
         abi::put_header(&mut reply, unique, 0);
-        let is_confirmed = opened.class() == 1;
+        let is_confirmed = opened.stays();
         state.open.insert(opened.handle, opened);
         Some(Reopened { reply, was_unasked, is_confirmed })
     }
@@ -147,7 +152,7 @@ impl Closed {
         let mut state = self.lock();
         let Some(mut opened) = state.open.remove(&handle) else { return false };
         opened.contents = None;
-        if opened.class() == 1 {
+        if opened.stays() {
             opened.since = Instant::now();
         }
         if !may_stay {

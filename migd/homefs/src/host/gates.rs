@@ -36,7 +36,7 @@ impl Gates {
     }
 
     /// Whether a name is to be a gate. Old kernels unmount what covers a name if a thread is killed while it asks for
-    /// the name (`fuse_dentry_revalidate`, mended in 6.5 and 6.1.42).
+    /// the name (`fuse_dentry_revalidate`, mended in July 2023).
     pub fn is_one(&self, folder: u64, name: &[u8]) -> bool {
         self.of(folder, name).is_some() && !matches!(kernel::version(), (6, 0 | 2..=4))
     }

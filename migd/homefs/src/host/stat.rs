@@ -45,10 +45,6 @@ use crate::home_stat::HomeStat;
 /// Interval at which a thread is looked at whose process is being frozen.
 const LOOK_AGAIN: Duration = Duration::from_micros(50);
 
-/// Calls that fill a `struct stat` or `statx`.
-const STATS: [libc::c_long; 5] =
-    [libc::SYS_stat, libc::SYS_fstat, libc::SYS_lstat, libc::SYS_newfstatat, libc::SYS_statx];
-
 /// A stat(2) that waits for home's answer.
 #[derive(Debug, Default)]
 pub struct Stat(Mutex<State>);
@@ -210,7 +206,7 @@ impl HostView {
         // The kernel asks the same for itself in other calls. In getdents(2) a further request follows, for which no
         // reader may be free. In execve(2) the thread cannot be seized before it has the answer (`cred_guard_mutex`,
         // fs/exec.c).
-        if !self.hooks.may_remember() || !linux::proc::waits_in(tid, &STATS) {
+        if !self.hooks.may_remember() || !linux::proc::waits_in(tid, &restart::STATS) {
             return self.let_have(stat);
         }
         // On its way out, the thread may make further requests.

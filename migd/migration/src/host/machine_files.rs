@@ -28,7 +28,7 @@ const BOOT_ID: &str = "sys/kernel/random/boot_id";
 /// Most symbolic links that are followed on the way to `/proc` or `/dev`.
 const MOST_LINKS: usize = 8;
 
-/// What a path leads to, as far as its words tell.
+/// The goal of a path, as far as its words tell.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Goal<'a> {
     /// The house has the right answer.
