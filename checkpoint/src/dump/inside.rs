@@ -7,6 +7,7 @@ use crate::image::process_settings::{PolicyImage, ProcessTraits, ThreadTraits};
 use crate::image::{Backing, ContextImage, CpuTimesImage, MAX_VDSO, Vma};
 use crate::inspect::timers::readable;
 use crate::restore::pkeys;
+use crate::tracee::forget_additions;
 use crate::tracee::restart::{self, Timeout, original_call};
 use crate::tracee::{Call, Jobs, Reply, ThreadState, Tracee, cpu_clocks, must_each_of};
 use linux::bpf::threads::{Settings, Shares, Thread};
@@ -266,7 +267,7 @@ impl<'a> Inside<'a> {
         if !matches!(read, Some(Ok(()))) {
             bytes.clear();
         }
-        cpu_clocks::forget(&mut bytes);
+        forget_additions(&mut bytes);
         bytes
     }
 

@@ -18,7 +18,7 @@ use super::RestoreError;
 use super::layout::special_ranges;
 use crate::image::inherited::outside;
 use crate::image::{Backing, ProcessImage, Vma};
-use crate::tracee::{Call, Tracee, cpu_clocks, mark_copy_of_vdso};
+use crate::tracee::{Call, Tracee, forget_additions, mark_copy_of_vdso};
 use linux::proc::elf::functions;
 use std::collections::BTreeMap;
 
@@ -175,7 +175,7 @@ fn standing_in(image: &ProcessImage, (start, end): (u64, u64)) -> Option<i32> {
 fn read(tracee: &Tracee, (start, end): (u64, u64)) -> Result<Vec<u8>, RestoreError> {
     let mut bytes = vec![0; (end - start) as usize];
     tracee.read_mem(start, &mut bytes)?;
-    cpu_clocks::forget(&mut bytes);
+    forget_additions(&mut bytes);
     Ok(bytes)
 }
 

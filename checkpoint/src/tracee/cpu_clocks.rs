@@ -39,7 +39,7 @@ const ENTRY: usize = 16;
 /// Most threads whose own clocks go on. Any vDSO has room for so many, and they are few enough to be looked at in a
 /// freeze.
 const MOST_THREADS: usize = 24;
-const LEN: usize = TABLE + MOST_THREADS * ENTRY;
+pub(super) const LEN: usize = TABLE + MOST_THREADS * ENTRY;
 /// A vDSO has two pages of code at most (arch/x86/entry/vdso).
 const VDSO_LEN: usize = 2 << 12;
 /// Length of `jmp rel32`.
@@ -166,7 +166,7 @@ pub fn call_again(tid: i32, vdso: u64, regs: &mut Regs) -> bool {
 }
 
 /// Removes the addition from a vDSO, which is then as the kernel has made it.
-pub fn forget(vdso: &mut [u8]) {
+pub(super) fn forget(vdso: &mut [u8]) {
     let Some(at) = place(vdso) else { return };
     let function = word(vdso, at + FUNCTION) as usize;
     let saved: [u8; JUMP_LEN] = vdso[at + SAVED..at + SAVED + JUMP_LEN].try_into().expect("five bytes");

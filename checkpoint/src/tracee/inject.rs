@@ -1,6 +1,7 @@
 //! System calls run inside the frozen process, and the stub they run from.
 
 use super::stub::{self, Journal, Phase};
+use super::way_back::{self, Gate};
 use super::{MAX_THREADS, STOP_LIMIT, Stub, Tracee, TraceeError, tasks};
 use linux::kcmp;
 use linux::ptrace::{self, Regs, Stop};
@@ -9,6 +10,8 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
+/// A debugger's trap flag, which must not stop an injected call.
+pub(super) const TRAP_FLAG: u64 = 0x100;
 /// Most stops of an injected call. A forgotten rseq registration makes them endless.
 const MAX_STOPS: u32 = 200;
 /// Lowest address tried for a stub (`vm.mmap_min_addr`).
@@ -98,9 +101,9 @@ impl Tracee {
         let Some(stub) = self.stub.take() else { return Ok(()) };
         let gate = match stub.gate {
             Some(gate) => gate,
-            None => self.vdso_syscall(&self.maps()?)?,
+            None => self.gate(&self.maps()?)?,
         };
-        let got = self.call_at(0, gate, libc::SYS_munmap, [stub.at, stub.len, 0, 0, 0, 0])?;
+        let got = self.run_at_gate(gate, libc::SYS_munmap, [stub.at, stub.len, 0, 0, 0, 0])?;
         if got != 0 {
             let (tid, errno) = (self.pid, Errno::from_raw(-got as i32));
             return Err(TraceeError::Inside { operation: "unmapping the stub", tid, errno });
@@ -215,6 +218,17 @@ impl Tracee {
         self.run_to_exit(self.tid(i), nr, false)
     }
 
+    /// Runs a call of thread 0 at a gate, where the thread then stands.
+    pub(super) fn run_at_gate(
+        &mut self,
+        gate: Gate,
+        nr: libc::c_long,
+        args: [u64; 6],
+    ) -> Result<i64, TraceeError> {
+        self.prepare_at_gate(gate, nr, args)?;
+        self.run_to_exit(self.tid(0), nr, false)
+    }
+
     pub(super) fn prepare_call(
         &mut self,
         i: usize,
@@ -224,15 +238,7 @@ impl Tracee {
     ) -> Result<(), TraceeError> {
         let mut regs = self.injection_regs(i)?;
         let tid = self.tid(i);
-        regs.set_rip(at);
-        regs.set_rax(nr as u64);
-        let [a, b, c, d, e, f] = args;
-        regs.set_rdi(a);
-        regs.set_rsi(b);
-        regs.set_rdx(c);
-        regs.set_r10(d);
-        regs.set_r8(e);
-        regs.set_r9(f);
+        set_call(&mut regs, at, nr, args);
         ptrace::set_regs(tid, &regs).map_err(|e| TraceeError::kernel("setting registers", tid, e))
     }
 
@@ -253,8 +259,7 @@ impl Tracee {
         // The stub uses no stack. The program's stack pointer is not kept, as sigaltstack(2) refuses to change the
         // stack that its caller is on.
         regs.set_rsp(0);
-        // A debugger's trap flag must not stop the stub.
-        regs.set_eflags(regs.eflags() & !0x100);
+        regs.set_eflags(regs.eflags() & !TRAP_FLAG);
         Ok(regs)
     }
 
@@ -264,10 +269,10 @@ impl Tracee {
         let thread = &mut self.threads[i];
         let tid = thread.found.tid;
         let at = |operation| move |errno| TraceeError::kernel(operation, tid, errno);
-        ptrace::set_regs(tid, &thread.found.regs).map_err(at("setting registers"))?;
+        // The mask comes first, while the thread is still on its way back.
         ptrace::set_sigmask(tid, thread.found.sigmask).map_err(at("setting the signal mask"))?;
         thread.masked = false;
-        Ok(())
+        ptrace::set_regs(tid, &thread.found.regs).map_err(at("setting registers"))
     }
 
     /// Takes thread 0 into the hold loop of the stub, where it waits for a tracer that finds the journal.
@@ -377,7 +382,7 @@ impl Tracee {
     /// for.
     pub fn vdso_is_at(&mut self, code: &[u8], at: u64) {
         if let (Some(stub), Some(offset)) = (&mut self.stub, syscall_in(code)) {
-            stub.gate = Some(at + offset);
+            stub.gate = Some(Gate { at: at + offset, room: None });
         }
     }
 
@@ -417,17 +422,19 @@ impl Tracee {
         place.ok_or(TraceeError::Unfit { pid: self.pid, what: "no free address range for the stub" })
     }
 
-    /// Address of a `syscall` instruction in the vDSO, so that no code of the program has to be changed. If a process
+    /// Finds a `syscall` instruction in the vDSO, so that no code of the program has to be changed. If a process
     /// has no vDSO, its C library or its program has such an instruction.
-    pub(super) fn vdso_syscall(&self, maps: &str) -> Result<u64, TraceeError> {
+    pub(super) fn gate(&self, maps: &str) -> Result<Gate, TraceeError> {
         let (vdso, others): (Vec<&str>, Vec<&str>) = maps.lines().partition(|line| line.ends_with("[vdso]"));
+        let of_vdso = vdso.first().and_then(|line| parse_range(line)).map(|(start, ..)| start);
         let ranges = vdso.into_iter().chain(others).filter_map(parse_range);
         for (start, end, _) in ranges.filter(|(.., perms)| perms.starts_with("r-x")) {
             let mut code = vec![0; (end - start) as usize];
             if self.read_mem(start, &mut code).is_ok()
                 && let Some(at) = syscall_in(&code)
             {
-                return Ok(start + at);
+                let room = (of_vdso == Some(start)).then(|| way_back::room_in(&code)).flatten();
+                return Ok(Gate { at: start + at, room: room.map(|room| start + room.start as u64) });
             }
         }
         Err(TraceeError::Unfit { pid: self.pid, what: "it has no code with a system call" })
@@ -470,6 +477,18 @@ fn place_in((start, end): (u64, u64), len: u64, seed: u64) -> Option<u64> {
     // Fibonacci hashing: neighbours lie far from each other.
     let spread = (u128::from(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15)) * u128::from(free / 2)) >> 64;
     Some(start + (1 + free / 4 + spread as u64) * stub::PAGE)
+}
+
+/// Sets the registers for a call by the instruction at this address.
+pub(super) fn set_call(regs: &mut Regs, at: u64, nr: libc::c_long, [a, b, c, d, e, f]: [u64; 6]) {
+    regs.set_rip(at);
+    regs.set_rax(nr as u64);
+    regs.set_rdi(a);
+    regs.set_rsi(b);
+    regs.set_rdx(c);
+    regs.set_r10(d);
+    regs.set_r8(e);
+    regs.set_r9(f);
 }
 
 /// Offset of a `syscall` instruction in code.

@@ -1,6 +1,7 @@
 //! Mapping the stub, into one process or into many at the same time.
 
 use super::stub::{self, Phase};
+use super::way_back::Gate;
 use super::{Stub, Tracee, TraceeError};
 use linux::bpf::threads;
 use linux::kernel;
@@ -16,8 +17,7 @@ const WITH_DISPATCH: (u32, u32) = (5, 11);
 struct Plan {
     at: u64,
     len: u64,
-    /// Address of a `syscall` instruction in the vDSO.
-    gate: u64,
+    gate: Gate,
 }
 
 impl Plan {
@@ -75,16 +75,16 @@ pub fn install_stubs(tracees: &mut [&mut Tracee]) -> Result<(), TraceeError> {
     Ok(())
 }
 
-/// One call in the leader of each process: index of the tracee, address of the instruction, number, arguments.
+/// One call in the leader of each process: index of the tracee, its gate, number, arguments.
 type Calls = Vec<OneCall>;
-type OneCall = (usize, u64, libc::c_long, [u64; 6]);
+type OneCall = (usize, Gate, libc::c_long, [u64; 6]);
 
 /// Runs the calls, and returns the kernel's raw result of each. All processes stand still afterwards, whatever fails.
 fn call_in_each(tracees: &mut [&mut Tracee], calls: Calls) -> Vec<Result<i64, TraceeError>> {
     let go_on =
         |tid: i32| ptrace::cont_to_syscall(tid, 0).map_err(|e| TraceeError::kernel("PTRACE_SYSCALL", tid, e));
-    let begin = |&(who, at, nr, args): &OneCall| {
-        tracees[who].prepare_call(0, at, nr, args)?;
+    let begin = |&(who, gate, nr, args): &OneCall| {
+        tracees[who].prepare_at_gate(gate, nr, args)?;
         go_on(tracees[who].tid(0))
     };
     let begun: Vec<Result<(), TraceeError>> = calls.iter().map(begin).collect();
@@ -145,11 +145,11 @@ impl Tracee {
     /// registers back.
     pub(super) fn call_at_gate(
         &mut self,
-        gate: u64,
+        gate: Gate,
         nr: libc::c_long,
         args: [u64; 6],
     ) -> Result<i64, TraceeError> {
-        let got = self.call_at(0, gate, nr, args)?;
+        let got = self.run_at_gate(gate, nr, args)?;
         self.stand_as_found(0).map(|()| got)
     }
 
@@ -187,7 +187,7 @@ impl Tracee {
         // the place is taken, and another one is looked for.
         let maps = self.maps.take().map_or_else(|| self.maps_as_told(), Ok)?;
         let maps = String::from_utf8_lossy(&maps);
-        Ok(Plan { at: self.free_range(&maps, len, avoid)?, len, gate: self.vdso_syscall(&maps)? })
+        Ok(Plan { at: self.free_range(&maps, len, avoid)?, len, gate: self.gate(&maps)? })
     }
 
     fn write_stub(&mut self, plan: Plan) -> Result<(), TraceeError> {

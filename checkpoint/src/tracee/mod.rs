@@ -37,6 +37,7 @@ mod stops;
 pub mod stub;
 mod tasks;
 mod vdso;
+mod way_back;
 
 pub use alongside::Alongside;
 pub use batch::{Call, Jobs, Reply, must_each_of};
@@ -47,6 +48,7 @@ pub use offspring::Offspring;
 pub use pause::Pause;
 pub use tasks::let_late_go;
 pub use vdso::mark_copy as mark_copy_of_vdso;
+pub use way_back::forget_additions;
 
 use crate::image::RseqImage;
 use linux::ptrace::{self, Regs, Stop};
@@ -152,8 +154,8 @@ pub struct Tracee {
 struct Stub {
     at: u64,
     len: u64,
-    /// Address of a `syscall` instruction in the vDSO, if it is known.
-    gate: Option<u64>,
+    /// The gate from which it is unmapped, if that is known.
+    gate: Option<way_back::Gate>,
 }
 
 impl Tracee {
@@ -316,7 +318,7 @@ impl Tracee {
     /// Makes the leader, thread 0, end by exit(2) with this status when the process is let go. The other threads live
     /// on. The stub must have been removed.
     pub fn lose_leader(&mut self, status: i32) -> Result<(), TraceeError> {
-        let at = self.vdso_syscall(&self.maps()?)?;
+        let at = self.gate(&self.maps()?)?.at;
         let mut regs = self.threads[0].found.regs;
         regs.set_rip(at);
         regs.set_rax(libc::SYS_exit as u64);

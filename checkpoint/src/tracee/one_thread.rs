@@ -42,7 +42,7 @@ impl Tracee {
             let what = "it handles its own system calls (PR_SET_SYSCALL_USER_DISPATCH)";
             return Err(TraceeError::Unfit { pid: self.pid, what });
         }
-        let gate = self.vdso_syscall(&self.maps()?)?;
+        let gate = self.gate(&self.maps()?)?;
         self.call_at_gate(gate, nr, args)
     }
 }

@@ -79,6 +79,19 @@ pub fn is_in_restart_block(regs: &Regs) -> bool {
     regs.orig_rax() as i64 >= 0 && regs.rax() as i64 == ERESTART_RESTARTBLOCK
 }
 
+/// Sets the registers as the kernel does when it repeats a call (`arch_do_signal_or_restart`,
+/// arch/x86/kernel/signal.c).
+pub fn repeat_by_hand(regs: &mut Regs) {
+    if is_interrupted(regs) {
+        regs.set_rax(if is_in_restart_block(regs) {
+            libc::SYS_restart_syscall as u64
+        } else {
+            regs.orig_rax()
+        });
+        regs.set_rip(regs.rip() - SYSCALL_LEN);
+    }
+}
+
 /// Makes the kernel repeat a call with its number and arguments, without its restart block.
 pub fn restart_by_number(regs: &mut Regs) {
     regs.set_rax(ERESTARTNOHAND as u64);
