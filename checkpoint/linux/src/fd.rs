@@ -9,6 +9,12 @@ pub fn own(raw: i32) -> OwnedFd {
     unsafe { OwnedFd::from_raw_fd(raw) }
 }
 
+/// Copies the descriptor with this number, whoever owns it.
+pub fn copy(number: i32) -> Result<OwnedFd, Errno> {
+    // SAFETY: no pointers; a number that is not open gives EBADF.
+    Errno::result(unsafe { libc::fcntl(number, libc::F_DUPFD_CLOEXEC, 0) }).map(own)
+}
+
 /// pidfd_open(2), for a process or a thread.
 pub fn pidfd_open(pid: i32) -> Result<OwnedFd, Errno> {
     /// `PIDFD_THREAD`, since Linux 6.9.

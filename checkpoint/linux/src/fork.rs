@@ -33,23 +33,20 @@ pub enum Side {
     Child,
 }
 
-/// Forks. `namespaces` are `CLONE_NEW*` flags for the child. `pid` is the PID that the child gets in its own
-/// (innermost) PID namespace, which needs CAP_CHECKPOINT_RESTORE there.
+/// Forks. `flags` are `CLONE_NEW*` flags for the child, or `CLONE_FILES`. `pid` is the PID that the child gets in its
+/// own (innermost) PID namespace, which needs CAP_CHECKPOINT_RESTORE there.
 ///
 /// `EDEADLK`: the caller has more than one thread, so the child might find a lock taken for ever. `EEXIST`: the PID is
 /// taken.
-pub fn fork(namespaces: i32, pid: Option<i32>) -> Result<Side, Errno> {
+pub fn fork(flags: i32, pid: Option<i32>) -> Result<Side, Errno> {
     let threads =
         fs::read_dir("/proc/self/task").map_err(|e| Errno::from_raw(e.raw_os_error().unwrap_or(0)))?;
     if threads.count() != 1 {
         return Err(Errno::EDEADLK);
     }
     let wanted = pid.unwrap_or(0);
-    let mut args = CloneArgs {
-        flags: namespaces as u32 as u64,
-        exit_signal: libc::SIGCHLD as u64,
-        ..CloneArgs::default()
-    };
+    let mut args =
+        CloneArgs { flags: flags as u32 as u64, exit_signal: libc::SIGCHLD as u64, ..CloneArgs::default() };
     if pid.is_some() {
         args.set_tid = &raw const wanted as u64;
         args.set_tid_size = 1;

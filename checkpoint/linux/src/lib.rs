@@ -35,6 +35,7 @@ pub mod process_vm;
 pub mod ptrace;
 pub mod pty;
 pub mod read_ahead;
+pub mod recorder;
 pub mod reflink;
 pub mod rlimit;
 pub mod rw_flags;

@@ -1,5 +1,7 @@
 //! Chooses the PID of the next task of this PID namespace (`ns_last_pid` in pid_namespaces(7)). Needs root.
 
+use crate::fork::Side;
+use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use std::fs::{self, File};
 use std::io;
@@ -28,6 +30,17 @@ pub fn with<T>(pid: i32, make: impl FnOnce() -> T) -> io::Result<T> {
 pub fn unchosen<T>(make: impl FnOnce() -> T) -> T {
     let _lock = lock(FlockArg::LockSharedNonblock);
     make()
+}
+
+/// Like [`unchosen`], for a fork whose child shares the table of descriptors. The lock's descriptor is the parent's
+/// alone.
+pub fn unchosen_sharing(fork: impl FnOnce() -> Result<Side, Errno>) -> Result<Side, Errno> {
+    let lock = lock(FlockArg::LockSharedNonblock);
+    let side = fork()?;
+    if side == Side::Child {
+        std::mem::forget(lock);
+    }
+    Ok(side)
 }
 
 /// Starts a thread that lives long, by way of [`unchosen`].

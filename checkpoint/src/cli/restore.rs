@@ -10,7 +10,8 @@ use crate::restore::RestoreError;
 use crate::restore::clocks::Clocks;
 use crate::restore::standalone::{Standalone, rebuild};
 use crate::series::copies::Copies;
-use crate::series::store;
+use crate::series::journal;
+use crate::series::store::{self, Checkpoint};
 use crate::tracee::TraceeError;
 use linux::wait;
 use nix::errno::Errno;
@@ -45,7 +46,7 @@ pub struct RestoreArguments {
     changed_files: bool,
     /// Set files that it writes, and that have grown since it was saved, back to the length that they had: what
     /// it wrote after a dump with --leave-running, or after an earlier restore, would come twice. Files of which a
-    /// checkpoint has copies get their contents back
+    /// checkpoint has copies get their contents back, and changes in its journal are taken back
     #[arg(long)]
     truncate_outputs: bool,
     /// In a PID namespace of its own, where its PIDs are free; outside it has others. Ordinary users, who may
@@ -61,10 +62,47 @@ pub struct RestoreArguments {
 }
 
 pub fn run(arguments: &RestoreArguments) -> Result<ExitCode, Failure> {
+    // This comes before a user namespace, in which the user's groups have no numbers.
+    if arguments.truncate_outputs && !arguments.changed_files && !arguments.dry_run {
+        take_changes_back(&place::newest(Location::of(&arguments.image)))?;
+    }
     match arguments.own_pids || !own_pids::may_choose() {
         true => own_pids::run(|outside| restore(arguments, Some(outside))),
         false => restore(arguments, None),
     }
+}
+
+/// Takes back what a lost job has changed since its checkpoint, if the image is one that has a journal.
+fn take_changes_back(image: &Location) -> Result<(), Failure> {
+    let Location::Directory(path) = image else { return Ok(()) };
+    let Some(Ok(checkpoint)) = store::number_of(path, "json").map(|_| Checkpoint::at(path)) else {
+        return Ok(());
+    };
+    // The restore says why a checkpoint cannot be used.
+    let is_usable = || {
+        let images =
+            place::open(image).ok().and_then(|(input, _)| StreamReader::new(input).ok()?.states().ok());
+        images.is_some_and(|images| tree::blockers(&images).is_empty())
+    };
+    let undone = journal::put_back(&checkpoint, true, is_usable).map_err(|error| {
+        let next = match error.kind() {
+            std::io::ErrorKind::ResourceBusy => "end the job first: `mosps` at its home shows it",
+            _ => "`migckpt restore --truncate-outputs --changed-files` goes on with the files as they are",
+        };
+        Failure::new(
+            NOT_MIGRATABLE,
+            format!("cannot put files back as they were at {}", path.display()),
+            error,
+            next,
+        )
+    })?;
+    if let Some(undone) = undone {
+        if undone.changes > 0 {
+            eprintln!("migckpt: changes of files since the checkpoint were taken back");
+        }
+        undone.notes().iter().for_each(|note| eprintln!("migckpt: {}", super::printable(note)));
+    }
+    Ok(())
 }
 
 /// Restores a process. `outside` is given if this program is the first process of a PID namespace.

@@ -13,7 +13,7 @@ mod membarrier;
 pub mod objects;
 mod pages;
 pub(crate) mod parents;
-mod pipes;
+pub mod pipes;
 mod process_settings;
 mod reports;
 pub(crate) mod seccomp;

@@ -32,13 +32,18 @@ pub(super) fn read_pipe(pid: i32, files: &FilesImage, id: (u64, u64)) -> Result<
         };
         return Ok(PipeImage { id, capacity, data: Vec::new(), pieces: Vec::new(), hangup: false });
     };
-    let end = take(end.fd)?;
-    let capacity = pipe::capacity(end.as_fd()).map_err(failed)?;
-    let (data, pieces) = contents(&end, capacity).map_err(failed)?;
-    Ok(PipeImage { id, capacity, data, pieces, hangup: has_lost_its_writer(&end) })
+    read_at(&take(end.fd)?, id).map_err(failed)
 }
 
-fn has_lost_its_writer(end: &OwnedFd) -> bool {
+/// Reads the contents of the pipe `id` at an end for reading.
+pub fn read_at(end: &OwnedFd, id: (u64, u64)) -> Result<PipeImage, Errno> {
+    let capacity = pipe::capacity(end.as_fd())?;
+    let (data, pieces) = contents(end, capacity)?;
+    Ok(PipeImage { id, capacity, data, pieces, hangup: has_lost_its_writer(end) })
+}
+
+/// Whether nobody can write to a pipe any more.
+pub fn has_lost_its_writer(end: &OwnedFd) -> bool {
     let mut asked = [PollFd::new(end.as_fd(), PollFlags::empty())];
     // The kernel reports a hang-up without being asked for it.
     let polled = poll(&mut asked, PollTimeout::ZERO);

@@ -167,9 +167,8 @@ impl Family {
     /// with the PIDs and descriptors that have it, as of the first call. This program's own descriptors are left out.
     pub fn open_outside(&self) -> &BTreeMap<(u64, u64), Vec<(i32, i32)>> {
         self.open_outside.get_or_init(|| {
-            let us = std::process::id() as i32;
             let mut found: BTreeMap<(u64, u64), Vec<(i32, i32)>> = BTreeMap::new();
-            for pid in proc::pids().into_iter().filter(|&other| !self.has(other) && other != us) {
+            for pid in proc::pids().into_iter().filter(|&other| !self.has(other) && !is_ours(other)) {
                 for (id, fd) in named_files_of(pid) {
                     found.entry(id).or_default().push((pid, fd));
                 }
@@ -191,8 +190,7 @@ impl Family {
     }
 
     fn each_outside(&self, files_of: fn(i32) -> Vec<(u64, u64)>) -> BTreeMap<(u64, u64), i32> {
-        let us = std::process::id() as i32;
-        let outside = proc::pids().into_iter().filter(|&other| !self.has(other) && other != us);
+        let outside = proc::pids().into_iter().filter(|&other| !self.has(other) && !is_ours(other));
         outside.flat_map(|other| files_of(other).into_iter().map(move |id| (id, other))).collect()
     }
 
@@ -218,6 +216,12 @@ impl Family {
         }
         found
     }
+}
+
+/// Whether the descriptors of a process are this program's own: a shepherd has one table with its standby.
+pub fn is_ours(pid: i32) -> bool {
+    let us = std::process::id() as i32;
+    pid == us || kcmp::shared(us, pid, Shared::Files) == Ok(true)
 }
 
 fn pipes_of(pid: i32) -> Vec<u64> {

@@ -152,9 +152,12 @@ pub fn blockers(tables: &[(i32, &FilesImage)], family: &[i32]) -> Vec<(i32, Bloc
         return Vec::new();
     }
     let ours = tables.first().and_then(|&(pid, _)| instance(pid));
-    let inside: BTreeSet<i32> = family.iter().copied().chain([std::process::id() as i32]).collect();
+    let inside: BTreeSet<i32> = family.iter().copied().collect();
     let mut found = Vec::new();
-    for pid in proc::pids().into_iter().filter(|pid| !inside.contains(pid)) {
+    for pid in proc::pids()
+        .into_iter()
+        .filter(|&pid| !inside.contains(&pid) && !crate::inspect::family::is_ours(pid))
+    {
         for index in of_stranger(pid, ours) {
             if let Some(&(owner, fd)) = masters.get(&index) {
                 let comm = proc::read(pid, "comm").unwrap_or_default();

@@ -4,7 +4,8 @@
 use super::part::Head;
 use crate::image::marks::FileMark;
 use crate::image::stream::StreamError;
-use crate::image::{Backing, FileKind, ProcessImage};
+use crate::image::{Backing, FileKind, OpenFile, PipeImage, ProcessImage};
+use crate::inspect::pipes::identity;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -20,6 +21,9 @@ pub struct HomeFiles {
     pub directories: BTreeMap<i32, Vec<u8>>,
     /// The state of the files that have a name.
     pub marks: Vec<FileMark>,
+    /// Pipes that have stayed at home although no other process needs them, such as one of a process to itself.
+    #[serde(skip)]
+    pub pipes: Vec<PipeImage>,
 }
 
 /// An open file. The fields are those of [`crate::image::OpenFile`].
@@ -45,8 +49,10 @@ pub struct MappedAtHome {
 
 impl HomeFiles {
     /// Adds the files to a part that is finished.
-    pub fn append_to(self, part: &mut dyn Write) -> Result<(), StreamError> {
-        Head::HomeFiles(self).write(part)
+    pub fn append_to(mut self, part: &mut dyn Write) -> Result<(), StreamError> {
+        let pipes = std::mem::take(&mut self.pipes);
+        Head::HomeFiles(self).write(part)?;
+        if pipes.is_empty() { Ok(()) } else { Head::HomePipes(pipes).write(part) }
     }
 
     /// Makes the images of guests like those of processes at home.
@@ -74,6 +80,14 @@ impl HomeFiles {
             if let Some(directory) = self.directories.get(&image.pid) {
                 image.fs.cwd.clone_from(directory);
             }
+        }
+        for pipe in &self.pipes {
+            let is_end =
+                |file: &OpenFile| matches!(file.kind, FileKind::Pipe { .. }) && identity(file) == pipe.id;
+            let ends = images.iter_mut().flat_map(|image| &mut image.files.files).filter(|file| is_end(file));
+            ends.for_each(|file| file.kind = FileKind::Pipe { internal: true });
+            let holder = images.iter_mut().find(|image| image.files.files.iter().any(is_end));
+            holder.into_iter().for_each(|image| image.files.pipes.push(pipe.clone()));
         }
         if let Some(first) = images.first_mut() {
             first.supplement.marks.clone_from(&self.marks);

@@ -20,11 +20,11 @@ use std::sync::Arc;
 #[derive(Debug, Clone, Default)]
 pub struct Chain(pub Vec<(PartEntry, Arc<File>)>);
 
-/// A place in a part.
+/// A place in a file.
 #[derive(Clone)]
-struct Place {
-    file: Arc<File>,
-    at: u64,
+pub(super) struct Place {
+    pub file: Arc<File>,
+    pub at: u64,
 }
 
 impl Read for Place {
@@ -36,7 +36,7 @@ impl Read for Place {
 }
 
 impl Place {
-    fn buffered(self) -> BufReader<Place> {
+    pub fn buffered(self) -> BufReader<Place> {
         BufReader::with_capacity(1 << 16, self)
     }
 }
@@ -179,7 +179,10 @@ fn read_image(input: &mut Hashing, carried: Vec<Vec<(u64, u64)>>) -> Result<Last
         }
     }
     let home_files = match Head::read(input)? {
-        Some(Head::HomeFiles(files)) => Some(files),
+        Some(Head::HomeFiles(files)) => match Head::read(input)? {
+            Some(Head::HomePipes(pipes)) => Some(HomeFiles { pipes, ..files }),
+            _ => Some(files),
+        },
         _ => None,
     };
     Ok(Last { place, images, objects, carried, home_files })

@@ -6,11 +6,13 @@
 //! | `part` | the format of a part |
 //! | `home_files` | what the files of a guest are at its home |
 //! | `copies` | files that the processes change in place, as they were |
+//! | `journal` | changes of files since a checkpoint |
 //! | `store` | parts and manifests in a folder |
 //! | `merge` | reads the parts of a checkpoint as one ordinary image |
 
 pub mod copies;
 mod home_files;
+pub mod journal;
 mod merge;
 mod part;
 pub mod store;

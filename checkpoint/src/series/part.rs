@@ -4,7 +4,7 @@
 //! b"MGCP", version (1)
 //! any number of rounds:  head, frames with pages of one process
 //! the image:             head, an image without the pages of the rounds
-//! of a guest:            head with its files at home
+//! of a guest:            head with its files at home, and perhaps one with the contents of its pipes there
 //! ```
 //!
 //! A head is its length (u32, little-endian) and a [`Head`] by the codec. Frames are those of [`crate::image::stream`].
@@ -13,7 +13,7 @@
 use super::HomeFiles;
 use crate::image::objects::ObjectImage;
 use crate::image::stream::{Compress, Options, StreamError, StreamWriter};
-use crate::image::{ProcessImage, codec};
+use crate::image::{PipeImage, ProcessImage, codec};
 use serde::{Deserialize, Serialize};
 use std::io::{self, Read, Write};
 
@@ -30,6 +30,8 @@ pub(super) enum Head {
     /// For each process, the ranges whose pages are those of the rounds.
     Image(Vec<Vec<(u64, u64)>>),
     HomeFiles(HomeFiles),
+    /// [`HomeFiles::pipes`], if there are any.
+    HomePipes(Vec<PipeImage>),
 }
 
 impl Head {

@@ -5,13 +5,14 @@
 //! 000002.part   what has changed since
 //! 000002.files  copies of files as they were then ([`super::copies`])
 //! 000002.json   the manifest of checkpoint 2: its figures, and its parts with their lengths and checksums
+//! …-7.journal   changes of files since the checkpoint that names it ([`super::journal`])
 //! ```
 //!
 //! A file gets its name when it is on the disk, and a manifest after its parts. So each manifest stands for a whole
 //! checkpoint, whenever a machine stops. Everything is done with the caller's rights.
 
-use super::Chain;
 use super::copies::Copies;
+use super::{Chain, journal};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read, Write};
@@ -50,6 +51,9 @@ pub struct Manifest {
     pub freeze_us: u64,
     /// The parts, oldest first.
     pub parts: Vec<PartEntry>,
+    /// The name of the journal that begins with it, if the processes were away.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub journal: String,
 }
 
 impl Manifest {
@@ -116,7 +120,7 @@ impl Checkpoint {
 }
 
 /// Opens a file without waiting, whatever somebody has put in its place.
-fn open_plain(path: &Path) -> io::Result<File> {
+pub(super) fn open_plain(path: &Path) -> io::Result<File> {
     File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(path)
 }
 
@@ -182,7 +186,7 @@ pub fn manifests(path: &Path) -> io::Result<Vec<Vec<PathBuf>>> {
 
 /// Removes a checkpoint, and those of its parts that no other one needs. The last one takes its folder along.
 pub fn remove(manifest: &Path) -> io::Result<()> {
-    let (folder, parts) = (folder_of(manifest), Checkpoint::at(manifest).map(|one| one.manifest.parts));
+    let (folder, removed) = (folder_of(manifest), Checkpoint::at(manifest).ok().map(|one| one.manifest));
     fs::remove_file(manifest)?;
     Copies::of(manifest).remove()?;
     let others: io::Result<Vec<Checkpoint>> =
@@ -192,12 +196,21 @@ pub fn remove(manifest: &Path) -> io::Result<()> {
     let is_needed =
         |number: u64| others.iter().flat_map(|other| &other.manifest.parts).any(|part| part.number == number);
     // A newer part may be waiting for its manifest.
-    let newest = parts.ok().and_then(|parts| Some(parts.last()?.number)).or(number_of(manifest, "json"));
+    let newest =
+        removed.as_ref().and_then(|one| Some(one.parts.last()?.number)).or(number_of(manifest, "json"));
     for (number, path) in numbered(folder, "part")? {
         if Some(number) <= newest && !is_needed(number) {
             fs::remove_file(path)?;
         }
     }
+    let writer_of =
+        |manifest: &Manifest| journal::parse_name(&manifest.journal).map(|(writer, _)| writer.to_string());
+    let is_named =
+        |writer: &str| others.iter().any(|other| writer_of(&other.manifest).as_deref() == Some(writer));
+    let own = removed.as_ref().and_then(writer_of);
+    journal::remove(folder, |writer, _| {
+        others.is_empty() || own.as_deref() == Some(writer) && !is_named(writer)
+    });
     if others.is_empty() {
         // Other files stay, and their folder with them.
         remove_draft(folder);
@@ -221,18 +234,9 @@ pub struct Draft {
 impl Draft {
     /// Begins a part, and makes the folder if need be. Only one draft may be in a folder at a time.
     pub fn begin(folder: &Path) -> io::Result<Draft> {
-        // A checkpoint holds everything that its processes know, passwords too.
-        DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+        make_folder(folder)?;
         Copies::of_draft(folder).remove()?;
         Ok(Draft { folder: folder.into(), file: create_draft(folder)?, hasher: blake3::Hasher::new() })
-    }
-
-    /// Makes a file without a name beside the draft.
-    pub fn nameless_file(&self) -> io::Result<File> {
-        // NFS has no `O_TMPFILE`.
-        let path = self.folder.join(".journal");
-        let file = create(&path)?;
-        fs::remove_file(path).map(|()| file)
     }
 
     /// Makes a checkpoint of this part and the `earlier` ones. Gives it with all its parts.
@@ -266,12 +270,17 @@ impl Draft {
     }
 }
 
+pub(super) fn make_folder(folder: &Path) -> io::Result<()> {
+    // A checkpoint holds everything that its processes know, passwords too.
+    DirBuilder::new().recursive(true).mode(0o700).create(folder)
+}
+
 fn create_draft(folder: &Path) -> io::Result<File> {
     create(&folder.join(DRAFT))
 }
 
 /// Makes a file in the place of one that a killed writer has left.
-fn create(path: &Path) -> io::Result<File> {
+pub(super) fn create(path: &Path) -> io::Result<File> {
     let _ = fs::remove_file(path);
     File::options().read(true).write(true).create_new(true).mode(0o600).open(path)
 }

@@ -10,7 +10,7 @@
 //! The fork server has one thread, and knows neither the cluster key nor any job. It ends with the daemon, or when it
 //! has had nothing to do for a minute. Its shepherds go on. Without a fork server, the daemon starts `migd`.
 
-mod title;
+pub(crate) mod title;
 
 use crate::home::{self, HomeArgs};
 use crate::host::{self, HostArgs, SESSION_FD};

@@ -6,10 +6,12 @@ use crate::shelf::Shelf;
 use anyhow::{Context, Result, bail};
 use api::advice::advised;
 use api::{Inheritance, Will, beside};
+use checkpoint::series::journal::{self, Undone};
 use checkpoint::series::store::Checkpoint;
 use nix::unistd::{Uid, User, initgroups, setgid, setsid, setuid};
 use std::ffi::CString;
 use std::fs::File;
+use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
@@ -87,6 +89,13 @@ fn start(image: &Path, user: &User, will: &Will) -> Result<()> {
         command.envs(std::env::vars_os().filter(|(name, _)| name == "PATH" || name == api::SOCKET_ENV));
         command
     };
+    let mut output =
+        File::options().append(true).create(true).mode(0o600).open(image.with_file_name(OUTPUT))?;
+    // The trial needs the files as they were. The lease has ended the job's life at its old home, whatever locks say.
+    let checkpoint = Checkpoint::at(image)?;
+    let is_whole = || checkpoint.open().and_then(|chain| chain.standing_alone()).is_ok();
+    let undone = journal::put_back(&checkpoint, false, is_whole).context("putting its files back")?;
+    undone.iter().flat_map(Undone::notes).try_for_each(|note| writeln!(output, "mosrun: {note}"))?;
     let mut why = String::new();
     // Root's job keeps its PIDs if they are free.
     for words in [&["restore", "--truncate-outputs"][..], &["restore", "--truncate-outputs", "--own-pids"]] {
@@ -96,11 +105,9 @@ fn start(image: &Path, user: &User, will: &Will) -> Result<()> {
             why = String::from_utf8_lossy(&tried.stderr).split_whitespace().collect::<Vec<_>>().join(" ");
             continue;
         }
-        let output =
-            File::options().append(true).create(true).mode(0o600).open(image.with_file_name(OUTPUT))?;
-        let job = Checkpoint::at(image)?.manifest.job;
+        let job = &checkpoint.manifest.job;
         let mut mosrun = command("mosrun");
-        mosrun.arg("--fallback").args(api::is_job_name(&job).then(|| format!("--job={job}")));
+        mosrun.arg("--fallback").args(api::is_job_name(job).then(|| format!("--job={job}")));
         mosrun.args(options_of(will)).envs(will.environment.iter().cloned());
         // A pipe is replaced at the next restore. A file would have to be there, and this one may be on a disk of this node.
         let (reader, writer) = std::io::pipe()?;

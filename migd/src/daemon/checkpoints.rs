@@ -104,6 +104,11 @@ pub fn order_for(state: &State, pid: i32) -> Option<HomeOrder> {
     Some(HomeOrder::Plan { due_in_ms: plan.every_ms.saturating_sub(since.as_millis() as u64), plan })
 }
 
+/// Whether a process is the first one of a job that starts again when it is lost.
+pub fn restarts(state: &State, pid: i32) -> bool {
+    plan_of(state, pid).is_some_and(|plan| plan.restarts)
+}
+
 /// Advice for the user of a lost process, if its job has checkpoints.
 pub fn advice(state: &State, pid: i32) -> Option<String> {
     plan_of(state, pid).map(|plan| notice::go_on_from(&plan.shelf.folder))

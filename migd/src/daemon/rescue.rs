@@ -1,4 +1,5 @@
-//! Rescues a process whose home shepherd has died without a word (killed, or out of memory).
+//! Rescues a process whose home shepherd has died without a word (killed, or out of memory), unless a standby has taken
+//! over.
 //!
 //! The host sees the link end, stops the guest and ends it within its limits. After that time only this node has
 //! anything of the process. The record of the last commit says what: the process itself, frozen in the middle of a

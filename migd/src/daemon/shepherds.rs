@@ -336,6 +336,7 @@ pub async fn ensure_home(daemon: &Arc<Daemon>, pid: i32) -> io::Result<()> {
             let (number, record) = (pid.to_string(), record.to_string_lossy());
             let mut more = vec!["--pid", &number, "--record", &record];
             more.extend(stderr.iter().flat_map(|stderr| ["--stderr", stderr]));
+            more.extend(checkpoints::restarts(&daemon.lock(), pid).then_some("--restarts"));
             let process = start("home", &daemon.config, &more, &path, None)?;
             connect(&path, &process).await?
         }
@@ -474,7 +475,11 @@ fn attach_home(daemon: &Arc<Daemon>, pid: i32, stream: UnixStream) {
             }
         }
         if !said_good_bye {
-            rescue::rescue(daemon, pid).await;
+            // The shepherd's standby listens by now, if it takes over.
+            match UnixStream::connect(home_socket(&daemon.config, pid)).await {
+                Ok(stream) => attach_home(&daemon, pid, stream),
+                Err(_) => rescue::rescue(daemon, pid).await,
+            }
         }
     });
 }

@@ -233,8 +233,18 @@ print(len(signals))
 "#;
 
 #[test]
-fn files_locks_and_signals_are_those_of_the_checkpoint() {
+fn files_locks_and_signals_are_those_of_the_checkpoint_when_the_host_dies() {
     require_labs!();
+    change_files_until(|lab| drop(lab.verb("kill", &["node3"]).ok()));
+}
+
+#[test]
+fn files_locks_and_signals_are_those_of_the_checkpoint_when_the_home_shepherd_dies() {
+    require_labs!();
+    change_files_until(|lab| drop(lab.sh("node1", "pkill -9 -f '[s]hepherd home'").ok()));
+}
+
+fn change_files_until(fault: fn(&Lab)) {
     let lab = lab(3);
     fs::write(lab.srv("node1", "changes.py"), CHANGES).expect("written");
     let job = start(
@@ -250,7 +260,7 @@ fn files_locks_and_signals_are_those_of_the_checkpoint() {
     // The checkpoint stays good on another host.
     lab.migrate("c", "node3");
     as_user(&lab, "rm go; echo other >> common").ok();
-    lab.verb("kill", &["node3"]).ok();
+    fault(&lab);
     wait_for("the history to have it", || {
         lab.sh("node1", "mosctl history").stdout.contains("restarted").then_some(())
     });
@@ -267,6 +277,31 @@ fn files_locks_and_signals_are_those_of_the_checkpoint() {
     );
     let notes: Vec<&str> = ran.stderr.lines().filter(|line| line.contains("note:")).collect();
     assert!(matches!(notes[..], [only] if only.contains("/srv/w/common")), "{}", ran.stderr);
+    let left = || lab.sh("node1", "pgrep -x mosstandby; find /srv/w/c -name '*.journal'").stdout;
+    wait_for("standby and journal to be gone", || left().is_empty().then_some(()));
+}
+
+/// Moves a file away and makes another one when there is a file `go`, and then waits for a file `end`. A word waits in
+/// a pipe all that time.
+const MOVER: &str = "exec 5<<<kept; until [ -e go ]; do sleep 0.05; done; mv a b && mkdir new || exit 1; until [ -e end ]; do sleep 0.05; done; cat <&5";
+
+#[test]
+fn a_job_that_was_killed_away_goes_on_by_hand_with_its_files_but_one_that_runs_keeps_them() {
+    require_labs!();
+    let lab = lab(2);
+    let job = start(&lab, &format!("echo old > a; mosrun -J m -A 1h -C c bash -c '{MOVER}' </dev/null"));
+    let pid = lab.await_job("node1", "m");
+    wait_for("the pipe", || {
+        (lab.sh("node1", &format!("test -p /proc/{pid}/fd/5")).status == 0).then_some(())
+    });
+    lab.migrate("m", "node2");
+    as_user(&lab, "mosctl checkpoint job:m && mosctl checkpoint job:m --to elsewhere && touch go").ok();
+    await_file(&lab, "w/new");
+    let refused = as_user(&lab, "mosrun -R c");
+    assert!(refused.status == 4 && refused.stderr.contains("the job still runs"), "{refused:?}");
+    as_user(&lab, &format!("test -e b && kill -9 {pid}")).ok();
+    assert_eq!(job.end().status, 137);
+    assert_eq!(as_user(&lab, "touch end; mosrun -R c && cat b").ok(), "kept\nold\n");
 }
 
 #[test]

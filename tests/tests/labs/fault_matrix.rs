@@ -31,41 +31,44 @@ made/%: todo/%
 ";
 
 /// Each job writes its exit status into a file of its name.
-const JOBS: &str = r#"
+const RUN: &str = r#"
 cd /srv/w; mkdir todo made; for n in $(seq 60); do echo "todo $n" > todo/$n; done
 run() { name=$1; shift; mosrun -J $name -A 1s -C /srv/c --patience $PATIENCE "$@" 2> $name.err; echo $? > $name.status; }
+long() { perl lines 500 '%d %2$s %2$s %2$s %2$s %2$s %2$s'; }
+sql() {
+  echo 'pragma synchronous=off; create table t(n primary key, sum); create table all_(n); insert into all_ values(0);'
+  perl lines 300 "begin; insert into t values(%d, '%s'); update all_ set n = n + 1; commit;"
+}
+export -f long sql
 STATE=1 run counter perl lines 500 '%d %s' >> counter.log &
-perl lines 500 '%d %2$s %2$s %2$s %2$s %2$s %2$s' | run xz xz -1 --block-size=5000 > out.xz &
-run first perl lines 500 '%d %s' | run second stdbuf -oL tr ' ' : | run third cat > pipeline.out &
-{ echo 'pragma synchronous=off; create table t(n primary key, sum); create table all_(n); insert into all_ values(0);'
-  perl lines 300 "begin; insert into t values(%d, '%s'); update all_ set n = n + 1; commit;"; } | run sqlite sqlite3 db &
 run make make -s -j4 &
-wait
 "#;
-const NAMES: [&str; 7] = ["counter", "xz", "first", "second", "third", "sqlite", "make"];
 
-/// Prints what is wrong with the counter's files, and with those of the others.
-const COUNTER_IS_RIGHT: &str = r#"
+/// Jobs with pipes to others, and the names of all jobs.
+const PIPED: (&str, &[&str]) = (
+    r#"long | run xz xz -1 --block-size=5000 > out.xz &
+    run first perl lines 500 '%d %s' | run second stdbuf -oL tr ' ' : | run third cat > pipeline.out &
+    sql | run sqlite sqlite3 db & wait"#,
+    &["counter", "xz", "first", "second", "third", "sqlite", "make"],
+);
+
+/// The same for a home that dies. The other end of a pipe dies with it, so each pipeline is one job.
+const WHOLE: (&str, &[&str]) = (
+    r#"run xz bash -c 'long | xz -1 --block-size=5000' > out.xz &
+    run pipeline bash -c "perl lines 500 '%d %s' | stdbuf -oL tr ' ' : | cat" > pipeline.out &
+    run sqlite bash -c 'sql | sqlite3 db' & wait"#,
+    &["counter", "xz", "pipeline", "sqlite", "make"],
+);
+
+/// Prints what is wrong with the jobs' files.
+const ALL_ARE_RIGHT: &str = r#"
 cd /srv/w; perl lines 500 '%d %s' | cmp - counter.log; test "$(cat state)" = 500 || echo state
-"#;
-const OTHERS_ARE_RIGHT: &str = r#"
-cd /srv/w; xz -dk out.xz; perl lines 500 '%d %2$s %2$s %2$s %2$s %2$s %2$s' | cmp - out
+xz -dk out.xz; perl lines 500 '%d %2$s %2$s %2$s %2$s %2$s %2$s' | cmp - out
 perl lines 500 '%d:%s' | cmp - pipeline.out
 sqlite3 db 'select * from t order by n' > rows; perl lines 300 '%d|%s' | cmp - rows
 test "$(sqlite3 db 'pragma integrity_check; select * from all_' | xargs)" = 'ok 300' || echo database
 seq 60 > all; sort -n make.log | cmp - all; ls todo
 for n in $(seq 60); do printf 'todo %d\n%d\n' $n $n; done > all; cat $(seq -f made/%g 60) | cmp - all
-"#;
-
-/// Prints what is wrong with the files of the others if these were lost: each has the beginning of its result, and nothing else.
-const OTHERS_HAVE_BEGUN: &str = r#"
-cd /srv/w; begins() { head -c $(wc -c < $1) | cmp - $1; }
-xz -dc out.xz > out 2>/dev/null; perl lines 500 '%d %2$s %2$s %2$s %2$s %2$s %2$s' | begins out
-perl lines 500 '%d:%s' | begins pipeline.out
-sqlite3 db 'select * from t order by n' > rows; perl lines 300 '%d|%s' | begins rows
-test "$(sqlite3 db 'pragma integrity_check; select * from all_' | xargs)" = "ok $(wc -l < rows)" || echo database
-sort make.log | uniq -d
-for n in $(seq 60); do cat todo/$n made/$n > one 2>/dev/null; test -s one || echo $n; printf 'todo %d\n%d\n' $n $n | begins one; done
 "#;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,7 +95,7 @@ enum Fate {
     StayAway,
     ComeHome,
     StartAgain,
-    Lost,
+    GoOnByHand,
 }
 
 const DAEMON: &str = "-f '^[^ ]*migd --name'";
@@ -149,11 +152,13 @@ impl Fault {
             lab.sh(node, "mosctl policy set balance=off").ok();
         }
         match self {
-            Fault::HostKilled | Fault::HostSilent | Fault::HostShepherdKilled | Fault::GuestKilled => {
-                Fate::StartAgain
-            }
+            Fault::HostKilled
+            | Fault::HostSilent
+            | Fault::HostShepherdKilled
+            | Fault::GuestKilled
+            | Fault::HomeShepherdKilled => Fate::StartAgain,
             Fault::DaemonUpgraded(_) => Fate::ComeHome,
-            Fault::HomeShepherdKilled | Fault::HomeKilled => Fate::Lost,
+            Fault::HomeKilled => Fate::GoOnByHand,
             _ => Fate::StayAway,
         }
     }
@@ -164,21 +169,21 @@ fn read(lab: &Lab, name: &str) -> String {
 }
 
 /// Whether each job has a checkpoint that was taken away from home, after another one.
-fn all_have_checkpoints(lab: &Lab) -> bool {
+fn all_have_checkpoints(lab: &Lab, names: &[&str]) -> bool {
     let listed = lab.sh("node1", "mosctl checkpoints list /srv/c").stdout;
     let of =
         |name: &str| listed.lines().filter(|line| line.starts_with(name) && line.contains(" node2 ")).count();
-    NAMES.iter().all(|name| of(name) >= 2)
+    names.iter().all(|name| of(name) >= 2)
 }
 
-fn all_run_on(lab: &Lab, node: &str) {
+fn all_run_on(lab: &Lab, names: &[&str], node: &str) {
     wait_for(&format!("all jobs to run on {node}"), || {
         let all = lab.processes("node1");
         let is_there = |name: &&str| {
             let mut own = all.iter().filter(|one| one["job"] == *name).peekable();
             own.peek().is_some() && own.all(|one| one["node"] == node && one["state"] != "cut off")
         };
-        NAMES.iter().all(is_there).then_some(())
+        names.iter().all(is_there).then_some(())
     });
 }
 
@@ -191,60 +196,57 @@ fn meet(fault: Fault, round: u64) {
         &format!("mosctl policy set balance=off; mkdir /srv/w /srv/c; {disk} chown {user} /srv/w /srv/c"),
     )
     .ok();
-    for (name, text) in [("lines", LINES), ("Makefile", MAKEFILE), ("jobs", &format!("{CLOSE_OTHERS}{JOBS}"))]
+    let (others, names) = if fault == Fault::HomeKilled { WHOLE } else { PIPED };
+    for (name, text) in
+        [("lines", LINES), ("Makefile", MAKEFILE), ("jobs", &format!("{CLOSE_OTHERS}{RUN}{others}"))]
     {
         fs::write(lab.srv("node1", &format!("w/{name}")), text).expect("written");
     }
     let jobs = lab.start_as(&user, "node1", &format!("PATIENCE={} bash /srv/w/jobs", fault.patience()));
-    for name in NAMES {
+    for name in names {
         lab.await_job("node1", name);
         lab.migrate(name, "node2");
     }
-    wait_for("checkpoints away", || all_have_checkpoints(&lab).then_some(()));
+    wait_for("checkpoints away", || all_have_checkpoints(&lab, names).then_some(()));
     // The fault comes at another moment between two checkpoints in each round.
     std::thread::sleep(Duration::from_millis(round * 379 % 1000));
     let fate = fault.happen(&lab);
     match fate {
-        Fate::StayAway => all_run_on(&lab, "node2"),
-        Fate::ComeHome | Fate::StartAgain => all_run_on(&lab, "node1"),
-        Fate::Lost => {}
+        Fate::StayAway => all_run_on(&lab, names, "node2"),
+        Fate::ComeHome | Fate::StartAgain => all_run_on(&lab, names, "node1"),
+        Fate::GoOnByHand => {
+            wait_for("the guests to end", || (lab.sh("node2", "pgrep -x perl").status == 1).then_some(()))
+        }
     }
     lab.verb("heal", &[]).ok();
-    if fate == Fate::Lost {
-        wait_for("the guests to end", || (lab.sh("node2", "pgrep -x perl").status == 1).then_some(()));
-    }
     lab.sh("node1", "touch /srv/w/go").ok();
     let ran = jobs.end();
-    for name in NAMES.iter().filter(|_| fault != Fault::HomeKilled) {
+    for name in names {
+        if fate == Fate::GoOnByHand {
+            let ran = lab.sh_as(&user, "node1", &format!("mosrun -R /srv/c/{name}-*"));
+            assert!(ran.status == 0 && !ran.stderr.contains("is not as it was"), "{name}: {ran:?}");
+            continue;
+        }
         let (status, said) = (read(&lab, &format!("{name}.status")), read(&lab, &format!("{name}.err")));
-        assert_eq!(status, if fate == Fate::Lost { "121\n" } else { "0\n" }, "{name}: {said}{}", ran.stderr);
+        assert_eq!(status, "0\n", "{name}: {said}{}", ran.stderr);
         let is_told = match fate {
             Fate::StartAgain => {
                 said.contains("from its checkpoint") && said.contains("node2") && !said.contains("note:")
             }
-            Fate::Lost => said.contains("mosrun -R /srv/c/"),
             _ => said.is_empty() || fault == Fault::DiskFull,
         };
         assert!(is_told, "{name}: {said}");
     }
-    let others = match fate {
-        // The others have lost the other ends of their pipes, or files that they have renamed since are not put back.
-        Fate::Lost => {
-            lab.sh_as(&user, "node1", "mosrun -R /srv/c/counter-*").ok();
-            OTHERS_HAVE_BEGUN
-        }
-        _ => OTHERS_ARE_RIGHT,
-    };
-    let mut wrong = lab.sh("node1", &format!("exec 2>&1; {others} true")).ok();
-    wrong += &lab.sh("node1", &format!("exec 2>&1; {COUNTER_IS_RIGHT} true")).ok();
-    assert_eq!(wrong, "");
+    assert_eq!(lab.sh("node1", &format!("exec 2>&1; {ALL_ARE_RIGHT} true")).ok(), "");
     nothing_is_left(&lab, fault);
 }
 
 fn nothing_is_left(lab: &Lab, fault: Fault) {
     for node in ["node1", "node2"].into_iter().filter(|node| (fault, *node) != (Fault::HostKilled, "node2")) {
-        let left =
-            || lab.sh(node, "pgrep -f '[s]hepherd (ho|guest|relay)|[p]erl lines|[m]os-witness'").stdout;
+        let left = || {
+            lab.sh(node, "pgrep -f '[s]hepherd (ho|guest|relay)|[p]erl lines|[m]os-witness|[m]osstandby'")
+                .stdout
+        };
         wait_for(&format!("all to end on {node}"), || left().is_empty().then_some(()));
     }
     let said = lab.sh("node1", "mosctl checkpoints verify /srv/c >/dev/null && mosctl checkpoints rm /srv/c >/dev/null; ls -A /srv/c");
@@ -259,7 +261,7 @@ fn number(name: &str) -> Option<u64> {
 fn jobs_with_checkpoints_outlive_faults() {
     require_labs!();
     let Some(rounds) = number("FAULT_MATRIX") else {
-        return [Fault::HostKilled, Fault::GuestKilled, Fault::HostSilent]
+        return [Fault::HostKilled, Fault::HomeKilled, Fault::HostSilent]
             .into_iter()
             .for_each(|fault| meet(fault, 1));
     };

@@ -5,7 +5,8 @@
 //! SOAK_ROUNDS=200 SOAK_SEED=7 cargo test --release -p systest --test labs soak:: -- --nocapture
 //! ```
 //!
-//! With `SOAK_LOSSES=1` the jobs have checkpoints, and the shepherds of a host are killed now and then.
+//! With `SOAK_LOSSES=1` the jobs have checkpoints, and the shepherds of a host are killed now and then. With
+//! `SOAK_LOSSES=2` it is those at home.
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -92,7 +93,7 @@ fn inputs(lab: &Lab, random: &mut SmallRng) {
 
 /// The command with mosrun for its program, but not for the rest of its pipeline.
 fn as_job(name: &str, command: &str) -> String {
-    let checkpoints = if number("SOAK_LOSSES", 0) == 1 { " -A 500ms -N 1 -C /srv/checkpoints" } else { "" };
+    let checkpoints = if number("SOAK_LOSSES", 0) > 0 { " -A 500ms -N 1 -C /srv/checkpoints" } else { "" };
     let job = format!("mosrun -J {name}{checkpoints}");
     if command.contains("JOB ") { command.replace("JOB", &job) } else { format!("{job} {command}") }
 }
@@ -144,6 +145,10 @@ fn programs_that_never_rest_stay_what_they_are() {
             let to = ["node1", "node2", "node3", "home"][random.random_range(0..4)];
             if number("SOAK_LOSSES", 0) == 1 && random.random_range(0..3) == 0 {
                 lab.sh(NODES[random.random_range(1..3)], "pkill -9 -f '[s]hepherd host'");
+            }
+            if number("SOAK_LOSSES", 0) == 2 && random.random_range(0..12) == 0 {
+                // A job that has just left has no checkpoint on the disk yet.
+                lab.sh("node1", "sleep 2; pkill -9 -f '[s]hepherd home'");
             }
             // The job may have ended, or may be there already.
             let moved = lab.sh("node1", &format!("migrate job:{name} {to}"));

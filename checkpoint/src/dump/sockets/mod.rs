@@ -66,7 +66,11 @@ impl InFlight {
     /// Marks the pipes in flight that have no end outside the family, as in the tables of its processes.
     pub fn settle(&mut self, family: &[i32]) {
         let us = std::process::id() as i32;
-        let with_us = Family::of(family.iter().copied().chain([us]).collect());
+        if self.files.files.is_empty() {
+            return;
+        }
+        let ours = linux::proc::pids().into_iter().filter(|&pid| crate::inspect::family::is_ours(pid));
+        let with_us = Family::of(family.iter().copied().chain(ours).collect());
         pipes::mark_internal(us, &with_us, &mut self.files);
     }
 

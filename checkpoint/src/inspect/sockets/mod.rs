@@ -257,9 +257,12 @@ pub fn holder(ino: u64) -> Option<String> {
 }
 
 fn holders_outside(family: &[i32]) -> BTreeMap<u64, i32> {
-    let inside: BTreeSet<i32> = family.iter().copied().chain([std::process::id() as i32]).collect();
+    let inside: BTreeSet<i32> = family.iter().copied().collect();
     let mut out = BTreeMap::new();
-    for pid in proc::pids().into_iter().filter(|pid| !inside.contains(pid)) {
+    for pid in proc::pids()
+        .into_iter()
+        .filter(|&pid| !inside.contains(&pid) && !crate::inspect::family::is_ours(pid))
+    {
         let Ok(dir) = fs::read_dir(format!("/proc/{pid}/fd")) else { continue };
         for entry in dir.flatten() {
             let Ok(link) = fs::read_link(entry.path()) else { continue };

@@ -19,7 +19,7 @@ use crate::abi::{Answer, fopen};
 const MAX_HANDLES: usize = 1 << 20;
 
 /// Kind of an open file of the deputy.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum HandleKind {
     /// A regular file.
     Regular {
@@ -166,6 +166,12 @@ impl Handles {
     /// The handle `id`; `EBADF` if there is none.
     pub fn get(&self, id: u64) -> Answer<Arc<Handle>> {
         self.lock().handles.get(&id).map(|e| Arc::clone(&e.handle)).ok_or(Errno::EBADF)
+    }
+
+    /// Gives new handles numbers above this one.
+    pub fn number_above(&self, id: u64) {
+        let mut table = self.lock();
+        table.next = table.next.max(id);
     }
 
     /// The handles of regular files.

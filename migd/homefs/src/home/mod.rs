@@ -67,7 +67,6 @@ use self::fd_cache::Keeper;
 pub use self::handles::HandleKind;
 use self::handles::{Handles, Kind, Position};
 use self::identity::Identity;
-pub use self::journal::{FileId, Passed, PipeLog, Undone};
 use self::moved::Moves;
 use self::nodes::Nodes;
 use self::poller::Poller;
@@ -211,7 +210,7 @@ struct Shared {
     said: AtomicU64,
     mapped: Mutex<mapped::Mapped>,
     stand_ins: OnceLock<Arc<dyn StandIns>>,
-    journal: journal::Journal,
+    journal: journal::Keeper,
 }
 
 /// A handle that a thread has looked up and is about to open.
@@ -284,7 +283,7 @@ impl HomeView {
             said: AtomicU64::new(0),
             mapped: Mutex::default(),
             stand_ins: OnceLock::new(),
-            journal: journal::Journal::default(),
+            journal: journal::Keeper::default(),
         });
         let view = Arc::new(HomeView { shared: Arc::clone(&shared) });
         std::thread::Builder::new()
@@ -398,6 +397,11 @@ impl HomeView {
     pub fn add_handle(&self, file: OwnedFd, kind: HandleKind) -> io::Result<u64> {
         let handle = self.shared.hand_over(file, kind)?;
         Ok(handle)
+    }
+
+    /// Gives new handles numbers above this one, which another view has given out.
+    pub fn number_handles_above(&self, handle: u64) {
+        self.shared.handles.number_above(handle);
     }
 
     /// Sets the sockets that stand in for those of the guests. Only the first call counts.

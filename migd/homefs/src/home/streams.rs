@@ -18,6 +18,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll as poll_now};
 use super::devices::{Found, encode_dev};
 use super::exec::{self, Body as Request};
 use super::handles::{Handle, Kind, STREAM_FLAGS, Stream};
+use super::journal::Pass;
 use super::nodes::{Node, NodeFd};
 use super::terminal::{self, Wants};
 use super::thread::{Thread, Work};
@@ -349,23 +350,21 @@ fn attempt<T>(
 }
 
 fn try_read(call: &mut Call<'_>, handle: &Handle, size: usize) -> Answer<()> {
-    let passing = call.shared.passing(handle.stream().and_then(|stream| stream.pipe))?;
-    let room = call.thread.reply.room(size);
-    let got =
-        attempt(call.shared, handle, PollFlags::POLLIN, |fd, flags, _| rw_flags::read(fd, room, -1, flags))?;
-    passing.read(&room[..got]);
+    let (shared, pipe, room) =
+        (call.shared, handle.stream().and_then(|stream| stream.pipe), call.thread.reply.room(size));
+    let got = attempt(shared, handle, PollFlags::POLLIN, |fd, flags, _| {
+        shared.pass(pipe, fd, Pass::Read(room), flags)
+    })?;
     call.thread.reply.advance(got);
     Ok(())
 }
 
 fn try_write(shared: &Shared, handle: &Handle, data: &[u8]) -> Answer<usize> {
-    let passing = shared.passing(handle.stream().and_then(|stream| stream.pipe))?;
-    let put = attempt(shared, handle, PollFlags::POLLOUT, |fd, flags, never_waits| {
+    let pipe = handle.stream().and_then(|stream| stream.pipe);
+    attempt(shared, handle, PollFlags::POLLOUT, |fd, flags, never_waits| {
         let most = if never_waits { data.len() } else { data.len().min(SAFE_WRITE) };
-        rw_flags::write(fd, &data[..most], -1, flags)
-    })?;
-    passing.written(&data[..put]);
-    Ok(put)
+        shared.pass(pipe, fd, Pass::Write(&data[..most]), flags)
+    })
 }
 
 pub(super) fn poll(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {

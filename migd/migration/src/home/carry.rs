@@ -4,7 +4,7 @@ use super::{Home, MoveError};
 use checkpoint::dump::objects::Object;
 use checkpoint::image::{Backing, FdImage, FileKind, FilesImage, OpenFile, ProcessImage};
 use checkpoint::inspect;
-use checkpoint::inspect::family::Family;
+use checkpoint::inspect::family::{Family, is_ours};
 use checkpoint::inspect::mapped_files::named_and_written;
 use checkpoint::inspect::pipes::identity;
 use homefs::{HandleKind, HomeView};
@@ -287,7 +287,9 @@ fn shared_by_address(
     // A thread with a descriptor table of its own is listed under its TID.
     let is_thread_of = |pid: i32, tid: i32| Path::new(&format!("/proc/{pid}/task/{tid}")).exists();
     let us = std::process::id() as i32;
-    let is_outside = |tid: i32| !pids.iter().chain([&us]).any(|&pid| pid == tid || is_thread_of(pid, tid));
+    let is_outside = |tid: i32| {
+        !pids.iter().chain([&us]).any(|&pid| pid == tid || is_thread_of(pid, tid)) && !is_ours(tid)
+    };
     let shared = holders.iter().filter_map(|holder| ours.get(&holder.file).map(|files| (holder.pid, files)));
     shared
         .filter(|&(pid, _)| !pids.contains(&pid) && is_outside(pid))
@@ -305,7 +307,7 @@ fn shared_by_comparison(pids: &[i32], files: Vec<((u64, u64), Wanted)>) -> BTree
     let mut out = BTreeSet::new();
     let Ok(processes) = fs::read_dir("/proc") else { return out };
     for other in processes.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<i32>().ok()) {
-        if pids.contains(&other) || other == std::process::id() as i32 {
+        if pids.contains(&other) || is_ours(other) {
             continue;
         }
         let Ok(dir) = fs::read_dir(format!("/proc/{other}/fd")) else { continue };

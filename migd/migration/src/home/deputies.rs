@@ -59,13 +59,16 @@ impl Home {
                 DeputyEvent::Signal(info) => {
                     // A file may have changed before the signal, and the guest may look at it at once.
                     self.view.iter().for_each(|view| view.tell_changes());
-                    self.checkpoints.note_signal(self.epoch, pid, &info);
+                    let is_noted = self.checkpoints.note_signal(self.epoch, pid, &info);
                     let is_passed = self.witnesses.pass_signal(away, pid, &info);
                     let host = away.host.clone();
                     match away.member(pid) {
                         Some(member) if is_passed => member.deputy.resume()?,
                         Some(member) => member.pass_signal(&host, &info)?,
                         None => {}
+                    }
+                    if is_noted {
+                        self.brief_standby(&[]);
                     }
                 }
                 DeputyEvent::Stopped(signal) => {
@@ -132,6 +135,7 @@ impl Home {
             self.witnesses.pass_kills(away);
             away.members.retain(|member| member.deputy.pid() != pid);
             away.host.kill_guest(Some(pid));
+            self.checkpoints.journal_stays = away.members.is_empty();
         }
         self.none_left(detail)
     }
@@ -141,6 +145,7 @@ impl Home {
         if matches!(&self.place, Place::Away(away) if !away.members.is_empty()) {
             return false;
         }
+        self.checkpoints.let_files_go();
         if let Place::Away(away) = std::mem::replace(&mut self.place, Place::Gone) {
             if let Some(view) = self.view.take() {
                 view.disconnect(away.host.view_connection);

@@ -49,7 +49,9 @@ use api::move_options::Manner;
 use checkpoint::deputy::Deputy;
 use checkpoint::image::ProcessImage;
 use checkpoint::inspect::tree;
+use checkpoint::series::journal::Secret;
 use checkpoints::Checkpoints;
+use checkpoints::standby::{self, Role};
 use cluster_key::ClusterKey;
 use homefs::HomeView;
 use limit::{CalledOff, Limit};
@@ -99,6 +101,9 @@ pub struct HomeArgs {
     /// The file that its job had as standard error in the beginning: device and inode.
     #[arg(long, value_parser = notice::parse)]
     pub stderr: Option<notice::FileId>,
+    /// Its job starts again from a checkpoint when it is lost, also if this shepherd is killed.
+    #[arg(long)]
+    pub restarts: bool,
 }
 
 /// An event for the main thread.
@@ -202,6 +207,8 @@ impl Away {
 
 /// The home shepherd's state.
 pub(super) struct Home {
+    /// This comes first, so that its standby ends before any descriptor is closed.
+    checkpoints: Checkpoints,
     args: HomeArgs,
     key: ClusterKey,
     inbox: Inbox<Event>,
@@ -246,12 +253,21 @@ pub(super) struct Home {
     patience: Duration,
     /// The daemon has been told that the host is silent.
     is_cut_off: bool,
-    checkpoints: Checkpoints,
 }
 
 /// Runs the home shepherd until its work is done.
 pub fn main(args: HomeArgs) -> anyhow::Result<()> {
     homefs::reserve_descriptors(DESCRIPTORS);
+    let secret = Secret(rand::random());
+    let (standby, legacy) = match args.restarts.then(|| standby::start(&args)) {
+        Some(Ok(Role::Shepherd(standby))) => (Some(standby), None),
+        Some(Ok(Role::Successor(legacy))) => (None, Some(*legacy)),
+        Some(Err(error)) => {
+            tracing::warn!(%error, pid = args.pid, "no standby: the job would be lost with its shepherd");
+            (None, None)
+        }
+        None => (None, None),
+    };
     // Each move needs the meaning of the flags of mappings, and learning it takes some milliseconds.
     std::thread::Builder::new().name("flags".into()).spawn(vm_flags::prepare)?;
     homefs::keep_digests_in(crate::files::digests(&args.control));
@@ -296,14 +312,21 @@ pub fn main(args: HomeArgs) -> anyhow::Result<()> {
         witnesses: Default::default(),
         patience: super::host::SILENCE_LIMIT,
         is_cut_off: false,
-        checkpoints: Checkpoints::default(),
+        checkpoints: Checkpoints::new(secret, standby),
     };
-    home.run()?;
+    if let Some(legacy) = legacy {
+        home.succeed(legacy)?;
+    } else if let Err(error) = home.run() {
+        // Nothing is dropped, as the standby needs the descriptors.
+        tracing::error!(pid = home.args.pid, "a shepherd has failed: {error:#}");
+        linux::fork::exit_now(1);
+    }
     // The writer removes a part that it cannot finish.
     home.checkpoints.give_way();
     home.await_checkpoints(Duration::from_secs(2));
     home.control.flush();
     let _ = std::fs::remove_file(&home.args.control);
+    home.checkpoints.remove_journal();
     Ok(())
 }
 
@@ -440,7 +463,7 @@ impl Home {
     /// Stops standing in for the job, whose processes run here or have ended.
     fn stand_down(&mut self) {
         self.addresses.clear();
-        self.checkpoints.closes.clear();
+        self.checkpoints.let_files_go();
         self.mapped_files = Default::default();
     }
 
@@ -449,7 +472,7 @@ impl Home {
             return;
         }
         record::remove(&self.args.record);
-        self.checkpoints.closes.clear();
+        self.checkpoints.let_files_go();
         let told = self.control.send(&HomeEvent::Gone { how, detail: detail.into() });
         if !told && how == Fate::Lost {
             let (pid, epoch, node, pids) =

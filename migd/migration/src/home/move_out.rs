@@ -131,6 +131,8 @@ impl Home {
             .map_err(|error| failed("its files could not be made ready to be served", error))?;
         view.set_deputy(pid).map_err(|error| failed("its identity could not be read", error))?;
         view.set_stand_ins(self.addresses.clone());
+        let recorder = self.checkpoints.standby.as_ref().and_then(|standby| standby.recorder.clone());
+        recorder.into_iter().for_each(|recorder| view.record_pipes(recorder));
         let closed = self.sender.clone();
         view.set_on_closed(move |handle| {
             closed.push(Event::Closed(handle));

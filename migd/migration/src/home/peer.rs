@@ -245,6 +245,15 @@ impl Host {
         })
     }
 
+    /// The host of a shepherd that has died. Nothing reaches it.
+    pub fn gone(name: &str, key: &ClusterKey) -> anyhow::Result<Host> {
+        let address = SocketAddr::from(([0; 4], 0));
+        let dial = Arc::new(Dial { address, token: [0; 16], config: key.client_config()? });
+        let (number, view_connection, queue, credits, relay, expected, traffic) = Default::default();
+        let (name, link) = (name.into(), Link::gone());
+        Ok(Host { name, number, view_connection, link, queue, credits, relay, expected, dial, traffic })
+    }
+
     /// Tells a node that the announced session does not come, so that what was promised to it is free again.
     pub fn withdraw(&self, node: &TargetNode) {
         let (address, token) = (self.dial.address, parse_token(&node.token));

@@ -125,7 +125,9 @@ impl Home {
                 // The guest's open files are closed before its parent can hear of the end.
                 view.disconnect(away.host.view_connection);
                 view.release_all();
-                self.checkpoints.closes.clear();
+                self.checkpoints.let_files_go();
+                self.checkpoints.journal_stays = libc::WIFSIGNALED(status);
+                self.checkpoints.remove_journal();
             }
             end_deputy(away.members.remove(at).deputy, status);
         }
@@ -160,6 +162,7 @@ impl Home {
         self.is_lost = true;
         // A host that is still there throws its guests away.
         away.host.link.close();
+        self.checkpoints.journal_stays = true;
         notice::lost(self.args.pid, self.args.stderr, detail, self.checkpoints.advice());
         // Children end first: nobody can then wait for a child that only seems to live.
         for member in away.members.into_iter().rev() {

@@ -97,7 +97,7 @@ pub trait LinkSink: Send {
 
 /// The sending side of a link; clones send on the same link. The link is closed with the last one.
 #[derive(Clone)]
-pub struct Link(Arc<End>);
+pub struct Link(Option<Arc<End>>);
 
 struct End {
     out: Arc<Outgoing>,
@@ -112,17 +112,26 @@ impl Drop for End {
 }
 
 impl Link {
+    /// A link that has ended with the process that had it.
+    pub fn gone() -> Link {
+        Link(None)
+    }
+
+    fn end(&self) -> io::Result<&End> {
+        self.0.as_deref().ok_or_else(|| io::ErrorKind::NotConnected.into())
+    }
+
     /// Sends one frame; waits while too many wait to be sent.
     pub fn send(&self, channel: Channel, body: Vec<u8>) -> io::Result<()> {
         if body.len() > MAX_FRAME {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "frame over the limit"));
         }
-        self.0.out.send(channel, body)
+        self.end()?.out.send(channel, body)
     }
 
     /// Sends a frame like [`Link::send`]. A small one is held back for a millisecond at most, to go with the next ones.
     pub fn send_soon(&self, channel: Channel, body: Vec<u8>) -> io::Result<()> {
-        match self.0.out.hold(channel, &body) {
+        match self.end()?.out.hold(channel, &body) {
             true => Ok(()),
             false => self.send(channel, body),
         }
@@ -131,41 +140,41 @@ impl Link {
     /// Ends the link after everything that waits has been sent. Nothing that still arrives is heard. The sink
     /// gets `lost`.
     pub fn close(&self) {
-        self.0.out.close();
+        self.0.iter().for_each(|end| end.out.close());
     }
 
     /// The newest version of the session's messages that both ends know.
     pub fn version(&self) -> u32 {
-        self.0.version
+        self.end().map_or(VERSION, |end| end.version)
     }
 
     /// Sets after how much silence the peer is lost.
     pub fn set_patience(&self, patience: Duration) {
-        self.0.out.cable().set_patience(patience);
+        self.0.iter().for_each(|end| end.out.cable().set_patience(patience));
     }
 
     /// For how long the peer has been waited for in vain.
     pub fn silence(&self) -> Duration {
-        self.0.out.cable().silence()
+        self.end().map_or(Duration::MAX, |end| end.out.cable().silence())
     }
 
     /// Has this end make a new connection whenever the peer is silent.
     pub fn redial_by(&self, dial: Dial) {
-        if self.version() > OLDEST {
-            let _ = self.0.mending.dial.set(dial);
+        if let Some(end) = self.0.as_ref().filter(|end| end.version > OLDEST) {
+            let _ = end.mending.dial.set(dial);
         }
     }
 
     /// Goes on with a new connection that the peer has made, if the peer proves to be that of this link.
     pub fn mend(&self, connection: TcpStream) -> io::Result<()> {
-        self.0.mending.answer(connection)
+        self.end()?.mending.answer(connection)
     }
 
     /// Waits until a link that was closed here is closed by the peer too, which the peer does when it has
     /// read everything. Returns whether it was. Ending this process earlier would take from the peer what it has not
     /// read (a socket closed with data unread sends a reset, RFC 1122, 4.2.2.13).
     pub fn await_end(&self, limit: Duration) -> bool {
-        self.0.out.await_end(limit)
+        self.0.as_ref().is_none_or(|end| end.out.await_end(limit))
     }
 
     /// Makes a link as the TLS client. Returns when the peer has proved to be of the cluster.
@@ -247,7 +256,7 @@ fn start(
     let incoming = Incoming::new(Arc::clone(&out), tls, Arc::clone(&mending));
     let writer = Arc::clone(&out);
     std::thread::Builder::new().name("link-out".into()).spawn(move || writer.run())?;
-    let link = Link(Arc::new(End { out: Arc::clone(&out), mending, version }));
+    let link = Link(Some(Arc::new(End { out: Arc::clone(&out), mending, version })));
     Readers::start(incoming, sink, out)?;
     Ok(link)
 }

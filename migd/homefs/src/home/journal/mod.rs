@@ -1,171 +1,47 @@
-//! The journal: what guests have changed at home since a checkpoint, so that it can be taken back.
+//! Keeps the [journal](checkpoint::series::journal) of what guests change at home.
 //!
-//! A mark begins a *generation* while the guests are frozen for a checkpoint. Before a request changes a file or a name,
-//! the generation notes how it was (`noting`). It also keeps the bytes that pass through pipes. When the job starts again
-//! from the checkpoint, the notes are undone from the last to the first (`undo`).
+//! A mark begins a generation while the guests are frozen for a checkpoint. Before a request changes a file or a name,
+//! the generation notes how it was (`noting`). It also keeps the bytes that pass through pipes.
 //!
 //! Old contents are read and put back with the rights of the user who has changed them.
 
 mod noting;
-mod undo;
 
 pub(super) use noting::before;
 
+use super::thread::Thread;
 use super::{HomeView, Shared};
 use crate::abi::Answer;
 use checkpoint::ranges::Ranges;
+use checkpoint::series::journal::{Entry, FileId, Journal, MOST_BYTES, Touched, Undone, Writer};
+use linux::recorder::Recorder;
+use linux::rw_flags;
 use nix::errno::Errno;
-use nix::sys::stat::FileStat;
-use std::collections::{BTreeMap, HashMap, HashSet};
-use std::fs::File;
-use std::io::{self, Write};
-use std::ops::Range;
-use std::os::fd::OwnedFd;
-use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+use std::collections::{HashMap, HashSet};
+use std::io;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Most notes of one generation, and most generations. They grow for as long as checkpoints fail.
-const MOST_NOTES: usize = 1 << 20;
+/// Most generations. They grow for as long as checkpoints fail.
 const MOST_GENERATIONS: usize = 64;
-/// Most bytes that are copied at once.
-const STEP: u64 = 1 << 20;
-
-/// Device and inode number.
-pub type FileId = (u64, u64);
-
-fn id_of(found: &FileStat) -> FileId {
-    (found.st_dev, found.st_ino)
-}
-
-/// Length and time of the last write, by which changes of others show.
-fn version_of(found: &FileStat) -> (i64, i64, i64) {
-    (found.st_size, found.st_mtime, found.st_mtime_nsec)
-}
-
-/// Bytes in the file of a generation.
-#[derive(Debug, Clone)]
-struct Stored(Arc<File>, Range<u64>);
-
-impl Stored {
-    /// Calls `each` with the bytes, piece by piece, and their offsets.
-    fn read(&self, mut each: impl FnMut(u64, &[u8]) -> io::Result<()>) -> io::Result<()> {
-        let Stored(file, range) = self;
-        let mut buffer = vec![0; (range.end - range.start).min(STEP) as usize];
-        for at in range.clone().step_by(STEP as usize) {
-            let piece = &mut buffer[..(range.end - at).min(STEP) as usize];
-            file.read_exact_at(piece, at)?;
-            each(at - range.start, piece)?;
-        }
-        Ok(())
-    }
-}
-
-/// Bytes that have passed through one end of a pipe.
-#[derive(Debug, Clone, Default)]
-pub struct Passed(Vec<Stored>);
-
-impl Passed {
-    /// Their number.
-    pub fn bytes(&self) -> u64 {
-        self.0.iter().map(|Stored(_, range)| range.end - range.start).sum()
-    }
-
-    /// Writes them.
-    pub fn copy_to(&self, out: &mut dyn Write) -> io::Result<()> {
-        self.0.iter().try_for_each(|stored| stored.read(|_, bytes| out.write_all(bytes)))
-    }
-}
-
-/// The bytes that guests have read from a pipe, and written to it.
-#[derive(Debug, Clone, Default)]
-#[allow(missing_docs)]
-pub struct PipeLog {
-    pub read: Passed,
-    pub written: Passed,
-}
-
-/// The result of [`HomeView::undo_since`].
-#[derive(Debug, Default)]
-pub struct Undone {
-    /// Files that are not as they were, each with the reason.
-    pub left: BTreeMap<PathBuf, String>,
-    /// The bytes that have passed through pipes since the mark.
-    pub pipes: HashMap<FileId, PipeLog>,
-    /// Regular files that stand for removed ones (`O_PATH`), as far as they are wanted.
-    pub made_again: HashMap<FileId, OwnedFd>,
-}
 
 /// A file whose contents or attributes guests have changed.
-struct Touched {
+struct Changed {
+    touched: Touched,
     /// The file's length when the generation began. Nothing behind that needs to be kept.
     length: u64,
     kept: Ranges,
-    /// The file's version after the guests' last change. `None`: others have changed it too.
-    version: Option<(i64, i64, i64)>,
-    /// The file itself, if its path may not lead its user there.
-    place: Option<OwnedFd>,
-    /// The guests were given the file open for writing, whatever their user's rights are.
-    is_given: bool,
-}
-
-/// The contents of a file that has been removed.
-enum Contents {
-    Nothing,
-    Stored(Stored),
-    /// The file itself, as it is large or has other names.
-    Place(OwnedFd),
-    Target(PathBuf),
-}
-
-/// How to take one change back.
-enum Undo {
-    Remove(FileId),
-    Make(Box<FileStat>, Contents),
-    Rename {
-        from: PathBuf,
-        exchanges: bool,
-    },
-    /// Length, mode, owner and times of the touched file with this number.
-    Attributes(usize, Box<FileStat>),
-    /// Bytes at an offset of the touched file with this number.
-    Write(usize, u64, Stored),
-    /// The change cannot be taken back, for this reason.
-    Impossible(String),
-}
-
-struct Note {
-    /// The file's path at that time, which it has again when the note's turn comes.
-    path: PathBuf,
-    /// The user and group that have made the change.
-    person: (u32, u32),
-    undo: Undo,
 }
 
 struct Generation {
-    mark: u64,
-    store: Arc<File>,
-    stored: u64,
-    notes: Vec<Note>,
-    touched: Vec<Touched>,
-    /// Numbers of touched files. `None`: the file was made in this generation, and needs no notes.
+    /// The file comes first, and so is closed before the descriptors that its entries name.
+    writer: Writer,
+    places: Vec<OwnedFd>,
+    notes: usize,
+    changed: Vec<Changed>,
+    /// Numbers of changed files. `None`: the file was made in this generation, and needs no notes.
     numbers: HashMap<FileId, Option<usize>>,
-    pipes: HashMap<FileId, PipeLog>,
-    /// Number of pieces in `pipes`.
-    pieces: usize,
-}
-
-impl Generation {
-    fn store(&mut self, bytes: &[u8]) -> io::Result<Stored> {
-        if self.notes.len() + self.pieces >= MOST_NOTES {
-            return Err(io::Error::other("it has changed too many files"));
-        }
-        self.store.write_all_at(bytes, self.stored)?;
-        let start = self.stored;
-        self.stored += bytes.len() as u64;
-        Ok(Stored(Arc::clone(&self.store), start..self.stored))
-    }
 }
 
 #[derive(Default)]
@@ -176,24 +52,34 @@ struct State {
     broken: Option<String>,
     /// The guests are given up, and may change nothing any more.
     is_closed: bool,
+    recorder: Option<Arc<Mutex<Recorder>>>,
 }
 
 impl State {
     fn give_up(&mut self, why: &io::Error) {
         tracing::warn!(%why, "changes of files cannot be taken back until the next checkpoint");
+        self.generations.iter().for_each(|one| one.writer.discard());
         (self.generations, self.broken) = (Vec::new(), Some(why.to_string()));
+    }
+
+    /// Writes to the last generation, if there is one.
+    fn write(&mut self, add: impl FnOnce(&mut Writer) -> io::Result<()>) {
+        let Some(Generation { writer, .. }) = self.generations.last_mut() else { return };
+        if let Err(error) = add(writer).and_then(|()| writer.flush()) {
+            self.give_up(&error);
+        }
     }
 }
 
 /// See the module.
 #[derive(Default)]
-pub(super) struct Journal {
+pub(super) struct Keeper {
     is_kept: AtomicBool,
     /// Held for the whole of a change, so that notes are in the order of their changes.
     state: Mutex<State>,
 }
 
-impl Journal {
+impl Keeper {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -207,68 +93,85 @@ impl Journal {
     }
 }
 
-/// A read or write of a pipe that is under way.
-pub(super) struct Passing<'a>(Option<(MutexGuard<'a, State>, FileId)>);
+/// A call on a stream.
+pub(super) enum Pass<'a> {
+    Read(&'a mut [u8]),
+    Write(&'a [u8]),
+}
 
-impl Shared {
-    /// Begins a read or write that does not wait. `pipe`: the stream, if it is a pipe.
-    pub(super) fn passing(&self, pipe: Option<FileId>) -> Answer<Passing<'_>> {
-        let Some(pipe) = pipe else { return Ok(Passing(None)) };
-        Ok(Passing(self.journal.enter()?.map(|state| (state, pipe))))
+impl Pass<'_> {
+    fn make(&mut self, file: BorrowedFd<'_>, flags: i32) -> io::Result<usize> {
+        match self {
+            Pass::Read(room) => rw_flags::read(file, room, -1, flags),
+            Pass::Write(data) => rw_flags::write(file, data, -1, flags),
+        }
     }
 }
 
-impl Passing<'_> {
-    pub fn read(self, bytes: &[u8]) {
-        self.keep(bytes, |log| &mut log.read);
-    }
-
-    pub fn written(self, bytes: &[u8]) {
-        self.keep(bytes, |log| &mut log.written);
-    }
-
-    fn keep(self, bytes: &[u8], end: fn(&mut PipeLog) -> &mut Passed) {
-        let Some((mut state, pipe)) = self.0.filter(|_| !bytes.is_empty()) else { return };
-        let Some(generation) = state.generations.last_mut() else { return };
-        let stored = match generation.store(bytes) {
-            Ok(stored) => stored,
-            Err(error) => return state.give_up(&error),
-        };
-        let Passed(pieces) = end(generation.pipes.entry(pipe).or_default());
-        match pieces.last_mut() {
-            Some(Stored(_, last)) if last.end == stored.1.start => last.end = stored.1.end,
-            _ => {
-                pieces.push(stored);
-                generation.pieces += 1;
+impl Shared {
+    /// Reads or writes a stream without waiting. `pipe`: the stream, if it is a pipe. Its bytes are kept then.
+    pub(super) fn pass(
+        &self,
+        pipe: Option<FileId>,
+        file: BorrowedFd<'_>,
+        mut pass: Pass<'_>,
+        flags: i32,
+    ) -> io::Result<usize> {
+        let Some(pipe) = pipe else { return pass.make(file, flags) };
+        let Some(mut state) = self.journal.enter()? else { return pass.make(file, flags) };
+        let recorder = state.recorder.as_ref().filter(|_| flags == rw_flags::NOWAIT);
+        let recorded = recorder.zip(state.generations.last()).map(|(recorder, last)| {
+            let mut recorder = recorder.lock().unwrap_or_else(PoisonError::into_inner);
+            match &mut pass {
+                Pass::Read(room) => recorder.read(last.writer.label(pipe, false), file, room),
+                Pass::Write(data) => recorder.write(last.writer.label(pipe, true), file, data),
             }
+        });
+        let recorded = recorded
+            .filter(|done| !done.as_ref().is_err_and(|error| error.raw_os_error() == Some(libc::EOPNOTSUPP)));
+        let is_announced = recorded.is_none();
+        let done = recorded.unwrap_or_else(|| {
+            state.write(|writer| writer.add(&Entry::Passes, &[]));
+            pass.make(file, flags)
+        });
+        let count = *done.as_ref().unwrap_or(&0);
+        let (entry, bytes) = match &pass {
+            Pass::Read(room) => (Entry::Read(pipe), &room[..count]),
+            Pass::Write(data) => (Entry::Written(pipe), &data[..count]),
+        };
+        if count > 0 {
+            state.write(|writer| {
+                bytes.chunks(MOST_BYTES as usize).try_for_each(|piece| writer.add(&entry, piece))
+            });
+        } else if is_announced {
+            state.write(|writer| writer.add(&Entry::Done(false), &[]));
         }
+        done
     }
 }
 
 impl HomeView {
-    /// Marks the present state of home's files. Numbers of marks must rise. `store` is an empty file for old contents.
-    pub fn mark(&self, mark: u64, store: File) {
+    /// Has bytes pass through pipes by way of a recorder, so that none is missing if this process is killed.
+    pub fn record_pipes(&self, recorder: Arc<Mutex<Recorder>>) {
+        self.shared.journal.lock().recorder = Some(recorder);
+    }
+
+    /// Marks the present state of home's files: changes go to this new generation from now on.
+    pub fn mark(&self, writer: Writer) {
         let mut state = self.shared.journal.lock();
         if state.generations.len() == MOST_GENERATIONS {
             state.give_up(&io::Error::other("too many checkpoints have failed since"));
         }
-        state.generations.push(Generation {
-            mark,
-            store: Arc::new(store),
-            stored: 0,
-            notes: Vec::new(),
-            touched: Vec::new(),
-            numbers: HashMap::new(),
-            pipes: HashMap::new(),
-            pieces: 0,
-        });
+        state.write(|last| last.lead_to(&writer));
+        let (places, changed, numbers) = Default::default();
+        state.generations.push(Generation { writer, places, notes: 0, changed, numbers });
         self.shared.journal.is_kept.store(true, Ordering::Release);
     }
 
     /// Forgets how files were before this mark.
     pub fn forget_before(&self, mark: u64) {
         let older: Vec<_> =
-            self.shared.journal.lock().generations.extract_if(.., |one| one.mark < mark).collect();
+            self.shared.journal.lock().generations.extract_if(.., |one| one.writer.mark() < mark).collect();
         // Closing large files takes its time, in which guests need not wait.
         drop(older);
     }
@@ -276,20 +179,35 @@ impl HomeView {
     /// Bytes that have been kept since the last mark.
     pub fn kept_bytes(&self) -> u64 {
         let state = self.shared.journal.state.try_lock();
-        state.ok().and_then(|state| Some(state.generations.last()?.stored)).unwrap_or(0)
+        state.ok().and_then(|state| Some(state.generations.last()?.writer.length())).unwrap_or(0)
     }
 
-    /// Takes back what guests have changed since a mark. They can change nothing from here on. If this fails, no file has
-    /// been touched. `wanted`: files that are to be in [`Undone::made_again`] if they were removed.
-    pub fn undo_since(&self, mark: u64, wanted: HashSet<FileId>) -> io::Result<Undone> {
+    /// Reads what guests have changed since a mark. They can change nothing from here on.
+    pub fn changes_since(&self, mark: u64) -> io::Result<Journal> {
         let mut state = self.shared.journal.lock();
         state.is_closed = true;
-        let Some(first) = state.generations.iter().position(|one| one.mark == mark) else {
+        let first = state.generations.iter().find(|one| one.writer.mark() == mark);
+        let Some((first, last)) = first.zip(state.generations.last()) else {
             let why = state.broken.as_deref().unwrap_or("there is no journal");
             return Err(io::Error::other(format!("its changes of files were not kept: {why}")));
         };
-        let generations = state.generations.split_off(first);
-        drop(state);
-        undo::all(&self.shared, generations, wanted)
+        first.writer.read_back(&last.writer)
+    }
+
+    /// Takes changes back. `wanted`: files that are to be in [`Undone::made_again`] if they were removed.
+    pub fn undo(&self, journal: Journal, wanted: HashSet<FileId>) -> io::Result<Undone> {
+        let work = || {
+            let mut thread = Thread::new()?;
+            thread.umask(0);
+            journal.undo(wanted, &mut |person| match person {
+                Some((uid, gid)) => thread.assume(&self.shared.identity, uid, gid),
+                None => thread.assume_self(),
+            })
+        };
+        // The thread changes its ids.
+        std::thread::scope(|scope| {
+            let thread = std::thread::Builder::new().name("undo".into()).spawn_scoped(scope, work)?;
+            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
     }
 }

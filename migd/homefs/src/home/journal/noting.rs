@@ -1,22 +1,23 @@
 //! Notes how files and names are before a request changes them.
 
-use super::{Contents, Generation, Note, STEP, State, Stored, Touched, Undo, id_of, version_of};
+use super::{Changed, Generation, State};
 use crate::abi::{Answer, Reader, WRITE_CACHE, fattr, op};
 use crate::home::handles::{Handle, Kind, Position};
 use crate::home::nodes::NodeFd;
 use crate::home::{Call, Shared, number};
 use checkpoint::ranges::{self, Ranges};
+use checkpoint::series::journal::{Attributes, Contents, Entry, MOST_BYTES, Note, Touched, Undo, Version};
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, FcntlArg, OFlag, fcntl, openat, readlinkat};
-use nix::sys::stat::{FileStat, Mode, fstat};
+use nix::sys::stat::Mode;
 use nix::unistd::{Whence, lseek};
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, MutexGuard, PoisonError};
 
 /// Start and end of the bytes that a change overwrites.
@@ -25,15 +26,17 @@ const ALL: Span = (0, u64::MAX);
 const NOTHING: Span = (0, 0);
 /// Old contents are kept in blocks of this size.
 const BLOCK: u64 = 4096;
+/// Most notes of one generation. They grow for as long as checkpoints fail.
+const MOST_NOTES: usize = 1 << 20;
 
 /// A name in a folder.
 struct Name(NodeFd, PathBuf);
 
 impl Name {
-    fn open(&self) -> Option<(OwnedFd, FileStat)> {
+    fn open(&self) -> Option<(OwnedFd, Attributes)> {
         let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         let place = openat(&self.0, &self.1, flags, Mode::empty()).ok()?;
-        fstat(&place).ok().map(|found| (place, found))
+        Attributes::of(&place).ok().map(|found| (place, found))
     }
 }
 
@@ -60,8 +63,8 @@ pub struct Noting<'a> {
     shared: &'a Shared,
     state: MutexGuard<'a, State>,
     person: (u32, u32),
-    /// Notes that count if the change succeeds.
-    pending: Vec<(PathBuf, Undo)>,
+    /// Some notes count only if the change succeeds.
+    has_pending: bool,
     /// The name that is being made, and whether its file is new.
     made: Option<(Name, bool)>,
     /// The file that is being changed, and its number.
@@ -81,8 +84,8 @@ pub fn before<'a>(call: &mut Call<'a>, body: Reader<'_>) -> Answer<Option<Noting
     };
     call.assume();
     let person = (call.header.uid, call.header.gid);
-    let mut noting = Noting { shared, state, person, pending: Vec::new(), made: None, touched: None };
-    match noting.note(change) {
+    let mut noting = Noting { shared, state, person, has_pending: false, made: None, touched: None };
+    match noting.note(change).and_then(|()| noting.generation().writer.flush()) {
         Ok(()) => Ok(Some(noting)),
         Err(error) => {
             noting.state.give_up(&error);
@@ -167,8 +170,16 @@ fn change_of(call: &Call<'_>, mut r: Reader<'_>) -> Answer<Option<Change>> {
     })
 }
 
-fn is_regular(found: &FileStat) -> bool {
-    found.st_mode & libc::S_IFMT == libc::S_IFREG
+/// Reads a part of a file, as far as the file reaches.
+fn read_part(source: &File, (start, end): Span) -> io::Result<Vec<u8>> {
+    let (mut bytes, mut filled) = (vec![0; (end - start) as usize], 0);
+    while filled < bytes.len() {
+        match source.read_at(&mut bytes[filled..], start + filled as u64)? {
+            0 => bytes.truncate(filled),
+            read => filled += read,
+        }
+    }
+    Ok(bytes)
 }
 
 impl Noting<'_> {
@@ -176,115 +187,140 @@ impl Noting<'_> {
         self.state.generations.last_mut().expect("a change is noted only if there is one")
     }
 
-    fn path_of(&self, file: impl AsFd) -> io::Result<PathBuf> {
-        Ok(readlinkat(&self.shared.descriptors, number(file).as_str())?.into())
+    fn path_of(&self, file: impl AsFd) -> io::Result<OsString> {
+        Ok(readlinkat(&self.shared.descriptors, number(file).as_str())?)
     }
 
-    fn path_to(&self, name: &Name) -> io::Result<PathBuf> {
-        Ok(self.path_of(&name.0)?.join(&name.1))
+    fn path_to(&self, name: &Name) -> io::Result<OsString> {
+        Ok(Path::new(&self.path_of(&name.0)?).join(&name.1).into())
     }
 
-    fn add(&mut self, path: PathBuf, undo: Undo) {
-        let person = self.person;
-        self.generation().notes.push(Note { path, person, undo });
+    fn of_file(&self, path: OsString, undo: Undo) -> Note {
+        Note { path, folder: None, person: self.person, undo }
     }
 
-    fn is_new(&mut self, found: &FileStat) -> bool {
-        self.generation().numbers.get(&id_of(found)) == Some(&None)
+    fn of_name(&self, name: &Name, undo: Undo) -> io::Result<Note> {
+        Ok(Note { folder: Some(Attributes::of(&name.0)?.id), ..self.of_file(self.path_to(name)?, undo) })
+    }
+
+    fn add(&mut self, entry: Entry, bytes: &[u8]) -> io::Result<()> {
+        self.has_pending |= matches!(entry, Entry::Pending(_));
+        let generation = self.generation();
+        generation.notes += usize::from(matches!(entry, Entry::Note(_) | Entry::Pending(_)));
+        if generation.notes > MOST_NOTES {
+            return Err(io::Error::other("it has changed too many files"));
+        }
+        generation.writer.add(&entry, bytes)
+    }
+
+    fn is_new(&mut self, found: &Attributes) -> bool {
+        self.generation().numbers.get(&found.id) == Some(&None)
     }
 
     fn note(&mut self, change: Change) -> io::Result<()> {
-        // This fails if there are too many notes.
-        self.generation().store(&[])?;
         match change {
-            Change::File(file, span) => self.note_file(file, span)?,
-            Change::ExtendedAttributes(file) if !self.is_new(&fstat(&file)?) => {
-                let why = "its extended attributes were changed".into();
-                self.pending.push((self.path_of(&file)?, Undo::Impossible(why)));
+            Change::File(file, span) => self.note_file(file, span),
+            Change::ExtendedAttributes(file) if !self.is_new(&Attributes::of(&file)?) => {
+                let undo = Undo::Impossible("its extended attributes were changed".into());
+                self.add(Entry::Pending(self.of_file(self.path_of(&file)?, undo)), &[])
             }
-            Change::ExtendedAttributes(_) => {}
+            Change::ExtendedAttributes(_) => Ok(()),
             Change::Make { name, is_new, empties } => match name.open() {
-                Some((place, _)) if empties => self.note_file(NodeFd::File(Arc::new(place)), ALL)?,
-                Some(_) => {}
-                None => self.made = Some((name, is_new)),
-            },
-            Change::Remove(name) => self.note_removal(&name)?,
-            Change::Rename { from, to, exchanges } => {
-                let id = |name: &Name| name.open().map(|(_, found)| id_of(&found));
-                // rename(2) does nothing with two names of one file.
-                if id(&from) != id(&to) {
-                    if !exchanges {
-                        self.note_removal(&to)?;
-                    }
-                    let back = Undo::Rename { from: self.path_to(&to)?, exchanges };
-                    self.pending.push((self.path_to(&from)?, back));
+                Some((place, _)) if empties => self.note_file(NodeFd::File(Arc::new(place)), ALL),
+                Some(_) => Ok(()),
+                None => {
+                    self.add(Entry::Pending(self.of_name(&name, Undo::Remove(None))?), &[])?;
+                    self.made = Some((name, is_new));
+                    Ok(())
                 }
+            },
+            Change::Remove(name) => {
+                let Some(file) = name.open() else { return Ok(()) };
+                self.add(Entry::Takes(self.path_to(&name)?, file.1.id), &[])?;
+                self.note_removal(&name, file)
+            }
+            Change::Rename { from, to, exchanges } => {
+                let (Some((_, moved)), other) = (from.open(), to.open()) else { return Ok(()) };
+                // rename(2) does nothing with two names of one file.
+                if other.as_ref().is_some_and(|(_, other)| other.id == moved.id) {
+                    return Ok(());
+                }
+                self.add(Entry::Takes(self.path_to(&from)?, moved.id), &[])?;
+                other.filter(|_| !exchanges).map_or(Ok(()), |replaced| self.note_removal(&to, replaced))?;
+                self.add(
+                    Entry::Pending(self.of_name(&from, Undo::Rename(self.path_to(&to)?, exchanges))?),
+                    &[],
+                )
             }
         }
-        Ok(())
     }
 
     fn note_file(&mut self, file: NodeFd, (start, end): Span) -> io::Result<()> {
-        let found = fstat(&file)?;
-        let number = match self.generation().numbers.get(&id_of(&found)) {
+        let found = Attributes::of(&file)?;
+        let (number, is_first) = match self.generation().numbers.get(&found.id) {
             Some(None) => return Ok(()),
-            Some(&Some(number)) => number,
-            None => self.note_attributes(&file, found)?,
+            Some(&Some(number)) => (number, false),
+            None => (self.give_number(&found), true),
         };
-        if let NodeFd::Handle(handle) = &file
-            && handle.handed_over
-            && !self.generation().touched[number].is_given
-            && fcntl(&handle.file, FcntlArg::F_GETFL)? & libc::O_ACCMODE != libc::O_RDONLY
+        let is_given = match &file {
+            NodeFd::Handle(handle) if handle.handed_over => {
+                fcntl(&handle.file, FcntlArg::F_GETFL)? & libc::O_ACCMODE != libc::O_RDONLY
+            }
+            _ => false,
+        };
+        let Changed { touched, length, kept } = &mut self.generation().changed[number];
+        let is_ours = touched.version == found.version();
+        touched.version = if is_ours { Version::Any } else { Version::OfOthers };
+        touched.is_given |= is_given;
+        let span = (start / BLOCK * BLOCK, end.checked_next_multiple_of(BLOCK).unwrap_or(end).min(*length));
+        let mut lacking = ranges::without(span, &kept.parts(span.0, span.1).collect::<Vec<_>>());
+        lacking.retain(|_| is_ours);
+        lacking.iter().for_each(|&(start, end)| kept.add(start, end));
+        let path = (is_first || !lacking.is_empty()).then(|| self.path_of(&file)).transpose()?;
+        // The file itself is kept if it has lost its name, or the kernel knows none.
+        let is_lost =
+            |path: &OsString| path.as_bytes().ends_with(b" (deleted)") || Path::new(path).parent().is_none();
+        if (is_given || path.as_ref().is_some_and(is_lost))
+            && self.generation().changed[number].touched.place.is_none()
         {
-            self.keep_place(&file, number)?;
-            self.generation().touched[number].is_given = true;
+            let place = self.keep(self.shared.reopen(&file, OFlag::O_PATH)?);
+            self.generation().changed[number].touched.place = Some(place);
         }
-        let touched = &mut self.generation().touched[number];
-        touched.version = touched.version.filter(|version| *version == version_of(&found));
-        let end = end.checked_next_multiple_of(BLOCK).unwrap_or(end).min(touched.length);
-        let span = (start / BLOCK * BLOCK, end);
-        let lacking = ranges::without(span, &touched.kept.parts(span.0, span.1).collect::<Vec<_>>());
-        if !lacking.is_empty() && touched.version.is_some() {
-            touched.kept.add(span.0, span.1);
-            self.keep_bytes(&file, number, lacking)?;
+        self.tell_touched(number)?;
+        if let Some(path) = path {
+            if is_first {
+                self.add(Entry::Note(self.of_file(path.clone(), Undo::Attributes(number, found))), &[])?;
+            }
+            if !lacking.is_empty() {
+                self.keep_bytes(&file, path, number, &lacking)?;
+            }
         }
         self.touched = Some((file, number));
         Ok(())
     }
 
-    /// Notes the first change of a file, and gives the file its number.
-    fn note_attributes(&mut self, file: &NodeFd, found: FileStat) -> io::Result<usize> {
-        let generation = self.generation();
-        let (number, length) =
-            (generation.touched.len(), if is_regular(&found) { found.st_size as u64 } else { 0 });
-        let version = Some(version_of(&found));
-        generation.touched.push(Touched {
-            length,
+    /// Gives a file its number, at its first change.
+    fn give_number(&mut self, found: &Attributes) -> usize {
+        let Generation { changed, numbers, .. } = self.generation();
+        numbers.insert(found.id, Some(changed.len()));
+        changed.push(Changed {
+            touched: Touched { id: found.id, version: found.version(), place: None, is_given: false },
+            length: if found.kind() == libc::S_IFREG { found.size } else { 0 },
             kept: Ranges::default(),
-            version,
-            place: None,
-            is_given: false,
         });
-        generation.numbers.insert(id_of(&found), Some(number));
-        let path = self.way_to(file, number)?;
-        self.add(path, Undo::Attributes(number, Box::new(found)));
-        Ok(number)
+        changed.len() - 1
     }
 
-    fn keep_place(&mut self, file: &NodeFd, number: usize) -> io::Result<()> {
-        if self.generation().touched[number].place.is_none() {
-            self.generation().touched[number].place = Some(self.shared.reopen(file, OFlag::O_PATH)?);
-        }
-        Ok(())
+    fn tell_touched(&mut self, number: usize) -> io::Result<()> {
+        let touched = self.generation().changed[number].touched;
+        self.add(Entry::Touched(number, touched), &[])
     }
 
-    /// The path of a touched file. The file itself is kept if it has lost that name, or the kernel knows none.
-    fn way_to(&mut self, file: &NodeFd, number: usize) -> io::Result<PathBuf> {
-        let path = self.path_of(file)?;
-        if path.as_os_str().as_bytes().ends_with(b" (deleted)") || path.parent().is_none() {
-            self.keep_place(file, number)?;
-        }
-        Ok(path)
+    /// Keeps a descriptor that an entry is to name.
+    fn keep(&mut self, place: OwnedFd) -> RawFd {
+        let number = place.as_raw_fd();
+        self.generation().places.push(place);
+        number
     }
 
     /// Opens a file as its user, and leaves its time of access alone if the user may.
@@ -293,72 +329,62 @@ impl Noting<'_> {
         open(OFlag::O_NOATIME).or_else(|_| open(OFlag::empty())).map(File::from)
     }
 
-    fn keep_bytes(&mut self, file: &NodeFd, number: usize, spans: Vec<Span>) -> io::Result<()> {
-        let path = self.way_to(file, number)?;
+    fn keep_bytes(&mut self, file: &NodeFd, path: OsString, number: usize, spans: &[Span]) -> io::Result<()> {
         let source = match self.open_to_read(file) {
             Ok(source) => source,
             Err(errno) => {
-                let why = format!("its old contents could not be read: {}", errno.desc());
-                self.pending.push((path, Undo::Impossible(why)));
-                return Ok(());
+                let undo = Undo::Impossible(format!("its old contents could not be read: {}", errno.desc()));
+                return self.add(Entry::Pending(self.of_file(path, undo)), &[]);
             }
         };
-        for span in spans {
-            let stored = self.store(&source, span)?;
-            self.add(path.clone(), Undo::Write(number, span.0, stored));
+        for &(start, end) in spans {
+            for at in (start..end).step_by(MOST_BYTES as usize) {
+                let bytes = read_part(&source, (at, end.min(at + MOST_BYTES)))?;
+                self.add(Entry::Note(self.of_file(path.clone(), Undo::Write(number, at))), &bytes)?;
+            }
         }
         Ok(())
     }
 
-    /// Keeps a part of a file, as far as the file reaches.
-    fn store(&mut self, source: &File, (start, end): Span) -> io::Result<Stored> {
-        let generation = self.generation();
-        let (mut all, mut buffer) = (generation.store(&[])?, vec![0; (end - start).min(STEP) as usize]);
-        let mut at = start;
-        while at < end {
-            match source.read_at(&mut buffer[..(end - at).min(STEP) as usize], at)? {
-                0 => break,
-                read => (all.1.end, at) = (generation.store(&buffer[..read])?.1.end, at + read as u64),
-            }
-        }
-        Ok(all)
-    }
-
-    fn note_removal(&mut self, name: &Name) -> io::Result<()> {
-        let Some((place, found)) = name.open() else { return Ok(()) };
-        let contents = match found.st_mode & libc::S_IFMT {
-            libc::S_IFLNK => Contents::Target(readlinkat(&place, "")?.into()),
+    fn note_removal(&mut self, name: &Name, (place, found): (OwnedFd, Attributes)) -> io::Result<()> {
+        let (contents, bytes) = match found.kind() {
+            libc::S_IFLNK => (Contents::Bytes, readlinkat(&place, "")?.into_vec()),
             libc::S_IFREG if !self.is_new(&found) => {
-                let is_small = found.st_nlink == 1 && found.st_size as u64 <= STEP;
+                let is_small = found.links == 1 && found.size <= MOST_BYTES;
                 match is_small.then(|| self.open_to_read(&place)) {
-                    Some(Ok(source)) => Contents::Stored(self.store(&source, (0, found.st_size as u64))?),
-                    _ => Contents::Place(place),
+                    Some(Ok(source)) => (Contents::Bytes, read_part(&source, (0, found.size))?),
+                    _ => (Contents::Place(self.keep(place)), Vec::new()),
                 }
             }
-            _ => Contents::Nothing,
+            _ => (Contents::Bytes, Vec::new()),
         };
-        self.pending.push((self.path_to(name)?, Undo::Make(Box::new(found), contents)));
-        Ok(())
+        self.add(Entry::Pending(self.of_name(name, Undo::Make(found, contents))?), &bytes)
     }
 
     /// Ends the request.
-    pub fn after(mut self, is_done: bool) {
+    pub fn after(mut self, has_succeeded: bool) {
+        if let Err(error) = self.note_end(has_succeeded).and_then(|()| self.generation().writer.flush()) {
+            self.state.give_up(&error);
+        }
+    }
+
+    fn note_end(&mut self, mut has_succeeded: bool) -> io::Result<()> {
         if let Some((file, number)) = self.touched.take() {
-            let version = &mut self.generation().touched[number].version;
-            *version = version.and(fstat(&file).ok().as_ref().map(version_of));
+            let version = &mut self.generation().changed[number].touched.version;
+            if *version == Version::Any {
+                *version = Attributes::of(&file).map_or(Version::OfOthers, |found| found.version());
+                self.tell_touched(number)?;
+            }
         }
-        if is_done {
-            std::mem::take(&mut self.pending).into_iter().for_each(|(path, undo)| self.add(path, undo));
+        if let Some((name, is_new)) = self.made.take() {
+            // A request may fail after it has made its name. So a note of what is there takes the place of the pending
+            // one.
+            has_succeeded = false;
+            if let Some((_, found)) = name.open() {
+                self.add(Entry::Note(self.of_name(&name, Undo::Remove(Some(found.id)))?), &[])?;
+                self.generation().numbers.extend(is_new.then_some((found.id, None)));
+            }
         }
-        // A request may fail after it has made its name.
-        let Some((name, is_new)) = self.made.take() else { return };
-        let Some((_, found)) = name.open() else { return };
-        match self.path_to(&name) {
-            Ok(path) => self.add(path, Undo::Remove(id_of(&found))),
-            Err(error) => return self.state.give_up(&error),
-        }
-        if is_new {
-            self.generation().numbers.insert(id_of(&found), None);
-        }
+        if self.has_pending { self.add(Entry::Done(has_succeeded), &[]) } else { Ok(()) }
     }
 }

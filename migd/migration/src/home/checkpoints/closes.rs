@@ -3,11 +3,12 @@
 //! A guest that is killed closes its files, as one does that is done. The other end of a pipe must not take that for the end
 //! of the data. So home keeps such files open until the host has confirmed that the job has outlived the close.
 
+use super::{Checkpoints, Standby};
 use crate::home::{Home, Place};
 use crate::messages::session::{OLDEST, ToHost};
 use homefs::HomeView;
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -26,10 +27,19 @@ impl Held {
     /// Keeps the file of a handle open until its close is confirmed.
     pub fn add(&self, view: &HomeView, handle: u64) {
         let mut held = self.lock();
-        // This makes the view report the close.
-        if view.shared_with_deputy(handle) {
+        // This makes the view report the close. A descriptor that is there stays, as the standby knows its number.
+        if view.shared_with_deputy(handle) && !held.contains_key(&handle) {
             held.extend(view.handle_file(handle).map(|file| (handle, file)));
         }
+    }
+
+    pub fn insert(&self, handle: u64, file: OwnedFd) {
+        self.lock().insert(handle, file);
+    }
+
+    /// The numbers of the descriptors.
+    pub fn numbers(&self) -> BTreeMap<u64, RawFd> {
+        self.lock().iter().map(|(&handle, file)| (handle, file.as_raw_fd())).collect()
     }
 
     /// The description of a handle, whether or not the handle has ended.
@@ -46,11 +56,12 @@ pub struct Closes {
     asked: Option<Instant>,
 }
 
-impl Closes {
+impl Checkpoints {
     /// Lets go of all files: the job has ended, or has them itself.
-    pub fn clear(&mut self) {
-        self.held.lock().clear();
-        self.handles.clear();
+    pub fn let_files_go(&mut self) {
+        self.standby.iter().for_each(Standby::withdraw);
+        self.closes.held.lock().clear();
+        self.closes.handles.clear();
     }
 }
 
@@ -83,11 +94,15 @@ impl Home {
     }
 
     pub(in crate::home) fn confirm_closes(&mut self, handles: &[u64]) {
-        for &handle in handles {
-            if self.checkpoints.closes.handles.remove(&handle) {
-                self.checkpoints.closes.held.lock().remove(&handle);
-                self.handle_closed(handle);
-            }
+        let closes = &mut self.checkpoints.closes;
+        let closed: Vec<u64> =
+            handles.iter().copied().filter(|handle| closes.handles.remove(handle)).collect();
+        if closed.iter().any(|handle| closes.held.lock().contains_key(handle)) {
+            self.brief_standby(&closed);
+        }
+        for handle in closed {
+            self.checkpoints.closes.held.lock().remove(&handle);
+            self.handle_closed(handle);
         }
     }
 }

@@ -7,19 +7,24 @@
 //! | `subject` | which processes at home belong into one |
 //! | `writer` | the thread that writes them with their owner's rights |
 //! | `pins` | the files that guests had open at a checkpoint |
+//! | `journals` | the files in which their changes are kept |
 //! | `closes` | pipes stay open until it is sure that the job has closed them itself |
 //! | `restart`, `pipes` | the job goes on from a checkpoint in its deputies |
+//! | `standby` | the process that does so if the shepherd is killed |
 
 mod closes;
 mod here;
+mod journals;
 mod pins;
 mod pipes;
 mod restart;
+pub(super) mod standby;
 mod subject;
 mod writer;
 
 pub(super) use here::Departure;
 pub(super) use pins::Marking;
+pub(super) use standby::Standby;
 
 use super::peer::Host;
 use super::{Home, Place, notice};
@@ -27,10 +32,13 @@ use crate::messages::control::{HomeEvent, Plan, Shelf};
 use crate::messages::session::{CheckpointWish, OLDEST, StepKind};
 use api::CheckpointInfo;
 use checkpoint::deputy::{SigInfo, signal_number};
+use checkpoint::series::journal::Secret;
 use checkpoint::series::store::Checkpoint;
 use checkpoint::series::{Chain, Series};
+use journals::Journals;
 use pins::Pins;
 use std::collections::VecDeque;
+use std::os::fd::RawFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use subject::Subject;
@@ -50,6 +58,8 @@ struct Point {
     epoch: u64,
     chain: Chain,
     pins: Pins,
+    /// The descriptor of the generation that begins with the checkpoint.
+    journal: RawFd,
 }
 
 /// A checkpoint that the writer has not finished.
@@ -68,6 +78,10 @@ struct Begun {
 /// The state of the subtree's checkpoints.
 #[derive(Default)]
 pub(super) struct Checkpoints {
+    pub standby: Option<Standby>,
+    secret: Secret,
+    /// The job was lost or killed while it was away. Whoever goes on by hand needs its journal.
+    pub journal_stays: bool,
     /// The job's wishes, and when the next checkpoint is due.
     plan: Option<(Plan, Instant)>,
     asked: VecDeque<(u64, Shelf)>,
@@ -90,6 +104,24 @@ pub(super) struct Checkpoints {
 }
 
 impl Checkpoints {
+    pub fn new(secret: Secret, standby: Option<Standby>) -> Checkpoints {
+        Checkpoints { secret, standby, ..Checkpoints::default() }
+    }
+
+    fn journals(&self) -> Option<Journals> {
+        let Shelf { folder, owner, .. } =
+            self.plan.as_ref().filter(|(plan, _)| plan.restarts)?.0.shelf.clone();
+        Some(Journals { folder, owner, secret: self.secret })
+    }
+
+    /// Removes the journal, unless it is to stay.
+    pub fn remove_journal(&self) {
+        self.journals()
+            .iter()
+            .filter(|_| !self.journal_stays)
+            .for_each(|journals| journals.remove_before(u64::MAX));
+    }
+
     pub fn set_plan(&mut self, plan: Plan, due_in: Duration) {
         let due = self.plan.as_ref().map_or(Instant::now() + due_in, |(_, due)| *due);
         self.plan = Some((plan, due));
@@ -116,16 +148,16 @@ impl Checkpoints {
         !self.begun.is_empty() || !self.asked.is_empty()
     }
 
-    /// Notes a signal that a guest gets. It gets it again if it starts from an earlier checkpoint.
-    pub fn note_signal(&mut self, epoch: u64, pid: i32, info: &SigInfo) {
+    /// Notes a signal that a guest gets. It gets it again if it starts from an earlier checkpoint. Returns whether it
+    /// would.
+    pub fn note_signal(&mut self, epoch: u64, pid: i32, info: &SigInfo) -> bool {
         // Whether the job is stopped shows in its deputies.
         const OF_JOB_CONTROL: [i32; 4] = [libc::SIGCONT, libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU];
-        if self.restart()
+        let is_kept = self.restart()
             && self.signals.len() < MOST_SIGNALS
-            && !OF_JOB_CONTROL.contains(&signal_number(info))
-        {
-            self.signals.push((epoch, pid, *info));
-        }
+            && !OF_JOB_CONTROL.contains(&signal_number(info));
+        self.signals.extend(is_kept.then_some((epoch, pid, *info)));
+        is_kept
     }
 
     /// Calls off what is under way, and stops following the processes: a move is to follow them.
@@ -223,7 +255,15 @@ impl Home {
     /// Gives a checkpoint to the writer. `node`: where the processes run.
     fn write(&mut self, begun: Begun, node: String, earlier: Chain, source: Source) -> Result<(), String> {
         let (shelf, marking) = (begun.shelf.clone(), begun.marking.clone());
-        let task = Task { shelf, pid: self.args.pid, node, earlier, marking, source };
+        let task = Task {
+            shelf,
+            pid: self.args.pid,
+            node,
+            earlier,
+            marking,
+            journals: self.checkpoints.journals(),
+            source,
+        };
         let writer = match &mut self.checkpoints.writer {
             Some(writer) => writer,
             none => none.insert(Writer::start(self.sender.clone()).map_err(|error| error.to_string())?),
@@ -257,11 +297,13 @@ impl Home {
         let (all, epoch) = (&mut self.checkpoints, begun.epoch);
         all.growing = may_grow.then(|| (begun.shelf, chain.clone()));
         all.last = Some(checkpoint);
-        if let Some((pins, view)) =
+        if let Some(((pins, journal), view)) =
             begun.marking.and_then(|marking| marking.take_pins()).zip(self.view.as_ref())
         {
-            all.point = Some(Point { epoch, chain, pins });
+            let earlier = all.point.replace(Point { epoch, chain, pins, journal });
             all.signals.retain(|(since, ..)| *since >= epoch);
+            self.brief_standby(&[]);
+            drop(earlier);
             view.forget_before(epoch);
         }
         self.tell_checkpoint(begun.id, Ok(info));

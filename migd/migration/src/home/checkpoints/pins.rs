@@ -8,20 +8,23 @@ use crate::messages::control::{Owner, Shelf};
 use crate::messages::session::Stands;
 use checkpoint::deputy::{locks_of_description, set_locks_of_description};
 use checkpoint::dump::marks::is_for_update;
-use checkpoint::image::{Backing, FileKind, LockImage, ProcessImage};
+use checkpoint::dump::pipes;
+use checkpoint::image::{Backing, FileKind, LockImage, PipeImage, ProcessImage};
 use checkpoint::inspect::marks::{self, Change};
 use checkpoint::series::copies::Copies;
+use checkpoint::series::journal::{Attributes, FileId, Undone, Writer};
 use checkpoint::series::{HomeFiles, MappedAtHome, OpenAtHome};
-use homefs::{FileId, HandleKind, HomeView, Undone};
+use homefs::{HandleKind, HomeView, OF_NODE};
 use linux::in_person;
 use nix::fcntl::{FcntlArg, fcntl};
-use nix::sys::stat::{FileStat, fstat, stat};
+use nix::sys::stat::stat;
 use nix::unistd::{Whence, isatty, lseek};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -31,10 +34,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 const BUDGET: u64 = 1 << 20;
 
 /// An open file description, as it was.
+#[derive(Serialize, Deserialize)]
 pub(super) struct Pin {
+    #[serde(with = "super::standby::by_number")]
     place: File,
-    pub path: PathBuf,
-    pub found: FileStat,
+    path: OsString,
+    pub found: Attributes,
     pub flags: i32,
     kind: HandleKind,
     /// The position, if processes at home share it.
@@ -47,8 +52,8 @@ fn link(file: BorrowedFd<'_>) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
-fn bytes_of(path: &Path) -> Vec<u8> {
-    path.as_os_str().as_bytes().to_vec()
+fn bytes_of(path: impl AsRef<OsStr>) -> Vec<u8> {
+    path.as_ref().as_bytes().to_vec()
 }
 
 fn options(flags: i32) -> OpenOptions {
@@ -67,8 +72,8 @@ impl Pin {
         let is_shared = kind == HandleKind::Regular { shared_position: true };
         Ok(Pin {
             place: options(libc::O_PATH).open(link(file))?,
-            path: fs::read_link(link(file))?,
-            found: fstat(file)?,
+            path: fs::read_link(link(file))?.into(),
+            found: Attributes::of(file)?,
             flags: fcntl(file, FcntlArg::F_GETFL)?,
             kind,
             position: is_shared.then(|| lseek(file, 0, Whence::SeekCur)).transpose()?,
@@ -79,20 +84,20 @@ impl Pin {
 
     /// The pipe or FIFO, if the file is one.
     pub fn pipe(&self) -> Option<FileId> {
-        let is_pipe = self.found.st_mode & libc::S_IFMT == libc::S_IFIFO && self.kind == HandleKind::Stream;
+        let is_pipe = self.found.kind() == libc::S_IFIFO && self.kind == HandleKind::Stream;
         is_pipe.then(|| self.id())
     }
 
     fn id(&self) -> FileId {
-        (self.found.st_dev, self.found.st_ino)
+        self.found.id
     }
 
     fn described(&self) -> OpenAtHome {
-        let FileStat { st_dev, st_ino, st_mode, st_rdev, st_nlink, .. } = self.found;
-        let kind = match st_mode & libc::S_IFMT {
-            _ if self.flags & libc::O_PATH != 0 => FileKind::Path { deleted: st_nlink == 0 },
+        let Attributes { id, mode, device, links, .. } = self.found;
+        let kind = match self.found.kind() {
+            _ if self.flags & libc::O_PATH != 0 => FileKind::Path { deleted: links == 0 },
             _ if self.is_terminal => FileKind::Tty,
-            libc::S_IFREG if st_nlink > 0 => FileKind::Regular { deleted: false },
+            libc::S_IFREG if links > 0 => FileKind::Regular { deleted: false },
             libc::S_IFDIR => FileKind::Directory,
             libc::S_IFIFO => FileKind::Pipe { internal: false },
             _ => {
@@ -100,12 +105,12 @@ impl Pin {
             }
         };
         let (link, pos) = (bytes_of(&self.path), self.position.map(|position| position as u64));
-        OpenAtHome { link, stat: (st_dev, st_ino, st_mode, st_rdev), kind, pos }
+        OpenAtHome { link, stat: (id.0, id.1, mode, device), kind, pos }
     }
 
     /// Whether the file was removed since, so that another one stands for it under its name.
     fn is_made_again(&self) -> bool {
-        self.found.st_nlink > 0 && fstat(&self.place).is_ok_and(|now| now.st_nlink == 0)
+        self.found.links > 0 && Attributes::of(&self.place).is_ok_and(|now| now.links == 0)
     }
 
     /// Opens the file with these flags. The guests had it open, so only a way by its name needs their user's rights.
@@ -124,6 +129,7 @@ impl Pin {
 }
 
 /// The files of the guests at one checkpoint.
+#[derive(Serialize, Deserialize)]
 pub(super) struct Pins {
     /// Open files, by their handles.
     pub open: BTreeMap<u64, Pin>,
@@ -144,6 +150,7 @@ impl Pins {
             pins.files.open.insert(handle, pin.described());
             pins.open.insert(handle, pin);
         }
+        pins.files.pipes = pins.own_pipes(view)?;
         for (path, file) in stands.mapped.iter().filter_map(|path| Some((path, view.file_at(path)?))) {
             let pin = Pin::of(file.as_fd(), HandleKind::Regular { shared_position: false })?;
             pins.files.mapped.insert(path.clone(), mapped_at(bytes_of(&pin.path), &pin.found));
@@ -158,15 +165,59 @@ impl Pins {
         let updated: HashSet<FileId> = updated.map(Pin::id).collect();
         owner.act(|| {
             add_named(&mut pins.files, &stands.mapped);
-            // The journal ends with this shepherd, and a job that is started by hand needs its files all the same.
+            // A loss of power may take the end of the journal, and a job that is started by hand needs its files all
+            // the same.
             Copies::of_draft(folder).take(pins.files.marks.iter().filter(|mark| updated.contains(&mark.id)));
         })?;
         Ok(pins)
     }
 
+    /// Reads the pipes without a name that only the guests can fill.
+    fn own_pipes(&self, view: &HomeView) -> io::Result<Vec<PipeImage>> {
+        let ends = |but: i32| {
+            let is_end =
+                move |pin: &Pin| pin.flags & libc::O_ACCMODE != but && !pin.path.as_bytes().starts_with(b"/");
+            self.open
+                .iter()
+                .filter(move |(_, pin)| is_end(pin))
+                .filter_map(|(&handle, pin)| Some((pin.pipe()?, handle)))
+        };
+        let (read, written): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            (ends(libc::O_WRONLY).collect(), ends(libc::O_RDONLY).collect());
+        let ends = read.into_iter().filter_map(|(id, handle)| Some((id, view.handle_file(handle)?)));
+        let own = ends.filter(|(id, end)| written.contains_key(id) || pipes::has_lost_its_writer(end));
+        own.map(|(id, end)| Ok(pipes::read_at(&end, id)?)).collect()
+    }
+
     /// All files that the guests had.
     pub fn ids(&self) -> HashSet<FileId> {
         self.open.values().chain(self.mapped.values()).map(Pin::id).collect()
+    }
+
+    /// The highest number of a handle.
+    pub fn last_handle(&self) -> u64 {
+        self.open.keys().copied().filter(|handle| handle & OF_NODE == 0).max().unwrap_or(0)
+    }
+
+    /// Finds the descriptions that have the locks of pins among a dead shepherd's descriptors, so that no lock is free
+    /// for a moment.
+    pub fn find_locked(&self, held: &Held, descriptors: &mut BTreeMap<RawFd, OwnedFd>) {
+        let known = held.numbers();
+        for (&handle, pin) in
+            self.open.iter().filter(|(handle, pin)| !pin.locks.is_empty() && !known.contains_key(handle))
+        {
+            let is_alike = |file: &OwnedFd| {
+                fcntl(file, FcntlArg::F_GETFL) == Ok(pin.flags)
+                    && Attributes::of(file).is_ok_and(|found| found.id == pin.id())
+            };
+            let alike = descriptors.iter().filter(|(_, file)| is_alike(file));
+            let locked = alike.map(|(&number, file)| (number, locks_of_description(file.as_fd())));
+            let best =
+                locked.filter(|(_, locks)| !locks.is_empty()).max_by_key(|(_, locks)| *locks == pin.locks);
+            best.and_then(|(number, _)| descriptors.remove(&number))
+                .into_iter()
+                .for_each(|file| held.insert(handle, file));
+        }
     }
 
     /// Looks for files that others have changed. The job cannot go on with another program or library.
@@ -209,14 +260,14 @@ impl Pins {
                 shared.insert(handle);
                 // Where others have written on, the job goes on behind them.
                 let only_reads = pin.flags & libc::O_ACCMODE == libc::O_RDONLY;
-                if !is_same || only_reads || fstat(&file)?.st_size == pin.found.st_size {
+                if !is_same || only_reads || Attributes::of(&file)?.size == pin.found.size {
                     lseek(&file, position, Whence::SeekSet)?;
                 }
             }
             handles.insert(old, handle);
         }
         for (old, pin) in &self.mapped {
-            paths.insert(old, bytes_of(&view.add_mapped(pin.open(pin.flags, &self.owner, undone)?)?));
+            paths.insert(old, bytes_of(view.add_mapped(pin.open(pin.flags, &self.owner, undone)?)?));
         }
         for image in images {
             for file in &mut image.files.files {
@@ -239,15 +290,15 @@ impl Pins {
     }
 }
 
-fn mapped_at(path: Vec<u8>, found: &FileStat) -> MappedAtHome {
-    MappedAtHome { path, deleted: found.st_nlink == 0, dev: found.st_dev, ino: found.st_ino }
+fn mapped_at(path: Vec<u8>, found: &Attributes) -> MappedAtHome {
+    MappedAtHome { path, deleted: found.links == 0, dev: found.id.0, ino: found.id.1 }
 }
 
 /// Adds the files that are mapped by their names, and the marks of all files that have a name.
 fn add_named(files: &mut HomeFiles, mapped: &BTreeSet<Vec<u8>>) {
     for path in mapped {
         if let (false, Ok(found)) = (files.mapped.contains_key(path), stat(path.as_slice())) {
-            files.mapped.insert(path.clone(), mapped_at(path.clone(), &found));
+            files.mapped.insert(path.clone(), mapped_at(path.clone(), &found.into()));
         }
     }
     let open = files.open.values().filter(|file| file.kind == FileKind::Regular { deleted: false });
@@ -271,7 +322,9 @@ pub struct Marking {
 
 #[derive(Default)]
 struct State {
-    store: Option<File>,
+    generation: Option<Writer>,
+    /// The descriptor of the generation, once that is in use.
+    journal: Option<RawFd>,
     pins: Option<Result<Pins, String>>,
     is_called_off: bool,
 }
@@ -281,17 +334,12 @@ impl Marking {
         Arc::new(Marking { epoch, held, shelf, first, state: Mutex::default() })
     }
 
-    /// Whether changes of files are to be kept from the mark on.
-    pub(super) fn has_journal(&self) -> bool {
-        self.held.is_some()
-    }
-
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn set_store(&self, store: File) {
-        self.lock().store = Some(store);
+    pub(super) fn set_generation(&self, generation: Writer) {
+        self.lock().generation = Some(generation);
     }
 
     pub(super) fn call_off(&self) {
@@ -319,7 +367,10 @@ impl Marking {
                 .for_each(|(&handle, _)| held.add(view, handle));
         }
         let mut state = self.lock();
-        state.store.take().into_iter().for_each(|store| view.mark(self.epoch, store));
+        if let Some(generation) = state.generation.take() {
+            state.journal = Some(generation.descriptor());
+            view.mark(generation);
+        }
         state.pins = Some(pins);
     }
 
@@ -330,8 +381,9 @@ impl Marking {
         }
     }
 
-    /// The pins, if the job can start again from this checkpoint.
-    pub(super) fn take_pins(&self) -> Option<Pins> {
-        self.lock().pins.take()?.ok().filter(|_| self.has_journal())
+    /// The pins and the descriptor of the journal, if the job can start again from this checkpoint.
+    pub(super) fn take_pins(&self) -> Option<(Pins, RawFd)> {
+        let mut state = self.lock();
+        state.pins.take()?.ok().zip(state.journal)
     }
 }

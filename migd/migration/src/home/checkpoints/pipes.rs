@@ -4,7 +4,8 @@
 use super::closes::Held;
 use super::pins::{Pin, Pins};
 use crate::relay::{self, Way};
-use homefs::{FileId, HandleKind, HomeView, Passed, PipeLog, Undone};
+use checkpoint::series::journal::{FileId, Passed, PipeLog, Undone};
+use homefs::{HandleKind, HomeView};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::stat::fstat;
 use nix::unistd::fchown;
@@ -69,8 +70,8 @@ impl Pipes {
             Way::Skip => (writer.into(), reader.into(), outer),
         };
         // A pipe's owner can open it as `/dev/stdout`.
-        let old = &ends[0].1.found;
-        fchown(&inner, Some(old.st_uid.into()), Some(old.st_gid.into()))?;
+        let (user, group) = ends[0].1.found.owner;
+        fchown(&inner, Some(user.into()), Some(group.into()))?;
         relay::start(way, from, to, copy)?;
         self.replaced.insert(pipe, fstat(&inner).map(|found| (found.st_dev, found.st_ino))?);
         let new = view.add_handle(inner, HandleKind::Stream)?;

@@ -1,8 +1,8 @@
 //! A job whose guests are lost goes on from its last checkpoint, in its own deputies. That is a way home whose image comes
 //! from the disk, after home's files have been put back.
 
-use super::Point;
 use super::pipes::Pipes;
+use super::{Point, Standby};
 use crate::home::limit::Limit;
 use crate::home::serve::RETREAT_LIMIT;
 use crate::home::{Away, Home, Place, notice};
@@ -11,8 +11,9 @@ use crate::preflight;
 use anyhow::{Context, bail};
 use checkpoint::image::ProcessImage;
 use checkpoint::image::stream::StreamReader;
-use homefs::Undone;
+use checkpoint::series::journal::{Journal, Undone};
 use std::collections::BTreeSet;
+use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -22,8 +23,6 @@ const WRITE_LIMIT: Duration = Duration::from_secs(30);
 const END_LIMIT: Duration = Duration::from_secs(60);
 /// Attempts to fill the deputies. A process that starts at the same moment may take the PID of one that has to be made.
 const TRIES: u32 = 3;
-/// Most files that the user is told by name.
-const MOST_NAMED: usize = 16;
 
 impl Home {
     /// Leaves a loss to [`Home::attend_loss`], if the job is to start again. A move may be under way.
@@ -47,15 +46,22 @@ impl Home {
         } else {
             WRITE_LIMIT
         });
-        match self.restart(&detail) {
-            Ok(()) => self.gone(Fate::Home, "it has started again"),
-            Err(error) => self.give_up(&format!("{detail}; it could not start again: {error:#}")),
-        }
+        self.restart_or_give_up(&detail, None);
         true
     }
 
-    fn restart(&mut self, detail: &str) -> anyhow::Result<()> {
-        let Point { epoch, chain, pins } =
+    /// `changes`: the journal, unless the home view has it.
+    pub(super) fn restart_or_give_up(&mut self, detail: &str, changes: Option<io::Result<Journal>>) {
+        match self.restart(detail, changes) {
+            Ok(()) => self.gone(Fate::Home, "it has started again"),
+            Err(error) => self.give_up(&format!("{detail}; it could not start again: {error:#}")),
+        }
+    }
+
+    fn restart(&mut self, detail: &str, changes: Option<io::Result<Journal>>) -> anyhow::Result<()> {
+        // Half a restart cannot be repeated.
+        self.checkpoints.standby.iter().for_each(Standby::withdraw);
+        let Point { epoch, chain, pins, .. } =
             self.checkpoints.point.take().context("it has no checkpoint yet")?;
         let (Some(view), Place::Away(away)) = (self.view.clone(), &mut self.place) else {
             bail!("it has ended")
@@ -67,7 +73,9 @@ impl Home {
         if images[0].pid == self.args.pid && away.member(self.args.pid).is_none() {
             bail!("its first process has ended since the checkpoint");
         }
-        let mut undone = view.undo_since(epoch, pins.ids())?;
+        let mut undone = view.undo(changes.unwrap_or_else(|| view.changes_since(epoch))?, pins.ids())?;
+        // A restore by hand must not take the changes back a second time.
+        self.checkpoints.remove_journal();
         pins.compare(&mut undone)?;
         let files = (&*view, &self.checkpoints.closes.held);
         let pipes = Pipes::set_back(files, &pins, &mut undone).context("setting its pipes back")?;
@@ -105,13 +113,7 @@ fn news(detail: &str, since_ms: u64, undone: &Undone) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let age = now.saturating_sub(Duration::from_millis(since_ms)).as_secs();
     let mut lines = vec![format!("goes on at home from its checkpoint of {age} s ago\n  why:  {detail}")];
-    let named = |(path, why): (&std::path::PathBuf, &String)| {
-        format!("  note: {path:?} is not as it was then: {why}")
-    };
-    lines.extend(undone.left.iter().take(MOST_NAMED).map(named));
-    if undone.left.len() > MOST_NAMED {
-        lines.push(format!("  note: neither are {} more files", undone.left.len() - MOST_NAMED));
-    }
+    lines.extend(undone.notes().iter().map(|note| format!("  note: {note}")));
     if !undone.pipes.is_empty() {
         lines.push("  note: what has passed through FIFOs that it has opened since is not taken back".into());
     }

@@ -1,5 +1,6 @@
 //! The thread that writes checkpoints. It has their owner's rights, and a disk that is slow or hangs holds up nobody else.
 
+use super::journals::Journals;
 use super::pins::Marking;
 use crate::home::Event;
 use crate::home::peer::Host;
@@ -12,6 +13,7 @@ use checkpoint::series::Chain;
 use checkpoint::series::store::{self, Checkpoint, Draft, Manifest};
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::net::UnixStream;
+use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -60,6 +62,8 @@ pub struct Task {
     pub earlier: Chain,
     /// For guests: the state of their files.
     pub marking: Option<Arc<Marking>>,
+    /// For a job that is to start again: its journal.
+    pub journals: Option<Journals>,
     pub source: Source,
 }
 
@@ -81,10 +85,8 @@ impl Writer {
         let ((tasks, given), (tell, done)) = (mpsc::channel::<Task>(), mpsc::channel());
         let work = move || {
             for task in given {
-                let owner = task.shelf.owner.clone();
-                let written = owner.act(|| write(task)).unwrap_or_else(|error| Err(error.to_string()));
                 // The shepherd may be ending.
-                let _ = tell.send(written);
+                let _ = tell.send(carry_out(task));
                 home.push(Event::Written);
             }
         };
@@ -102,14 +104,30 @@ impl Writer {
     }
 }
 
-fn write(task: Task) -> Result<Written, String> {
-    let Task { shelf, pid, node, earlier, marking, source } = task;
-    let folder = &shelf.folder;
-    let unwritable = |error: io::Error| format!("{} cannot be written: {error}", folder.display());
-    let mut draft = Draft::begin(folder).map_err(unwritable)?;
-    if let Some(marking) = marking.as_ref().filter(|marking| marking.has_journal()) {
-        marking.set_store(draft.nameless_file().map_err(unwritable)?);
+fn unwritable(folder: &Path) -> impl Fn(io::Error) -> String + Copy {
+    move |error| format!("{} cannot be written: {error}", folder.display())
+}
+
+fn carry_out(task: Task) -> Result<Written, String> {
+    let epoch = task.marking.as_ref().map(|marking| marking.epoch);
+    if let Some((journals, marking)) = task.journals.as_ref().zip(task.marking.as_ref()) {
+        marking.set_generation(journals.begin(marking.epoch).map_err(unwritable(&journals.folder))?);
     }
+    // A checkpoint in another folder has no journal beside it, and takes none from an earlier checkpoint.
+    let journals = task.journals.clone().filter(|journals| journals.folder == task.shelf.folder);
+    let name = journals.as_ref().zip(epoch).map(|(journals, epoch)| journals.secret.name(epoch));
+    let owner = task.shelf.owner.clone();
+    let written =
+        owner.act(|| write(task, name.unwrap_or_default())).map_err(|error| error.to_string())??;
+    journals.iter().for_each(|journals| journals.remove_before(epoch.unwrap_or(u64::MAX)));
+    Ok(written)
+}
+
+fn write(task: Task, journal: String) -> Result<Written, String> {
+    let Task { shelf, pid, node, earlier, marking, source, .. } = task;
+    let folder = &shelf.folder;
+    let unwritable = unwritable(folder);
+    let mut draft = Draft::begin(folder).map_err(unwritable)?;
     let input = source.begin(marking.as_deref())?;
     let mut out = BufWriter::with_capacity(BUFFER, &mut draft);
     let taken = chunks::receive(input, |chunk| out.write_all(chunk).map_err(unwritable))?;
@@ -125,7 +143,7 @@ fn write(task: Task) -> Result<Written, String> {
         false => return Err(format!("its earlier checkpoints in {} were removed", folder.display())),
     };
     let (job, processes, freeze_us) = (shelf.job.clone(), taken.processes, taken.freeze_us);
-    let manifest = Manifest { unix_ms, job, pid, processes, node, freeze_us, ..Manifest::default() };
+    let manifest = Manifest { unix_ms, job, pid, processes, node, freeze_us, journal, ..Manifest::default() };
     let (checkpoint, chain) = draft.commit(manifest, &earlier).map_err(unwritable)?;
     if let Some(Err(error)) = shelf.keep.map(|keep| store::prune(folder, keep as usize)) {
         tracing::warn!(%error, folder = %folder.display(), "old checkpoints stay");

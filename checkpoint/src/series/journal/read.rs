@@ -1,0 +1,243 @@
+//! Reads the generations of a journal. Each ends at its first entry that is not whole.
+
+use super::{Contents, Entry, FORMAT, FileId, HEADER, MOST_BYTES, Note, Secret, Touched, Undo, parse_name};
+use crate::image::codec;
+use crate::series::merge::Place;
+use crate::series::store::{Checkpoint, open_plain};
+use linux::recorder::Label;
+use nix::sys::memfd::{MFdFlags, memfd_create};
+use std::collections::{BTreeSet, HashMap};
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, BufReader, Read, Write};
+use std::os::fd::{AsFd, RawFd};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How long a shepherd may take to end after its job.
+const END_LIMIT: Duration = Duration::from_secs(3);
+
+/// Bytes in the file of a generation: their place and their number.
+#[derive(Debug, Clone)]
+pub(super) struct Stored(Arc<File>, u64, usize);
+
+impl Stored {
+    pub fn read(&self) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; self.2];
+        self.0.read_exact_at(&mut bytes, self.1).map(|()| bytes)
+    }
+}
+
+/// Bytes that have passed through one end of a pipe.
+#[derive(Debug, Clone, Default)]
+pub struct Passed(Vec<Stored>);
+
+impl Passed {
+    /// Their number.
+    pub fn bytes(&self) -> u64 {
+        self.0.iter().map(|stored| stored.2 as u64).sum()
+    }
+
+    /// Writes them.
+    pub fn copy_to(&self, out: &mut dyn Write) -> io::Result<()> {
+        self.0.iter().try_for_each(|stored| out.write_all(&stored.read()?))
+    }
+}
+
+/// The bytes that a job has read from a pipe, and written to it.
+#[derive(Debug, Clone, Default)]
+#[allow(missing_docs)]
+pub struct PipeLog {
+    pub read: Passed,
+    pub written: Passed,
+}
+
+#[derive(Default)]
+pub(super) struct Generation {
+    pub notes: Vec<(Note, Stored)>,
+    pub touched: Vec<Touched>,
+    /// The notes of a change whose end is missing, and the name that it takes from a file.
+    pub pending: Vec<(Note, Stored)>,
+    pub takes: Option<(OsString, FileId)>,
+}
+
+/// The changes of a job since a checkpoint.
+#[derive(Default)]
+pub struct Journal {
+    /// Oldest first.
+    pub(super) generations: Vec<Generation>,
+    pub(super) pipes: HashMap<FileId, PipeLog>,
+    /// When the journal was last written, in seconds of Unix time, unless this process has the writer's descriptors.
+    pub(super) left_at: Option<i64>,
+    /// Mark and length of the last generation.
+    end: (u64, u64),
+    is_passing: bool,
+}
+
+impl Journal {
+    /// Reads a journal by the descriptors of its writer, which this process has. `first` is that of the generation
+    /// `mark`.
+    pub fn of_writer(first: RawFd, secret: Secret, mark: u64) -> io::Result<Journal> {
+        let (mut journal, mut next) = (Journal::default(), Some((mark, first)));
+        while let Some((mark, descriptor)) = next {
+            next = journal.read(linux::fd::copy(descriptor)?.into(), mark, Some(secret))?;
+        }
+        match journal.is_passing {
+            true => {
+                Err(io::Error::other("it is not known whether its last bytes have passed through a pipe"))
+            }
+            false => Ok(journal),
+        }
+    }
+
+    /// Reads the journal beside a checkpoint, if there is one. `minds_writer`: it is an error if the writer still
+    /// lives.
+    pub(super) fn beside(checkpoint: &Checkpoint, minds_writer: bool) -> io::Result<Option<Journal>> {
+        let Some((writer, first)) = parse_name(&checkpoint.manifest.journal) else { return Ok(None) };
+        let (mut journal, mut next) = (Journal::default(), Some(first));
+        while let Some(mark) = next {
+            let file = match open_plain(&checkpoint.folder.join(format!("{writer}-{mark}{}", super::ENDING)))
+            {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+                opened => opened?,
+            };
+            if minds_writer {
+                await_writer(&file)?;
+            }
+            let found = file.metadata()?;
+            // The writer has discarded a generation that is empty.
+            if found.len() == 0 {
+                return Ok(None);
+            }
+            journal.left_at = Some(found.mtime());
+            next = journal.read(file, mark, None)?.map(|(next, _)| next).filter(|&next| next > mark);
+        }
+        Ok(Some(journal))
+    }
+
+    /// Adds the last bytes that a killed writer's recorder has, unless they have their entry
+    /// ([`super::Writer::label`]).
+    pub fn add_recorded(
+        &mut self,
+        [mark, length, device, inode, is_written]: Label,
+        bytes: &[u8],
+    ) -> io::Result<()> {
+        if (mark, length) == self.end && !bytes.is_empty() {
+            let mut file = File::from(memfd_create("passed", MFdFlags::MFD_CLOEXEC)?);
+            file.write_all(bytes)?;
+            let PipeLog { read, written } = self.pipes.entry((device, inode)).or_default();
+            if is_written == 1 { written } else { read }.0.push(Stored(Arc::new(file), 0, bytes.len()));
+        }
+        Ok(())
+    }
+
+    pub(super) fn end(&self) -> (u64, u64) {
+        self.end
+    }
+
+    /// The writer's descriptors that have to stay open until the changes are taken back.
+    pub fn descriptors(&self) -> BTreeSet<RawFd> {
+        let notes = self.generations.iter().flat_map(|one| one.notes.iter().chain(&one.pending));
+        let of_notes = notes.filter_map(|(note, _)| match note.undo {
+            Undo::Make(_, Contents::Place(place)) => Some(place),
+            _ => None,
+        });
+        of_notes
+            .chain(self.generations.iter().flat_map(|one| &one.touched).filter_map(|one| one.place))
+            .collect()
+    }
+
+    /// Adds a generation. Returns mark and descriptor of the next one.
+    fn read(&mut self, file: File, mark: u64, secret: Option<Secret>) -> io::Result<Option<(u64, RawFd)>> {
+        let lacking = || io::Error::other("its changes of files were not kept");
+        // A descriptor of a generation that was given up may lead to anything by now.
+        if !file.metadata()?.is_file() {
+            return Err(lacking());
+        }
+        let file = Arc::new(file);
+        let mut entries =
+            Entries { input: Place { file: Arc::clone(&file), at: 0 }.buffered(), at: 0, mark, secret };
+        match entries.next()? {
+            Some((Entry::Begins(FORMAT), _)) => {}
+            Some((Entry::Begins(other), _)) => {
+                return Err(io::Error::other(format!("its journal has format {other}, and not {FORMAT}")));
+            }
+            _ => return Err(lacking()),
+        }
+        let (mut generation, mut next) = (Generation::default(), None);
+        while let Some((entry, length)) = entries.next()? {
+            let stored = Stored(Arc::clone(&file), entries.at - length as u64, length);
+            self.is_passing = entry == Entry::Passes;
+            match entry {
+                Entry::Begins(_) | Entry::Beat | Entry::Passes => {}
+                Entry::Next(mark, descriptor) => next = Some((mark, descriptor)),
+                Entry::Touched(number, touched) => match generation.touched.get_mut(number) {
+                    Some(known) => *known = touched,
+                    None => generation.touched.push(touched),
+                },
+                Entry::Note(note) => generation.notes.push((note, stored)),
+                Entry::Pending(note) => generation.pending.push((note, stored)),
+                Entry::Takes(path, id) => generation.takes = Some((path, id)),
+                Entry::Read(pipe) => self.pipes.entry(pipe).or_default().read.0.push(stored),
+                Entry::Written(pipe) => self.pipes.entry(pipe).or_default().written.0.push(stored),
+                Entry::Done(has_succeeded) => {
+                    generation.notes.extend(generation.pending.drain(..).filter(|_| has_succeeded));
+                    generation.takes = None;
+                }
+            }
+        }
+        self.end = (mark, entries.at);
+        self.generations.push(generation);
+        Ok(next)
+    }
+}
+
+/// Waits for the end of a generation's writer, which outlives its job by a moment.
+fn await_writer(file: &File) -> io::Result<()> {
+    let deadline = Instant::now() + END_LIMIT;
+    while linux::file_lock::whole(file.as_fd(), libc::LOCK_SH) == Err(nix::Error::EAGAIN) {
+        if Instant::now() > deadline {
+            return Err(io::Error::new(io::ErrorKind::ResourceBusy, "the job still runs"));
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    Ok(())
+}
+
+struct Entries {
+    input: BufReader<Place>,
+    /// The end of the last whole entry.
+    at: u64,
+    mark: u64,
+    secret: Option<Secret>,
+}
+
+impl Entries {
+    /// The next entry, and the number of its bytes.
+    fn next(&mut self) -> io::Result<Option<(Entry, usize)>> {
+        let Some(header) = self.take(HEADER)? else { return Ok(None) };
+        let word = |at: usize| u32::from_le_bytes(std::array::from_fn(|byte| header[at + byte]));
+        let (length, bytes) = (word(0) as usize, word(4) as usize);
+        if length.max(bytes) as u64 > MOST_BYTES {
+            return Ok(None);
+        }
+        let Some(all) = self.take(length + bytes)? else { return Ok(None) };
+        let is_signed =
+            |secret: Secret| secret.sign(self.mark, self.at, &header, &all[..length]) == header[12..];
+        if crc32c::crc32c(&all) != word(8) || !self.secret.is_none_or(is_signed) {
+            return Ok(None);
+        }
+        let Ok(entry) = codec::decode(&all[..length]) else { return Ok(None) };
+        self.at += (HEADER + all.len()) as u64;
+        Ok(Some((entry, bytes)))
+    }
+
+    fn take(&mut self, count: usize) -> io::Result<Option<Vec<u8>>> {
+        let mut bytes = vec![0; count];
+        match self.input.read_exact(&mut bytes) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
+            read => read.map(|()| Some(bytes)),
+        }
+    }
+}

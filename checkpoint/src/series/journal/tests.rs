@@ -1,0 +1,230 @@
+use super::*;
+use crate::series::store::{Checkpoint, Manifest};
+use std::collections::HashSet;
+use std::path::PathBuf;
+use tempfile::TempDir;
+
+const SECRET: Secret = Secret([7; 32]);
+
+/// A job's folder with a file `a`, and the first generation of its journal.
+struct Job {
+    folder: TempDir,
+    writer: Writer,
+}
+
+fn look_at(path: &Path) -> Attributes {
+    nix::sys::stat::lstat(path).expect("is there").into()
+}
+
+impl Job {
+    fn new() -> Job {
+        let folder = tempfile::tempdir().expect("a folder");
+        fs::write(folder.path().join("a"), "as it was").expect("written");
+        let writer = Writer::begin(&folder.path().join("c"), SECRET, 1).expect("begun");
+        Job { folder, writer }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.folder.path().join(name)
+    }
+
+    fn note(&self, name: &str, undo: Undo) -> Note {
+        Note {
+            path: self.path(name).into(),
+            folder: Some(look_at(self.folder.path()).id),
+            person: (0, 0),
+            undo,
+        }
+    }
+
+    fn add(&mut self, entry: Entry, bytes: &[u8]) {
+        self.writer.add(&entry, bytes).and_then(|()| self.writer.flush()).expect("written");
+    }
+
+    fn read(&self) -> io::Result<Journal> {
+        Journal::of_writer(self.writer.descriptor(), SECRET, 1)
+    }
+
+    fn undo(&self) -> Undone {
+        self.read().and_then(|journal| journal.undo(HashSet::new(), &mut |_| {})).expect("undone")
+    }
+
+    fn checkpoint(&self) -> Checkpoint {
+        Checkpoint {
+            folder: self.path("c"),
+            manifest: Manifest { journal: SECRET.name(1), ..Manifest::default() },
+        }
+    }
+
+    fn contents(&self, name: &str) -> Option<String> {
+        fs::read_to_string(self.path(name)).ok()
+    }
+
+    /// Notes that `a` is about to take the place of `b`.
+    fn begin_rename(&mut self) {
+        fs::write(self.path("b"), "replaced").expect("written");
+        self.add(Entry::Takes(self.path("a").into(), look_at(&self.path("a")).id), &[]);
+        self.add(
+            Entry::Pending(self.note("b", Undo::Make(look_at(&self.path("b")), Contents::Bytes))),
+            b"replaced",
+        );
+        self.add(Entry::Pending(self.note("a", Undo::Rename(self.path("b").into(), false))), &[]);
+    }
+
+    fn make(&mut self, name: &str) {
+        fs::write(self.path(name), "new").expect("written");
+        self.add(Entry::Note(self.note(name, Undo::Remove(Some(look_at(&self.path(name)).id)))), &[]);
+    }
+}
+
+#[test]
+fn a_writer_may_be_killed_before_or_after_a_change_of_names() {
+    for is_made in [false, true] {
+        let mut job = Job::new();
+        job.begin_rename();
+        if is_made {
+            fs::rename(job.path("a"), job.path("b")).expect("renamed");
+        }
+        assert_eq!(job.undo().notes(), [""; 0]);
+        assert_eq!(
+            ["a", "b"].map(|name| job.contents(name)),
+            ["as it was", "replaced"].map(|old| Some(old.into()))
+        );
+    }
+}
+
+#[test]
+fn a_write_under_way_is_taken_back_but_not_one_of_others() {
+    for (is_under_way, wanted) in [(true, "as it was"), (false, "something longer")] {
+        let mut job = Job::new();
+        let former = look_at(&job.path("a"));
+        let version = if is_under_way { Version::Any } else { former.version() };
+        job.add(Entry::Touched(0, Touched { id: former.id, version, place: None, is_given: false }), &[]);
+        job.add(Entry::Note(job.note("a", Undo::Attributes(0, former))), &[]);
+        job.add(Entry::Note(job.note("a", Undo::Write(0, 0))), b"as it was");
+        fs::write(job.path("a"), "something longer").expect("written");
+        assert_eq!(job.undo().left.is_empty(), is_under_way);
+        assert_eq!(job.contents("a").as_deref(), Some(wanted));
+    }
+}
+
+#[test]
+fn bytes_that_may_have_passed_through_a_pipe_prevent_a_restart() {
+    let mut job = Job::new();
+    job.add(Entry::Passes, &[]);
+    assert!(job.read().is_err_and(|error| error.to_string().contains("pipe")));
+    job.add(Entry::Written((1, 2)), b"line");
+    assert_eq!(job.undo().pipes[&(1, 2)].written.bytes(), 4);
+}
+
+#[test]
+fn recorded_bytes_count_unless_they_have_their_entry() {
+    for has_entry in [false, true] {
+        let mut job = Job::new();
+        let label = job.writer.label((1, 2), false);
+        if has_entry {
+            job.add(Entry::Read((1, 2)), b"line");
+        }
+        let (mut journal, mut bytes) = (job.read().expect("read"), Vec::new());
+        journal
+            .add_recorded(label, b"line")
+            .and_then(|()| journal.pipes[&(1, 2)].read.copy_to(&mut bytes))
+            .expect("added");
+        assert_eq!(bytes, b"line");
+    }
+}
+
+#[test]
+fn a_shepherd_believes_no_entry_that_the_user_has_written_or_changed() {
+    let mut job = Job::new();
+    let path = job.path("c").join(SECRET.name(1));
+    let file = File::options().write(true).open(&path).expect("opened");
+    let mut forger = Writer { file, secret: Secret([8; 32]), waiting: Vec::new(), ..job.writer };
+    forger
+        .add(&Entry::Note(job.note("a", Undo::Remove(None))), &[])
+        .and_then(|()| forger.flush())
+        .expect("written");
+    assert_eq!((job.undo().changes, job.contents("a").is_some()), (0, true));
+    job.begin_rename();
+    let whole = fs::read(&path).expect("read");
+    assert!(job.writer.read_back(&job.writer).is_ok());
+    for at in 0..job.writer.length {
+        forger.file.write_all_at(&[whole[at as usize] ^ 1], at).expect("written");
+        assert!(job.writer.read_back(&job.writer).is_err(), "byte {at}");
+        forger.file.write_all_at(&whole, 0).expect("written");
+    }
+}
+
+#[test]
+fn a_restore_on_its_own_follows_the_generations_once_and_spares_later_work() {
+    let mut job = Job::new();
+    job.make("first");
+    let next = Writer::begin(&job.path("c"), SECRET, 5).expect("begun");
+    job.writer.lead_to(&next).expect("written");
+    job.writer = next;
+    job.make("second");
+    job.make("edited");
+    let later = std::time::SystemTime::now() + Duration::from_secs(60);
+    File::open(job.path("edited")).and_then(|file| file.set_modified(later)).expect("set");
+    let put_back = |is_usable| put_back(&job.checkpoint(), false, || is_usable).expect("read");
+    assert!(put_back(false).is_none() && job.contents("first").is_some());
+    let undone = put_back(true).expect("a journal");
+    assert_eq!((undone.changes, undone.left.keys().collect()), (2, vec![&job.path("edited")]));
+    assert_eq!(["first", "second", "edited"].map(|name| job.contents(name).is_some()), [false, false, true]);
+    assert!(put_back(true).is_none());
+}
+
+#[test]
+fn a_node_with_other_folders_changes_nothing_and_leaves_the_journal() {
+    let mut job = Job::new();
+    let note = job.note("gone", Undo::Make(look_at(&job.path("a")), Contents::Bytes));
+    job.add(Entry::Note(Note { folder: Some((1, u64::MAX)), ..note }), b"old");
+    for _ in 0..2 {
+        let undone = put_back(&job.checkpoint(), false, || true).expect("read").expect("a journal");
+        assert_eq!((undone.left.len(), job.contents("gone")), (1, None));
+    }
+}
+
+/// Every kind of entry, as the sample of format 1 has them.
+fn entries_of_sample() -> Vec<Entry> {
+    let former = Attributes {
+        id: (1, 2),
+        mode: 0o100644,
+        links: 1,
+        owner: (3, 4),
+        device: 0,
+        size: 5,
+        read: (6, 7),
+        written: (8, 9),
+    };
+    let note = |undo| Note { path: "/nowhere/a".into(), folder: Some((1, 10)), person: (3, 4), undo };
+    let touched =
+        |version| Entry::Touched(0, Touched { id: (1, 2), version, place: Some(11), is_given: true });
+    let undos = [
+        Undo::Remove(Some((1, 2))),
+        Undo::Make(former, Contents::Bytes),
+        Undo::Make(former, Contents::Place(12)),
+        Undo::Rename("/nowhere/b".into(), true),
+        Undo::Attributes(0, former),
+        Undo::Write(0, 4096),
+        Undo::Impossible("why".into()),
+    ];
+    let of_names = [
+        Entry::Takes("/nowhere/a".into(), (1, 2)),
+        Entry::Pending(note(Undo::Remove(None))),
+        Entry::Done(true),
+    ];
+    let others =
+        [Entry::Beat, Entry::Passes, Entry::Read((13, 14)), Entry::Written((13, 15)), Entry::Next(2, 16)];
+    let versions = [former.version(), Version::Any, Version::OfOthers].map(touched);
+    versions.into_iter().chain(undos.map(note).map(Entry::Note)).chain(of_names).chain(others).collect()
+}
+
+#[test]
+fn the_format_is_that_of_the_sample() {
+    let mut job = Job::new();
+    entries_of_sample().into_iter().for_each(|entry| job.add(entry, b"bytes"));
+    let written = fs::read(job.path("c").join(SECRET.name(1))).expect("read");
+    let sample = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/checkpoints/format-1.journal");
+    assert!(fs::read(sample).expect("the sample") == written);
+}
