@@ -13,9 +13,11 @@
 
 use super::copies::Copies;
 use super::{Chain, journal};
+use linux::file_lock;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read, Write};
+use std::os::fd::AsFd;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -195,11 +197,18 @@ pub fn remove(manifest: &Path) -> io::Result<()> {
     let Ok(others) = others else { return Ok(()) };
     let is_needed =
         |number: u64| others.iter().flat_map(|other| &other.manifest.parts).any(|part| part.number == number);
-    // A newer part may be waiting for its manifest.
+    // A newer part may be waiting for its manifest. The last checkpoint takes it along if its writer has died.
+    let is_forsaken = |part: &Path| {
+        others.is_empty()
+            && open_plain(part).is_ok_and(|file| file_lock::whole(file.as_fd(), libc::LOCK_SH).is_ok())
+    };
     let newest =
         removed.as_ref().and_then(|one| Some(one.parts.last()?.number)).or(number_of(manifest, "json"));
     for (number, path) in numbered(folder, "part")? {
-        if Some(number) <= newest && !is_needed(number) {
+        if !is_needed(number) && (Some(number) <= newest || is_forsaken(&path)) {
+            if others.is_empty() {
+                Copies::of(&path).remove()?;
+            }
             fs::remove_file(path)?;
         }
     }
@@ -236,7 +245,10 @@ impl Draft {
     pub fn begin(folder: &Path) -> io::Result<Draft> {
         make_folder(folder)?;
         Copies::of_draft(folder).remove()?;
-        Ok(Draft { folder: folder.into(), file: create_draft(folder)?, hasher: blake3::Hasher::new() })
+        let file = create_draft(folder)?;
+        // The lock tells that the part's writer lives. Some file systems have none.
+        let _ = file_lock::whole(file.as_fd(), libc::LOCK_EX);
+        Ok(Draft { folder: folder.into(), file, hasher: blake3::Hasher::new() })
     }
 
     /// Makes a checkpoint of this part and the `earlier` ones. Gives it with all its parts.
@@ -309,4 +321,28 @@ fn remove_draft(folder: &Path) {
     let _ = fs::remove_file(folder.join(DRAFT));
     let _ = Copies::of_draft(folder).remove();
     let _ = fs::remove_dir(folder);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_part_without_a_manifest_goes_with_the_last_checkpoint_unless_its_writer_lives() {
+        for lives in [false, true] {
+            let place = tempfile::tempdir().expect("a folder");
+            let folder = place.path().join("job");
+            let commit = || Draft::begin(&folder)?.commit(Manifest::default(), &Chain::default());
+            let [(first, _), (second, parts)] = [(); 2].map(|()| commit().expect("committed"));
+            fs::remove_file(second.path())
+                .and_then(|()| fs::create_dir(folder.join("000002.files")))
+                .expect("done");
+            // A child that another test starts may have the descriptor for a moment.
+            let unlock =
+                |(_, part): &(_, Arc<File>)| file_lock::whole(part.as_fd(), libc::LOCK_UN).expect("unlocked");
+            parts.0.iter().filter(|_| !lives).for_each(unlock);
+            remove(&first.path()).expect("removed");
+            assert_eq!((folder.join("000002.part").exists(), folder.exists()), (lives, lives));
+        }
+    }
 }

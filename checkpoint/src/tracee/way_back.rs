@@ -124,7 +124,8 @@ mod tests {
     #[test]
     fn a_process_goes_on_whose_tracer_dies_at_any_step_of_a_call() {
         // The shell is found in a read, while it computes, and while it waits for a child.
-        let script = "while read n; do i=0; while [ $i -lt 3000 ]; do i=$((i + 1)); done; sleep 0.01; echo $((n + i)); done";
+        let script = "while read n; do i=0; while [ $i -lt 3000 ]; do i=$((i + 1)); done; \
+                      sleep 0.01; echo $((n + i)); done";
         let mut command = Command::new("bash");
         command.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().expect("starts");

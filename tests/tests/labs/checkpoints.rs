@@ -283,7 +283,8 @@ fn change_files_until(fault: fn(&Lab)) {
 
 /// Moves a file away and makes another one when there is a file `go`, and then waits for a file `end`. A word waits in
 /// a pipe all that time.
-const MOVER: &str = "exec 5<<<kept; until [ -e go ]; do sleep 0.05; done; mv a b && mkdir new || exit 1; until [ -e end ]; do sleep 0.05; done; cat <&5";
+const MOVER: &str = "exec 5<<<kept; until [ -e go ]; do sleep 0.05; done; mv a b && mkdir new || exit 1; \
+                     until [ -e end ]; do sleep 0.05; done; cat <&5";
 
 #[test]
 fn a_job_that_was_killed_away_goes_on_by_hand_with_its_files_but_one_that_runs_keeps_them() {
