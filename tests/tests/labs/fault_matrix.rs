@@ -52,7 +52,7 @@ const PIPED: (&str, &[&str]) = (
     &["counter", "xz", "first", "second", "third", "sqlite", "make"],
 );
 
-/// The same for a home that dies. The other end of a pipe dies with it, so each pipeline is one job.
+/// Jobs for a home that dies, and their names. The other end of a pipe dies with home, so each pipeline is one job.
 const WHOLE: (&str, &[&str]) = (
     r#"run xz bash -c 'long | xz -1 --block-size=5000' > out.xz &
     run pipeline bash -c "perl lines 500 '%d %s' | stdbuf -oL tr ' ' : | cat" > pipeline.out &
