@@ -28,7 +28,7 @@ pub use locks::{Locks, copy_locks, locks_of_description, set_locks_of_descriptio
 pub use taken::not_taken;
 pub use witness::{WITNESS_NAME, Witness, is_pending};
 
-use crate::tracee::{ALL_SIGNALS, STOP_LIMIT, Tracee, TraceeError, stub};
+use crate::tracee::{ALL_SIGNALS, STOP_LIMIT, Tracee, TraceeError, set_call, stub};
 use linux::file_lock::RANGE_BYTES;
 use linux::ptrace::{self, Regs, SIGINFO_LEN, Stop, SyscallSide};
 use nix::errno::Errno;
@@ -370,13 +370,7 @@ impl Deputy {
 
     fn inject(&mut self, nr: libc::c_long, args: [u64; 6]) -> Result<i64, TraceeError> {
         let mut regs = self.regs_at(stub::CODE_SYSCALL)?;
-        let [a, b, c, d, e, _] = args;
-        regs.set_rax(nr as u64);
-        regs.set_rdi(a);
-        regs.set_rsi(b);
-        regs.set_rdx(c);
-        regs.set_r10(d);
-        regs.set_r8(e);
+        set_call(&mut regs, self.stub + stub::CODE_SYSCALL, nr, args);
         self.set_regs(&regs)?;
         let mut entered = false;
         for _ in 0..64 {

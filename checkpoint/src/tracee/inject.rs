@@ -480,7 +480,7 @@ fn place_in((start, end): (u64, u64), len: u64, seed: u64) -> Option<u64> {
 }
 
 /// Sets the registers for a call by the instruction at this address.
-pub(super) fn set_call(regs: &mut Regs, at: u64, nr: libc::c_long, [a, b, c, d, e, f]: [u64; 6]) {
+pub(crate) fn set_call(regs: &mut Regs, at: u64, nr: libc::c_long, [a, b, c, d, e, f]: [u64; 6]) {
     regs.set_rip(at);
     regs.set_rax(nr as u64);
     regs.set_rdi(a);

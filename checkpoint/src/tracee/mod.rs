@@ -42,6 +42,7 @@ mod way_back;
 pub use alongside::Alongside;
 pub use batch::{Call, Jobs, Reply, must_each_of};
 pub use error::TraceeError;
+pub(crate) use inject::set_call;
 pub use install::install_stubs;
 pub use new_threads::NewThread;
 pub use offspring::Offspring;
