@@ -8,6 +8,7 @@
 
 pub mod build;
 pub mod lab;
+pub mod memory;
 pub mod pty;
 pub mod worker;
 

@@ -64,7 +64,7 @@ pub struct RestoreArguments {
 pub fn run(arguments: &RestoreArguments) -> Result<ExitCode, Failure> {
     // This comes before a user namespace, in which the user's groups have no numbers.
     if arguments.truncate_outputs && !arguments.changed_files && !arguments.dry_run {
-        take_changes_back(&place::newest(Location::of(&arguments.image)))?;
+        take_changes_back(&place::newest(Location::of(&arguments.image)), arguments.other_cpu)?;
     }
     match arguments.own_pids || !own_pids::may_choose() {
         true => own_pids::run(|outside| restore(arguments, Some(outside))),
@@ -73,7 +73,7 @@ pub fn run(arguments: &RestoreArguments) -> Result<ExitCode, Failure> {
 }
 
 /// Takes back what a lost job has changed since its checkpoint, if the image is one that has a journal.
-fn take_changes_back(image: &Location) -> Result<(), Failure> {
+fn take_changes_back(image: &Location, other_cpu: bool) -> Result<(), Failure> {
     let Location::Directory(path) = image else { return Ok(()) };
     let Some(Ok(checkpoint)) = store::number_of(path, "json").map(|_| Checkpoint::at(path)) else {
         return Ok(());
@@ -82,7 +82,8 @@ fn take_changes_back(image: &Location) -> Result<(), Failure> {
     let is_usable = || {
         let images =
             place::open(image).ok().and_then(|(input, _)| StreamReader::new(input).ok()?.states().ok());
-        images.is_some_and(|images| tree::blockers(&images).is_empty())
+        let fits = |image| other_cpu || crate::restore::lack_of_cpu(image).is_none();
+        images.as_ref().is_some_and(|images| tree::blockers(images).is_empty() && images.iter().all(fits))
     };
     let undone = journal::put_back(&checkpoint, true, is_usable).map_err(|error| {
         let next = match error.kind() {

@@ -19,6 +19,7 @@ pub mod shares;
 pub mod sockets;
 mod sparse;
 pub mod stream;
+pub mod streams;
 mod supplement;
 pub mod terminals;
 

@@ -354,6 +354,7 @@ fn why_not_file(file: &OpenFile, fd: i32, rules: Rules) -> Option<String> {
             _ => None,
         },
         Rules::Standalone => match &file.kind {
+            _ if crate::image::streams::source(file, fd).is_some() => None,
             FileKind::Pipe { internal: false } if fd > 2 && file.link.starts_with(b"/") => {
                 Some(format!("the FIFO {}, whose other end is elsewhere", name()))
             }

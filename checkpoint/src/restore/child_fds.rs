@@ -6,7 +6,8 @@
 
 use super::RestoreError;
 use super::shell::Helper;
-use super::table::{is_late, is_stream};
+use super::table::is_late;
+use crate::image::streams::{is_stream, source};
 use crate::image::{FdImage, FilesImage};
 use crate::tracee::{Call, Tracee};
 use std::collections::BTreeSet;
@@ -15,13 +16,16 @@ use std::collections::BTreeSet;
 pub fn inherited(child: &FilesImage, parent: &FilesImage) -> BTreeSet<i32> {
     let file = |files: &FilesImage, fd: &FdImage| files.files.get(fd.file as usize).cloned();
     let same = |mine: &&FdImage| {
+        let number = mine.fd;
         let theirs = parent.fds.binary_search_by_key(&mine.fd, |fd| fd.fd).ok();
         let (Some(mine), Some(theirs)) =
             (file(child, mine), theirs.and_then(|at| file(parent, &parent.fds[at])))
         else {
             return false;
         };
-        let streams = is_stream(&mine) && is_stream(&theirs) && mine.kind == theirs.kind;
+        let streams = is_stream(&mine)
+            && is_stream(&theirs)
+            && (&mine.kind, source(&mine, number)) == (&theirs.kind, source(&theirs, number));
         !is_late(&mine) && (mine.shared != 0 && mine.shared == theirs.shared || streams)
     };
     child.fds.iter().filter(same).map(|fd| fd.fd).collect()

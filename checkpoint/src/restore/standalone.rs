@@ -79,6 +79,7 @@ pub fn rebuild<R: Read>(
     copies: Option<&Copies>,
 ) -> Result<Restored, RestoreError> {
     check_family(images)?;
+    crate::image::streams::Streams::of_table(&images[0].files).name_in(images);
     let mut changes = Changes::find(images, how, copies)?;
     changes.follow_ends(images);
     linux::rlimit::raise_files();

@@ -12,6 +12,7 @@ use super::terminals::Terminals;
 use super::traces::Traces;
 use super::{RestoreError, make_local, terminals};
 use crate::holder::Held;
+use crate::image::streams::{self, is_stream};
 use crate::image::{FdImage, FileKind, FilesImage, OpenFile, ProcessImage};
 use crate::inspect::objects::is_object;
 use crate::inspect::owners::referred;
@@ -71,8 +72,8 @@ pub fn build(
         });
     }
     for fd in &files.fds {
-        let from = match (is_stream(&files.files[fd.file as usize]), own.get(fd.fd as usize)) {
-            (true, Some(&own)) => Some(own),
+        let from = match streams::source(&files.files[fd.file as usize], fd.fd) {
+            Some(stream) if fd.fd <= 2 => Some(own[stream]),
             _ => made[fd.file as usize],
         };
         if let Some(from) = from {
@@ -81,16 +82,6 @@ pub fn build(
         }
     }
     close_gaps(files, keep)
-}
-
-/// Whether a stream of this program takes the place of a file, as the file's other end is not in the image.
-pub fn is_stream(file: &OpenFile) -> bool {
-    matches!(file.kind, FileKind::Tty | FileKind::Pipe { internal: false }) && !has_hung_up(file)
-}
-
-/// Whether a file is a pseudo-terminal whose other side is gone for good.
-fn has_hung_up(file: &OpenFile) -> bool {
-    file.kind == FileKind::Tty && file.link.ends_with(b" (deleted)")
 }
 
 /// Whether a file refers to another process. The file is given to its owner when that process is there
@@ -117,9 +108,12 @@ fn open_one(file: &OpenFile, number: i32, base: i32, own: &[i32; 3]) -> Result<O
         | FileKind::PtyMaster { .. }
         | FileKind::PtySlave { .. } => return Ok(None),
         _ if is_late(file) => return Ok(None),
-        kind if is_stream(file) => match (own.get(number as usize), kind) {
-            (Some(&own), _) => return Ok(Some(own)),
-            (None, FileKind::Tty) => terminal(file, number)?,
+        kind if is_stream(file) => match (streams::source(file, number).map(|stream| own[stream]), kind) {
+            (own, FileKind::Tty) if number > 2 => match terminal(file, number) {
+                Ok(terminal) => terminal,
+                Err(error) => return own.map(Some).ok_or(error),
+            },
+            (Some(own), _) => return Ok(Some(own)),
             (None, _) => return Err(RestoreError::Unfit(format!("fd {number} is a pipe to a process"))),
         },
         _ => make_local(file)?,
@@ -238,7 +232,7 @@ impl Makers<'_> {
                     .map_err(|errno| RestoreError::file("setting a position", errno))?;
                 lift(opened.as_fd(), base)?
             }
-            _ if has_hung_up(file) => lift(terminals::hung_up(file)?.as_fd(), base)?,
+            FileKind::Tty if !is_stream(file) => lift(terminals::hung_up(file)?.as_fd(), base)?,
             _ if (must || file.shared != 0) && !is_stream(file) => lift(make_local(file)?.as_fd(), base)?,
             _ => return Ok(None),
         }))

@@ -150,6 +150,18 @@ pub fn group_root(controller: &str) -> Option<PathBuf> {
     group_mount(&fs::read_to_string("/proc/self/mountinfo").ok()?, controller)
 }
 
+/// The file whose line `oom_kill` counts kills for lack of memory among processes in these groups (the text of
+/// `/proc/PID/cgroup`), and among as few others as possible.
+pub fn count_of_kills(groups: &str) -> PathBuf {
+    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    let nearest = |(controller, name): (&str, &str)| {
+        let folders = upwards(&group_mount(&mounts, controller)?, &group_path(groups, controller)?);
+        folders.iter().map(|folder| folder.join(name)).find(|file| file.exists())
+    };
+    let of_group = [("memory", "memory.oom_control"), ("", "memory.events")].into_iter().find_map(nearest);
+    of_group.unwrap_or_else(|| "/proc/vmstat".into())
+}
+
 fn read(folder: &Path, name: &str) -> String {
     fs::read_to_string(folder.join(name)).unwrap_or_default()
 }

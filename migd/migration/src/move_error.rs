@@ -8,7 +8,7 @@ use checkpoint::tracee::TraceeError;
 /// Why a move has failed. The process runs where it was, unless the reason says otherwise.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MoveError {
-    #[error("it cannot be moved")]
+    #[error("it cannot be moved: {}", reasons(.0))]
     Blocked(Vec<Blocker>),
     #[error("{0}")]
     Node(String),
@@ -30,6 +30,10 @@ pub(crate) enum MoveError {
     /// The process could neither be brought to the one node nor be left at the other.
     #[error("it was lost: {0}")]
     Destroyed(String),
+}
+
+fn reasons(blockers: &[Blocker]) -> String {
+    blockers.iter().map(|blocker| blocker.what.as_str()).collect::<Vec<_>>().join("; ")
 }
 
 impl MoveError {
@@ -55,9 +59,7 @@ impl MoveError {
     /// The reason in words.
     pub(crate) fn why(&self) -> String {
         match self {
-            MoveError::Blocked(blockers) => {
-                blockers.iter().map(|b| b.what.as_str()).collect::<Vec<_>>().join("; ")
-            }
+            MoveError::Blocked(blockers) => reasons(blockers),
             other => other.to_string(),
         }
     }

@@ -6,6 +6,8 @@ use crate::shelf::Shelf;
 use anyhow::{Context, Result, bail};
 use api::advice::advised;
 use api::{Inheritance, Will, beside};
+use checkpoint::image::stream::StreamReader;
+use checkpoint::restore::lack_of_cpu;
 use checkpoint::series::journal::{self, Undone};
 use checkpoint::series::store::Checkpoint;
 use nix::unistd::{Uid, User, initgroups, setgid, setsid, setuid};
@@ -93,8 +95,9 @@ fn start(image: &Path, user: &User, will: &Will) -> Result<()> {
         File::options().append(true).create(true).mode(0o600).open(image.with_file_name(OUTPUT))?;
     // The trial needs the files as they were. The lease has ended the job's life at its old home, whatever locks say.
     let checkpoint = Checkpoint::at(image)?;
-    let is_whole = || checkpoint.open().and_then(|chain| chain.standing_alone()).is_ok();
-    let undone = journal::put_back(&checkpoint, false, is_whole).context("putting its files back")?;
+    let images = || StreamReader::new(checkpoint.open().ok()?.standing_alone().ok()?).ok()?.states().ok();
+    let is_usable = || images().is_some_and(|all| all.iter().all(|image| lack_of_cpu(image).is_none()));
+    let undone = journal::put_back(&checkpoint, false, is_usable).context("putting its files back")?;
     undone.iter().flat_map(Undone::notes).try_for_each(|note| writeln!(output, "mosrun: {note}"))?;
     let mut why = String::new();
     // Root's job keeps its PIDs if they are free.

@@ -86,9 +86,11 @@ fn owner_of(caller: Caller, folder: &str) -> Result<Owner, String> {
 /// The place in `folder` for the checkpoints of a subtree.
 fn shelf_in(state: &State, pid: i32, folder: &str, owner: Owner) -> Option<Shelf> {
     let process = &state.jobs.processes.get(&pid)?.kept;
-    let job = state.jobs.jobs.get(&process.job)?.label();
+    let job = state.jobs.jobs.get(&process.job)?;
+    let [stdin, stdout] = job.spec.stdin_and_stdout;
+    let (job, streams) = (job.label(), checkpoint::image::streams::Streams([stdin, stdout, job.spec.stderr]));
     let name = checkpoint::series::store::series_name(&job, &state.own.name, pid, process.start_time);
-    Some(Shelf { folder: Path::new(folder).join(name), job, keep: None, owner })
+    Some(Shelf { folder: Path::new(folder).join(name), job, keep: None, owner, streams })
 }
 
 fn plan_of(state: &State, pid: i32) -> Option<Plan> {

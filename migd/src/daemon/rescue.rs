@@ -66,11 +66,21 @@ fn fault(state: &mut State, pid: i32, phase: &str, why: &str) -> MigrationInfo {
     }
 }
 
-/// Notes that a job has started again from a checkpoint. `stderr`: its standard error from now on.
-pub fn note_restarted(state: &mut State, pid: i32, why: &str, stderr: Option<FileId>) {
+/// Notes that a job has started again from a checkpoint. `stderr`: its standard error from now on. `replaced`: its
+/// old pipes, each with the new one.
+pub fn note_restarted(
+    state: &mut State,
+    pid: i32,
+    why: &str,
+    stderr: Option<FileId>,
+    replaced: &[[FileId; 2]],
+) {
     let info = MigrationInfo { to: state.own.name.clone(), ..fault(state, pid, "restarted", why) };
     if let Some(job) = state.jobs.processes.get(&pid).and_then(|one| state.jobs.jobs.get_mut(&one.kept.job)) {
         job.spec.stderr = stderr;
+        for stream in job.spec.stdin_and_stdout.iter_mut().flatten() {
+            *stream = replaced.iter().find(|[old, _]| old == stream).map_or(*stream, |[_, new]| *new);
+        }
     }
     state.record(info);
 }

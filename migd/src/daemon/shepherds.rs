@@ -570,7 +570,9 @@ fn home_event(daemon: &Arc<Daemon>, pid: i32, event: HomeEvent) {
                 let _ = waiting.send(result);
             }
         }
-        HomeEvent::Restarted { detail, stderr } => rescue::note_restarted(&mut state, pid, &detail, stderr),
+        HomeEvent::Restarted { detail, stderr, replaced } => {
+            rescue::note_restarted(&mut state, pid, &detail, stderr, &replaced)
+        }
         HomeEvent::Used { cpu_ms } => state.jobs.used_away(pid, cpu_ms),
         HomeEvent::UsedElsewhere { times } => state.jobs.used_elsewhere(times),
         HomeEvent::Gone { how, detail } => {

@@ -106,8 +106,14 @@ async fn to_jobs(daemon: &Arc<Daemon>, caller: Caller, jobs: BTreeSet<u64>, sign
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let asker = daemon.relays.asker(caller.uid).await;
+    // A job starts again if its first process is killed on its host, unless the deputy has died before.
+    let firsts = if signal == Signal::SIGKILL as i32 { restarting(daemon, &jobs) } else { Vec::new() };
+    let subtrees = subtrees(daemon, &jobs);
+    let firsts = firsts.into_iter().filter_map(|pid| known(daemon, pid));
+    let mut reached: BTreeSet<i32> =
+        firsts.filter(|stat| signal_one(daemon, caller, stat, signal)).map(|stat| stat.pid).collect();
     let mut asking = tokio::task::JoinSet::new();
-    for (host, pids) in subtrees(daemon, &jobs) {
+    for (host, pids) in subtrees {
         let (daemon, asker) = (Arc::clone(daemon), asker.clone());
         asking.spawn(async move {
             let address = moves::address_of(&daemon, &host, "").ok()?;
@@ -120,7 +126,7 @@ async fn to_jobs(daemon: &Arc<Daemon>, caller: Caller, jobs: BTreeSet<u64>, sign
             processes.all(|process| process.node == host && process.moving.is_none()).then_some(reached)
         });
     }
-    let mut reached: BTreeSet<i32> = asking.join_all().await.into_iter().flatten().flatten().collect();
+    reached.extend(asking.join_all().await.into_iter().flatten().flatten());
     let (daemon, away) = (Arc::clone(daemon), reached.clone());
     let at_home = tokio::task::spawn_blocking(move || {
         signal_all(&daemon, caller, signal, |stats| {
@@ -131,6 +137,17 @@ async fn to_jobs(daemon: &Arc<Daemon>, caller: Caller, jobs: BTreeSet<u64>, sign
     });
     reached.extend(at_home.await.unwrap_or_default());
     reached
+}
+
+/// The first processes of those of these jobs that are away and have checkpoints.
+fn restarting(daemon: &Daemon, jobs: &BTreeSet<u64>) -> Vec<i32> {
+    let state = daemon.lock();
+    let away = state
+        .jobs
+        .processes
+        .values()
+        .filter(|one| jobs.contains(&one.kept.job) && one.node != state.own.name);
+    away.map(|one| one.kept.pid).filter(|&pid| state.jobs.checkpointed_with(pid) == Some(pid)).collect()
 }
 
 /// Keeps the balancer from moving these jobs for a moment. Returns whether one of their processes is moving.

@@ -3,6 +3,7 @@
 use serde_json::Value;
 use std::fs;
 use systest::lab::{Lab, Running, wait_for};
+use systest::memory::Limit;
 use systest::{require_labs, skip, worker};
 
 /// Closes the descriptors that the test's runner has left open: a pipe to a stranger cannot be in a checkpoint.
@@ -105,6 +106,59 @@ fn a_job_whose_first_process_is_killed_at_a_checkpoint_starts_again_with_it() {
     wait_for("the restart", || lab.sh("node1", "mosctl history").ok().contains("restarted").then_some(()));
     as_user(&lab, "touch go").ok();
     assert_eq!(job.end().ok(), "whole");
+}
+
+#[test]
+fn a_job_whose_child_is_killed_for_lack_of_memory_starts_again_and_its_neighbour_stays() {
+    require_labs!();
+    let lab = lab(2);
+    let Some(limit) = Limit::of(lab.init("node2"), 200 << 20) else {
+        return skip("a_job_whose_child_is_killed", "there is no control group for memory");
+    };
+    let script = r#"export waits='select undef, undef, undef, 0.05 until -e "go"'
+        mosrun -J calm -A 300ms -C d perl -e "$waits" &
+        mosrun -J hit -A 300ms -C c sh -c 'choom -n 1000 -- perl -e "$waits"; echo "status $?" | tee log' | cat; wait"#;
+    let jobs = start(&lab, script);
+    for name in ["calm", "hit"] {
+        lab.await_job("node1", name);
+        lab.migrate(name, "node2");
+    }
+    let is_hit_first = "grep -qx 1000 $(pgrep -x perl | sed 's,.*,/proc/&/oom_score_adj,')";
+    wait_for("the child", || (lab.sh("node2", is_hit_first).status == 0).then_some(()));
+    wait_for("a checkpoint away", || (listed(&lab).last()?["node"] == "node2").then_some(()));
+    limit.exhaust();
+    wait_for("the restart", || lab.sh("node1", "mosctl history").ok().contains("restarted").then_some(()));
+    as_user(&lab, "mosctl checkpoint job:calm").ok();
+    assert_eq!(lab.job("node1", "calm").expect("it runs")["node"], "node2");
+    // Processes that end soon after a kill are taken for its victims.
+    lab.migrate("calm", "node1");
+    as_user(&lab, "touch go").ok();
+    let ran = jobs.end();
+    assert!(ran.stderr.matches("lack of memory").count() == 1 && !ran.stderr.contains("Killed"), "{ran:?}");
+    assert_eq!(ran.ok() + &as_user(&lab, "cat log").ok(), "status 0\nstatus 0\n");
+}
+
+#[test]
+fn a_script_that_has_moved_its_streams_goes_on_with_those_of_the_restore() {
+    require_labs!();
+    let lab = lab(2);
+    // The shell keeps its input and output at 10 and 11, and its child has the standard error at 1.
+    let script = "{ bash -c 'until [ -e end ]; do sleep 0.05; done; echo child' >&2; } >file </dev/null; cat";
+    fs::write(lab.srv("node1", "moved"), script).expect("written");
+    let job = start(&lab, "sleep 1000 | mosrun -J s -A 1h -C c sh /srv/moved | cat");
+    lab.await_job("node1", "s");
+    wait_for("the child", || (lab.sh("node1", "pgrep -f '[e]cho child'").status == 0).then_some(()));
+    as_user(&lab, "mosctl checkpoint job:s --to home").ok();
+    lab.migrate("s", "node2");
+    as_user(&lab, "mosctl checkpoint job:s --to away && mosctl kill -s KILL job:s && pkill -f '^sleep 1000'")
+        .ok();
+    job.end();
+    assert!(!lab.sh("node1", "mosctl history").ok().contains("restarted"), "its user has killed it");
+    for place in ["home", "away"] {
+        let ran = as_user(&lab, &format!("touch end; echo input | mosrun -R {place}"));
+        assert!(ran.stderr.ends_with("child\n"), "{ran:?}");
+        assert_eq!(ran.ok(), "input\n");
+    }
 }
 
 #[test]

@@ -6,7 +6,9 @@
 use crate::checkpoints::CLOSE_OTHERS;
 use std::fs;
 use std::time::Duration;
+use systest::build::program;
 use systest::lab::{Lab, wait_for};
+use systest::memory::Limit;
 use systest::require_labs;
 
 /// Prints or appends lines that carry their checksums. It takes its time until there is a file `go`, as all jobs here do.
@@ -33,7 +35,7 @@ made/%: todo/%
 /// Each job writes its exit status into a file of its name.
 const RUN: &str = r#"
 cd /srv/w; mkdir todo made; for n in $(seq 60); do echo "todo $n" > todo/$n; done
-run() { name=$1; shift; mosrun -J $name -A 1s -C /srv/c --patience $PATIENCE "$@" 2> $name.err; echo $? > $name.status; }
+run() { name=$1; shift; choom -n 1000 -- mosrun -J $name -A 1s -C /srv/c --patience $PATIENCE "$@" 2> $name.err; echo $? > $name.status; }
 long() { perl lines 500 '%d %2$s %2$s %2$s %2$s %2$s %2$s'; }
 sql() {
   echo 'pragma synchronous=off; create table t(n primary key, sum); create table all_(n); insert into all_ values(0);'
@@ -76,13 +78,13 @@ enum Fault {
     HostKilled,
     HostSilent,
     HostShepherdKilled,
-    /// The kernel kills a job on a node that is out of memory with SIGKILL. So does this fault.
-    GuestKilled,
+    /// The host's kernel kills the jobs' processes one by one, as another program takes all memory.
+    OutOfMemory,
     Cut(u64),
     Flapping,
     DaemonKilled(&'static str),
     DaemonStopped(&'static str),
-    /// The daemon's program is replaced by a copy. The daemon ends in order, and the copy starts.
+    /// The daemon ends in order, and another file starts. Before, the node runs `OLDER_MIGD` if that is set.
     DaemonUpgraded(&'static str),
     DiskFull,
     HomeShepherdKilled,
@@ -106,7 +108,7 @@ impl Fault {
         let of_daemons =
             [DaemonKilled, DaemonStopped, DaemonUpgraded].map(|kind| [kind("node1"), kind("node2")]);
         let of_hosts =
-            [HostKilled, HostSilent, HostShepherdKilled, GuestKilled, Cut(3), Cut(15), Cut(60), Flapping];
+            [HostKilled, HostSilent, HostShepherdKilled, OutOfMemory, Cut(3), Cut(15), Cut(60), Flapping];
         [&of_hosts, of_daemons.as_flattened(), &[DiskFull, HomeShepherdKilled, HomeKilled]].concat()
     }
 
@@ -114,7 +116,7 @@ impl Fault {
         if matches!(self, Fault::HostSilent | Fault::HomeKilled) { "3s" } else { "90s" }
     }
 
-    fn happen(self, lab: &Lab) -> Fate {
+    fn happen(self, lab: &Lab, limit: Option<&Limit>) -> Fate {
         let cut = |seconds: f64| {
             lab.verb("partition", &["node2"]).ok();
             std::thread::sleep(Duration::from_secs_f64(seconds));
@@ -124,7 +126,7 @@ impl Fault {
             Fault::HostKilled => drop(lab.verb("kill", &["node2"]).ok()),
             Fault::HostSilent => drop(lab.verb("partition", &["node2"]).ok()),
             Fault::HostShepherdKilled => drop(lab.sh("node2", "pkill -9 -f '[s]hepherd host'").ok()),
-            Fault::GuestKilled => drop(lab.sh("node2", "pkill -9 -x 'perl|xz|tr|cat|sqlite3|make'").ok()),
+            Fault::OutOfMemory => limit.expect("a control group for memory").exhaust(),
             Fault::Cut(seconds) => cut(seconds as f64),
             Fault::Flapping => [0.3, 1.2, 2.5, 0.1, 3.1, 0.7].into_iter().for_each(cut),
             Fault::DaemonKilled(node) => drop(lab.verb("restart", &["--daemon", node]).ok()),
@@ -132,7 +134,7 @@ impl Fault {
                 lab.sh(node, &format!("pkill -STOP {DAEMON} && sleep 4 && pkill -CONT {DAEMON}")).ok();
             }
             Fault::DaemonUpgraded(node) => {
-                lab.sh(node, "cp /run/mos/bin/migd /srv/new && mount --bind /srv/new /run/mos/bin/migd").ok();
+                lab.sh(node, "umount --lazy /run/mos/bin/migd").ok();
                 lab.sh(node, &format!("pkill {DAEMON} && while pgrep {DAEMON}; do sleep 0.05; done")).ok();
                 lab.verb("restart", &["--daemon", node]).ok();
             }
@@ -155,7 +157,7 @@ impl Fault {
             Fault::HostKilled
             | Fault::HostSilent
             | Fault::HostShepherdKilled
-            | Fault::GuestKilled
+            | Fault::OutOfMemory
             | Fault::HomeShepherdKilled => Fate::StartAgain,
             Fault::DaemonUpgraded(_) => Fate::ComeHome,
             Fault::HomeKilled => Fate::GoOnByHand,
@@ -190,6 +192,14 @@ fn all_run_on(lab: &Lab, names: &[&str], node: &str) {
 fn meet(fault: Fault, round: u64) {
     let lab = Lab::up(2);
     let user = lab.user();
+    let limit = (fault == Fault::OutOfMemory).then(|| Limit::of(lab.init("node2"), 400 << 20)).flatten();
+    if let Fault::DaemonUpgraded(node) = fault {
+        let older = std::env::var_os("OLDER_MIGD").map_or_else(|| program("migd"), Into::into);
+        fs::copy(older, lab.srv(node, "older")).expect("copied");
+        lab.sh(node, "mount --bind /srv/older /run/mos/bin/migd").ok();
+        lab.verb("restart", &["--daemon", node]).ok();
+        ["node1", "node2"].iter().for_each(|node| lab.await_up(node, 2));
+    }
     let disk = if fault == Fault::DiskFull { "mount -t tmpfs -o size=64m full /srv/c;" } else { "" };
     lab.sh(
         "node1",
@@ -210,7 +220,7 @@ fn meet(fault: Fault, round: u64) {
     wait_for("checkpoints away", || all_have_checkpoints(&lab, names).then_some(()));
     // The fault comes at another moment between two checkpoints in each round.
     std::thread::sleep(Duration::from_millis(round * 379 % 1000));
-    let fate = fault.happen(&lab);
+    let fate = fault.happen(&lab, limit.as_ref());
     match fate {
         Fate::StayAway => all_run_on(&lab, names, "node2"),
         Fate::ComeHome | Fate::StartAgain => all_run_on(&lab, names, "node1"),

@@ -3,10 +3,10 @@
 //! `FAULT_ROUNDS=all` tests each fault in each round. By default, each fault happens in one round.
 
 use std::fs;
-use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use systest::build::binaries;
 use systest::lab::{Lab, wait_for};
+use systest::memory::Limit;
 use systest::{require_labs, worker};
 
 const MIB: u32 = 96;
@@ -171,40 +171,6 @@ fn of_what_is_sent_again_only_changes_go_over_the_link() {
     }
     fs::write(lab.srv("node1", "go"), b"").expect("written");
     assert_eq!(job.end().ok(), "True\n");
-}
-
-/// A control group for memory, of version 1 or 2. It is removed when this value is dropped.
-struct Limit(PathBuf);
-
-impl Limit {
-    /// Limits the memory of a process, its children, and all processes that they start later.
-    fn of(pid: i64, bytes: u64) -> Option<Limit> {
-        let name = format!("moslab-memory-{pid}");
-        let (first, second) = (Path::new("/sys/fs/cgroup/memory"), Path::new("/sys/fs/cgroup"));
-        let (dir, file) = match first.join("memory.limit_in_bytes").exists() {
-            true => (first.join(name), "memory.limit_in_bytes"),
-            false => (second.join(name), "memory.max"),
-        };
-        fs::create_dir(&dir).ok()?;
-        let limit = Limit(dir);
-        fs::write(limit.0.join(file), bytes.to_string()).ok()?;
-        let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).ok()?;
-        let mut all = std::iter::once(pid.to_string()).chain(children.split_whitespace().map(String::from));
-        all.all(|pid| fs::write(limit.0.join("cgroup.procs"), pid).is_ok()).then_some(limit)
-    }
-}
-
-impl Drop for Limit {
-    fn drop(&mut self) {
-        let above = self.0.parent().expect("a group is in another one").join("cgroup.procs");
-        for pid in fs::read_to_string(self.0.join("cgroup.procs")).unwrap_or_default().lines() {
-            let _ = fs::write(&above, pid);
-        }
-        let deadline = Instant::now() + Duration::from_secs(5);
-        while fs::remove_dir(&self.0).is_err() && Instant::now() < deadline {
-            std::thread::sleep(Duration::from_millis(20));
-        }
-    }
 }
 
 #[test]

@@ -182,6 +182,26 @@ fn one_node_takes_over_the_job_of_a_dead_home_but_not_of_one_that_is_only_cut_of
 }
 
 #[test]
+fn an_heir_takes_back_the_names_that_the_job_has_changed_away() {
+    require_labs!();
+    let site = Site::up();
+    let mover =
+        "until [ -e go ]; do sleep 0.1; done; mv a b && mkdir new && echo $(uname -n) >>b; exec sleep 1000";
+    let options = "-J mover -A 1h -C c --restart anywhere --patience 4s";
+    let _job = site.start("node1", &format!("echo old >a; mosrun {options} sh -c '{mover}'"));
+    site.lab.await_job("node1", "mover");
+    site.lab.migrate("mover", "node2");
+    // A home tells its wills every two seconds.
+    site.sh("node1", "mosctl checkpoint job:mover && sleep 5 && touch go").ok();
+    let moved = || fs::read_to_string(site.shared.path().join("b")).unwrap_or_default();
+    wait_for("the changes", || (moved() == "old\nnode1\n").then_some(()));
+    site.lab.verb("kill", &["node1"]).ok();
+    wait_for("the same changes by an heir", || {
+        ["old\nnode2\n", "old\nnode3\n"].contains(&&*moved()).then_some(())
+    });
+}
+
+#[test]
 fn a_home_that_cannot_reach_the_bucket_stops_its_job_and_ends_it_when_another_has_it() {
     require_labs!();
     let Some(site) = Site::with_bucket() else { return };

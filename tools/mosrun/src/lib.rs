@@ -142,6 +142,10 @@ fn warn(text: &str) {
     let _ = writeln!(std::io::stderr().lock(), "mosrun: {}", output::clean(text));
 }
 
+fn identity(stream: impl std::os::fd::AsFd) -> Option<(u64, u64)> {
+    fstat(stream).ok().map(|found| (found.st_dev, found.st_ino))
+}
+
 fn register(args: &Args) -> Result<Client, ApiError> {
     let spec = JobSpec {
         name: args.job.clone(),
@@ -157,7 +161,8 @@ fn register(args: &Args) -> Result<Client, ApiError> {
         patience_ms: args.patience.map(|patience| patience.as_millis() as u64),
         // The command line is for lists only. The exec uses the arguments as they were typed.
         command: shortened_command(args.command.iter().map(|word| word.to_string_lossy().into_owned())),
-        stderr: fstat(std::io::stderr()).ok().map(|found| (found.st_dev, found.st_ino)),
+        stderr: identity(std::io::stderr()),
+        stdin_and_stdout: [identity(std::io::stdin()), identity(std::io::stdout())],
         checkpoints: args.checkpoints.wishes()?,
     };
     let (mut client, wants_checkpoints) = (args.socket.connect()?, spec.checkpoints.is_some());

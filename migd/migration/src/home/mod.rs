@@ -409,7 +409,7 @@ impl Home {
     fn set_patience(&mut self, patience: Duration) {
         self.patience = patience;
         if let Place::Away(away) = &self.place {
-            away.host.tell_patience(patience);
+            away.host.tell_terms(patience, self.checkpoints.restart());
             away.host.outwait(patience);
         }
     }
@@ -432,7 +432,9 @@ impl Home {
             Event::Order(HomeOrder::LetGo) => {}
             Event::Order(HomeOrder::Patience { ms }) => self.set_patience(Duration::from_millis(ms)),
             Event::Order(HomeOrder::Plan { plan, due_in_ms }) => {
-                self.checkpoints.set_plan(plan, Duration::from_millis(due_in_ms))
+                self.checkpoints.set_plan(plan, Duration::from_millis(due_in_ms));
+                // A host that has the job already learns whether it starts again.
+                self.set_patience(self.patience);
             }
             Event::Order(HomeOrder::Checkpoint { id, shelf }) => self.checkpoints.ask(id, shelf),
             // The main loop takes the result.

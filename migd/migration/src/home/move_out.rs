@@ -225,7 +225,7 @@ impl Phases for Out {
     }
 
     fn prepare(&mut self, home: &mut Home) -> Vec<HomeEvent> {
-        self.host.tell_patience(home.patience);
+        self.host.tell_terms(home.patience, home.checkpoints.restart());
         self.course.tell_target(&self.host, StepKind::Prepare)
     }
 

@@ -143,7 +143,7 @@ impl Phases for Over<'_> {
     }
 
     fn prepare(&mut self, home: &mut Home) -> Vec<HomeEvent> {
-        self.target.tell_patience(home.patience);
+        self.target.tell_terms(home.patience, home.checkpoints.restart());
         self.course.tell_target(self.target, StepKind::Prepare)
     }
 

@@ -5,7 +5,7 @@ use super::{Event, MoveError, SILENCE_LIMIT};
 use crate::commit::lease;
 use crate::inbox::Sender;
 use crate::messages::control::TargetNode;
-use crate::messages::session::{OLDEST, Reply, Step, StepKind, ToHome, ToHost, Welcome};
+use crate::messages::session::{OLDEST, Reply, Step, StepKind, ToHome, ToHost, WITH_SHORTAGE, Welcome};
 use crate::transport::link::{Channel, Credits, DIAL_EVERY, Errand, ImageQueue, Link, LinkSink};
 use crate::transport::page_streams::{self, TlsStream};
 use checkpoint::image::codec;
@@ -92,6 +92,8 @@ struct Sink {
     relay: Arc<Relay>,
     expected: Arc<Expected>,
     traffic: Arc<Traffic>,
+    /// The host has ended the link for this reason.
+    last_word: Option<&'static str>,
 }
 
 impl LinkSink for Sink {
@@ -137,6 +139,7 @@ impl LinkSink for Sink {
     }
 
     fn lost(&mut self, why: String) {
+        let why = self.last_word.map_or(why, String::from);
         self.queue.end(&why);
         self.credits.end();
         self.sender.push(Event::Lost(self.number, why));
@@ -156,6 +159,9 @@ impl Sink {
         if let ToHome::Stands(stands) = &message {
             let marking = lock(&self.expected).take_if(|marking| marking.epoch == stands.epoch);
             return marking.into_iter().for_each(|marking| marking.mark(&self.view, stands));
+        }
+        if matches!(message, ToHome::OutOfMemory) {
+            return self.last_word = Some("its kernel has killed a process for lack of memory");
         }
         if let ToHome::Move(Step { kind: StepKind::Failed { why, .. }, .. }) = &message {
             // A thread that writes or reads image data must not wait for a peer that has given up.
@@ -222,6 +228,7 @@ impl Host {
             relay: Arc::clone(&relay),
             expected: Arc::clone(&expected),
             traffic: Arc::clone(&traffic),
+            last_word: None,
         };
         let name = cluster_key::server_name();
         let link =
@@ -325,11 +332,14 @@ impl Host {
         self.tell(&ToHost::Welcome(Box::new(Welcome { version: self.link.version(), ..welcome })))
     }
 
-    /// Tells the host how long its guests are to wait for a silent home.
-    pub fn tell_patience(&self, patience: Duration) {
+    /// Tells the host how long its guests are to wait for a silent home, and whether the job `restarts` if it is lost.
+    pub fn tell_terms(&self, patience: Duration, restarts: bool) {
+        // If the host is lost, its link tells that.
         if self.link.version() > OLDEST {
-            // If the host is lost, its link tells that.
             let _ = self.tell(&ToHost::Patience { ms: patience.as_millis() as u64 });
+        }
+        if restarts && self.link.version() >= WITH_SHORTAGE {
+            let _ = self.tell(&ToHost::Restarts);
         }
     }
 

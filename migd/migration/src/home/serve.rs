@@ -81,8 +81,8 @@ impl Home {
             ToHome::Born { kins } => self.born(&kins),
             ToHome::Pulled { figures } => self.pulled = Some(figures),
             ToHome::Closes { handles } => self.confirm_closes(&handles),
-            // The link's sink has taken it.
-            ToHome::Stands(_) => {}
+            // The link's sink has taken these.
+            ToHome::Stands(_) | ToHome::OutOfMemory => {}
             ToHome::Move(step) => tracing::debug!(epoch = step.epoch, "a step of no move under way"),
         }
         Ok(false)
@@ -112,8 +112,9 @@ impl Home {
     fn guest_ended(&mut self, pid: i32, status: i32) -> anyhow::Result<bool> {
         let Place::Away(away) = &mut self.place else { return Ok(true) };
         let (node, is_member) = (away.host.name.clone(), away.member(pid).is_some());
-        // A SIGKILL from home ends the deputy first.
-        let is_killed = pid == self.args.pid && is_member && status == libc::SIGKILL;
+        // A SIGKILL from home ends the deputy first, although this thread may not have heard of that yet.
+        let is_spared = || crate::preflight::goes_on(pid);
+        let is_killed = pid == self.args.pid && is_member && status == libc::SIGKILL && is_spared();
         if is_killed && self.restart_later(&format!("it was killed on {node}, perhaps for lack of memory")) {
             return Ok(false);
         }

@@ -12,7 +12,6 @@ use checkpoint::dump::objects;
 use checkpoint::dump::tree::FrozenTree;
 use checkpoint::inspect::Rules;
 use checkpoint::series::{Part, Series, Taken};
-use linux::proc::status::{Stat, Status};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -93,7 +92,7 @@ impl Host {
     pub(super) fn confirm_closes(&self, handles: Vec<u64>) {
         let first =
             self.guests.iter().find(|guest| self.welcome.as_ref().is_some_and(|it| it.pid == guest.inside));
-        if first.is_some_and(|guest| goes_on(guest.pid)) {
+        if first.is_some_and(|guest| preflight::goes_on(guest.pid)) {
             self.tell(&ToHome::Closes { handles });
         }
     }
@@ -128,17 +127,6 @@ impl Host {
         self.tell(&ToHome::Stands(Stands::of(epoch, &images)));
         series.write_frozen(part, tree, &images, &objects).map_err(MoveError::failed)
     }
-}
-
-/// Whether a process is neither ending nor killed.
-fn goes_on(pid: i32) -> bool {
-    /// `PF_EXITING` (include/linux/sched.h), which a task has before it closes its files.
-    const EXITING: u64 = 4;
-    let (face, killed) = (linux::proc::face(pid), 1 << (libc::SIGKILL - 1));
-    let is_spared =
-        |status: Status| ["SigPnd", "ShdPnd"].iter().all(|key| status.mask(key).unwrap_or(0) & killed == 0);
-    Status::read(face).is_ok_and(is_spared)
-        && Stat::read(face).ok().and_then(|stat| stat.number(9)).is_some_and(|flags| flags & EXITING == 0)
 }
 
 fn take(epoch: u64, series: &mut Series, out: &mut Chunks<Serving<'_, '_>>) -> Result<Taken, MoveError> {

@@ -22,6 +22,7 @@ mod receive;
 mod retained_memory;
 mod send;
 mod serve;
+mod shortage;
 mod standing;
 mod stat_board;
 mod wiring;
@@ -211,6 +212,8 @@ struct Host {
     cpu_time: cpu_time::CpuTime,
     /// How long guests wait for a silent home.
     patience: Duration,
+    /// The job starts again at home if it is lost here.
+    restarts: bool,
     pause: Pause,
     /// Follows the guests' memory from one checkpoint to the next.
     series: Option<Series>,
@@ -259,6 +262,8 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
         leaving: AtomicBool::new(false),
         questions: Mutex::default(),
         own_locks: Arc::default(),
+        shortage: Mutex::default(),
+        is_out_of_memory: AtomicBool::new(false),
     });
     let stream = std::net::TcpStream::from(connection);
     let sink = Box::new(Sink(Arc::clone(&wiring)));
@@ -309,6 +314,7 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
         continued: None,
         cpu_time: Default::default(),
         patience: SILENCE_LIMIT,
+        restarts: false,
         pause: Pause::default(),
         series: None,
         is_checkpointing: false,
@@ -418,6 +424,7 @@ impl Host {
                 self.patience = Duration::from_millis(ms);
                 self.apply_patience();
             }
+            Event::Message(ToHost::Restarts) => self.restarts = true,
             Event::Message(ToHost::Closes { handles }) => self.confirm_closes(handles),
             // The link's sink has taken the answer.
             Event::Message(ToHost::Answer { .. }) => {}
@@ -478,11 +485,14 @@ impl Host {
 
     /// Handles the loss of the link, for which nobody waits any more: the guest is thrown away.
     fn home_lost(&mut self, why: &str) -> anyhow::Result<Next> {
-        self.why = format!("home was lost: {why}");
+        self.why = match self.wiring.is_out_of_memory.load(Ordering::Acquire) {
+            true => "this node has run out of memory".into(),
+            false => format!("home was lost: {why}"),
+        };
         self.is_cut = true;
         if let Some(welcome) = self.welcome.as_ref().filter(|_| !self.guests.is_empty()) {
             let (home, pid) = (&welcome.home, welcome.pid);
-            tracing::error!(home, pid, why, "a guest is ended, as its home node was lost");
+            tracing::error!(home, pid, "a guest is ended, as {}", self.why);
         }
         if !self.released {
             return self.as_target(0, TargetEvent::LinkLost);

@@ -206,6 +206,7 @@ impl Host {
         self.released = true;
         self.wiring.released.store(true, Ordering::Release);
         self.apply_patience();
+        self.watch_shortage();
         self.reply(epoch, StepKind::Running);
         // Children are released first, so that a parent that waits for one finds it at work.
         for built in std::mem::take(&mut self.built).into_iter().rev() {

@@ -42,6 +42,7 @@ impl Host {
         self.released = false;
         self.wiring.released.store(false, Ordering::Release);
         self.apply_patience();
+        self.watch_shortage();
         lock(&self.wiring.guests).clear();
         self.guests.clear();
         self.supervisors.clear();

@@ -64,6 +64,7 @@ impl Host {
         }
         self.last_stat = Instant::now();
         if self.released {
+            self.watch_shortage();
             self.tell_natives(false);
             self.tell_appearances();
             self.tell_cpu_time();

@@ -1,5 +1,6 @@
 //! The part of a host shepherd that its other threads share: the link, its receiver, and the hooks of the home view.
 
+use super::shortage::Shortage;
 use super::{Event, interrupts, lock, machine_files, natives};
 use crate::inbox::Sender;
 use crate::messages::session::{Reply, Step, StepKind, ToHome, ToHost};
@@ -47,6 +48,10 @@ pub(super) struct Wiring {
     pub questions: Mutex<Questions>,
     /// The POSIX locks that deputies hold for the guests.
     pub own_locks: Arc<OwnLocks>,
+    /// Watches guests that can start again.
+    pub shortage: Mutex<Option<Shortage>>,
+    /// The link was closed, as a guest may have been killed for lack of memory.
+    pub is_out_of_memory: AtomicBool,
 }
 
 /// Questions that home has not answered yet.
@@ -141,10 +146,20 @@ impl Wiring {
     pub(super) fn tell(&self, message: &ToHome) -> io::Result<()> {
         let body = codec::encode(message)
             .inspect_err(|error| tracing::error!(%error, "a message could not be encoded"));
-        self.link
-            .get()
-            .ok_or(io::ErrorKind::NotConnected)?
-            .send(Channel::Control, body.map_err(io::Error::other)?)
+        self.link_home()?.send(Channel::Control, body.map_err(io::Error::other)?)
+    }
+
+    /// The link, for a word about the guests. It is closed first if they are lost for lack of memory.
+    fn link_home(&self) -> io::Result<&Link> {
+        let link = self.link.get().ok_or(io::ErrorKind::NotConnected)?;
+        let mut shortage = lock(&self.shortage);
+        if shortage.take_if(|shortage| shortage.has_struck()).is_some() {
+            self.is_out_of_memory.store(true, Ordering::Release);
+            // Home learns of the loss by the link's end in any case.
+            let _ = codec::encode(&ToHome::OutOfMemory).map(|last| link.send(Channel::Control, last));
+            link.close();
+        }
+        Ok(link)
     }
 
     /// Whether the process of a thread is being frozen, if it is a guest.
@@ -168,12 +183,11 @@ impl Wiring {
 
 impl Wire for Wiring {
     fn send(&self, frame: &[u8]) -> io::Result<()> {
-        let link = self.link.get().ok_or(io::ErrorKind::NotConnected)?;
-        link.send(Channel::Home, frame.to_vec())
+        self.link_home()?.send(Channel::Home, frame.to_vec())
     }
 
     fn send_soon(&self, frame: &[u8]) -> io::Result<()> {
-        self.link.get().ok_or(io::ErrorKind::NotConnected)?.send_soon(Channel::Home, frame.to_vec())
+        self.link_home()?.send_soon(Channel::Home, frame.to_vec())
     }
 }
 

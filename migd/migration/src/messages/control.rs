@@ -90,6 +90,9 @@ pub struct Shelf {
     pub keep: Option<u32>,
     /// The user who has asked for them.
     pub owner: Owner,
+    /// The job's standard streams.
+    #[serde(default)]
+    pub streams: checkpoint::image::streams::Streams,
 }
 
 /// The user with whose rights checkpoints are written.
@@ -218,6 +221,9 @@ pub enum HomeEvent {
         detail: String,
         /// The file that stands for the job's standard error from now on: device and inode.
         stderr: Option<(u64, u64)>,
+        /// The pipes that it had, each with the one that it has instead.
+        #[serde(default)]
+        replaced: Vec<[(u64, u64); 2]>,
     },
     /// The process is home for good or has ended; the shepherd exits now.
     Gone {

@@ -27,7 +27,9 @@ use std::collections::BTreeSet;
 
 /// Version of these messages. Two shepherds speak the newest that both know ([`crate::transport::link::Link::version`]).
 /// So a new version adds messages at the ends of the lists, and changes none.
-pub const VERSION: u32 = 24;
+pub const VERSION: u32 = 25;
+/// The first version that has [`ToHost::Restarts`] and [`ToHome::OutOfMemory`].
+pub const WITH_SHORTAGE: u32 = 25;
 /// The oldest version that is spoken. It has no patience, no new connections and no checkpoints.
 pub const OLDEST: u32 = 23;
 
@@ -106,6 +108,8 @@ pub enum ToHost {
         /// Their handles.
         handles: Vec<u64>,
     },
+    /// The job starts again if it is lost, so a kill for lack of memory is to count as a loss.
+    Restarts,
 }
 
 /// The processes that come, and what their place must look like.
@@ -199,6 +203,8 @@ pub enum ToHome {
         /// Their handles.
         handles: Vec<u64>,
     },
+    /// The kernel may have killed a guest for lack of memory. This is the last word on the link.
+    OutOfMemory,
 }
 
 /// The files of guests that stand for a checkpoint.

@@ -137,6 +137,7 @@ fn read_frozen(
         )),
     };
     let (mut images, pids) = (frozen.read().map_err(MoveError::failed)?, frozen.pids());
+    shelf.streams.name_in(&mut images);
     refuse(tree::blockers(&images))?;
     let objects =
         objects::collect_with(&pids, &mut images, Rules::Standalone, false).map_err(MoveError::failed)?;

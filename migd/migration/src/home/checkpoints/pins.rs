@@ -140,14 +140,20 @@ pub(super) struct Pins {
 }
 
 impl Pins {
-    fn of(view: &HomeView, stands: &Stands, Shelf { owner, folder, .. }: &Shelf) -> io::Result<Pins> {
+    fn of(
+        view: &HomeView,
+        stands: &Stands,
+        Shelf { owner, folder, streams, .. }: &Shelf,
+    ) -> io::Result<Pins> {
         let (open, mapped, files) = Default::default();
         let mut pins = Pins { open, mapped, files, owner: owner.clone() };
         for &handle in &stands.handles {
             let pin =
                 view.kind_of(handle).and_then(|kind| view.with_file(handle, |file| Pin::of(file, kind)));
             let pin = pin.ok_or_else(|| io::Error::other("one of its files is closed at home"))??;
-            pins.files.open.insert(handle, pin.described());
+            let mut described = pin.described();
+            streams.name(&described.kind, pin.id(), &mut described.link);
+            pins.files.open.insert(handle, described);
             pins.open.insert(handle, pin);
         }
         pins.files.pipes = pins.own_pipes(view)?;

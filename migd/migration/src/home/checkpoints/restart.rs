@@ -104,7 +104,8 @@ impl Home {
         }
         let stderr = self.args.stderr.map(|old| pipes.replaced.get(&old).copied().unwrap_or(old));
         tracing::warn!(pid = self.args.pid, detail, "a job has started again from its checkpoint");
-        self.control.send(&HomeEvent::Restarted { detail: detail.into(), stderr });
+        let replaced = pipes.replaced.iter().map(|(old, new)| [*old, *new]).collect();
+        self.control.send(&HomeEvent::Restarted { detail: detail.into(), stderr, replaced });
         Ok(())
     }
 }
