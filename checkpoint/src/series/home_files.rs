@@ -3,8 +3,10 @@
 
 use super::part::Head;
 use crate::image::marks::FileMark;
+use crate::image::objects::{ObjectImage, ObjectKind};
 use crate::image::stream::StreamError;
 use crate::image::{Backing, FileKind, OpenFile, PipeImage, ProcessImage};
+use crate::inspect::objects::is_temporary;
 use crate::inspect::pipes::identity;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -24,6 +26,19 @@ pub struct HomeFiles {
     /// Pipes that have stayed at home although no other process needs them, such as one of a process to itself.
     #[serde(skip)]
     pub pipes: Vec<PipeImage>,
+    /// Open files that have no name, and so end with home.
+    #[serde(skip)]
+    pub nameless: Vec<Nameless>,
+}
+
+/// A file without a name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Nameless {
+    /// The file as an object of an image.
+    pub image: ObjectImage,
+    /// Its contents, with zeros up to the end of a page.
+    #[serde(with = "serde_bytes")]
+    pub contents: Vec<u8>,
 }
 
 /// An open file. The fields are those of [`crate::image::OpenFile`].
@@ -50,13 +65,17 @@ pub struct MappedAtHome {
 impl HomeFiles {
     /// Adds the files to a part that is finished.
     pub fn append_to(mut self, part: &mut dyn Write) -> Result<(), StreamError> {
-        let pipes = std::mem::take(&mut self.pipes);
+        let (pipes, nameless) = (std::mem::take(&mut self.pipes), std::mem::take(&mut self.nameless));
         Head::HomeFiles(self).write(part)?;
-        if pipes.is_empty() { Ok(()) } else { Head::HomePipes(pipes).write(part) }
+        let pipes = (!pipes.is_empty()).then_some(Head::HomePipes(pipes));
+        pipes
+            .into_iter()
+            .chain(nameless.into_iter().map(Head::Nameless))
+            .try_for_each(|head| head.write(part))
     }
 
-    /// Makes the images of guests like those of processes at home.
-    pub(super) fn name_in(&self, images: &mut [ProcessImage]) {
+    /// Makes the images of guests like those of processes at home. Returns the objects that they need from then on.
+    pub(super) fn name_in(mut self, images: &mut [ProcessImage]) -> Vec<Nameless> {
         for image in images.iter_mut() {
             for file in &mut image.files.files {
                 match file.kind {
@@ -92,5 +111,13 @@ impl HomeFiles {
         if let Some(first) = images.first_mut() {
             first.supplement.marks.clone_from(&self.marks);
         }
+        for Nameless { image: ObjectImage { key, kind, .. }, .. } in &mut self.nameless {
+            let mut files = images.iter().flat_map(|image| &image.files.files);
+            let first = files.find(|file| is_temporary(file) && (file.stat.0, file.stat.1) == *key);
+            if let ObjectKind::Deleted { temporary, .. } = kind {
+                *temporary = first.map(|file| file.flags & libc::O_ACCMODE as u32);
+            }
+        }
+        self.nameless
     }
 }

@@ -3,9 +3,9 @@
 //! A first pass checks the parts, and finds the last word about each page. The second one hands these pages on as they are
 //! asked for. It has no thread, as a restore forks.
 
-use super::HomeFiles;
 use super::part::{Head, read_magic};
 use super::store::PartEntry;
+use super::{HomeFiles, Nameless};
 use crate::image::ProcessImage;
 use crate::image::objects::ObjectImage;
 use crate::image::stream::{Compress, Item, Options, StreamError, StreamReader, StreamWriter};
@@ -107,14 +107,14 @@ impl Chain {
     /// The image as it was taken. A guest's files are handles in it.
     pub fn as_taken(&self) -> io::Result<Merged> {
         let (rounds, last) = self.read()?;
-        Merged::new(rounds, last).map_err(io::Error::other)
+        Merged::new(rounds, last, &[]).map_err(io::Error::other)
     }
 
     /// The image for a restore on its own.
     pub fn standing_alone(&self) -> io::Result<Merged> {
         let (rounds, mut last) = self.read()?;
-        last.home_files.iter().for_each(|files| files.name_in(&mut last.images));
-        Merged::new(rounds, last).map_err(io::Error::other)
+        let nameless = last.home_files.take().map(|files| files.name_in(&mut last.images));
+        Merged::new(rounds, last, &nameless.unwrap_or_default()).map_err(io::Error::other)
     }
 
     fn read(&self) -> io::Result<(Vec<Round>, Last)> {
@@ -178,13 +178,15 @@ fn read_image(input: &mut Hashing, carried: Vec<Vec<(u64, u64)>>) -> Result<Last
             _ => {}
         }
     }
-    let home_files = match Head::read(input)? {
-        Some(Head::HomeFiles(files)) => match Head::read(input)? {
-            Some(Head::HomePipes(pipes)) => Some(HomeFiles { pipes, ..files }),
-            _ => Some(files),
-        },
-        _ => None,
-    };
+    let mut home_files = None;
+    loop {
+        match (Head::read(input)?, &mut home_files) {
+            (Some(Head::HomeFiles(files)), None) => home_files = Some(files),
+            (Some(Head::HomePipes(pipes)), Some(files)) => files.pipes = pipes,
+            (Some(Head::Nameless(one)), Some(files)) => files.nameless.push(one),
+            _ => break,
+        }
+    }
     Ok(Last { place, images, objects, carried, home_files })
 }
 
@@ -203,9 +205,16 @@ fn last_words(mut rounds: Vec<Round>, carried: &[(u64, u64)]) -> VecDeque<Round>
 }
 
 impl Merged {
-    fn new(mut rounds: Vec<Round>, last: Last) -> Result<Merged, StreamError> {
+    fn new(mut rounds: Vec<Round>, last: Last, nameless: &[Nameless]) -> Result<Merged, StreamError> {
         let mut out = StreamWriter::new(Vec::new(), Options { compress: Compress::Off })?;
         last.images.iter().try_for_each(|image| out.state(image))?;
+        for Nameless { image, contents } in nameless {
+            out.object(image)?;
+            out.data(0, contents)?;
+        }
+        if !nameless.is_empty() && last.objects.is_empty() {
+            out.process(0)?;
+        }
         let of_process = |(image, carried): (&ProcessImage, &Vec<(u64, u64)>)| {
             last_words(rounds.extract_if(.., |round| round.pid == image.pid).collect(), carried)
         };

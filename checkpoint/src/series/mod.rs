@@ -20,7 +20,7 @@ mod taking;
 #[cfg(test)]
 mod tests;
 
-pub use home_files::{HomeFiles, MappedAtHome, OpenAtHome};
+pub use home_files::{HomeFiles, MappedAtHome, Nameless, OpenAtHome};
 pub use merge::{Chain, Merged};
 pub use part::Part;
 pub use taking::{Series, SeriesError, Taken};

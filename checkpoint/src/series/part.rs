@@ -32,6 +32,8 @@ pub(super) enum Head {
     HomeFiles(HomeFiles),
     /// [`HomeFiles::pipes`], if there are any.
     HomePipes(Vec<PipeImage>),
+    /// One of [`HomeFiles::nameless`].
+    Nameless(super::Nameless),
 }
 
 impl Head {

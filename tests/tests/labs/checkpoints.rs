@@ -161,6 +161,39 @@ fn a_script_that_has_moved_its_streams_goes_on_with_those_of_the_restore() {
     }
 }
 
+/// Has two files without a name when there is a file `go`, and changes and prints them when there is a file `end`.
+const NAMELESS: &str = r#"
+import os, tempfile, time
+def until(name):
+    while not os.path.exists(name): time.sleep(0.02)
+until("go")
+files = [tempfile.TemporaryFile(dir=".", buffering=0), open("gone", "w+b", buffering=0)]
+os.remove("gone")
+for file in files: file.write(b"old " * 1100)
+open("made", "w").close(); until("end")
+for file in files: file.write(b"new"); file.seek(4396); print(file.read().decode(), flush=True)
+open("changed", "w").close(); until("exit")
+"#;
+
+#[test]
+fn files_without_a_name_that_a_job_has_made_away_are_in_its_checkpoint() {
+    require_labs!();
+    let lab = lab(2);
+    fs::write(lab.srv("node1", "nameless.py"), NAMELESS).expect("written");
+    let job = start(&lab, "mosrun -J n -A 1h -C c python3 /srv/nameless.py </dev/null");
+    lab.await_job("node1", "n");
+    lab.migrate("n", "node2");
+    as_user(&lab, "touch go").ok();
+    await_file(&lab, "w/made");
+    as_user(&lab, "mosctl checkpoint job:n && touch end").ok();
+    await_file(&lab, "w/changed");
+    as_user(&lab, "mosctl kill -s KILL job:n").ok();
+    assert_eq!(job.end().status, 137);
+    let ran = as_user(&lab, "touch exit; mosrun -R c");
+    assert!(!ran.stderr.contains("is not as it was"), "{ran:?}");
+    assert_eq!(ran.ok(), "old new\nold new\n");
+}
+
 #[test]
 fn a_job_in_namespaces_of_its_own_is_told_that_it_gets_no_checkpoints() {
     require_labs!();

@@ -90,6 +90,10 @@ impl Journal {
             for (note, stored) in generation.notes.iter().rev() {
                 match undoing.undo(note, stored, &mut files) {
                     Ok(()) => undone.changes += 1,
+                    // A file without a name has ended with its writer. The checkpoint has its contents.
+                    Err(_)
+                        if self.left_at.is_some()
+                            && note.path.as_encoded_bytes().ends_with(b" (deleted)") => {}
                     Err(error) => {
                         _ = undone.left.entry(note.path.clone().into()).or_insert(error.to_string())
                     }

@@ -9,11 +9,12 @@ use crate::messages::session::Stands;
 use checkpoint::deputy::{locks_of_description, set_locks_of_description};
 use checkpoint::dump::marks::is_for_update;
 use checkpoint::dump::pipes;
-use checkpoint::image::{Backing, FileKind, LockImage, PipeImage, ProcessImage};
+use checkpoint::image::objects::{ObjectImage, ObjectKind};
+use checkpoint::image::{Backing, FileKind, LockImage, PAGE_SHIFT, PipeImage, ProcessImage};
 use checkpoint::inspect::marks::{self, Change};
 use checkpoint::series::copies::Copies;
 use checkpoint::series::journal::{Attributes, FileId, Undone, Writer};
-use checkpoint::series::{HomeFiles, MappedAtHome, OpenAtHome};
+use checkpoint::series::{HomeFiles, MappedAtHome, Nameless, OpenAtHome};
 use homefs::{HandleKind, HomeView, OF_NODE};
 use linux::in_person;
 use nix::fcntl::{FcntlArg, fcntl};
@@ -26,12 +27,14 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Most bytes that are read of files for their marks. Requests of the guests wait meanwhile.
 const BUDGET: u64 = 1 << 20;
+/// Most bytes of files without a name that a checkpoint holds.
+const MOST_NAMELESS: u64 = 16 << 20;
 
 /// An open file description, as it was.
 #[derive(Serialize, Deserialize)]
@@ -108,6 +111,25 @@ impl Pin {
         OpenAtHome { link, stat: (id.0, id.1, mode, device), kind, pos }
     }
 
+    /// Reads the file if it has no name, fits into `room`, and is not kept from the user `reader`.
+    fn nameless(&self, reader: u32, room: u64) -> Option<Nameless> {
+        let Attributes { id, mode, links, owner, size, read, written, .. } = self.found;
+        let is_readable = self.flags & (libc::O_PATH | libc::O_WRONLY) == 0;
+        let may_read = is_readable || [0, owner.0].contains(&reader);
+        let path =
+            self.path.as_bytes().strip_suffix(b" (deleted)").filter(|path| !path.starts_with(b"/memfd:"))?;
+        if self.found.kind() != libc::S_IFREG || links > 0 || size > room || !may_read {
+            return None;
+        }
+        let mut contents = vec![0; size.next_multiple_of(1 << PAGE_SHIFT) as usize];
+        let file = in_person::open(&link(self.place.as_fd()), &options(libc::O_RDONLY)).ok()?;
+        file.read_exact_at(&mut contents[..size as usize], 0).ok()?;
+        let (kind, times) = (ObjectKind::Deleted { path: path.into(), temporary: None }, [read, written]);
+        let image =
+            ObjectImage { key: id, kind, size, mode: mode & 0o7777, owner, times, page_shift: PAGE_SHIFT };
+        Some(Nameless { image, contents })
+    }
+
     /// Whether the file was removed since, so that another one stands for it under its name.
     fn is_made_again(&self) -> bool {
         self.found.links > 0 && Attributes::of(&self.place).is_ok_and(|now| now.links == 0)
@@ -157,6 +179,7 @@ impl Pins {
             pins.open.insert(handle, pin);
         }
         pins.files.pipes = pins.own_pipes(view)?;
+        pins.add_nameless();
         for (path, file) in stands.mapped.iter().filter_map(|path| Some((path, view.file_at(path)?))) {
             let pin = Pin::of(file.as_fd(), HandleKind::Regular { shared_position: false })?;
             pins.files.mapped.insert(path.clone(), mapped_at(bytes_of(&pin.path), &pin.found));
@@ -176,6 +199,25 @@ impl Pins {
             Copies::of_draft(folder).take(pins.files.marks.iter().filter(|mark| updated.contains(&mark.id)));
         })?;
         Ok(pins)
+    }
+
+    /// Adds the contents of open files without a name, such as a shell's here-documents. Only a restore by hand needs
+    /// them.
+    fn add_nameless(&mut self) {
+        let (HomeFiles { open, nameless, .. }, mut room) = (&mut self.files, MOST_NAMELESS);
+        for pin in self.open.values() {
+            if nameless.iter().all(|known| known.image.key != pin.id())
+                && let Some(one) = pin.nameless(self.owner.uid, room)
+            {
+                room -= one.image.size;
+                nameless.push(one);
+            }
+        }
+        let is_held = |file: &&mut OpenAtHome| {
+            nameless.iter().any(|one| one.image.key == (file.stat.0, file.stat.1))
+                && matches!(file.kind, FileKind::Unsupported { .. })
+        };
+        open.values_mut().filter(is_held).for_each(|file| file.kind = FileKind::Regular { deleted: true });
     }
 
     /// Reads the pipes without a name that only the guests can fill.
@@ -381,8 +423,12 @@ impl Marking {
     }
 
     pub(super) fn home_files(&self) -> Result<HomeFiles, String> {
-        match &self.lock().pins {
-            Some(pins) => pins.as_ref().map(|pins| pins.files.clone()).map_err(String::clone),
+        match &mut self.lock().pins {
+            // The pins stay until the next checkpoint, and need no contents.
+            Some(Ok(Pins { files, .. })) => {
+                Ok(HomeFiles { nameless: std::mem::take(&mut files.nameless), ..files.clone() })
+            }
+            Some(Err(why)) => Err(why.clone()),
             None => Err("its files were not marked".into()),
         }
     }
