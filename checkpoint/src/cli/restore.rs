@@ -82,7 +82,7 @@ fn take_changes_back(image: &Location, other_cpu: bool) -> Result<(), Failure> {
     let is_usable = || {
         let images =
             place::open(image).ok().and_then(|(input, _)| StreamReader::new(input).ok()?.states().ok());
-        let fits = |image| other_cpu || crate::restore::lack_of_cpu(image).is_none();
+        let fits = |image| other_cpu || crate::restore::cpu_refusal(image).is_none();
         images.as_ref().is_some_and(|images| tree::blockers(images).is_empty() && images.iter().all(fits))
     };
     let undone = journal::put_back(&checkpoint, true, is_usable).map_err(|error| {

@@ -19,7 +19,7 @@ pub(super) fn check_all(
 }
 
 /// The reason why a process cannot run on this CPU, if there is one.
-pub fn lack_of_cpu(image: &ProcessImage) -> Option<String> {
+pub fn cpu_refusal(image: &ProcessImage) -> Option<String> {
     let told = cpu::Told { auxv: &image.mm.auxv, threads: image.threads.len() };
     let blockers = cpu::blockers(&image.misc.cpu, CpuImage::here(), told, &cpu::kernel_tells());
     blockers.into_iter().next().map(|blocker| blocker.what)
@@ -28,7 +28,7 @@ pub fn lack_of_cpu(image: &ProcessImage) -> Option<String> {
 /// Fails if the process cannot run on this CPU, or not with the extended registers that it has.
 fn check_cpu(image: &ProcessImage, tracee: &Tracee, options: RebuildOptions) -> Result<(), RestoreError> {
     let (was, here) = (&image.misc.cpu, CpuImage::here());
-    if let Some(why) = options.cpu.then(|| lack_of_cpu(image)).flatten() {
+    if let Some(why) = options.cpu.then(|| cpu_refusal(image)).flatten() {
         return Err(RestoreError::Unfit(why));
     }
     let ours = &tracee.original(0).xstate;

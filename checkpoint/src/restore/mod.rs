@@ -65,7 +65,7 @@ use crate::image::{Backing, MappedFile, ProcessImage, Vma, VmaFlags};
 use crate::tracee::siginfo::SigInfo;
 use crate::tracee::{Tracee, cpu_clocks};
 use check::check_all;
-pub use check::lack_of_cpu;
+pub use check::cpu_refusal;
 use cow::Inherited;
 use layout::{Directories, Program};
 use linux::process_vm;

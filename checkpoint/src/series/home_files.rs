@@ -36,7 +36,7 @@ pub struct HomeFiles {
 pub struct Nameless {
     /// The file as an object of an image.
     pub image: ObjectImage,
-    /// Its contents, with zeros up to the end of a page.
+    /// The file's contents, with zeros up to the end of a page.
     #[serde(with = "serde_bytes")]
     pub contents: Vec<u8>,
 }
@@ -74,7 +74,7 @@ impl HomeFiles {
             .try_for_each(|head| head.write(part))
     }
 
-    /// Makes the images of guests like those of processes at home. Returns the objects that they need from then on.
+    /// Makes the images of guests like those of processes at home. Returns the files that the images need as objects.
     pub(super) fn name_in(mut self, images: &mut [ProcessImage]) -> Vec<Nameless> {
         for image in images.iter_mut() {
             for file in &mut image.files.files {

@@ -32,7 +32,7 @@ pub(super) enum Head {
     HomeFiles(HomeFiles),
     /// [`HomeFiles::pipes`], if there are any.
     HomePipes(Vec<PipeImage>),
-    /// One of [`HomeFiles::nameless`].
+    /// A file of [`HomeFiles::nameless`].
     Nameless(super::Nameless),
 }
 

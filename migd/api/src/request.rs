@@ -213,7 +213,7 @@ pub struct JobSpec {
     pub command: Vec<String>,
     /// The device and inode of the job's standard error. If a process of the job is lost, a message is written there.
     pub stderr: Option<(u64, u64)>,
-    /// Those of its standard input and output. Checkpoints tell the three by these numbers.
+    /// The devices and inodes of the job's standard input and output. Checkpoints recognize the streams by them.
     pub stdin_and_stdout: [Option<(u64, u64)>; 2],
     /// How long the job waits for a link that is cut, milliseconds; absent: as long as the node's setting says.
     pub patience_ms: Option<u64>,

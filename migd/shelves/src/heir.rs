@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail};
 use api::advice::advised;
 use api::{Inheritance, Will, beside};
 use checkpoint::image::stream::StreamReader;
-use checkpoint::restore::lack_of_cpu;
+use checkpoint::restore::cpu_refusal;
 use checkpoint::series::journal::{self, Undone};
 use checkpoint::series::store::Checkpoint;
 use nix::unistd::{Uid, User, initgroups, setgid, setsid, setuid};
@@ -96,7 +96,7 @@ fn start(image: &Path, user: &User, will: &Will) -> Result<()> {
     // The trial needs the files as they were. The lease has ended the job's life at its old home, whatever locks say.
     let checkpoint = Checkpoint::at(image)?;
     let images = || StreamReader::new(checkpoint.open().ok()?.standing_alone().ok()?).ok()?.states().ok();
-    let is_usable = || images().is_some_and(|all| all.iter().all(|image| lack_of_cpu(image).is_none()));
+    let is_usable = || images().is_some_and(|all| all.iter().all(|image| cpu_refusal(image).is_none()));
     let undone = journal::put_back(&checkpoint, false, is_usable).context("putting its files back")?;
     undone.iter().flat_map(Undone::notes).try_for_each(|note| writeln!(output, "mosrun: {note}"))?;
     let mut why = String::new();

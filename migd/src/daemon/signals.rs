@@ -139,7 +139,7 @@ async fn to_jobs(daemon: &Arc<Daemon>, caller: Caller, jobs: BTreeSet<u64>, sign
     reached
 }
 
-/// The first processes of those of these jobs that are away and have checkpoints.
+/// The first process of each job in `jobs` that is away and has checkpoints.
 fn restarting(daemon: &Daemon, jobs: &BTreeSet<u64>) -> Vec<i32> {
     let state = daemon.lock();
     let away = state

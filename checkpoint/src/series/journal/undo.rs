@@ -91,8 +91,9 @@ impl Journal {
                 match undoing.undo(note, stored, &mut files) {
                     Ok(()) => undone.changes += 1,
                     // A file without a name has ended with its writer. The checkpoint has its contents.
-                    Err(_)
+                    Err(error)
                         if self.left_at.is_some()
+                            && error.kind() == io::ErrorKind::NotFound
                             && note.path.as_encoded_bytes().ends_with(b" (deleted)") => {}
                     Err(error) => {
                         _ = undone.left.entry(note.path.clone().into()).or_insert(error.to_string())

@@ -433,7 +433,7 @@ impl Home {
             Event::Order(HomeOrder::Patience { ms }) => self.set_patience(Duration::from_millis(ms)),
             Event::Order(HomeOrder::Plan { plan, due_in_ms }) => {
                 self.checkpoints.set_plan(plan, Duration::from_millis(due_in_ms));
-                // A host that has the job already learns whether it starts again.
+                // The job may be away already. Its host must learn whether the job starts again after a loss.
                 self.set_patience(self.patience);
             }
             Event::Order(HomeOrder::Checkpoint { id, shelf }) => self.checkpoints.ask(id, shelf),

@@ -92,7 +92,7 @@ struct Sink {
     relay: Arc<Relay>,
     expected: Arc<Expected>,
     traffic: Arc<Traffic>,
-    /// The host has ended the link for this reason.
+    /// The reason that the host has given for ending the link.
     last_word: Option<&'static str>,
 }
 

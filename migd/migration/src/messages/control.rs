@@ -221,7 +221,7 @@ pub enum HomeEvent {
         detail: String,
         /// The file that stands for the job's standard error from now on: device and inode.
         stderr: Option<(u64, u64)>,
-        /// The pipes that it had, each with the one that it has instead.
+        /// The job's old pipes, each with the pipe that replaces it.
         #[serde(default)]
         replaced: Vec<[(u64, u64); 2]>,
     },
