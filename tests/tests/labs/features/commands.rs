@@ -36,6 +36,30 @@ pub const FEATURES: &[Feature] = &[
         "it starts again at home; [limits](checkpoints.md#limits)",
     ),
     (
+        "a process of such a job is killed on its host for lack of memory",
+        Instead("does not apply"),
+        Yes(
+            "tests/tests/labs/checkpoints.rs",
+            "a_job_whose_child_is_killed_for_lack_of_memory_starts_again_and_its_neighbour_stays",
+        ),
+        "the job starts again at home",
+    ),
+    (
+        "such a job loses its home shepherd",
+        Instead("does not apply"),
+        Yes(
+            "tests/tests/labs/checkpoints.rs",
+            "files_locks_and_signals_are_those_of_the_checkpoint_when_the_home_shepherd_dies",
+        ),
+        "`mosstandby` starts it again",
+    ),
+    (
+        "files that such a job has changed away are put back by hand or by an heir",
+        Yes("tests/tests/labs/shelves.rs", "an_heir_takes_back_the_names_that_the_job_has_changed_away"),
+        Instead("does not apply"),
+        "by the journal beside the checkpoint",
+    ),
+    (
         "a job with checkpoints loses its home",
         Yes(
             "tests/tests/labs/shelves.rs",
