@@ -323,12 +323,15 @@ impl Drop for Running {
 /// Asks again and again until there is an answer. Fails after [`PATIENCE`].
 #[track_caller]
 pub fn wait_for<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
-    let until = Instant::now() + *PATIENCE;
+    let begun = Instant::now();
     loop {
         if let Some(answer) = ask() {
             return answer;
         }
-        assert!(Instant::now() < until, "{what}: not within {:?}", *PATIENCE);
-        std::thread::sleep(Duration::from_millis(30));
+        assert!(begun.elapsed() < *PATIENCE, "{what}: not within {:?}", *PATIENCE);
+        // Most questions start programs in a node, and take the CPU from other tests.
+        std::thread::sleep(
+            (begun.elapsed() / 10).clamp(Duration::from_millis(30), Duration::from_millis(150)),
+        );
     }
 }
