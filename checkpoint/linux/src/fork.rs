@@ -33,17 +33,27 @@ pub enum Side {
     Child,
 }
 
+/// Fails unless the caller is the only thread. The kernel lists a thread for a moment after it has been joined.
+fn await_one_thread() -> Result<(), Errno> {
+    const LOOKS: u32 = 1000;
+    for _ in 0..LOOKS {
+        let threads =
+            fs::read_dir("/proc/self/task").map_err(|e| Errno::from_raw(e.raw_os_error().unwrap_or(0)))?;
+        if threads.count() == 1 {
+            return Ok(());
+        }
+        std::thread::sleep(std::time::Duration::from_millis(1));
+    }
+    Err(Errno::EDEADLK)
+}
+
 /// Forks. `flags` are `CLONE_NEW*` flags for the child, or `CLONE_FILES`. `pid` is the PID that the child gets in its
 /// own (innermost) PID namespace, which needs CAP_CHECKPOINT_RESTORE there.
 ///
 /// `EDEADLK`: the caller has more than one thread, so the child might find a lock taken for ever. `EEXIST`: the PID is
 /// taken.
 pub fn fork(flags: i32, pid: Option<i32>) -> Result<Side, Errno> {
-    let threads =
-        fs::read_dir("/proc/self/task").map_err(|e| Errno::from_raw(e.raw_os_error().unwrap_or(0)))?;
-    if threads.count() != 1 {
-        return Err(Errno::EDEADLK);
-    }
+    await_one_thread()?;
     let wanted = pid.unwrap_or(0);
     let mut args =
         CloneArgs { flags: flags as u32 as u64, exit_signal: libc::SIGCHLD as u64, ..CloneArgs::default() };
