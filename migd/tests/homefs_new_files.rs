@@ -5,7 +5,7 @@ mod homefs_support;
 
 use std::fs::{self, File, Permissions};
 use std::io::Write;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown, symlink};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, fchown, symlink};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -108,15 +108,121 @@ fn changes_of_others_are_seen(m: &Mounted) {
     }
 }
 
+fn dice(mut seed: u64) -> impl FnMut(usize) -> usize {
+    move |sides| {
+        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (seed >> 33) as usize % sides
+    }
+}
+
+fn open_or_make(path: &Path) -> File {
+    File::options().read(true).write(true).create(true).truncate(false).open(path).expect("opened")
+}
+
+/// A linker reads what it has written, a script appends to its log, and both look for files that they have removed.
+fn own_files_are_known_without_asking(m: &Mounted) {
+    let folder = m.path(m.scratch.join("build"));
+    fs::create_dir(&folder).expect("made");
+    let (output, log, gone) = (open_or_make(&folder.join("output")), folder.join("log"), folder.join("gone"));
+    fs::write(&log, "first\n").and_then(|()| fs::write(&gone, "")).expect("written");
+    fs::remove_file(&gone).expect("removed");
+    drop(sent());
+    for n in 0..100u8 {
+        let mut back = [9; 2];
+        output.write_all_at(&[n], u64::from(n) * 1000 + 1).expect("written");
+        output.read_exact_at(&mut back, u64::from(n) * 1000).expect("read");
+        assert_eq!(back, [0, n]);
+        File::options()
+            .append(true)
+            .open(&log)
+            .and_then(|mut log| log.write_all(b"line\n"))
+            .expect("appended");
+        assert!(!gone.exists());
+    }
+    // Once a second, home has open files that have changed read again.
+    let asked = [op::READ, op::GETATTR, op::WRITE, op::RELEASE].map(sent());
+    assert!(asked.iter().all(|&count| count < 50), "home was asked {asked:?} times");
+    m.arrive();
+    assert_eq!(fs::read_to_string(m.scratch.join("build/log")).expect("read").lines().count(), 101);
+}
+
+/// Home awaits an event of a name that a guest could not make. A stranger's file must not pass for that.
+fn a_removed_name_comes_back(m: &Mounted) {
+    let (here, there) = (m.scratch.join("again/name"), m.path(m.scratch.join("again/name")));
+    fs::create_dir(m.path(m.scratch.join("again"))).expect("made");
+    let elsewhere = tempfile::NamedTempFile::new_in("/dev/shm").expect("a file");
+    fs::hard_link(m.path(&elsewhere), &there).expect_err("it lies on another file system");
+    fs::write(&there, "").expect("made");
+    fs::remove_file(&there).expect("removed");
+    fs::write(&here, "a stranger's").expect("written");
+    m.arrive();
+    assert_eq!(kind(&there), kind(&here));
+}
+
+/// The contents of an open file, and all attributes that a change shows in.
+fn state(file: &File) -> (Vec<u8>, [i64; 6]) {
+    let mut bytes = vec![0; 1 << 17];
+    let length = file.read_at(&mut bytes, 0).expect("read");
+    bytes.truncate(length);
+    let it = file.metadata().expect("known");
+    (
+        bytes,
+        [
+            it.len() as i64,
+            it.nlink() as i64,
+            it.mode().into(),
+            it.blocks() as i64,
+            it.mtime_nsec(),
+            it.ctime_nsec(),
+        ],
+    )
+}
+
+/// The guest and others change files that both keep open. Looks at these are no events, so delegations last.
+fn everybody_writes_open_files(m: &Mounted) {
+    let mut dice = dice(11);
+    for round in 0..60 {
+        let here = m.scratch.join(format!("open{round}"));
+        let folders = [m.path(&here), here];
+        fs::create_dir(&folders[0]).expect("made");
+        let at_home = open_or_make(&folders[1].join("file"));
+        m.arrive();
+        let files = [open_or_make(&folders[0].join("file")), at_home];
+        for step in 0..40 {
+            let (who, what) = (usize::from(dice(8) == 0), dice(20));
+            let (file, path, other) = (&files[who], folders[who].join("file"), folders[who].join("other"));
+            let (bytes, at) = (vec![step + 1; 1 + dice(3000)], dice(9000) as u64);
+            // The file may have lost its name.
+            let _ = match what {
+                0 => file.set_len(at),
+                1 => file.set_permissions(Permissions::from_mode(0o600 | at as u32 & 0o177)),
+                2 => fs::rename(&path, &other),
+                3 => fs::hard_link(&other, &path),
+                4 => fs::remove_file(&other),
+                5 => fs::write(&path, bytes),
+                6 => fs::copy("/etc/passwd", &path).map(drop),
+                7..12 => File::options().append(true).open(&path).and_then(|mut file| file.write_all(&bytes)),
+                _ => file.write_all_at(&bytes, at),
+            };
+            if who == 1 {
+                m.arrive();
+            }
+            let look = |side: usize| {
+                let named = ["file", "other"].map(|name| fs::metadata(folders[side].join(name)));
+                (state(&files[side]), named.map(|it| it.ok().map(|it| (it.len(), it.mode()))))
+            };
+            let contents = state(&files[0]).0;
+            let (away, (), home) = (look(0), m.arrive(), look(1));
+            assert!(away == home && contents == home.0.0, "round {round}, step {step}, {what} by {who}");
+        }
+    }
+}
+
 /// Both the guest and others make, rename and remove whatever they find, in turns.
 fn everybody_works_in_a_folder(m: &Mounted) {
     let here = m.scratch.join("common");
     fs::create_dir(m.path(&here)).expect("made");
-    let (mut seed, names) = (7u64, ["a", "B", "cc", "d1", "e-e"]);
-    let mut dice = move |sides: usize| {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (seed >> 33) as usize % sides
-    };
+    let (mut dice, names) = (dice(7), ["a", "B", "cc", "d1", "e-e"]);
     for step in 0..1000 {
         // Others come seldom, so that the guest's host learns what is in the folders.
         let is_guests = dice(20) > 0;
@@ -164,7 +270,14 @@ fn kind(path: &Path) -> Option<(bool, u64, Vec<u8>)> {
 // One test, as all parts count in the same place what home is asked.
 #[test]
 fn new_files_are_right_here_and_at_home() {
-    for test in [files_are_unpacked_without_asking, changes_of_others_are_seen, everybody_works_in_a_folder] {
+    for test in [
+        files_are_unpacked_without_asking,
+        own_files_are_known_without_asking,
+        a_removed_name_comes_back,
+        changes_of_others_are_seen,
+        everybody_writes_open_files,
+        everybody_works_in_a_folder,
+    ] {
         mounted(Join::Tcp, move |m| {
             m.home.set_deputy(std::process::id() as i32).expect("this process");
             test(m);

@@ -8,7 +8,7 @@ const MAX: usize = 128;
 
 /// Identifies a file within its mount. The handle includes the inode's generation, so a file that takes the inode of a
 /// removed one has another handle.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct FileHandle {
     kind: i32,
     bytes: Vec<u8>,

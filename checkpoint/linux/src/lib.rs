@@ -8,6 +8,7 @@ pub mod cpuid;
 pub mod dirents;
 pub mod exit_status;
 pub mod fd;
+pub mod file_events;
 pub mod file_handle;
 pub mod file_identity;
 pub mod file_lock;

@@ -28,6 +28,7 @@ pub use locks::{Locks, copy_locks, locks_of_description, set_locks_of_descriptio
 pub use taken::not_taken;
 pub use witness::{WITNESS_NAME, Witness, is_pending};
 
+use crate::tracee::naps::Naps;
 use crate::tracee::{ALL_SIGNALS, STOP_LIMIT, Tracee, TraceeError, set_call, stub};
 use linux::file_lock::RANGE_BYTES;
 use linux::ptrace::{self, Regs, SIGINFO_LEN, Stop, SyscallSide};
@@ -61,6 +62,8 @@ pub struct Deputy {
     /// Other events that [`Deputy::gather`] has met. They are reported before these signals.
     noted: VecDeque<DeputyEvent>,
     stopped: bool,
+    /// The descriptor of the last call of [`Deputy::lock`].
+    last_locked: Option<i32>,
     not_send: std::marker::PhantomData<*const ()>,
 }
 
@@ -272,7 +275,7 @@ impl Deputy {
             return Ok(());
         }
         ptrace::interrupt(self.pid).map_err(|e| self.kernel("PTRACE_INTERRUPT", e))?;
-        let deadline = Instant::now() + STOP_LIMIT;
+        let (deadline, mut naps) = (Instant::now() + STOP_LIMIT, Naps::default());
         while Instant::now() < deadline {
             match ptrace::wait(self.pid, false).map_err(|e| self.kernel("waitpid", e))? {
                 Some(Stop::Event | Stop::Group(_)) => return Ok(()),
@@ -289,7 +292,7 @@ impl Deputy {
                     self.go(0)?;
                     ptrace::interrupt(self.pid).map_err(|e| self.kernel("PTRACE_INTERRUPT", e))?;
                 }
-                None => std::thread::sleep(Duration::from_micros(50)),
+                None => naps.nap(),
             }
         }
         Err(TraceeError::WontStop {
@@ -343,7 +346,9 @@ impl Deputy {
         self.interrupted()?;
         self.write(stub::SCRATCH, range)?;
         let scratch = self.stub + stub::SCRATCH;
-        self.inject(libc::SYS_fcntl, [fd as u64, libc::F_SETFD as u64, 0, 0, 0, 0])?;
+        if self.last_locked.replace(fd) != Some(fd) {
+            self.inject(libc::SYS_fcntl, [fd as u64, libc::F_SETFD as u64, 0, 0, 0, 0])?;
+        }
         let done = self.inject(libc::SYS_fcntl, [fd as u64, command as u64, scratch, 0, 0, 0])?;
         self.read(stub::SCRATCH, range)?;
         self.enter_park_loop()?;

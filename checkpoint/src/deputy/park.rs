@@ -105,6 +105,7 @@ impl Deputy {
             noted: VecDeque::new(),
             stopped,
             not_send: PhantomData,
+            last_locked: None,
         };
         deputy.go(0)?;
         Ok(deputy)

@@ -25,7 +25,7 @@ mod error;
 pub mod fds;
 mod inject;
 mod install;
-mod naps;
+pub(crate) mod naps;
 mod new_threads;
 mod offspring;
 mod one_thread;

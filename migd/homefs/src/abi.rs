@@ -114,7 +114,7 @@ pub mod op {
     /// files there ([`super::NOTIFY_NEIGHBOURS`]). The body has the position in the folder (u64), the number of files (u32),
     /// and the guest's whole request.
     pub const WITH_NEIGHBOURS: u32 = 0x4d4b_0000;
-    /// Private to migd: closes files and folders that were only read (u64 each). There is no answer.
+    /// Private to migd: closes files and folders whose close cannot fail (u64 each). There is no answer.
     pub const CLOSE_ALL: u32 = 0x4d4c_0000;
 }
 
@@ -131,6 +131,9 @@ pub mod fopen {
     /// A flag of ours, which the kernel ignores: home looks at the times of this file as long as it is open, and has
     /// room to keep it so.
     pub const STAYS: u32 = 1 << 30;
+    /// Another flag of ours: only this host's guests change the file until [`NOTIFY_RECALL`](super::NOTIFY_RECALL), and their
+    /// writes may be answered early. After a CREATE, the name leads to the file for that long.
+    pub const DELEGATED: u32 = 1 << 29;
 }
 
 /// Bits of `fuse_setattr_in.valid`.
@@ -177,6 +180,10 @@ pub const NOTIFY_NAMES: i32 = 0x4d4b;
 pub const NOTIFY_NEIGHBOURS: i32 = 0x4d4c;
 /// Private to migd: the pipe with this handle (u64) has lost its last reader, so its [`PIPE_ROOM`] counts no more.
 pub const NOTIFY_NO_READER: i32 = 0x4d4d;
+/// Private to migd: the delegations of these files, and of names in these folders, are over (their nodes, u64 each; 0: all).
+pub const NOTIFY_RECALL: i32 = 0x4d4e;
+/// Bit of ours in the mask of an ACCESS: a program only asks, and does not enter the folder.
+pub const ONLY_ASKS: u8 = 1 << 7;
 /// Bit in the padding of `struct fuse_write_out`: the other bits are the bytes that fit into the pipe after this write.
 pub const PIPE_ROOM: u32 = 1 << 31;
 /// Length of `struct fuse_statx`.
@@ -188,14 +195,15 @@ pub const LEASED: u64 = 1 << 61;
 /// of [`HomeStat`](crate::home_stat::HomeStat), and the contents if [`WHOLE`] is set. The answer to a LOOKUP is
 /// followed by what `put_stat` in `home/attributes.rs` writes.
 pub const WITH_FILE: u64 = 1 << 59;
-/// Bit in the number of a reply [`WITH_FILE`]: the whole contents of the file follow. Of a READDIR: the list ends here.
+/// Bit in the number of a reply [`WITH_FILE`]: the whole contents of the file follow. Of a READDIR: the list ends here. Of an
+/// UNLINK or RMDIR: the folder's list of names ([`NOTIFY_LISTED`]) is whole without this one.
 pub const WHOLE: u64 = 1 << 58;
 /// Bit in the number of a reply to a GETATTR or a LOOKUP: the attributes are right until home's next word. For a LOOKUP, they
 /// are those of a folder or a regular file whose inode number has 48 bits at most.
 pub const FRESH: u64 = 1 << 57;
 /// Bit in the number of a reply to a CREATE: the caller owns the file, and only a full or broken disk can hinder changes of
 /// it. The host may answer them before home has made them. In a reply to an UNLINK, the same holds for the caller's next
-/// removals in the folder.
+/// removals in the folder. In a reply to a LOOKUP, the name leads to a delegated file until [`NOTIFY_RECALL`].
 pub const OWNED: u64 = 1 << 56;
 /// In a reply to [`op::READ_UNLESS`], instead of an error: home has the same bytes as the host.
 pub const SAME: i32 = 0x4d47;
@@ -227,6 +235,19 @@ pub struct InHeader {
 }
 
 impl InHeader {
+    /// The node of the file whose contents or length the request may change.
+    pub fn changed_file(&self, body: &[u8]) -> Option<u64> {
+        match self.opcode {
+            op::WRITE | op::WRITE_AHEAD | op::SETATTR | op::SETATTR_AHEAD | op::FALLOCATE => {
+                Some(self.nodeid)
+            }
+            op::OPEN if Reader(body).u32().ok()? as i32 & libc::O_TRUNC != 0 => Some(self.nodeid),
+            // `struct fuse_copy_file_range_in` begins with the source's handle and position.
+            op::COPY_FILE_RANGE => Reader(body.get(16..)?).u64().ok(),
+            _ => None,
+        }
+    }
+
     /// Splits a whole request into header and body; `None` if the frame is not one.
     pub fn parse(frame: &[u8]) -> Option<(InHeader, &[u8])> {
         let mut r = Reader(frame);

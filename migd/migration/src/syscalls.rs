@@ -29,6 +29,7 @@
 //! memory, as another thread may write there. At worst, a thread that was to be allowed becomes a process of
 //! the same house.
 
+mod askers;
 mod descriptors;
 mod device;
 mod errands;
@@ -400,18 +401,22 @@ impl Shared {
         }
     }
 
-    /// Asks home in a thread of its own, as that takes a round trip.
+    /// Asks home in another thread, as that takes a round trip.
     fn ask(self: &Arc<Self>, call: Call, what: What) {
         if self.askers.fetch_add(1, Ordering::AcqRel) >= MAX_ASKERS {
             self.askers.fetch_sub(1, Ordering::AcqRel);
             return self.settle(call, Outcome::Again);
         }
         let shared = Arc::clone(self);
-        let asker = thread::Builder::new().name("supervisor-ask".into()).spawn(move || {
+        let ask = move || {
             let outcome = shared.answer_of_home(&call, what);
             shared.askers.fetch_sub(1, Ordering::AcqRel);
             shared.settle(call, outcome);
-        });
+        };
+        let asker = match what {
+            What::Lock | What::Ioctl | What::FileSystem | What::Map => askers::in_any_thread(ask),
+            _ => askers::in_new_thread(ask),
+        };
         if asker.is_err() {
             self.askers.fetch_sub(1, Ordering::AcqRel);
             self.settle(call, Outcome::Again);

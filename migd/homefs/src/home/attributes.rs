@@ -23,7 +23,7 @@ const XATTR_MAX: usize = 65536;
 pub(super) fn getattr(call: &mut Call<'_>, r: Reader<'_>) -> Answer<()> {
     let node = call.shared.nodes.get(call.header.nodeid)?;
     if node.kind == libc::S_IFREG && !node.is_stream() {
-        call.brings = Brings { marks: FRESH, said: call.shared.said.load(Ordering::SeqCst), knows: None };
+        call.brings = Brings { marks: FRESH, said: call.shared.said.load(Ordering::SeqCst), ..call.brings };
     }
     let home = put_attributes(call, &node)?;
     if home_stat::is_asked(call.header.opcode, r.0) {

@@ -112,10 +112,11 @@ fn answer(
         true => None,
         false => shared.leases.begin(shared, &header, frame.get(IN_HEADER..).unwrap_or_default()),
     };
+    shared.leases.with_delegations(|all| all.begin(thread.tid(), &header, &frame[IN_HEADER..]));
     let mut call =
         Call { shared, connection, thread, header, wait, is_opened: false, brings: Brings::default() };
     let is_led = ticket.is_none() && places::is_led(shared, connection, &header);
-    if matches!(header.opcode, op::LOOKUP | op::MKDIR) && !is_led {
+    if matches!(header.opcode, op::LOOKUP | op::MKDIR | op::UNLINK | op::RMDIR) && !is_led {
         call.brings.knows = shared.listings.begin(connection, header.nodeid);
     }
     call.thread.reply.clear();
@@ -126,6 +127,7 @@ fn answer(
         Ok(Done::Later) => {}
         Ok(Done::Same) => {
             shared.said.fetch_add(1, Ordering::SeqCst);
+            shared.leases.tell(shared);
             connection.send(&bare_reply(header.unique, SAME));
         }
         result => finish(shared, connection, call.thread, &header, result.map(drop), ticket, brings),

@@ -19,7 +19,7 @@ use super::exec::Body as Request;
 use super::handles::{Handle, HandleKind, Kind, Position, STREAM_FLAGS};
 use super::nodes::{Body, Node};
 use super::unchanged::will_tell;
-use super::{Brings, Call, Done, Shared, attributes, mapped, names, streams};
+use super::{Brings, Call, Done, Shared, attributes, delegations, mapped, names, streams};
 use crate::abi::{
     Answer, MAX_WRITE, NOTIFY_NAME, OWNED, READ_LOCKOWNER, Reader, Reply, WHOLE, WITH_FILE, WRITE_CACHE,
     fopen, op,
@@ -163,8 +163,12 @@ pub(super) fn open(call: &mut Call<'_>, body: Request) -> Answer<Done> {
     };
     call.is_opened = cached;
     put_open_with(call, &handle, handle.open_flags | keep | stays);
-    if cached && wanted(flags) & OFlag::O_ACCMODE == OFlag::O_RDONLY {
-        put_file(call, &handle, keep == 0);
+    let access = wanted(flags) & OFlag::O_ACCMODE;
+    if cached && access != OFlag::O_RDONLY && may_change_ahead(node.device, &handle, wanted(flags)) {
+        call.brings.grant = delegations::of_file(call, &node, handle.file.as_fd());
+    }
+    if cached {
+        put_file(call, &handle, keep == 0 && access == OFlag::O_RDONLY);
     }
     Ok(Done::Reply)
 }
@@ -208,7 +212,8 @@ pub(super) fn open_ahead(
 
 /// Writes what the guest asks for next: the file's attributes, and its contents if it is small and the host `lacks` them.
 fn put_file(call: &mut Call<'_>, handle: &Handle, lacks: bool) {
-    let mut brings = Brings { marks: WITH_FILE, said: call.shared.said.load(Ordering::SeqCst), knows: None };
+    let mut brings =
+        Brings { marks: WITH_FILE, said: call.shared.said.load(Ordering::SeqCst), ..call.brings };
     let Ok(found) = call.shared.devices.find(handle.file.as_fd()) else { return };
     let size = usize::try_from(found.st.stx_size).unwrap_or(usize::MAX);
     put_attr(&mut call.thread.reply, &found, Shown::Plain);
@@ -266,7 +271,7 @@ pub(super) fn create(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     let mode = Mode::from_bits_truncate(mode & 0o7777);
     let file =
         names::make(call, &parent, &name, |folder| nix::fcntl::openat(folder, name.as_c_str(), all, mode))?;
-    finish_create(call, &parent, file, wanted)
+    finish_create(call, (&parent, Some(&name)), file, wanted)
 }
 
 pub(super) fn tmpfile(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
@@ -279,11 +284,16 @@ pub(super) fn tmpfile(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     let all = wanted | exclusive | OFlag::O_TMPFILE | OFlag::O_CLOEXEC;
     let mode = Mode::from_bits_truncate(mode & 0o7777);
     let file = nix::fcntl::openat(parent.fd()?, ".", all, mode)?;
-    finish_create(call, &parent, file, wanted)
+    finish_create(call, (&parent, None), file, wanted)
 }
 
 /// Writes the entry and the handle of a file that was just opened by its name.
-fn finish_create(call: &mut Call<'_>, parent: &Node, file: OwnedFd, wanted: OFlag) -> Answer<()> {
+fn finish_create(
+    call: &mut Call<'_>,
+    (parent, name): (&Node, Option<&CString>),
+    file: OwnedFd,
+    wanted: OFlag,
+) -> Answer<()> {
     let found = call.shared.devices.find(file.as_fd())?;
     if found.kind() != libc::S_IFREG {
         return Err(Errno::ESTALE); // the kernel looks again
@@ -300,11 +310,16 @@ fn finish_create(call: &mut Call<'_>, parent: &Node, file: OwnedFd, wanted: OFla
         .add(Some(call.connection.id), |id| new_handle(id, file, cached, wanted, Some(found.device)))?;
     names::put_entry(&mut call.thread.reply, id, &found);
     put_open(call, &handle);
+    let (owner, _) = call.shared.identity.squash(call.header.uid, call.header.gid);
+    let is_owned = found.st.stx_uid == owner && may_change_ahead(Some(found.device), &handle, wanted);
+    if is_owned && let Some(name) = name {
+        call.brings.grant = delegations::of_file(call, &*call.shared.nodes.get(id)?, handle.file.as_fd())
+            .and_then(|_| delegations::of_name(call, parent, name, id, &found));
+    }
     if cached {
         put_file(call, &handle, false);
     }
-    let (owner, _) = call.shared.identity.squash(call.header.uid, call.header.gid);
-    if found.st.stx_uid == owner && may_change_ahead(Some(found.device), &handle, wanted) {
+    if is_owned {
         call.brings.marks |= OWNED;
     }
     Ok(())

@@ -22,14 +22,15 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::attributes::put_stat;
 use super::changed::Looks;
+use super::delegations::Delegations;
 use super::devices::{Shown, put_attr};
 use super::nodes::{Body, Node};
 use super::thread::Thread;
 use super::watch_limit::WatchLimit;
 use super::{Brings, Connection, Shared};
 use crate::abi::{
-    ATTR, ENTRY, InHeader, NAME_SECONDS, NOTIFY_CHANGED, OWNED, Reader, Reply, TOKEN_DIR_ID, WITH_FILE,
-    fopen, op, opened_len,
+    ATTR, ENTRY, InHeader, NAME_SECONDS, NOTIFY_CHANGED, OPENED, OWNED, Reader, Reply, TOKEN_DIR_ID, WHOLE,
+    WITH_FILE, fopen, op, opened_len,
 };
 use crate::home_stat;
 
@@ -53,7 +54,7 @@ const CHANGES: u32 = libc::IN_ATTRIB
     | libc::IN_MOVE_SELF;
 
 /// Places of the name's time-out, the mode and the number of links in `struct fuse_entry_out`.
-const VALID_AT: usize = 16;
+pub(super) const VALID_AT: usize = 16;
 const MODE_AT: usize = 40 + 60;
 const LINKS_AT: usize = 40 + 64;
 
@@ -78,6 +79,8 @@ struct State {
     last_of: HashMap<u64, u64>,
     /// Changes up to this one may concern any folder.
     last_anywhere: u64,
+    /// These share the lock under which answers are sent, so that no recall overtakes its grant.
+    delegations: Delegations,
 }
 
 impl State {
@@ -161,6 +164,11 @@ pub struct Leases {
 impl Leases {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Acts on the delegations. No answer is sent meanwhile.
+    pub fn with_delegations<T>(&self, act: impl FnOnce(&mut Delegations) -> T) -> T {
+        act(&mut self.lock().delegations)
     }
 
     /// To be called before a request is done. `None`: its answer is not to be used again.
@@ -303,11 +311,15 @@ impl Leases {
         let mut unique = header.unique | brings.marks & if is_timeless { !0 } else { OWNED };
         tell_others(shared);
         self.take_changes(shared, &mut state);
-        if error == 0
-            && brings.knows.is_some_and(|knows| shared.listings.holds(shared, knows))
-            && is_plain_folder(shared, thread.reply.body())
-        {
-            thread.reply.put_u64_at(VALID_AT, NAME_SECONDS);
+        if state.delegations.end(thread.tid(), brings.grant) && error == 0 {
+            unique |= put_grant(&mut thread.reply, header.opcode);
+        }
+        if error == 0 && brings.knows.is_some_and(|knows| shared.listings.holds(shared, knows)) {
+            if matches!(header.opcode, op::UNLINK | op::RMDIR) {
+                unique |= WHOLE;
+            } else if is_plain_folder(shared, thread.reply.body()) {
+                thread.reply.put_u64_at(VALID_AT, NAME_SECONDS);
+            }
         }
         let ticket = ticket
             .filter(|ticket| state.is_right(ticket))
@@ -430,12 +442,11 @@ impl Leases {
     /// Tells hosts what has changed.
     pub fn tell(&self, shared: &Shared) {
         tell_others(shared);
-        if self.events.get().is_some() {
-            self.take_changes(shared, &mut self.lock());
-        }
+        self.take_changes(shared, &mut self.lock());
     }
 
     fn take_changes(&self, shared: &Shared, state: &mut State) {
+        state.delegations.tell(shared);
         let Some(Some(events)) = self.events.get() else { return };
         let (mut buffer, mut changed, mut all) = ([0; 8192], HashSet::new(), false);
         while let Ok(got @ 1..) = nix::unistd::read(events, &mut buffer) {
@@ -500,8 +511,20 @@ impl Leases {
     /// Ends all marks: something has changed, and nobody knows where.
     fn forget_all(&self, shared: &Shared, state: &mut State) {
         state.all_changed();
+        state.delegations.recall_all(shared);
         notify(shared, std::iter::once(0));
     }
+}
+
+/// Has an answer bring a delegation. Returns the bits for the answer's number.
+fn put_grant(reply: &mut Reply, opcode: u32) -> u64 {
+    if opcode == op::LOOKUP {
+        return OWNED;
+    }
+    let at = opened_len(opcode) - OPENED + FLAGS_AT;
+    let flags = Reader(&reply.body()[at..]).u32().unwrap_or(0);
+    reply.put_u64_at(at, (flags | fopen::DELEGATED).into());
+    0
 }
 
 /// Tells hosts of the changes that no lease is about.

@@ -11,7 +11,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::{CStr, CString};
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -277,6 +277,10 @@ impl State {
             let listed = self.folders.get(&folder.id);
             if listed.is_none_or(|listed| listed.connection == connection) {
                 let own = self.own.entry(folder.id).or_default();
+                if *event == libc::IN_DELETE {
+                    // The host takes the name off its list, so a stranger's file must not pass for one that was never made.
+                    own.remove(&(libc::IN_CREATE, name.to_bytes().to_vec()));
+                }
                 if own.len() < MOST_CHANGES {
                     *own.entry((*event, name.to_bytes().to_vec())).or_default() += 1;
                 }
@@ -362,7 +366,12 @@ impl State {
 /// Makes an instance of inotify(7), with a thread that tells of changes when no answer does.
 fn start(shared: &Arc<Shared>) -> std::io::Result<OwnedFd> {
     let events = inotify::make(true)?;
-    let (copy, all) = (events.try_clone()?, Arc::downgrade(shared));
+    follow(shared, events.as_fd()).map(|()| events)
+}
+
+/// Starts a thread that tells hosts of changes when there are `events` and no answer does it.
+pub(super) fn follow(shared: &Arc<Shared>, events: BorrowedFd<'_>) -> std::io::Result<()> {
+    let (copy, all) = (events.try_clone_to_owned()?, Arc::downgrade(shared));
     let follow = move || {
         while let Some(shared) = all.upgrade() {
             shared.leases.tell(&shared);
@@ -373,8 +382,7 @@ fn start(shared: &Arc<Shared>) -> std::io::Result<OwnedFd> {
                 poll(&mut [PollFd::new(copy.as_fd(), PollFlags::POLLIN)], PollTimeout::from(LOOK_EVERY_MS));
         }
     };
-    std::thread::Builder::new().name("home-listings".into()).spawn(follow)?;
-    Ok(events)
+    std::thread::Builder::new().name("home-events".into()).spawn(follow).map(drop)
 }
 
 /// The notice with all names in a folder; `E2BIG` if the list is longer than that.
@@ -426,7 +434,5 @@ fn tell_of(shared: &Shared, folders: impl Iterator<Item = u64>) {
     let mut notice = Reply::default();
     notice.clear();
     folders.for_each(|folder| notice.u64(folder));
-    let frame = notice.finish_notification(NOTIFY_NAMES);
-    let connections = shared.connections.read().unwrap_or_else(PoisonError::into_inner);
-    connections.values().for_each(|connection| connection.send(frame));
+    shared.tell_hosts(notice.finish_notification(NOTIFY_NAMES));
 }

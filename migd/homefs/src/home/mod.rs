@@ -11,6 +11,7 @@
 //! | `nodes`, `fd_cache`, `handles`, `devices` | the tables |
 //! | `unchanged` | whether a host's cached pages of a file are still valid |
 //! | `leases` | answers that a host may use again |
+//! | `delegations` | files that only the guests change |
 //! | `neighbours` | answers that a host gets before it asks |
 //! | `listings` | folders of which a host knows all names |
 //! | `pipe_room` | writes to pipes that a host answers before they are made |
@@ -24,6 +25,7 @@
 
 mod attributes;
 mod changed;
+mod delegations;
 mod devices;
 mod directories;
 mod exec;
@@ -538,6 +540,7 @@ impl HomeView {
     pub fn release_but(&self, kept: Option<u64>) {
         self.shared.cancel_waits(|_| true);
         self.shared.handles.clear_but(kept);
+        self.shared.leases.with_delegations(|all| all.recall_all(&self.shared));
     }
 
     /// Keeps about `limit` descriptors of nodes open, instead of half of those that the process may have.
@@ -577,6 +580,12 @@ impl Shared {
         let connections = self.connections.read().unwrap_or_else(PoisonError::into_inner);
         connections.values().for_each(|connection| connection.send(frame));
         connections.len()
+    }
+
+    /// Sends a notice to all hosts, with their next answers.
+    fn tell_hosts_soon(&self, frame: &[u8]) {
+        let connections = self.connections.read().unwrap_or_else(PoisonError::into_inner);
+        connections.values().for_each(|connection| connection.send_by(|wire| wire.send_soon(frame)));
     }
 
     /// The path of a link in the guest's file system.
@@ -664,6 +673,7 @@ struct Brings {
     said: u64,
     /// The host knew all names in the folder before the request was done.
     knows: Option<listings::Knows>,
+    grant: Option<delegations::Grant>,
 }
 
 impl Call<'_> {

@@ -12,15 +12,17 @@ use std::sync::{Arc, PoisonError};
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, RenameFlags};
 use nix::sys::stat::{Mode, SFlag};
+use nix::sys::statfs::{SYSFS_MAGIC, fstatfs};
 use nix::unistd::UnlinkatFlags;
 
 use super::devices::{Found, Shown, decode_dev, put_attr};
 use super::handles::{Handle, HandleKind, Kind};
+use super::leases::VALID_AT;
 use super::nodes::{Body, Key, Node, NodeFd};
 use super::places::{Goal, Known};
 use super::unchanged::Seen;
-use super::{Brings, Call, Connection, Intent, Shared, files, number, places, sockets};
-use crate::abi::{Answer, COVERED, FRESH, InHeader, OWNED, ROOT_ID, Reader, Reply, TOKEN_DIR_ID, op};
+use super::{Brings, Call, Connection, Intent, Shared, delegations, files, number, places, sockets};
+use crate::abi::{Answer, COVERED, ENTRY, FRESH, InHeader, OWNED, ROOT_ID, Reader, Reply, TOKEN_DIR_ID, op};
 use crate::home_stat::INODE_BITS;
 
 /// A name as system calls want it.
@@ -52,6 +54,9 @@ pub(super) fn lookup(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     }
     let name = CString::new(name).map_err(|_| Errno::EINVAL)?;
     call.assume();
+    if leads_to_selinux(&parent, name.as_bytes()) {
+        return enter_for_a_second(call, &parent, &name);
+    }
     let said = call.shared.said.load(Ordering::SeqCst);
     let found = enter_name(call, &parent, &name).inspect_err(|errno| {
         if *errno == Errno::EACCES {
@@ -63,6 +68,27 @@ pub(super) fn lookup(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     if is_plain && found.st.stx_ino >> INODE_BITS == 0 {
         call.brings = Brings { marks: FRESH, said, ..call.brings };
     }
+    if is_plain && found.kind() == libc::S_IFREG {
+        let node = Reader(call.thread.reply.body()).u64()?;
+        call.brings.grant = delegations::of_name(call, &parent, &name, node, &found);
+    }
+    Ok(())
+}
+
+/// Whether a name is on the way to `/sys/fs/selinux`. libselinux looks there at each start of `sed`, `ls`, `cp`, `find` and many
+/// more. No watch tells of changes in sysfs, but the kernel makes these names when it boots.
+fn leads_to_selinux(folder: &Node, name: &[u8]) -> bool {
+    matches!(name, b"fs" | b"selinux")
+        && folder.fd().and_then(fstatfs).is_ok_and(|found| found.filesystem_type() == SYSFS_MAGIC)
+}
+
+/// Looks a name up, and lets the host remember for a second what is there, or that nothing is.
+fn enter_for_a_second(call: &mut Call<'_>, folder: &Node, name: &CString) -> Answer<()> {
+    match enter_name(call, folder, name) {
+        Err(Errno::ENOENT) => call.thread.reply.bytes(&[0; ENTRY]),
+        found => _ = found?,
+    }
+    call.thread.reply.put_u64_at(VALID_AT, 1);
     Ok(())
 }
 

@@ -97,6 +97,11 @@ impl Thread {
         }
     }
 
+    /// The thread's number.
+    pub fn tid(&self) -> i32 {
+        self.wake.tid
+    }
+
     /// A handle by which other threads wake this one.
     pub fn wake(&self) -> Arc<Wake> {
         Arc::clone(&self.wake)

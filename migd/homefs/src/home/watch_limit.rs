@@ -1,4 +1,4 @@
-//! The number of inotify watches that a job may have. All shepherds of a node share the superuser's limit with its other programs.
+//! The watches that a job may have. All shepherds of a node share the superuser's limits with its other programs.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -15,7 +15,7 @@ const LARGE_JOBS: usize = 2;
 /// The limit of a job.
 #[derive(Default)]
 pub struct WatchLimit {
-    /// One of the names that stand for a large part. The kernel frees it when this process ends.
+    /// The permit for a large part.
     large: Option<UnixDatagram>,
 }
 
@@ -23,21 +23,34 @@ impl WatchLimit {
     /// Most watches at present.
     pub fn most(&self) -> usize {
         static OF_USER: OnceLock<Option<usize>> = OnceLock::new();
-        let read =
-            || std::fs::read_to_string("/proc/sys/fs/inotify/max_user_watches").ok()?.trim().parse().ok();
         let part = if self.large.is_some() { LARGE_PART } else { USUAL_PART };
-        OF_USER.get_or_init(read).map_or(MOST, |limit: usize| MOST.min(limit / part))
+        OF_USER
+            .get_or_init(|| limit("inotify/max_user_watches"))
+            .map_or(MOST, |limit: usize| MOST.min(limit / part))
     }
 
     /// Takes a large part, if one is free and would help.
     pub fn raise(&mut self) {
-        let take = |number| {
-            UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(format!("migd-watches-{number}"))?)
-        };
         if self.large.is_none() && self.most() < MOST {
-            self.large = (0..LARGE_JOBS).find_map(|number| take(number).ok());
+            self.large = permit("watches", LARGE_JOBS);
         }
     }
+}
+
+/// The permit for a group of fanotify(7). The jobs of a node together get a quarter of the superuser's groups.
+pub fn permit_for_fanotify() -> Option<UnixDatagram> {
+    permit("fanotify", limit("fanotify/max_user_groups")? / 4)
+}
+
+/// Takes one of `count` names. The kernel frees it when this process ends.
+fn permit(kind: &str, count: usize) -> Option<UnixDatagram> {
+    let take =
+        |number| UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(format!("migd-{kind}-{number}"))?);
+    (0..count).find_map(|number| take(number).ok())
+}
+
+fn limit(name: &str) -> Option<usize> {
+    std::fs::read_to_string(format!("/proc/sys/fs/{name}")).ok()?.trim().parse().ok()
 }
 
 #[cfg(test)]

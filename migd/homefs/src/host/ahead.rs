@@ -124,7 +124,7 @@ impl Ahead {
         self.under_way.fetch_sub(size as usize, Ordering::SeqCst);
     }
 
-    /// Allows early answers to the writes of a new file.
+    /// Allows early answers to the writes of a new or delegated file.
     pub fn allow(&self, handle: u64) {
         self.lock().allowed.insert(handle);
     }
@@ -148,10 +148,11 @@ impl Ahead {
         if let Some(Some(room)) = state.pipes.get_mut(&handle) {
             *room = Room { bytes, told, under_way: room.under_way.saturating_sub(ahead.unwrap_or(0)) };
         }
-        match error == 0 && leave == 1 {
-            true => state.allowed.insert(handle),
-            false => state.allowed.remove(&handle),
-        };
+        if error != 0 || leave != 1 {
+            state.allowed.remove(&handle);
+        } else if ahead.is_none() {
+            state.allowed.insert(handle);
+        }
         if let Some(size) = ahead {
             self.discount(&mut state, node, size);
             if error != 0 || written != size {
@@ -171,14 +172,14 @@ impl Ahead {
         self.lock().failed.remove(&handle)
     }
 
-    /// Forgets a file that is closed.
-    pub fn close(&self, handle: u64) {
+    /// Forgets a file that is closed. Returns whether its writes could be answered early: its close cannot fail then.
+    pub fn close(&self, handle: u64) -> bool {
         let mut state = self.lock();
-        state.allowed.remove(&handle);
         state.pipes.remove(&handle);
         if let Some(error) = state.failed.remove(&handle) {
             tracing::warn!(error, "the last write of a guest to a file has failed, and it was not told");
         }
+        state.allowed.remove(&handle)
     }
 }
 

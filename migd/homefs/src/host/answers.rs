@@ -277,6 +277,11 @@ impl Answers {
         Some((reply, was_unasked))
     }
 
+    /// Counts a look-up of a node that home has not heard of.
+    pub fn count_found(&self, node: u64) {
+        *self.lock().found.entry(node).or_default() += 1;
+    }
+
     /// Whether the answer to a question is known.
     pub fn has(&self, question: &Question) -> bool {
         self.lock().known.contains_key(question)

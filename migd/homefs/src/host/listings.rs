@@ -1,6 +1,4 @@
 //! Folders of which all names are known here (`home/listings.rs`): any other name is missing, and home need not be asked.
-//!
-//! A name that a guest has made stays in the list when it is removed. Home is asked for it then.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -59,6 +57,14 @@ impl Listings {
             if state.folders.get_mut(&folder).is_some_and(|names| names.insert(name.to_vec())) {
                 state.names += 1;
             }
+        }
+    }
+
+    /// Notes that home has removed a name. The kernel holds the folder until it has that answer, so no guest is making the name.
+    pub fn removed(&self, folder: u64, name: &[u8]) {
+        let mut state = self.lock();
+        if state.folders.get_mut(&folder).is_some_and(|names| names.remove(name)) {
+            state.names -= 1;
         }
     }
 

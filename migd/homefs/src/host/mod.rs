@@ -11,6 +11,7 @@ mod answers;
 mod attention;
 mod board;
 mod closed;
+mod delegated;
 mod disk_cache;
 mod fresh;
 mod gates;
@@ -51,6 +52,7 @@ use self::ahead::Ahead;
 use self::answers::{Answers, Question};
 use self::board::{Boards, Closure};
 use self::closed::Closed;
+use self::delegated::{Delegated, Moment};
 pub use self::disk_cache::DiskCache;
 use self::fresh::Fresh;
 use self::listings::Listings;
@@ -181,12 +183,15 @@ struct Request {
     stat: Option<Arc<Stat>>,
     /// The question, if home's answer may be used again.
     question: Option<Question>,
-    /// The names that the request asks for or makes, with their folders; both names of a rename.
+    /// The names that the request asks for, makes or removes, with their folders; both names of a rename.
     names: Vec<(u64, Vec<u8>)>,
     /// The request is on its way home.
     sent: bool,
     /// The bytes of a change that was answered before it is made.
     ahead: Option<u32>,
+    /// The file that the request may change, and when the request was made.
+    changes: Option<u64>,
+    moment: Moment,
 }
 
 #[derive(Default)]
@@ -223,6 +228,7 @@ pub struct HostView {
     boards: Arc<Boards>,
     remembered: Remembered,
     closed: Closed,
+    delegated: Delegated,
     fresh: Fresh,
     gates: gates::Gates,
     ahead: Arc<Ahead>,
@@ -289,6 +295,7 @@ impl HostView {
             remembered: Remembered::new(boards.clone()),
             boards,
             closed: Closed::default(),
+            delegated: Delegated::default(),
             fresh: Fresh::default(),
             gates: Default::default(),
             ahead,
@@ -383,7 +390,6 @@ impl HostView {
     /// Waits until home knows of every file that the guests have closed so far, but not for long.
     pub fn await_closes(&self) {
         const LONGEST: Duration = Duration::from_secs(1);
-        self.give_up_closed();
         let begun = Instant::now();
         let is_closing = || {
             self.table()

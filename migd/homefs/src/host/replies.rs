@@ -8,8 +8,10 @@ use std::time::{Duration, Instant};
 use linux::thread_kick;
 use nix::sys::signal::Signal;
 
+use super::delegated::Moment;
 use super::{HostView, Request, Table, remembered};
 use crate::abi::{self, OutHeader, Reader, fopen, op};
+use crate::home_stat::HomeStat;
 
 /// The wait until the kernel has been told that names which were missing may be there now: the time after which a guest's
 /// request ends it, and its limit.
@@ -30,6 +32,7 @@ impl HostView {
             return match header.error {
                 // Few notifications go to the kernel. Others would let home write this host's memory of files.
                 abi::NOTIFY_INVAL_INODE if body.len() == 24 => {
+                    self.delegated.changed(Reader(body).u64()?, Moment::default());
                     // The kernel may wait for a page that comes behind this frame.
                     let (view, frame) = (self.weak.upgrade(), frame.to_vec());
                     let tell = move || view.map(|view| view.write(&frame));
@@ -55,6 +58,13 @@ impl HostView {
                         self.await_settled();
                     }
                     self.give_back_soon(self.closed.changed(body));
+                    Ok(())
+                }
+                abi::NOTIFY_RECALL => {
+                    body.as_chunks()
+                        .0
+                        .iter()
+                        .for_each(|node| self.delegated.recall(u64::from_le_bytes(*node)));
                     Ok(())
                 }
                 abi::NOTIFY_NO_READER => {
@@ -100,8 +110,14 @@ impl HostView {
         if header.error == 0 && is_written_at_close(request.opcode, body) {
             self.writes_at_close.store(true, Ordering::Release);
         }
+        let is_short =
+            request.opcode == op::WRITE && request.ahead.is_some_and(|size| Reader(body).u32() != Ok(size));
+        if let Some(node) = request.changes.or(is_short.then_some(request.node)) {
+            request.moment = self.delegated.changed(node, request.moment);
+        }
         if is_new && header.error == 0 {
             self.judge_local_copies(&request, leased, body);
+            self.learn_of_delegated(&request, is_owned, body, file);
         }
         // Guests do not hear of the end of a close.
         if is_new && !matches!(request.opcode, op::RELEASE | op::RELEASEDIR) {
@@ -191,6 +207,7 @@ impl HostView {
                     self.remembered.nothing_there(request.tid as u32);
                 }
             }
+            (op::UNLINK | op::RMDIR, [(folder, name)]) if is_whole => self.listings.removed(*folder, name),
             (op::RENAME | op::RENAME2, names) => {
                 names.iter().for_each(|(folder, name)| self.remembered.renamed(*folder, name));
             }
@@ -220,6 +237,42 @@ impl HostView {
             }
         }
         self.write(&frame)
+    }
+
+    /// Takes what an answer, and the `file` that has come with it, tell of a delegated file.
+    fn learn_of_delegated(&self, request: &Request, is_owned: bool, body: &[u8], file: &[u8]) -> Option<()> {
+        let (all, mut asked) = (&self.delegated, request.moment);
+        let has_entry = matches!(request.opcode, op::LOOKUP | op::CREATE);
+        let node = if has_entry { Reader(body).u64().ok()? } else { request.node };
+        let granted = opened(request.opcode, body).filter(|(_, flags)| flags & fopen::DELEGATED != 0);
+        if let Some((handle, _)) = granted {
+            // The first write to a file waits for home, and so for the end of the file's leases.
+            if all.was_changed(node) {
+                self.ahead.allow(handle);
+            }
+            asked = all.grant(node, handle, asked, has_entry);
+        }
+        if has_entry && (granted.is_some() || request.opcode == op::LOOKUP && is_owned) {
+            let (folder, name) = request.names.first()?.clone();
+            // An early removal may have taken the name since.
+            if !self.ahead.is_behind(folder) {
+                all.name(node, (folder, name, request.user));
+            }
+            all.learn(node, asked, body.get(abi::ENTRY - abi::ATTR..abi::ENTRY)?);
+        }
+        match request.opcode {
+            op::OPEN | op::CREATE => {
+                if !has_entry {
+                    all.opened(node);
+                }
+                all.learn(node, asked, file);
+                all.learn_contents(node, asked, file.get(abi::ATTR + HomeStat::LEN..)?);
+            }
+            op::GETATTR | op::SETATTR if request.ahead.is_none() => all.learn(node, asked, body.get(16..)?),
+            op::READ => all.learn_contents(node, asked, body),
+            _ => {}
+        }
+        Some(())
     }
 
     /// Local copies of a file are in doubt after each answer by which the kernel may drop its pages of it.

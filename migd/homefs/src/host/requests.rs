@@ -70,6 +70,11 @@ impl HostView {
             _ if self.hooks.may_remember() && self.remembered.is_out_of_date(&header) => {
                 self.write(&abi::bare_reply(header.unique, -libc::ESTALE))
             }
+            op::ACCESS if only_asks(&header, body) => {
+                let mut frame = frame.to_vec();
+                frame[abi::IN_HEADER] |= abi::ONLY_ASKS;
+                self.forward(&header, &frame, &frame[abi::IN_HEADER..])
+            }
             _ => match self.openings.find(&header, body) {
                 Some(answer) => self.write(&answer),
                 None => self.forward(&header, frame, body),
@@ -91,6 +96,7 @@ impl HostView {
                 return 0;
             }
             self.remembered.forget(node);
+            self.delegated.forget(node);
             self.owned.forget(node);
             self.listings.forget(node);
             self.removals.forget(node);
@@ -105,7 +111,7 @@ impl HostView {
                     nodeid: node,
                     ..*header
                 };
-                self.wire.send(&[&header.to_bytes()[..], &count.to_le_bytes()].concat())
+                self.wire.send_soon(&[&header.to_bytes()[..], &count.to_le_bytes()].concat())
             }
         };
         if header.opcode == op::FORGET {
@@ -154,7 +160,7 @@ impl HostView {
     fn tell(&self, opcode: u32, words: impl Iterator<Item = u64>) -> io::Result<()> {
         let body: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
         let header = InHeader { len: (abi::IN_HEADER + body.len()) as u32, ..InHeader::word(opcode, 0, 0) };
-        self.wire.send(&[&header.to_bytes()[..], &body].concat())
+        self.wire.send_soon(&[&header.to_bytes()[..], &body].concat())
     }
 
     /// Whether a request may be answered from what is known here.
@@ -238,7 +244,15 @@ impl HostView {
                 }
             }
             op::OPEN | op::FALLOCATE | op::COPY_FILE_RANGE | op::SETXATTR => self.owned.forget(header.nodeid),
-            op::RELEASE => self.owned.close(header.nodeid, handle),
+            op::RELEASE => {
+                self.owned.close(header.nodeid, handle);
+                self.delegated.close(header.nodeid, handle);
+                if self.ahead.close(handle) {
+                    // If home is lost, so are its files.
+                    let _ = self.close_at_home(vec![handle]);
+                    return self.write(&abi::bare_reply(header.unique, 0));
+                }
+            }
             _ => {}
         }
         if self.listings.lacks(header, body) && self.may_know(header) {
@@ -250,11 +264,17 @@ impl HostView {
         let asked = Question::of(header, body);
         let fresh = self.fresh.answer(header, body).filter(|_| self.hooks.may_remember());
         let is_behind = self.ahead.is_behind(header.nodeid);
+        let found = |node| self.answers.count_found(node);
+        let delegated = self.may_know(header).then(|| self.delegated.answer(header, body, found)).flatten();
         let known = match is_behind {
+            _ if delegated.is_some() => delegated,
             true => None,
             false if header.opcode == op::READ => fresh.or_else(|| self.closed.read(header.unique, body)),
             false => fresh.or_else(|| self.known(asked.as_ref()?, header)),
         };
+        if let (Some(answer), None, false) = (&known, &stat, self.refusing.load(Ordering::SeqCst)) {
+            return self.write(answer);
+        }
         let could_know =
             stat.is_some() && !is_behind && asked.as_ref().is_some_and(|it| self.answers.show(it));
         if stat.is_some() {
@@ -271,6 +291,10 @@ impl HostView {
         let (opcode, node) = (header.opcode, header.nodeid);
         let question_of = asked.filter(|_| known.is_none());
         let names = if known.is_none() { names_of(header, body).unwrap_or_default() } else { Vec::new() };
+        if known.is_none() {
+            let name = || names.first().map(|(_, name)| String::from_utf8_lossy(name).into_owned());
+            tracing::trace!(opcode, node, tid, name = name(), is_stat = stat.is_some(), "home is asked");
+        }
         let stat_of = stat.clone();
         let request = Request {
             tid,
@@ -285,10 +309,11 @@ impl HostView {
             names,
             sent: false,
             ahead: None,
+            changes: header.changed_file(body),
+            moment: self.delegated.asks(header.changed_file(body)),
         };
         let mut table = self.table();
         if header.opcode == op::RELEASE {
-            self.ahead.close(handle);
             self.twins.forget(handle);
             if let Some(opens) = table.streams.get_mut(&handle) {
                 *opens -= 1;
@@ -350,6 +375,12 @@ impl HostView {
         self.table().requests.insert(header.unique, request);
         // The guest's next request is sent later, and so comes later.
         if is_awaited { self.wire.send(&frame) } else { self.wire.send_soon(&frame) }?;
+        match opcode {
+            op::WRITE => self.delegated.written(node, &frame[abi::IN_HEADER..]),
+            op::SETATTR => self.delegated.forget(node),
+            // Any file may have the name that is removed.
+            _ => self.delegated.recall(0),
+        }
         let mut reply = vec![0; abi::OUT_HEADER];
         reply.extend_from_slice(answer);
         abi::put_header(&mut reply, header.unique, 0);
@@ -403,6 +434,13 @@ impl HostView {
     }
 }
 
+/// Whether an ACCESS looks like that of chdir(2), which home has to see, and is not.
+fn only_asks(header: &InHeader, body: &[u8]) -> bool {
+    const ASKS: [libc::c_long; 3] = [libc::SYS_access, libc::SYS_faccessat, libc::SYS_faccessat2];
+    Reader(body).u32() == Ok(libc::X_OK as u32)
+        && linux::proc::call_of(header.pid as i32).is_some_and(|(number, _)| ASKS.contains(&number))
+}
+
 /// Makes a READ_UNLESS of a READ: home then sends only bytes that this host does not have.
 fn question(read: &[u8], hash: &[u8; 32]) -> Vec<u8> {
     let mut frame = [read, hash].concat();
@@ -426,12 +464,12 @@ fn ioctl(body: &[u8], out: &mut Reply) -> abi::Answer<u64> {
     Ok(handle)
 }
 
-/// The names that a request asks for or makes, with their folders. Both names of a rename: it may exchange them.
+/// The names that a request asks for, makes or removes, with their folders. Both names of a rename: it may exchange them.
 fn names_of(header: &InHeader, body: &[u8]) -> Option<Vec<(u64, Vec<u8>)>> {
     let mut r = Reader(body);
     // `struct fuse_create_in` and its like stand before the name.
     r.bytes(match header.opcode {
-        op::LOOKUP | op::SYMLINK => 0,
+        op::LOOKUP | op::SYMLINK | op::UNLINK | op::RMDIR => 0,
         op::MKDIR | op::LINK => 8,
         op::CREATE | op::MKNOD => 16,
         op::RENAME | op::RENAME2 => {

@@ -7,8 +7,12 @@ use linux::proc::call_of;
 
 use crate::abi::{InHeader, Reader};
 
-/// Calls that write a file.
-const WRITES: [libc::c_long; 9] = [
+/// Calls that write or truncate a file.
+const WRITES: [libc::c_long; 13] = [
+    libc::SYS_open,
+    libc::SYS_openat,
+    libc::SYS_creat,
+    libc::SYS_truncate,
     libc::SYS_write,
     libc::SYS_writev,
     libc::SYS_pwrite64,

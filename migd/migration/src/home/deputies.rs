@@ -105,6 +105,7 @@ impl Home {
         let member = away.members.remove(at);
         let taken = member.with_deputy(|deputy, _| {
             let (tracee, signals) = deputy.thread_signals(&tids)?;
+            self.view.iter().for_each(|view| view.tell_changes());
             // The guest gets the signals, whatever becomes of the deputy.
             for (tid, info) in signals {
                 let tid = (tid != pid).then_some(tid);

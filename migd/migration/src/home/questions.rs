@@ -19,6 +19,8 @@ impl Home {
         let (host, is_known) = (away.host.clone(), away.family.contains(&pid));
         if host.number == connection {
             let reply = if is_known { self.reply(pid, question) } else { Err(Errno::ESRCH) };
+            // A guest that gets a lock must find what its last holder has written.
+            self.view.iter().for_each(|view| view.tell_changes());
             host.answer(id, reply.unwrap_or_else(Reply::refused));
         }
     }

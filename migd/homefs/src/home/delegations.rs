@@ -1,0 +1,169 @@
+//! Files that only the guests change, so that their host can answer for them (`host/delegated.rs`).
+//!
+//! A build or a script reads what it has just written. A lease (`leases.rs`) ends with any change, but a delegation outlasts
+//! the guests' own writes: fanotify(7) names the thread behind each event, and home knows on which file each of its threads
+//! works. Any other event recalls the delegation: a stranger's open or write, and everybody's change of names or rights. The
+//! host hears of that before any later word of home's.
+
+use std::ffi::CStr;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::net::UnixDatagram;
+use std::sync::Arc;
+
+use foldhash::HashMap;
+use linux::file_events::FileEvents;
+use linux::file_handle::{self, FileHandle};
+use nix::fcntl::AtFlags;
+use nix::sys::fanotify::MaskFlags;
+use nix::sys::stat::fstatat;
+
+use super::devices::Found;
+use super::nodes::Node;
+use super::{Call, Shared, listings, watch_limit};
+use crate::abi::{InHeader, NOTIFY_RECALL, Reply, op};
+
+/// Most watches. Beyond them, all delegations are recalled.
+const MOST: usize = 1024;
+/// The events that guests may cause without a recall.
+const USES: MaskFlags = MaskFlags::FAN_OPEN.union(MaskFlags::FAN_MODIFY);
+/// The events of a file. Its attributes change when it loses a name.
+const OF_FILE: MaskFlags = USES.union(MaskFlags::FAN_ATTRIB).union(MaskFlags::FAN_MOVE_SELF);
+/// The event by which a user can lose the right to look a name up.
+const OF_FOLDER: MaskFlags = MaskFlags::FAN_ATTRIB.union(MaskFlags::FAN_ONDIR);
+
+/// A delegation that an answer is to bring, unless there is a recall before.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Grant {
+    recalls: u64,
+}
+
+/// The delegated files, and the folders in which hosts know names of them.
+#[derive(Default)]
+pub struct Delegations {
+    /// The watches, with the node's permit for them. `Some(None)`: this job gets none.
+    events: Option<Option<(FileEvents, UnixDatagram)>>,
+    nodes: HashMap<FileHandle, u64>,
+    handles: HashMap<u64, FileHandle>,
+    /// Watches in the kernel, with those that could not be removed.
+    watches: usize,
+    /// The node that each thread opens or changes for a guest.
+    at_work: HashMap<i32, u64>,
+    recalls: u64,
+}
+
+/// Delegates a file that a guest has opened for writing. Attributes count only if they are read afterwards.
+pub(super) fn of_file(call: &Call<'_>, node: &Node, file: BorrowedFd<'_>) -> Option<Grant> {
+    call.shared.leases.with_delegations(|all| all.watch(call.shared, node, file))
+}
+
+/// Delegates the name under which a guest has `found` the file `node`, if the file is delegated.
+pub(super) fn of_name(
+    call: &Call<'_>,
+    folder: &Node,
+    name: &CStr,
+    node: u64,
+    found: &Found,
+) -> Option<Grant> {
+    let (grant, place) = call.shared.leases.with_delegations(|all| {
+        let before = all.handles.contains_key(&node).then_some(Grant { recalls: all.recalls })?;
+        let place = folder.fd().ok()?;
+        all.watch(call.shared, folder, place.as_fd()).map(|_| (before, place))
+    })?;
+    // Name and file may have changed before the watches began.
+    let (now, was) = (fstatat(place, name, AtFlags::AT_SYMLINK_NOFOLLOW).ok()?, &found.st);
+    let is_same = (now.st_ino, now.st_size as u64, now.st_mode)
+        == (was.stx_ino, was.stx_size, was.stx_mode.into())
+        && (now.st_ctime, now.st_ctime_nsec) == (was.stx_ctime.tv_sec, was.stx_ctime.tv_nsec.into());
+    is_same.then_some(grant)
+}
+
+fn events_of(node: &Node) -> MaskFlags {
+    if node.kind == libc::S_IFDIR { OF_FOLDER } else { OF_FILE }
+}
+
+fn start(shared: &Arc<Shared>) -> Option<(FileEvents, UnixDatagram)> {
+    let permit = watch_limit::permit_for_fanotify()?;
+    let events =
+        FileEvents::new().inspect_err(|error| tracing::debug!(%error, "no file is delegated")).ok()?;
+    listings::follow(shared, events.as_fd()).ok()?;
+    Some((events, permit))
+}
+
+impl Delegations {
+    fn events(&self) -> Option<&FileEvents> {
+        Some(&self.events.as_ref()?.as_ref()?.0)
+    }
+
+    fn watch(&mut self, shared: &Arc<Shared>, node: &Node, file: BorrowedFd<'_>) -> Option<Grant> {
+        if !self.handles.contains_key(&node.id) {
+            node.device
+                .filter(|device| device.changes_only_here && device.takes_writes() && node.view == 0)?;
+            self.events.get_or_insert_with(|| start(shared)).as_ref()?;
+            if self.watches >= MOST {
+                self.recall_all(shared);
+            }
+            // A file has one node for each mount that leads to it, and only one of them can be delegated.
+            let handle = file_handle::of(file).ok().filter(|handle| !self.nodes.contains_key(handle))?;
+            self.events()?.add(file, events_of(node)).ok()?;
+            self.watches += 1;
+            self.nodes.insert(handle.clone(), node.id);
+            self.handles.insert(node.id, handle);
+        }
+        Some(Grant { recalls: self.recalls })
+    }
+
+    /// Notes that a thread begins a request.
+    pub fn begin(&mut self, thread: i32, header: &InHeader, body: &[u8]) {
+        let opened = (header.opcode == op::OPEN).then_some(header.nodeid);
+        self.at_work.extend(opened.or(header.changed_file(body)).map(|node| (thread, node)));
+    }
+
+    /// Notes that the events of a thread's request have been taken. Returns whether its grant still holds.
+    pub fn end(&mut self, thread: i32, grant: Option<Grant>) -> bool {
+        self.at_work.remove(&thread);
+        grant == Some(Grant { recalls: self.recalls })
+    }
+
+    /// Recalls the delegations of files to which something has happened.
+    pub fn tell(&mut self, shared: &Shared) {
+        let mut ended = Vec::new();
+        for event in self.events().map(FileEvents::take).unwrap_or_default() {
+            let Some(file) = event.file else { return self.recall_all(shared) };
+            let Some(&node) = self.nodes.get(&file) else { continue };
+            if !USES.contains(event.mask) || self.at_work.get(&event.thread) != Some(&node) {
+                self.nodes.remove(&file);
+                self.handles.remove(&node);
+                self.watches -= usize::from(self.remove_watch(shared, node).is_some());
+                ended.push(node);
+            }
+        }
+        if !ended.is_empty() {
+            self.recall(shared, &ended);
+        }
+    }
+
+    fn remove_watch(&self, shared: &Shared, node: u64) -> Option<()> {
+        let node = shared.nodes.get(node).ok()?;
+        self.events()?.remove(node.fd().ok()?.as_fd(), events_of(&node)).ok()
+    }
+
+    /// Recalls all delegations.
+    pub fn recall_all(&mut self, shared: &Shared) {
+        if std::mem::take(&mut self.watches) > 0 {
+            // Events of watches that stay are passed over.
+            let _ = self.events().map(FileEvents::clear);
+            self.nodes.clear();
+            self.handles.clear();
+            self.recall(shared, &[0]);
+        }
+    }
+
+    fn recall(&mut self, shared: &Shared, nodes: &[u64]) {
+        self.recalls += 1;
+        let mut notice = Reply::default();
+        notice.clear();
+        nodes.iter().for_each(|&node| notice.u64(node));
+        // Most recalls come from a guest's own request, and go with its answer.
+        shared.tell_hosts_soon(notice.finish_notification(NOTIFY_RECALL));
+    }
+}

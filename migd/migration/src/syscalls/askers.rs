@@ -1,0 +1,37 @@
+//! The threads that wait for home on behalf of a guest's call. Starting a thread takes longer than most answers, so some stay.
+
+use std::io;
+use std::sync::mpsc::{Sender, channel};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::thread;
+
+/// Most threads that wait for work.
+const MOST_IDLE: usize = 4;
+
+type Work = Box<dyn FnOnce() + Send>;
+
+fn idle() -> MutexGuard<'static, Vec<Sender<Work>>> {
+    static IDLE: Mutex<Vec<Sender<Work>>> = Mutex::new(Vec::new());
+    IDLE.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Does work in a thread that ends with it. The work may enter a namespace, or trace a guest.
+pub fn in_new_thread(work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    thread::Builder::new().name("supervisor-ask".into()).spawn(work).map(drop)
+}
+
+/// Does work that leaves its thread as it was.
+pub fn in_any_thread(work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    let waiting = idle().pop();
+    if let Some(thread) = waiting {
+        return thread.send(Box::new(work)).map_err(|_| io::ErrorKind::BrokenPipe.into());
+    }
+    in_new_thread(move || {
+        work();
+        let (give, given) = channel::<Work>();
+        while idle().len() < MOST_IDLE {
+            idle().push(give.clone());
+            given.recv().into_iter().for_each(|work| work());
+        }
+    })
+}
