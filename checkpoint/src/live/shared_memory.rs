@@ -18,6 +18,7 @@ use crate::ranges::Ranges;
 use linux::task_events::TaskEvents;
 use linux::{proc, sched};
 use nix::errno::Errno;
+use nix::sys::stat::fstat;
 use nix::unistd::{Whence, lseek};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -97,7 +98,8 @@ impl SharedMemory {
         for (&id, memory) in &mut self.memories {
             let now = mappings.remove(&id).unwrap_or_default();
             let is_known = std::mem::replace(&mut memory.mappings, now) == memory.mappings;
-            let data = data_of(&memory.file, memory.size).map_err(|errno| failed(trackers, errno))?;
+            let data =
+                data_of(&memory.file, memory.size, &memory.data).map_err(|errno| failed(trackers, errno))?;
             let (mut dirty, is_whole) = memory.written(trackers, &data, frozen.is_some());
             let is_sure = is_whole && is_known && !has_strangers;
             if !is_sure {
@@ -209,14 +211,27 @@ fn may_have(pid: i32, memories: &BTreeMap<u64, Memory>) -> bool {
     maps.is_empty() || memories.is_empty() || proc::maps::parse(&maps).iter().any(is_one)
 }
 
-/// Offsets of the pages that a file in memory has.
-fn data_of(file: &File, size: u64) -> Result<Ranges, Errno> {
-    let (mut data, mut at) = (Ranges::default(), 0);
-    while at < size {
+/// Offsets of the pages that a file in memory has. The search for a hole visits every page, 15 ms a GiB. So the pages that were
+/// there `before` are searched only if the file's number of blocks says that some have gone. A page that is taken for present
+/// in error is missing in the page tables, and so is sent as zeros.
+fn data_of(file: &File, size: u64, before: &Ranges) -> Result<Ranges, Errno> {
+    let mut data = before.clone();
+    others(before, 0, size).try_for_each(|hole| add_data(file, hole, &mut data))?;
+    let bytes: u64 = data.iter().map(|(start, end)| end - start).sum();
+    if bytes > fstat(file)?.st_blocks as u64 * 512 {
+        data = Ranges::default();
+        add_data(file, (0, size), &mut data)?;
+    }
+    Ok(data)
+}
+
+/// Adds the runs of pages that begin in a range.
+fn add_data(file: &File, (mut at, until): (u64, u64), data: &mut Ranges) -> Result<(), Errno> {
+    while at < until {
         let start = match lseek(file, at as i64, Whence::SeekData) {
-            Ok(start) => start as u64 / PAGE * PAGE,
+            Ok(start) if (start as u64) < until => start as u64 / PAGE * PAGE,
             // ENXIO: a hole to the end.
-            Err(Errno::ENXIO) => break,
+            Ok(_) | Err(Errno::ENXIO) => break,
             Err(errno) => return Err(errno),
         };
         let end = match lseek(file, start as i64, Whence::SeekHole) {
@@ -228,7 +243,7 @@ fn data_of(file: &File, size: u64) -> Result<Ranges, Errno> {
         data.add(start, end);
         at = end.max(start + PAGE);
     }
-    Ok(data)
+    Ok(())
 }
 
 /// The parts of a range that are not in the set.
@@ -240,4 +255,31 @@ fn others(set: &Ranges, start: u64, end: u64) -> impl Iterator<Item = (u64, u64)
 fn failed(trackers: &[&mut Tracker], errno: Errno) -> LiveError {
     let pid = trackers.first().map_or(0, |tracker| tracker.pid());
     LiveError::Proc { what: "shared memory", pid, source: errno.into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nix::fcntl::{FallocateFlags, fallocate};
+    use nix::sys::memfd::{MFdFlags, memfd_create};
+    use std::os::unix::fs::FileExt;
+
+    #[test]
+    fn pages_that_come_and_go_are_found_whatever_was_there_before() {
+        let file = File::from(memfd_create("shared", MFdFlags::MFD_CLOEXEC).expect("made"));
+        file.set_len(16 * PAGE).expect("sized");
+        let punch = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
+        let (mut data, mut there) = (Ranges::default(), BTreeSet::new());
+        for (comes, goes) in [(3, 0), (4, 0), (2, 0), (9, 3), (15, 0), (3, 15)] {
+            file.write_all_at(b"x", comes * PAGE).expect("written");
+            fallocate(&file, punch, (goes * PAGE) as i64, PAGE as i64).expect("dropped");
+            there.insert(comes);
+            there.remove(&goes);
+            data = data_of(&file, 16 * PAGE, &data).expect("looked at");
+            assert_eq!(
+                data.iter().flat_map(|(start, end)| start / PAGE..end / PAGE).collect::<BTreeSet<_>>(),
+                there
+            );
+        }
+    }
 }
