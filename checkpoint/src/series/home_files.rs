@@ -5,11 +5,11 @@ use super::part::Head;
 use crate::image::marks::FileMark;
 use crate::image::objects::{ObjectImage, ObjectKind};
 use crate::image::stream::StreamError;
-use crate::image::{Backing, FileKind, OpenFile, PipeImage, ProcessImage};
+use crate::image::{Backing, FileKind, FilesImage, OpenFile, PipeImage, ProcessImage};
 use crate::inspect::objects::is_temporary;
 use crate::inspect::pipes::identity;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 
 /// See the module.
@@ -88,6 +88,7 @@ impl HomeFiles {
                     _ => {}
                 }
             }
+            unwatch_plain_files(&mut image.files);
             for vma in &mut image.mm.vmas {
                 if let Backing::File(file) = &mut vma.backing
                     && let Some(known) = self.mapped.get(&file.path).cloned()
@@ -119,5 +120,19 @@ impl HomeFiles {
             }
         }
         self.nameless
+    }
+}
+
+/// Takes regular files out of the epolls. A host's kernel lets them in, as FUSE can be polled, and programs in Go try that with
+/// each file. A file system on a disk refuses it.
+fn unwatch_plain_files(files: &mut FilesImage) {
+    let is_plain = |file: u32| {
+        files.files.get(file as usize).is_some_and(|it| matches!(it.kind, FileKind::Regular { .. }))
+    };
+    let plain: BTreeSet<i32> = files.fds.iter().filter(|fd| is_plain(fd.file)).map(|fd| fd.fd).collect();
+    for file in &mut files.files {
+        if let FileKind::Epoll { targets } = &mut file.kind {
+            targets.retain(|target| !plain.contains(&target.fd));
+        }
     }
 }

@@ -194,6 +194,33 @@ fn files_without_a_name_that_a_job_has_made_away_are_in_its_checkpoint() {
     assert_eq!(ran.ok(), "old new\nold new\n");
 }
 
+/// Does what the runtime of Go does with each file that it opens.
+const POLLS_A_FILE: &str = r#"
+import os, select, time
+while not os.path.exists("go"): time.sleep(0.01)
+poller, file = select.epoll(), open("/etc/passwd")
+try: poller.register(file)
+except PermissionError: pass
+open("made", "w").close()
+while not os.path.exists("exit"): time.sleep(0.01)
+print(file.read(4))
+"#;
+
+#[test]
+fn a_job_that_has_put_a_file_into_an_epoll_away_goes_on_by_hand() {
+    require_labs!();
+    let lab = lab(2);
+    fs::write(lab.srv("node1", "polls.py"), POLLS_A_FILE).expect("written");
+    let job = start(&lab, "mosrun -J p -A 1h -C c python3 /srv/polls.py </dev/null");
+    lab.await_job("node1", "p");
+    lab.migrate("p", "node2");
+    as_user(&lab, "touch go").ok();
+    await_file(&lab, "w/made");
+    as_user(&lab, "mosctl checkpoint job:p && mosctl kill -s KILL job:p").ok();
+    assert_eq!(job.end().status, 137);
+    assert_eq!(as_user(&lab, "touch exit; mosrun -R c").ok(), "root\n");
+}
+
 #[test]
 fn a_job_in_namespaces_of_its_own_is_told_that_it_gets_no_checkpoints() {
     require_labs!();
