@@ -40,6 +40,7 @@ mod install;
 mod locks;
 mod memory;
 mod network;
+mod own_addresses;
 mod own_locks;
 mod pinned;
 mod policy;
@@ -54,6 +55,7 @@ pub use hooks::SupervisorHooks;
 pub use install::install;
 pub use locks::LockRequest;
 pub use network::{AddressRequest, Endpoint};
+pub use own_addresses::OwnAddresses;
 pub use own_locks::OwnLocks;
 pub use vfork::holds_its_parent;
 pub use watches::WatchRequest;
@@ -378,9 +380,10 @@ impl Shared {
             }
             What::Ioctl => match device::answer_for_plain_file(&call, self.hooks.closes_quietly()) {
                 Some(answer) => self.settle(call, Outcome::Answer(answer)),
+                None if !descriptors::concerns_home(&call) => self.settle(call, Outcome::NATIVE),
                 None => self.ask(call, rule.what),
             },
-            What::Network if network::has_no_receiver(&call) => {
+            What::Network if network::is_plainly_native(&call) => {
                 self.settle(call, Outcome::NATIVE);
             }
             What::Map | What::Splice if !descriptors::concerns_home(&call) => {
@@ -414,8 +417,8 @@ impl Shared {
             shared.settle(call, outcome);
         };
         let asker = match what {
-            What::Lock | What::Ioctl | What::FileSystem | What::Map => askers::in_any_thread(ask),
-            _ => askers::in_new_thread(ask),
+            What::Exec => askers::in_new_thread(ask),
+            _ => askers::in_any_thread(ask),
         };
         if asker.is_err() {
             self.askers.fetch_sub(1, Ordering::AcqRel);
@@ -502,11 +505,14 @@ impl Shared {
             (policy::rule(call.nr).map_or("a call", |rule| rule.name), pidfd.as_fd(), &*self.hooks);
         let waits = || seccomp::is_waiting(self.listener.as_fd(), call.id);
         match what {
+            What::Network if call.nr == libc::SYS_bind => {
+                self.once(call, || network::decide(call, name, guest, hooks))
+            }
             What::Network => network::decide(call, name, guest, hooks),
             What::Map => descriptors::map(call, guest, hooks),
             What::Splice => descriptors::splice(call, name, guest),
             What::Lock => locks::lock(self, call, name, guest),
-            What::Watch => watches::decide(call, name, guest, hooks),
+            What::Watch => self.once(call, || watches::decide(call, name, guest, hooks)),
             _ => device::request(self, call, guest, waits),
         }
     }

@@ -1,7 +1,7 @@
 //! Tests jobs whose processes talk to each other through the loopback device, watch files and each other, and change their
 //! own settings.
 
-use crate::steps::{WAIT, await_step, go_on, lab};
+use crate::steps::{self, WAIT, await_step, expect_at, go_on, lab};
 use std::fs;
 use std::time::Duration;
 use systest::lab::wait_for;
@@ -204,4 +204,62 @@ fn the_way_home_waits_for_a_server() {
     await_step(&lab, "sent");
     lab.migrate("away", "home");
     assert_eq!(running.end().ok(), "b'EARLY'\nstatus 0\n");
+}
+
+/// Test suites find a free port by binding a socket and closing it.
+const FREE_PORTS: &str = r#"
+brought, kept = (socket.create_server(("127.0.0.1", port)) for port in (7001, 7002))
+wait("0")
+brought.close()
+socket.create_server(("", 7001)).close()
+for _ in range(20):
+    with socket.socket() as probe: probe.bind(("127.0.0.1", 0)); port = probe.getsockname()[1]
+    with socket.create_server(("", port)): socket.create_connection(("127.0.0.1", port)).close()
+with socket.socket(socket.AF_UNIX) as lock: lock.bind("\0only-one")
+socket.create_server(("127.0.0.1", 7003)).close()
+wait("closed")
+socket.create_connection(kept.getsockname())
+"#;
+
+#[test]
+fn the_address_of_a_closed_socket_is_free_for_the_job_and_for_others() {
+    require_labs!();
+    let lab = lab();
+    let running = steps::start(&lab, FREE_PORTS);
+    steps::tour(&lab, &["node2"]);
+    expect_at(&lab, "closed", "node2");
+    let is_free = |family: &str, at: &str| {
+        lab.sh("node1", &format!("python3 -c 'from socket import *; socket({family}).bind({at})'")).status
+            == 0
+    };
+    for (family, at) in [("", r#"("", 7001)"#), ("", r#"("", 7003)"#), ("AF_UNIX", r#""\0only-one""#)] {
+        wait_for(at, || is_free(family, at).then_some(()));
+    }
+    assert!(!is_free("", r#"("", 7002)"#));
+    expect_at(&lab, "closed", "node2");
+    lab.migrate("away", "home");
+    go_on(&lab, "closed");
+    running.end().ok();
+}
+
+const BINDS: &str = r#"
+wait("0")
+while not os.path.exists("end"):
+    with socket.socket() as one: one.bind(("127.0.0.1", 0))
+"#;
+
+#[test]
+fn a_freeze_lets_no_bind_fail() {
+    require_labs!();
+    let lab = lab();
+    let running = steps::start(&lab, BINDS);
+    steps::tour(&lab, &["node2"]);
+    // Each signal from home freezes the guest for a moment.
+    let pid = lab.await_job("node1", "away");
+    lab.sh(
+        "node1",
+        &format!("for n in $(seq 100); do kill -WINCH {pid}; sleep 0.01; done; touch /srv/jobs/end"),
+    )
+    .ok();
+    running.end().ok();
 }

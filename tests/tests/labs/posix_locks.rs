@@ -73,3 +73,30 @@ fn a_lock_ends_with_any_descriptor_of_its_process_and_with_no_other() {
     }
     running.end().ok();
 }
+
+/// Counts in a file together with another process. The first read lets the host believe that it knows the file.
+const COUNTER: &str = r#"
+import fcntl
+if len(sys.argv) == 1: wait("0")
+wait("start")
+for turn in range(300):
+    file = os.open("counter", os.O_RDWR | os.O_CREAT)
+    os.pread(file, 9, 0)
+    time.sleep(0.001)
+    fcntl.flock(file, fcntl.LOCK_EX)
+    os.pwrite(file, b"%9d" % (int(os.pread(file, 9, 0) or 0) + 1), 0)
+    os.close(file)
+"#;
+
+#[test]
+fn a_guest_that_gets_a_lock_reads_what_the_last_holder_has_written() {
+    require_labs!();
+    let lab = lab();
+    let away = start(&lab, COUNTER);
+    tour(&lab, &["node2"]);
+    let at_home = lab.start_as(&lab.user(), "node1", "cd /srv/jobs; /usr/bin/python3 job.py here");
+    expect_at(&lab, "start", "node2");
+    go_on(&lab, "start");
+    [away, at_home].into_iter().for_each(|one| drop(one.end().ok()));
+    assert_eq!(lab.sh("node1", "cat /srv/jobs/counter").ok().trim(), "600");
+}

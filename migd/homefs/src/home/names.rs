@@ -54,7 +54,7 @@ pub(super) fn lookup(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     }
     let name = CString::new(name).map_err(|_| Errno::EINVAL)?;
     call.assume();
-    if leads_to_selinux(&parent, name.as_bytes()) {
+    if is_fixed_in_sysfs(&parent, name.as_bytes()) {
         return enter_for_a_second(call, &parent, &name);
     }
     let said = call.shared.said.load(Ordering::SeqCst);
@@ -75,10 +75,11 @@ pub(super) fn lookup(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     Ok(())
 }
 
-/// Whether a name is on the way to `/sys/fs/selinux`. libselinux looks there at each start of `sed`, `ls`, `cp`, `find` and many
-/// more. No watch tells of changes in sysfs, but the kernel makes these names when it boots.
-fn leads_to_selinux(folder: &Node, name: &[u8]) -> bool {
-    matches!(name, b"fs" | b"selinux")
+/// Whether a name is on the way to `/sys/fs/selinux`, where `sed`, `ls`, `cp` and many more look at their start, or to
+/// `/sys/devices/system/cpu`, where glibc counts the CPUs. No watch tells of changes in sysfs, but the kernel makes these names
+/// when it boots.
+fn is_fixed_in_sysfs(folder: &Node, name: &[u8]) -> bool {
+    matches!(name, b"fs" | b"selinux" | b"devices" | b"system" | b"cpu")
         && folder.fd().and_then(fstatfs).is_ok_and(|found| found.filesystem_type() == SYSFS_MAGIC)
 }
 

@@ -31,11 +31,12 @@ const EXPIRE_ONLY: u32 = 1;
 /// Place of the name's time-out in `struct fuse_entry_out`.
 pub(super) const VALID_AT: usize = 16;
 
+#[derive(Clone)]
 struct Pass {
     due: Instant,
     number: usize,
     folder: u64,
-    names: HashSet<Vec<u8>>,
+    names: Arc<HashSet<Vec<u8>>>,
 }
 
 #[derive(Default)]
@@ -45,6 +46,8 @@ struct State {
     /// Folders in which the kernel remembers that nothing has a name.
     missing: HashSet<u64>,
     passes: VecDeque<Pass>,
+    /// The pass that is under way.
+    passing: Option<Pass>,
     /// Passes that are to come or under way and that leave the kernel unsure.
     unsure: usize,
     /// First passes that are to come or under way.
@@ -55,11 +58,21 @@ struct State {
 }
 
 impl State {
+    /// Whether the kernel may take a name for valid.
+    fn may_know(&self, folder: u64, name: &[u8]) -> bool {
+        self.names.get(&folder).is_some_and(|names| names.contains(name))
+            || self
+                .passes
+                .iter()
+                .chain(&self.passing)
+                .any(|pass| pass.folder == folder && pass.names.contains(name))
+    }
+
     /// Has the kernel told to ask again for these names, before all that it is to be told later.
     fn expire(&mut self, folder: u64, names: HashSet<Vec<u8>>) {
         self.unsure += 1;
         self.untold += 1;
-        self.passes.push_front(Pass { due: Instant::now(), number: 0, folder, names });
+        self.passes.push_front(Pass { due: Instant::now(), number: 0, folder, names: names.into() });
     }
 }
 
@@ -160,10 +173,10 @@ impl Remembered {
 
     /// Has the kernel ask again for a name that a guest has given to a file: it still remembers the file for as long as
     /// the old name was good for, and home may not watch the new folder.
-    pub fn renamed(&self, folder: u64, name: &[u8]) {
-        if self.is_started.load(Ordering::Acquire) {
-            let mut state = self.lock();
-            state.expire(folder, HashSet::from([name.to_vec()]));
+    pub fn renamed(&self, (from, old): &(u64, Vec<u8>), (to, new): &(u64, Vec<u8>)) {
+        let mut state = self.lock();
+        if state.may_know(*from, old) {
+            state.expire(*to, HashSet::from([new.clone()]));
             self.note_unsure(&state);
             drop(state);
             self.changed.notify_all();
@@ -236,9 +249,11 @@ impl Remembered {
                 continue;
             }
             let Some(pass) = state.passes.pop_front() else { continue };
+            state.passing = Some(pass.clone());
             drop(state);
             pass.names.iter().for_each(|name| ask_again(view, pass.folder, name));
             state = self.lock();
+            state.passing = None;
             if pass.number == 0 {
                 state.untold -= 1;
             }

@@ -208,8 +208,12 @@ impl HostView {
                 }
             }
             (op::UNLINK | op::RMDIR, [(folder, name)]) if is_whole => self.listings.removed(*folder, name),
-            (op::RENAME | op::RENAME2, names) => {
-                names.iter().for_each(|(folder, name)| self.remembered.renamed(*folder, name));
+            (op::RENAME | op::RENAME2, [old, new]) => {
+                // Only the second kind of request can exchange two names.
+                if request.opcode == op::RENAME2 {
+                    self.remembered.renamed(new, old);
+                }
+                self.remembered.renamed(old, new);
             }
             _ => {}
         }

@@ -6,7 +6,7 @@
 
 mod files;
 
-use super::{Home, Place};
+use super::{Home, Member, Place};
 use crate::messages::session::Reply;
 use crate::syscalls::{AddressRequest, Endpoint};
 use checkpoint::image::sockets::SocketImage;
@@ -151,6 +151,13 @@ impl Addresses {
                     .map_err(|_| Errno::ENOMEM)??;
                 Reply::number(0)
             }
+            AddressRequest::Release(names) => {
+                names
+                    .iter()
+                    .filter_map(|(kind, name)| key(*kind, name, None))
+                    .for_each(|key| _ = self.held().remove(&key));
+                Reply::number(0)
+            }
             AddressRequest::List => Reply { result: 0, bytes: all()? },
             AddressRequest::IsServed(endpoint) => Reply::number(self.is_served(endpoint)?),
         })
@@ -169,8 +176,17 @@ impl Addresses {
             _ => {}
         }
         let made = self.make(endpoint, user)?;
-        socket::bind(made.as_fd(), &endpoint.name)?;
-        self.add_bound(endpoint.kind, made)
+        match socket::bind(made.as_fd(), &endpoint.name) {
+            Ok(()) => self.add_bound(endpoint.kind, made),
+            // The socket that is in the way may stand in for one that is closed. At home, the kernel knows.
+            Err(Errno::EADDRINUSE) if self.has_port_of(endpoint) => Err(Errno::ENOBUFS),
+            Err(errno) => Err(errno),
+        }
+    }
+
+    fn has_port_of(&self, endpoint: &Endpoint) -> bool {
+        let port = address::read(&endpoint.name).map(|at| at.port());
+        self.held().keys().any(|key| matches!(key, (kind, _, Address::Internet(at)) if (*kind, Some(at.port())) == (endpoint.kind, port)))
     }
 
     fn listen(&self, endpoint: &Endpoint, backlog: i32) -> Result<(), Errno> {
@@ -298,6 +314,19 @@ impl Reserved for Addresses {
 }
 
 impl Home {
+    /// Has the deputies close the sockets that they had when the job left, as these have their addresses too. `false`: a
+    /// deputy cannot do so at present.
+    pub(super) fn close_old_sockets(&mut self) -> bool {
+        let Place::Away(away) = &mut self.place else { return false };
+        let close = |Member { deputy, image, carried, .. }: &mut Member| {
+            let is_open = |fd: &i32| linux::proc::link(deputy.pid(), &format!("fd/{fd}")).is_ok();
+            let old: Vec<i32> =
+                old_sockets(image).filter(|fd| !carried.fds.contains_key(fd)).filter(is_open).collect();
+            old.is_empty() || !deputy.is_stopped() && deputy.close_fds(&old).is_ok()
+        };
+        !away.members.is_empty() && away.members.iter_mut().all(close)
+    }
+
     /// Brings the job home if a program here calls one of its sockets.
     pub(super) fn attend_addresses(&mut self) {
         if !matches!(self.place, Place::Away(_)) {
@@ -319,7 +348,7 @@ fn all() -> Result<Vec<u8>, Errno> {
     Ok(found.filter(of_machine).flat_map(|ip| ip.octets()).collect())
 }
 
-/// Descriptors of sockets that have gone along, which the deputy keeps until the process is home again.
+/// Descriptors of sockets that have gone along, which the deputy keeps until the process is home again or gives an address up.
 pub(super) fn old_sockets(image: &ProcessImage) -> impl Iterator<Item = i32> {
     let is_socket = |file: u32| {
         image.files.files.get(file as usize).is_some_and(|file| file.kind == FileKind::MovingSocket)

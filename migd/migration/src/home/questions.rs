@@ -2,7 +2,7 @@
 
 use super::{Home, Place, locks, watches};
 use crate::messages::session::{IdentityQuestion, Question, Reply};
-use crate::syscalls::LockRequest;
+use crate::syscalls::{AddressRequest, LockRequest};
 use crate::{preflight, terminal};
 use checkpoint::image::cpu::CpuImage;
 use checkpoint::restore::has_protection_keys;
@@ -45,6 +45,9 @@ impl Home {
                 Reply::number(0)
             }
             Question::IsOwnSocket(place) => Reply::number(self.addresses.has_file(&file(place)?)),
+            Question::Address(AddressRequest::Release(_)) if !self.close_old_sockets() => {
+                return Err(Errno::EBUSY);
+            }
             Question::Address(request) => {
                 self.addresses.answer(&request, |said| in_the_name_of(pid, said))?
             }

@@ -262,6 +262,7 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
         leaving: AtomicBool::new(false),
         questions: Mutex::default(),
         own_locks: Arc::default(),
+        own_addresses: Default::default(),
         shortage: Mutex::default(),
         is_out_of_memory: AtomicBool::new(false),
     });

@@ -343,6 +343,7 @@ impl Host {
             house.write_back().context("seeing to mapped files")?;
         }
         self.wiring.own_locks.bring(family.0.iter().map(Tracee::process).zip(&images));
+        self.wiring.own_addresses.bring(family.0.iter().map(Tracee::process).zip(&images));
         self.cpu_time = super::cpu_time::CpuTime::of(&family.0, &images);
         let tracees = std::mem::take(&mut family.0);
         let built = tracees.into_iter().zip(filled).zip(&images);

@@ -4,7 +4,7 @@ use super::{Host, Wiring, lock};
 use crate::messages::session::{IdentityQuestion, Question, Reply, ToHome};
 use crate::preflight::Usage;
 use crate::sandbox::HouseEvent;
-use crate::syscalls::{LockRequest, OwnLocks, SupervisorHooks};
+use crate::syscalls::{LockRequest, OwnAddresses, OwnLocks, SupervisorHooks};
 use checkpoint::deputy::{self, SigInfo};
 use checkpoint::tracee::{Tracee, TraceeError};
 use homefs::HostHooks;
@@ -51,11 +51,13 @@ impl Host {
 
     /// Has home end the locks that frozen guests have just lost. Their next host would not know of these.
     pub(super) fn tell_unlocks(&self) {
-        for question in self.wiring.own_locks.unlocks() {
-            // No thread waits for the answer to question 0.
-            let pid = self.guests.first().map_or(0, |guest| guest.inside);
-            self.tell(&ToHome::Ask { pid, id: 0, question });
-        }
+        self.wiring.own_locks.unlocks().into_iter().for_each(|question| self.ask_without_waiting(question));
+    }
+
+    fn ask_without_waiting(&self, question: Question) {
+        // No thread waits for the answer to question 0.
+        let pid = self.guests.first().map_or(0, |guest| guest.inside);
+        self.tell(&ToHome::Ask { pid, id: 0, question });
     }
 
     pub(super) fn tell_stat(&mut self) {
@@ -70,6 +72,9 @@ impl Host {
             self.tell_cpu_time();
             self.cpu_time.enforce_limits();
             self.wiring.view.get().inspect(|view| view.give_up_unused());
+            if let Some(own) = self.wiring.addresses_to_release() {
+                own.release_closed(|question| self.ask_without_waiting(question));
+            }
         }
         for (pid, .., Usage { cpu_ms, rss_bytes, state, runnable, .. }) in self.usage_of_all() {
             self.tell(&ToHome::Stat { pid, cpu_ms, rss_bytes, state, runnable });
@@ -171,6 +176,10 @@ impl SupervisorHooks for Hooks {
 
     fn own_locks(&self) -> Option<&Arc<OwnLocks>> {
         Some(&self.wiring.own_locks)
+    }
+
+    fn own_addresses(&self) -> Option<&OwnAddresses> {
+        self.wiring.addresses_to_release()
     }
 
     fn is_freezing(&self) -> bool {

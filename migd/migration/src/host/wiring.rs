@@ -3,8 +3,8 @@
 use super::shortage::Shortage;
 use super::{Event, interrupts, lock, machine_files, natives};
 use crate::inbox::Sender;
-use crate::messages::session::{Reply, Step, StepKind, ToHome, ToHost};
-use crate::syscalls::OwnLocks;
+use crate::messages::session::{Reply, Step, StepKind, ToHome, ToHost, WITH_RELEASE};
+use crate::syscalls::{OwnAddresses, OwnLocks};
 use crate::transport::link::{Channel, Credits, ImageQueue, Link, LinkSink};
 use crate::transport::page_streams::arrivals::Lanes;
 use checkpoint::image::codec;
@@ -48,6 +48,7 @@ pub(super) struct Wiring {
     pub questions: Mutex<Questions>,
     /// The POSIX locks that deputies hold for the guests.
     pub own_locks: Arc<OwnLocks>,
+    pub own_addresses: OwnAddresses,
     /// Watches guests that can start again.
     pub shortage: Mutex<Option<Shortage>>,
     /// The link was closed, as a guest may have been killed for lack of memory.
@@ -142,6 +143,11 @@ impl Questions {
 }
 
 impl Wiring {
+    /// The addresses that home holds for the guests, if it can give them up.
+    pub(super) fn addresses_to_release(&self) -> Option<&OwnAddresses> {
+        (self.link.get()?.version() >= WITH_RELEASE).then_some(&self.own_addresses)
+    }
+
     /// Sends home a message.
     pub(super) fn tell(&self, message: &ToHome) -> io::Result<()> {
         let body = codec::encode(message)

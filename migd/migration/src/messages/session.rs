@@ -27,7 +27,9 @@ use std::collections::BTreeSet;
 
 /// Version of these messages. Two shepherds speak the newest that both know ([`crate::transport::link::Link::version`]).
 /// So a new version adds messages at the ends of the lists, and changes none.
-pub const VERSION: u32 = 25;
+pub const VERSION: u32 = 26;
+/// The first version that has [`AddressRequest::Release`].
+pub const WITH_RELEASE: u32 = 26;
 /// The first version that has [`ToHost::Restarts`] and [`ToHome::OutOfMemory`].
 pub const WITH_SHORTAGE: u32 = 25;
 /// The oldest version that is spoken. It has no patience, no new connections and no checkpoints.
@@ -437,6 +439,7 @@ impl Question {
             self,
             Question::Lock { request: LockRequest::Own(..), .. }
                 | Question::Unlock { .. }
+                | Question::Address(AddressRequest::Release(_))
                 | Question::Errand { .. }
         )
     }

@@ -15,7 +15,7 @@ fn idle() -> MutexGuard<'static, Vec<Sender<Work>>> {
     IDLE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Does work in a thread that ends with it. The work may enter a namespace, or trace a guest.
+/// Does work in a thread that ends with it. The work may trace a guest.
 pub fn in_new_thread(work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     thread::Builder::new().name("supervisor-ask".into()).spawn(work).map(drop)
 }

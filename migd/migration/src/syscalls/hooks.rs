@@ -1,6 +1,6 @@
 //! The supervisor's view of its host shepherd, and through that of home.
 
-use super::{LockRequest, OwnLocks};
+use super::{LockRequest, OwnAddresses, OwnLocks};
 use crate::messages::session::{IdentityQuestion, Question, Reply};
 use std::io;
 use std::sync::Arc;
@@ -19,6 +19,10 @@ pub trait SupervisorHooks: Send + Sync {
     }
     /// The POSIX locks of the house. Without them, such a lock ends with its open file.
     fn own_locks(&self) -> Option<&Arc<OwnLocks>> {
+        None
+    }
+    /// The addresses that home holds for the house. Without them, it holds each until the job is back.
+    fn own_addresses(&self) -> Option<&OwnAddresses> {
         None
     }
     /// Whether the guests are being frozen, or have left.

@@ -4,6 +4,7 @@
 //! in vain (`home/addresses.rs`). What concerns others is done at home: a connection to another machine, or to a program of
 //! home's.
 
+use super::own_addresses::{self, Name};
 use super::{Outcome, SupervisorHooks, errno_of, memory, person_of, process_of, unix_sockets};
 use crate::messages::session::Question;
 use checkpoint::inspect::sockets::internet::{is_loopback, serves};
@@ -66,11 +67,13 @@ pub enum AddressRequest {
     IsServed(Endpoint),
     /// Addresses of home, without those of the loopback device: each 16 bytes, IPv4 mapped into IPv6.
     List,
+    /// Gives up addresses whose sockets the guests have closed.
+    Release(Vec<Name>),
 }
 
-/// Whether a message names no receiver, so that it goes to the socket's own peer.
-pub fn has_no_receiver(call: &Call) -> bool {
-    matches!(receiver(call), Ok(None))
+/// Whether a call makes a socket that can go along, or sends a message to the socket's own peer.
+pub fn is_plainly_native(call: &Call) -> bool {
+    if call.nr == libc::SYS_socket { is_carried(call) } else { matches!(receiver(call), Ok(None)) }
 }
 
 /// The address in the arguments of a call that sends or connects: where it is, and its length.
@@ -143,7 +146,7 @@ pub fn decide(call: &Call, name: &str, guest: BorrowedFd<'_>, hooks: &dyn Superv
             let Some(receiver) = receiver else { return Ok(Outcome::NATIVE) };
             Ok(match at(call, receiver)? {
                 None => Outcome::NATIVE,
-                Some(to) => reach(call, name, (family, to), &of, hooks),
+                Some(to) => reach(call, name, (family, kind, to), &of, hooks),
             })
         }),
     };
@@ -153,24 +156,27 @@ pub fn decide(call: &Call, name: &str, guest: BorrowedFd<'_>, hooks: &dyn Superv
 /// The outcome of a bind(2) that home has refused.
 pub fn refusal(result: i64) -> Outcome {
     match errno_of(result) {
-        Errno::ENOBUFS => Outcome::Retreat("bind of more addresses than home holds for a job".into()),
+        Errno::ENOBUFS => Outcome::Retreat("bind of an address that home cannot hold for the job".into()),
         errno => Outcome::Answer(Answer::Error(errno)),
     }
 }
 
-/// A socket can be made here if it can go along.
-fn made(call: &Call, name: &str, hooks: &dyn SupervisorHooks) -> Outcome {
+/// Whether the socket that a call makes can go along.
+fn is_carried(call: &Call) -> bool {
     let [family, kind, protocol, ..] = call.args.map(|arg| arg as i32);
-    let kind = kind & !(libc::SOCK_NONBLOCK | libc::SOCK_CLOEXEC);
-    if (family, protocol) == (libc::AF_NETLINK, libc::NETLINK_ROUTE) {
-        return know_home(call.tid, hooks);
-    }
-    let is_carried = matches!(family, libc::AF_INET | libc::AF_INET6)
+    matches!(family, libc::AF_INET | libc::AF_INET6)
         && matches!(
-            (kind, protocol),
+            (kind & !(libc::SOCK_NONBLOCK | libc::SOCK_CLOEXEC), protocol),
             (libc::SOCK_STREAM, 0 | libc::IPPROTO_TCP) | (libc::SOCK_DGRAM, 0 | libc::IPPROTO_UDP)
-        );
-    if is_carried { Outcome::NATIVE } else { Outcome::Retreat(name.into()) }
+        )
+}
+
+/// Decides about any other new socket.
+fn made(call: &Call, name: &str, hooks: &dyn SupervisorHooks) -> Outcome {
+    match (call.args[0] as i32, call.args[2] as i32) {
+        (libc::AF_NETLINK, libc::NETLINK_ROUTE) => know_home(call.tid, hooks),
+        _ => Outcome::Retreat(name.into()),
+    }
 }
 
 /// Gives the house home's addresses, of which the guest is about to ask: getaddrinfo(3) leaves out kinds of addresses that
@@ -243,14 +249,20 @@ fn bind(
     hooks: &dyn SupervisorHooks,
 ) -> Outcome {
     let Some(name) = address::write(family, wanted) else { return Outcome::NATIVE };
-    let mut last = Errno::EADDRINUSE;
+    // The kernel refuses a second address.
+    if socket::name(copy.as_fd()).is_ok_and(|own| address::read(&own).is_some_and(|own| own.port() != 0)) {
+        return Outcome::NATIVE;
+    }
+    let (mut last, mut own) = (Errno::EADDRINUSE, own_addresses::before_bind(hooks));
+    let endpoint = of(name);
     for _ in 0..TRIES {
-        let Ok(reply) = hooks.ask(Question::Address(AddressRequest::Hold(of(name.clone())))) else {
+        let Ok(reply) = hooks.ask(Question::Address(AddressRequest::Hold(endpoint.clone()))) else {
             return Outcome::Again;
         };
         if reply.result < 0 {
             return refusal(reply.result);
         }
+        own.iter_mut().for_each(|own| own.add((endpoint.kind, reply.bytes.clone()), copy.as_fd()));
         match socket::bind(copy.as_fd(), &reply.bytes) {
             Ok(()) => return Outcome::Answer(Answer::Value(0)),
             Err(errno) => last = errno,
@@ -276,12 +288,16 @@ fn listen(
             other => return Ok(other),
         }
     }
-    let Ok(reply) = hooks.ask(Question::Address(AddressRequest::Listen(of(name), call.args[1] as i32)))
+    let Ok(reply) =
+        hooks.ask(Question::Address(AddressRequest::Listen(of(name.clone()), call.args[1] as i32)))
     else {
         return Ok(Outcome::Again);
     };
     Ok(Outcome::Answer(match reply.result {
-        0.. => Answer::Continue,
+        0.. => {
+            hooks.own_addresses().inspect(|own| own.lock().serve(libc::SOCK_STREAM, &name));
+            Answer::Continue
+        }
         refused => Answer::Error(errno_of(refused)),
     }))
 }
@@ -290,17 +306,18 @@ fn listen(
 fn reach(
     call: &Call,
     name: &str,
-    (family, to): (i32, SocketAddr),
+    (family, kind, to): (i32, i32, SocketAddr),
     of: &dyn Fn(Vec<u8>) -> Endpoint,
     hooks: &dyn SupervisorHooks,
 ) -> Outcome {
     let elsewhere = || Outcome::Retreat(format!("{name} to {to}"));
     let Some(bytes) = address::write(family, to).filter(|_| is_loopback(to.ip())) else { return elsewhere() };
-    let there = of(bytes);
-    if is_served_here(call.tid, there.kind, to) {
+    if hooks.own_addresses().is_some_and(|own| own.lock().is_served(kind, to))
+        || is_served_here(call.tid, kind, to)
+    {
         return Outcome::NATIVE;
     }
-    match hooks.ask(Question::Address(AddressRequest::IsServed(there))) {
+    match hooks.ask(Question::Address(AddressRequest::IsServed(of(bytes)))) {
         Ok(reply) if reply.result == 0 => Outcome::NATIVE,
         Ok(_) => elsewhere(),
         Err(_) => Outcome::Again,

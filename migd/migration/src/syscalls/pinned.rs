@@ -1,9 +1,9 @@
-//! Calls that a deputy carries out, and that must therefore not be repeated.
+//! Calls that a deputy or the supervisor carries out, and that must therefore not be repeated.
 //!
 //! A freeze lets waiting calls go, and they are made again. A pinned call is passed over: the freeze waits until home has
 //! answered it. That takes a round trip at most, since a deputy is not asked once home has ordered a freeze.
 
-use super::Shared;
+use super::{Outcome, Shared};
 use linux::seccomp::{self, Answer, Call};
 use std::os::fd::AsFd;
 
@@ -14,6 +14,18 @@ pub(super) struct Pinned<'a> {
 }
 
 impl Shared {
+    /// Decides about a call that would fail if it were made again, as `decide` carries it out.
+    pub(super) fn once(&self, call: &Call, decide: impl FnOnce() -> Outcome) -> Outcome {
+        let Some(pinned) = self.pin(call) else { return Outcome::Nothing };
+        match decide() {
+            Outcome::Answer(answer) => {
+                pinned.answer(answer);
+                Outcome::Answered
+            }
+            other => other,
+        }
+    }
+
     /// Pins a call. `None`: it has been let go.
     pub(super) fn pin(&self, call: &Call) -> Option<Pinned<'_>> {
         let mut waiting = self.waiting();

@@ -304,7 +304,7 @@ pub const RULES: &[Rule] = rules! {
     "fstatfs" libc::SYS_fstatfs, Always, FileSystem;
     "getpriority" libc::SYS_getpriority, UnlessOwnProcess(0), OwnThread(1);
     "setpriority" libc::SYS_setpriority, Always, Settings;
-    "sched_setparam" libc::SYS_sched_setparam, Always, Retreat;
+    "sched_setparam" libc::SYS_sched_setparam, Always, Settings;
     "sched_getparam" libc::SYS_sched_getparam, UnlessSelfOrZero(0), OwnThread(0);
     "sched_setscheduler" libc::SYS_sched_setscheduler, Always, Settings;
     "sched_getscheduler" libc::SYS_sched_getscheduler, UnlessSelfOrZero(0), OwnThread(0);

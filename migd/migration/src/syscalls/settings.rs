@@ -25,7 +25,9 @@ pub fn priority_of(call: &Call) -> Option<i32> {
 fn target_of(call: &Call) -> Option<i32> {
     match call.nr {
         libc::SYS_setrlimit => Some(0),
-        libc::SYS_prlimit64 | libc::SYS_sched_setscheduler => Some(call.args[0] as i32),
+        libc::SYS_prlimit64 | libc::SYS_sched_setscheduler | libc::SYS_sched_setparam => {
+            Some(call.args[0] as i32)
+        }
         _ => priority_of(call),
     }
 }
@@ -73,7 +75,7 @@ pub fn is_allowed_alike(call: &Call) -> bool {
             let nice = Stat::read(call.tid).ok().and_then(|stat| stat.field(NICE)?.parse::<i64>().ok());
             nice.is_some_and(|nice| i64::from(call.args[2] as i32) >= nice)
         }
-        libc::SYS_sched_setscheduler => true,
+        libc::SYS_sched_setscheduler | libc::SYS_sched_setparam => true,
         _ => call.args[2] >> IOPRIO_CLASS_SHIFT != IOPRIO_CLASS_RT,
     }
 }

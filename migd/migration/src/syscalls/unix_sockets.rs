@@ -2,8 +2,8 @@
 //! name that they take (`home/addresses.rs`). A call to the socket of another program is made at home.
 
 use super::network::{AddressRequest, Endpoint, receiver, refusal};
-use super::{Outcome, SupervisorHooks, memory, person_of, program};
-use crate::messages::session::Question;
+use super::{Outcome, SupervisorHooks, memory, own_addresses, person_of, program};
+use crate::messages::session::{Question, Reply};
 use checkpoint::inspect::sockets::file_number;
 use linux::seccomp::{Answer, Call};
 use linux::{socket, socket_address as address};
@@ -93,7 +93,12 @@ fn is_of_host(path: &Path) -> bool {
 /// Takes a name at home, and then here. Home chooses the name if the guest has left that to the kernel.
 fn bind_abstract(copy: BorrowedFd<'_>, endpoint: Endpoint, hooks: &dyn SupervisorHooks) -> Outcome {
     let is_chosen = endpoint.name.len() > 2;
-    match hooks.ask(Question::Address(AddressRequest::Hold(endpoint))) {
+    let (kind, own) = (endpoint.kind, own_addresses::before_bind(hooks));
+    let reply = hooks.ask(Question::Address(AddressRequest::Hold(endpoint)));
+    if let (Ok(Reply { result: 0, bytes }), Some(mut own)) = (&reply, own) {
+        own.add((kind, bytes.clone()), copy);
+    }
+    match reply {
         Ok(reply) if reply.result < 0 => refusal(reply.result),
         Ok(_) if is_chosen => Outcome::NATIVE,
         Ok(reply) => Outcome::Answer(
