@@ -1,29 +1,45 @@
 //! Chooses the PID of the next task of this PID namespace (`ns_last_pid` in pid_namespaces(7)). Needs root.
 
 use crate::fork::Side;
+use crate::standstill::Occupiers;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-const LAST: &str = "/proc/sys/kernel/ns_last_pid";
+/// The counter.
+pub const LAST: &str = "/proc/sys/kernel/ns_last_pid";
 /// Attempts to get the lock, and the pause between two. Any user can hold the lock, so it is not awaited for ever.
 const LOCK_TRIES: usize = 2000;
 const PAUSE: Duration = Duration::from_micros(500);
 
-/// Runs `make`, whose first new task gets `pid` unless another task is quicker.
+/// Runs `make`, in which the task `maker` makes a task. That gets `pid` if the number is free.
 ///
-/// The counter is put back afterwards. Otherwise the node would go on to give out the numbers behind `pid`, which the
-/// next processes of the same job have on their host.
-pub fn with<T>(pid: i32, make: impl FnOnce() -> T) -> io::Result<T> {
+/// Any other new task of the node would take `pid`, or one of the numbers behind it, which the next processes of the same
+/// job have on their host. So other tasks stand still where that is allowed, and the counter is put back afterwards.
+pub fn with<T>(pid: i32, maker: i32, occupiers: &mut Occupiers, make: impl FnOnce() -> T) -> io::Result<T> {
+    let counter = File::options().write(true).open(LAST)?;
+    let set = |last: i32| counter.write_all_at(last.to_string().as_bytes(), 0);
     let _lock = lock(FlockArg::LockExclusiveNonblock);
-    let before = fs::read(LAST)?;
-    fs::write(LAST, (pid - 1).to_string())?;
+    let _standstill = occupiers.stop_all_but(maker);
+    let before = last()?;
+    set(pid - 1)?;
     let made = make();
     // A write to this file has just succeeded.
-    let _ = fs::write(LAST, before);
+    let _ = set(before);
     Ok(made)
+}
+
+/// The number that was given out last.
+pub fn last() -> io::Result<i32> {
+    fs::read_to_string(LAST)?.trim().parse().map_err(io::Error::other)
+}
+
+/// Whether a process or thread has this number.
+pub fn is_in_use(pid: i32) -> bool {
+    nix::unistd::getpgid(Some(nix::unistd::Pid::from_raw(pid))) != Err(Errno::ESRCH)
 }
 
 /// Runs `make` while no caller of [`with`] has chosen a PID. A task that lives long would keep a job from its PID for good.

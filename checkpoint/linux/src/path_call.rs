@@ -87,7 +87,7 @@ impl PathCall {
 /// The path at an address in a thread's memory, from the thread's root. A relative path begins at the `directory` that
 /// is open under this number, or at the working directory.
 pub fn path_at(tid: i32, directory: Option<i32>, at: u64) -> Option<PathBuf> {
-    let name = string_at(tid, at)?;
+    let name = string_at(tid, at).filter(|name| !name.is_empty() || directory.is_some())?;
     let directory = directory.filter(|&fd| fd != libc::AT_FDCWD);
     let from = match directory {
         _ if name.first() == Some(&b'/') => return Some(PathBuf::from(OsString::from_vec(name))),

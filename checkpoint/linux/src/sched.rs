@@ -38,6 +38,15 @@ pub fn when_idle(attributes: &[u8]) -> Vec<u8> {
     [&attributes[..4], &libc::SCHED_IDLE.to_ne_bytes(), &attributes[8..]].concat()
 }
 
+/// Scheduling attributes with the policy SCHED_FIFO, and with `SCHED_FLAG_*` flags.
+pub fn first_in_first_out(priority: u32, flags: u64) -> [u8; 48] {
+    let mut attributes = [0; 48];
+    attributes[4..8].copy_from_slice(&libc::SCHED_FIFO.to_ne_bytes());
+    attributes[8..16].copy_from_slice(&flags.to_ne_bytes());
+    attributes[20..24].copy_from_slice(&priority.to_ne_bytes());
+    attributes
+}
+
 /// CPU affinity of a task, one bit for each CPU.
 pub fn affinity(tid: i32) -> Result<Vec<u8>, Errno> {
     let mut mask = [0u8; 1024];

@@ -281,7 +281,9 @@ fn kind_of(kind: &FileKind) -> (&'static str, String) {
         FileKind::Pipe { internal: true } => ("pipe", "both ends are its own".into()),
         FileKind::Pipe { .. } => ("pipe", String::new()),
         FileKind::EventFd { count, .. } => ("eventfd", format!("count {count}")),
-        FileKind::Epoll { targets } => ("epoll", format!("watches {}", targets.len())),
+        FileKind::Epoll { targets } | FileKind::SharedEpoll { targets } => {
+            ("epoll", format!("watches {}", targets.len()))
+        }
         FileKind::TimerFd { value_ns, .. } => ("timerfd", format!("in {} ms", value_ns / 1_000_000)),
         FileKind::UnusedSocket { kind } => ("socket", format!("type {kind}")),
         FileKind::RouteSocket => ("socket", "rtnetlink".into()),

@@ -1,7 +1,6 @@
 //! Deputies of processes that were born away from home. Each is made by the deputy of its parent, under the PID that the
 //! process has there, which is free at home.
 
-use super::home_coming::TID_TRIES;
 use crate::image::ZombieImage;
 use crate::inspect::tree;
 use crate::restore::{RestoreError, finish_off};
@@ -16,19 +15,18 @@ pub fn bear(parent: &mut Tracee, pid: i32, exit_signal: i32) -> Result<Tracee, R
         Err(TraceeError::Inside { errno: Errno::EPERM, .. }) => {}
         made => return Ok(made?),
     }
-    for _ in 0..TID_TRIES {
-        let make = || parent.make_child(0, Offspring { pid: 0, flags: 0, exit_signal });
-        let Ok(made) = linux::next_pid::with(pid, make) else { break };
-        let made = made?;
-        if made.pid() == pid {
-            return Ok(made);
+    let made = parent.steer(pid, |parent| -> Result<_, RestoreError> {
+        let made = parent.make_child(0, Offspring { pid: 0, flags: 0, exit_signal })?;
+        let got = made.pid();
+        if got == pid {
+            return Ok(Some(made));
         }
-        let wrong = made.pid();
         finish_off(made, 0)?;
-        forget(parent, wrong)?;
-    }
+        forget(parent, got)?;
+        Ok(None)
+    })?;
     let what = "a process that was born on the host node cannot get its PID at home: another task has it";
-    Err(TraceeError::Unfit { pid, what }.into())
+    Ok(made.ok_or(TraceeError::Unfit { pid, what })?)
 }
 
 /// Makes a process whose parent has ended: a child of the process that takes orphans here. Returns the PID of the

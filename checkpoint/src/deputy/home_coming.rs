@@ -6,14 +6,8 @@ use crate::tracee::{Tracee, TraceeError, stub};
 use linux::proc::status::Status;
 use linux::ptrace::SIGINFO_LEN;
 
-/// Attempts to get a thread under a given TID by way of `ns_last_pid`, as another process may take the TID first.
-pub(super) const TID_TRIES: usize = 100;
-
 /// Gives the deputy just the threads that its guest has. Other threads end, and new ones are made under the TIDs that
 /// they got on the host node.
-///
-/// `clone3` with `set_tid` needs CAP_CHECKPOINT_RESTORE inside the deputy, which an ordinary user's process lacks.
-/// Then the next TID is steered from outside (`/proc/sys/kernel/ns_last_pid`, needs root).
 pub fn reconcile_threads(tracee: &mut Tracee, wanted: &[i32]) -> Result<(), TraceeError> {
     for i in (1..tracee.thread_count()).rev() {
         if !wanted.contains(&tracee.tid(i)) {
@@ -29,15 +23,11 @@ pub fn reconcile_threads(tracee: &mut Tracee, wanted: &[i32]) -> Result<(), Trac
 }
 
 fn steer(tracee: &mut Tracee, tid: i32) -> Result<(), TraceeError> {
-    for _ in 0..TID_TRIES {
-        let Ok(made) = linux::next_pid::with(tid, || tracee.add_thread(tid, false)) else { break };
-        let i = made?;
-        if tracee.tid(i) == tid {
-            return Ok(());
-        }
-        tracee.end_thread(i)?;
-    }
-    Err(TraceeError::Unfit {
+    let made = tracee.steer(tid, |tracee| match tracee.add_thread(tid, false)? {
+        i if tracee.tid(i) == tid => Ok(Some(())),
+        i => tracee.end_thread(i).map(|()| None),
+    })?;
+    made.ok_or(TraceeError::Unfit {
         pid: tracee.pid(),
         what: "a thread made on the host node cannot get its TID at home: another task has it",
     })

@@ -279,6 +279,11 @@ pub enum FileKind {
     /// A socket that asks the kernel for addresses and routes (rtnetlink(7)), with no answer to be read and no
     /// subscription. Only processes between nodes have it.
     RouteSocket,
+    /// An epoll of several processes. Only processes between nodes have it; saved images have [`FileKind::Epoll`].
+    SharedEpoll {
+        /// The targets that this process adds.
+        targets: Vec<EpollTarget>,
+    },
 }
 
 impl OpenFile {

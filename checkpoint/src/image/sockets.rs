@@ -101,6 +101,9 @@ pub enum Peer {
     /// For TCP: a socket of a process outside the image. The connection ends: after the unread data comes
     /// `ECONNRESET`.
     Lost,
+    /// For TCP and UDP: a peer has refused or reset the connection, which the socket has yet to report by this errno.
+    /// Only processes between nodes, and the checkpoints of guests, have it.
+    Failed(i32),
 }
 
 /// A listening socket.

@@ -21,6 +21,7 @@ mod plain_files;
 pub mod proc_files;
 pub mod process_settings;
 pub mod relations;
+pub mod shared_epolls;
 pub mod shares;
 pub mod sockets;
 pub(crate) mod spread;
@@ -348,7 +349,8 @@ fn why_not_file(file: &OpenFile, fd: i32, rules: Rules) -> Option<String> {
             FileKind::HugeMemfd => Some("a memfd of huge pages (MFD_HUGETLB)".into()),
             FileKind::Namespace => Some(format!("a kernel file, {}", name())),
             FileKind::Epoll { targets } => {
-                let moved = targets.iter().find(|target| target.at != (0, target.fd))?;
+                // A relative may have the epoll too, which only the images tell.
+                let moved = targets.iter().find(|target| target.at.0 == 0 && target.at.1 != target.fd)?;
                 Some(format!("an epoll that watches a file which was closed as fd {}", moved.fd))
             }
             _ => None,

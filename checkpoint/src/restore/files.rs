@@ -133,7 +133,7 @@ pub fn make_local(file: &OpenFile) -> Result<OwnedFd, RestoreError> {
         FileKind::Namespace => open_namespace(file),
         FileKind::Inotify { .. } => inotify::make(nonblocking).map_err(failed),
         // The epoll's targets are added when all of them are there ([`super::watches`]).
-        FileKind::Epoll { .. } => {
+        FileKind::Epoll { .. } | FileKind::SharedEpoll { .. } => {
             Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC).map(|made| made.0).map_err(failed)
         }
         FileKind::Pidfd { pid } => make_pidfd(*pid, file.flags).map_err(failed),
@@ -297,7 +297,9 @@ fn open_place(file: &OpenFile) -> Result<OwnedFd, RestoreError> {
         .map_err(|errno| RestoreError::file(format!("opening {name}"), errno))?;
     let found = nix::sys::stat::fstat(&opened)
         .map_err(|errno| RestoreError::file(format!("looking at {name}"), errno))?;
-    if found.st_ino != file.stat.1 {
+    // Each node has its own inode of a device.
+    let are_devices = [found.st_mode, file.stat.2].iter().all(|mode| mode & libc::S_IFMT == libc::S_IFCHR);
+    if found.st_ino != file.stat.1 && !(are_devices && file.link.starts_with(b"/dev/")) {
         return Err(RestoreError::Unfit(format!("{name} has been replaced")));
     }
     Ok(opened)
@@ -345,10 +347,7 @@ pub(super) fn make_inside(tracee: &mut Tracee, files: &FilesImage) -> Result<(),
         let made = tracee.must(0, "making an epoll", libc::SYS_epoll_create1, args)?;
         place_inside(tracee, files, index, made)?;
     }
-    for index in epolls(files) {
-        watch(tracee, files, index)?;
-    }
-    Ok(())
+    (0..files.files.len()).try_for_each(|index| watch(tracee, files, index))
 }
 
 /// Indices of the epolls that have a descriptor.
@@ -388,7 +387,9 @@ fn place_inside(
 }
 
 fn watch(tracee: &mut Tracee, files: &FilesImage, index: usize) -> Result<(), RestoreError> {
-    let FileKind::Epoll { targets } = &files.files[index].kind else { return Ok(()) };
+    let (FileKind::Epoll { targets } | FileKind::SharedEpoll { targets }) = &files.files[index].kind else {
+        return Ok(());
+    };
     let Some(epoll) = number_of(files, index) else { return Ok(()) };
     let scratch = tracee.scratch();
     for target in targets {

@@ -19,6 +19,12 @@ const LOWEST: u64 = 0x1_0000;
 /// Upper end of the addresses for a stub.
 const HIGHEST: u64 = 0x7fff_f000_0000;
 
+/// Lets a thread run to its next stop, at a system call at the latest.
+pub(super) fn next_stop(tid: i32) -> Result<Option<Stop>, TraceeError> {
+    ptrace::cont_to_syscall(tid, 0).map_err(|e| TraceeError::kernel("PTRACE_SYSCALL", tid, e))?;
+    ptrace::wait(tid, true).map_err(|e| TraceeError::kernel("waitpid", tid, e))
+}
+
 impl Tracee {
     /// Length of the scratch area, bytes.
     pub const SCRATCH_LEN: usize = stub::SCRATCH_LEN;
@@ -289,8 +295,8 @@ impl Tracee {
     fn run_to_exit(&mut self, tid: i32, nr: i64, interrupt: bool) -> Result<i64, TraceeError> {
         let mut entered = false;
         for _ in 0..MAX_STOPS {
-            ptrace::cont_to_syscall(tid, 0).map_err(|e| TraceeError::kernel("PTRACE_SYSCALL", tid, e))?;
-            match ptrace::wait(tid, true).map_err(|e| TraceeError::kernel("waitpid", tid, e))? {
+            let stop = if entered && nr == libc::SYS_clone3 { self.run_clone(tid) } else { next_stop(tid) };
+            match stop? {
                 Some(Stop::Syscall) if entered => {
                     let regs =
                         ptrace::regs(tid).map_err(|e| TraceeError::kernel("reading registers", tid, e))?;

@@ -33,6 +33,7 @@ mod pause;
 pub mod restart;
 pub mod siginfo;
 pub mod stat_board;
+mod steering;
 mod stops;
 pub mod stub;
 mod tasks;
@@ -142,6 +143,7 @@ pub struct Tracee {
     options: u64,
     /// The process or thread that an injected call has made last.
     made: Option<i32>,
+    steering: steering::Steering,
     mem: File,
     live: bool,
     /// The text of `maps` as it was right after the freeze, for the stub's place.
@@ -204,6 +206,7 @@ impl Tracee {
             stop_owed: false,
             options: ptrace::O_TRACESYSGOOD,
             made: None,
+            steering: steering::Steering::default(),
             mem,
             live: true,
             settled: false,

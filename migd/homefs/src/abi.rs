@@ -132,7 +132,7 @@ pub mod fopen {
     /// room to keep it so.
     pub const STAYS: u32 = 1 << 30;
     /// Another flag of ours: only this host's guests change the file until [`NOTIFY_RECALL`](super::NOTIFY_RECALL), and their
-    /// writes may be answered early. After a CREATE, the name leads to the file for that long.
+    /// writes after the first may be answered early. After a CREATE, the name leads to the file for that long.
     pub const DELEGATED: u32 = 1 << 29;
 }
 

@@ -2,7 +2,7 @@
 
 use super::sandbox::Kin;
 use api::{Blocker, Explanation};
-use checkpoint::image::{FileKind, ProcessImage};
+use checkpoint::image::ProcessImage;
 use checkpoint::inspect::{self, InventoryError, Rules};
 use checkpoint::tracee::Tracee;
 use linux::proc::status::{Stat, Status};
@@ -99,8 +99,8 @@ pub fn blockers_of_images(images: &[ProcessImage]) -> Vec<Blocker> {
     let mut out = Vec::new();
     for image in images {
         let mut blockers = named(inspect::image_blockers(image, Rules::Homed));
-        if image.files.files.iter().any(|file| file.shared != 0 && !carried_shared(&file.kind)) {
-            let what = "it shares a kernel object (epoll) with another process".to_string();
+        if let Some(what) = inspect::shared_epolls::lost_target(image, images).filter(|_| blockers.is_empty())
+        {
             blockers.push(Blocker { kind: "fd".into(), what });
         }
         out.extend(blockers.into_iter().map(|blocker| of_one(root, image.pid, blocker)));
@@ -123,12 +123,6 @@ pub fn blockers_for_hosts(images: &[ProcessImage]) -> Vec<Blocker> {
         found.into_iter().map(move |blocker| of_one(root, pid, blocker))
     };
     images.iter().flat_map(of_image).collect()
-}
-
-/// Whether a file of this kind can be opened before the processes that inherit it. An epoll cannot: the
-/// kernel knows its targets by their numbers in one descriptor table.
-fn carried_shared(kind: &FileKind) -> bool {
-    !matches!(kind, FileKind::Epoll { .. })
 }
 
 /// Blockers and a prediction, for `migrate --explain`.
@@ -260,13 +254,6 @@ pub fn await_clock(seen_ns: u64, now_ns: impl Fn() -> u64) {
 pub fn pid_max() -> i32 {
     let text = fs::read_to_string("/proc/sys/kernel/pid_max").unwrap_or_default();
     text.trim().parse().unwrap_or(32_768)
-}
-
-/// The first number for new threads and processes of guests on a host. It is far from the numbers that home gives out
-/// next. Chance keeps the guests of different jobs apart: a process whose number is in use at home could not go there.
-pub fn tid_base(pid_max: i32) -> i32 {
-    let half = pid_max / 2;
-    half + rand::random_range(0..=(half / 2).max(1))
 }
 
 /// How a zombie has ended: its raw wait status.

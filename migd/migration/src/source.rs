@@ -143,6 +143,7 @@ impl Leaving {
         if !blockers.is_empty() {
             return Err(MoveError::Blocked(blockers));
         }
+        checkpoint::inspect::shared_epolls::divide(&mut images);
         let objects = objects::collect(&pids, &mut images, Rules::Homed, &memory.shared_sent());
         let mut objects = objects.map_err(|error| MoveError::while_("looking at what they share", error))?;
         let here: Vec<ObjectKey> = objects.iter().map(|object| object.image.key).collect();

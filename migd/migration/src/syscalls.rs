@@ -378,6 +378,9 @@ impl Shared {
             What::Ioctl if network::asks_about_devices(&call) => {
                 self.settle(call, Outcome::Retreat(network::DEVICES.into()));
             }
+            What::Ioctl if call.args[1] as u32 == libc::FIOASYNC as u32 => {
+                self.settle(call, Outcome::Retreat("signal-driven input (FIOASYNC)".into()));
+            }
             What::Ioctl => match device::answer_for_plain_file(&call, self.hooks.closes_quietly()) {
                 Some(answer) => self.settle(call, Outcome::Answer(answer)),
                 None if !descriptors::concerns_home(&call) => self.settle(call, Outcome::NATIVE),

@@ -635,10 +635,15 @@ pub fn retreat(daemon: &Arc<Daemon>, pid: i32) {
         let started = Instant::now();
         loop {
             let to = daemon.config.name.clone();
+            // Each thread that needs home asks for it, and one move serves them all.
+            let is_away =
+                || daemon.lock().jobs.processes.get(&pid).is_some_and(|one| one.node != daemon.config.name);
             let (cause, manner) = (Cause::Retreat, Manner::default());
             match begin(&daemon, Wish { pid, to, cause, dry_run: false, manner, limit: MOVE_LIMIT }) {
                 Ok((_, moving)) => {
-                    if let Ok(Err(error)) = moving.await {
+                    if let Ok(Err(error)) = moving.await
+                        && is_away()
+                    {
                         tracing::error!(pid, %error, "it could not be brought home");
                     }
                     return;

@@ -263,3 +263,52 @@ fn a_freeze_lets_no_bind_fail() {
     .ok();
     running.end().ok();
 }
+
+/// Each of the two has a target that the other lacks.
+const SHARED_EPOLL: &str = r#"
+import select
+poll, both = select.epoll(), os.eventfd(1)
+poll.register(both, select.EPOLLIN)
+orders, answers = socket.socketpair()
+if not os.fork():
+    orders.close()
+    poll.register(os.dup2(os.eventfd(1), 50), select.EPOLLIN)
+    while answers.recv(1): answers.send(bytes(sorted(fd for fd, _ in poll.poll(0))))
+    os._exit(0)
+def seen_by_child(): orders.send(b"?"); return list(orders.recv(9))
+seen_by_child()
+for step in range(4):
+    poll.register(os.dup2(os.eventfd(1), 60), select.EPOLLIN)
+    wait(str(step))
+    assert seen_by_child() == [both, 50, 60]
+    poll.unregister(60)
+    assert seen_by_child() == [both, 50]
+"#;
+
+#[test]
+fn an_epoll_that_a_child_has_inherited_stays_one() {
+    require_labs!();
+    let lab = lab();
+    let running = steps::start(&lab, SHARED_EPOLL);
+    steps::tour(&lab, &["node2", "node3", "node1", "node2"]);
+    running.end().ok();
+}
+
+const POOL: &str = r#"
+import asyncio, concurrent.futures
+async def main():
+    with concurrent.futures.ProcessPoolExecutor(2) as pool:
+        for step in range(3):
+            wait(str(step))
+            assert await asyncio.get_running_loop().run_in_executor(pool, abs, -step) == step
+asyncio.run(main())
+"#;
+
+#[test]
+fn an_event_loop_moves_with_the_workers_that_it_has_forked_away() {
+    require_labs!();
+    let lab = lab();
+    let running = steps::start(&lab, POOL);
+    steps::tour(&lab, &["node2", "node1", "node3"]);
+    running.end().ok();
+}

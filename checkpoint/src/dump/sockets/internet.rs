@@ -10,6 +10,7 @@ use super::queue::{Meanwhile, Unreadable, messages, without_offset};
 use super::{filter, options};
 use crate::image::sockets::{Listening, Message, Packet, Peer, SocketImage};
 use crate::inspect::sockets::internet::{Internet, OtherEnd, connected_for, events, state, tcp_state};
+use crate::inspect::sockets::pending_error;
 use linux::sock_diag::InetSocket;
 use linux::socket;
 use linux::socket_message::{Peeked, peek};
@@ -68,6 +69,14 @@ pub fn read(
         peer_name: socket::peer_name(copy).unwrap_or_default(),
         owner,
     };
+    if let Some(errno) = pending_error::of(copy).filter(|_| !ends) {
+        image.peer = Peer::Failed(errno as i32);
+        if kind == libc::SOCK_STREAM {
+            image.shutdown = u8::from(errno == Errno::EPIPE);
+            image.queue = message(received(copy)?);
+        }
+        return Ok(image);
+    }
     let gone = Peer::Gone { name: Vec::new(), reset: false };
     if kind == libc::SOCK_DGRAM {
         if !image.peer_name.is_empty() {

@@ -165,6 +165,7 @@ pub fn read(
     for &ino in ours.iter().filter(|ino| !refused.contains_key(ino)).collect::<Vec<_>>() {
         match sockets.why_not(ino, known[&ino].copy.as_fd(), &ours, true) {
             Some(Why::Connection(_)) if others != Others::Refuse => drop(ending.insert(ino)),
+            Some(Why::Error) if rules == Rules::Homed => {}
             Some(why) => drop(refused.insert(ino, why.into_text())),
             None => {}
         }
@@ -205,7 +206,7 @@ pub fn read(
     let is_connection = |ino: &u64| {
         found.get(ino).is_some_and(|image| {
             // Connections with other processes end as those of any process that ends.
-            let within = !matches!(image.peer, Peer::None | Peer::Lost);
+            let within = !matches!(image.peer, Peer::None | Peer::Lost | Peer::Failed(_));
             image.family != libc::AF_UNIX
                 && image.kind == libc::SOCK_STREAM
                 && (within || others == Others::Keep)

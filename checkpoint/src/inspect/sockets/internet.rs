@@ -198,6 +198,9 @@ impl Internet {
         }
         let protocol = number(libc::SOL_SOCKET, libc::SO_PROTOCOL);
         match (protocol, number(libc::SOL_SOCKET, libc::SO_TYPE)) {
+            (libc::IPPROTO_TCP | libc::IPPROTO_UDP, _) if super::pending_error::of(copy).is_some() => {
+                Some(Why::Error)
+            }
             (libc::IPPROTO_TCP, libc::SOCK_STREAM) => self.why_not_tcp(copy, ino, holders),
             // Servers written in Go listen with MPTCP. The socket of a connection accepted from a TCP client is one of
             // TCP.

@@ -8,6 +8,7 @@
 mod describe;
 mod groups;
 pub mod internet;
+pub mod pending_error;
 pub mod reuse;
 
 use super::{Blocker, Rules};
@@ -54,6 +55,8 @@ pub enum Why {
     Unfit(String),
     /// The socket is connected with others by TCP ([`Others`]).
     Connection(String),
+    /// The socket has an error to report, which only a move carries ([`pending_error`]).
+    Error,
 }
 
 impl Why {
@@ -61,6 +64,7 @@ impl Why {
     pub fn into_text(self) -> String {
         match self {
             Why::Unfit(text) | Why::Connection(text) => text,
+            Why::Error => "which has an error to tell".into(),
         }
     }
 }

@@ -170,6 +170,7 @@ impl<'a> Sockets<'a> {
                     has_name && !connected && image.peer_ids.is_none()
                 }
                 Peer::Lost => internet::is_tcp(image),
+                Peer::Failed(_) => of_internet,
                 Peer::Socket(peer) => known(peer).is_some_and(|other| {
                     let alike = other.kind == image.kind && of_internet == (other.family != libc::AF_UNIX);
                     alike && (!connected || other.peer == Peer::Socket(image.ino))

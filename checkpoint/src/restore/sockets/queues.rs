@@ -173,7 +173,7 @@ fn connect_datagrams(
         Peer::Gone { .. } => {
             Err(RestoreError::Unfit("a socket was connected to one without a name, which is gone".into()))
         }
-        Peer::None | Peer::Waiting(_) | Peer::Lost => Ok(()),
+        Peer::None | Peer::Waiting(_) | Peer::Lost | Peer::Failed(_) => Ok(()),
     }
 }
 

@@ -118,7 +118,7 @@ fn how(sockets: &Sockets<'_>, image: &SocketImage, listeners: &BTreeSet<&[u8]>) 
             (true, false) => How::AcceptedOfGone,
             (false, false) => How::Pair(None),
         },
-        Peer::None | Peer::Waiting(_) | Peer::Server { .. } | Peer::Lost => How::Alone,
+        Peer::None | Peer::Waiting(_) | Peer::Server { .. } | Peer::Lost | Peer::Failed(_) => How::Alone,
     }
 }
 

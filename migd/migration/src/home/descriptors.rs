@@ -98,9 +98,22 @@ pub(super) fn open_of_proc(file: &OpenFile, deputy: i32) -> Result<OwnedFd, Move
         let person = Person { uid: effective("Uid")?, gid: effective("Gid")? };
         io::Result::Ok(person.act_in(&status.numbers("Groups"), || openat2(&proc, &below, how))??)
     };
-    let opened = open().map_err(|error| MoveError::while_(&format!("opening {}", path.display()), error))?;
+    let opened = open().or_else(|error| match file.kind {
+        FileKind::Proc { pid: 1.. } if error.kind() == io::ErrorKind::NotFound => of_an_ended_process(file),
+        _ => Err(error),
+    });
+    let opened = opened.map_err(|error| MoveError::while_(&format!("opening {}", path.display()), error))?;
     settle(opened.as_fd(), file, file.pos > 0);
     Ok(opened)
+}
+
+/// Stands in for a file of a process that is gone. Such files only answer with errors, so that of any ended task will do.
+fn of_an_ended_process(file: &OpenFile) -> io::Result<OwnedFd> {
+    let name = if file.stat.2 & libc::S_IFMT == libc::S_IFDIR { "" } else { "stat" };
+    let child = linux::fork::ended_child()?;
+    let opened = File::open(format!("/proc/{child}/{name}"));
+    linux::wait::child(child)?;
+    Ok(opened?.into())
 }
 
 /// Applies the position and the status flags that the guest has changed on the host.

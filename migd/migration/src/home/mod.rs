@@ -22,6 +22,7 @@ mod mapped_files;
 mod move_home;
 mod move_out;
 mod move_over;
+mod new_pids;
 pub mod notice;
 mod objects;
 mod order;
@@ -249,10 +250,15 @@ pub(super) struct Home {
     addresses: Arc<Addresses>,
     mapped_files: mapped_files::MappedFiles,
     witnesses: groups::Witnesses,
+    new_pids: new_pids::NewPids,
     /// How long guests wait for a silent home.
     patience: Duration,
     /// The daemon has been told that the host is silent.
     is_cut_off: bool,
+    /// Why a guest has asked to come home since the last move.
+    needs_home: Option<String>,
+    /// The user has been told that it cannot.
+    is_held: bool,
 }
 
 /// Runs the home shepherd until its work is done.
@@ -311,7 +317,10 @@ pub fn main(args: HomeArgs) -> anyhow::Result<()> {
         mapped_files: Default::default(),
         witnesses: Default::default(),
         patience: super::host::SILENCE_LIMIT,
+        new_pids: new_pids::NewPids::new(linux::next_pid::LAST.as_ref()),
         is_cut_off: false,
+        needs_home: None,
+        is_held: false,
         checkpoints: Checkpoints::new(secret, standby),
     };
     if let Some(legacy) = legacy {

@@ -175,7 +175,7 @@ impl Home {
                 domainname,
                 token: self.token,
                 terminal,
-                tid_base: preflight::tid_base(pid_max),
+                tid_base: self.new_pids.reserve(pid_max),
                 pid_max,
                 root,
                 ancestors,

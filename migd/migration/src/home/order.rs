@@ -72,6 +72,9 @@ impl Home {
                 while matches!(&result, Err(MoveError::Blocked(_))) && self.passes(&source, started) {
                     result = self.move_home(id, source.clone(), how);
                 }
+                if let Err(MoveError::Blocked(blockers)) = &result {
+                    self.tell_what_holds(blockers);
+                }
                 match &result {
                     Err(error)
                         if self.keeping.take_unfit()
@@ -90,6 +93,7 @@ impl Home {
         };
         match result.map_err(|error| self.in_truth(error)) {
             Ok(mut figures) => {
+                (self.needs_home, self.is_held) = (None, false);
                 let is_whole = match &self.place {
                     Place::Away(away) => away.rest.is_none(),
                     Place::Home | Place::Gone => self.pulling.is_none(),
@@ -143,8 +147,8 @@ impl Home {
         }
     }
 
-    /// Waits a moment for what keeps a job from coming home, while the job is served; `false`: no longer. Nothing that a job
-    /// can do away keeps it there for good, such as a client that has sent something before its server has accepted it.
+    /// Waits a moment for what keeps a job from coming home, while the job is served; `false`: no longer. Most of it
+    /// passes, such as a client that has sent something before its server has accepted it.
     fn passes(&mut self, source: &Host, since: Instant) -> bool {
         const PAUSE: Duration = Duration::from_millis(50);
         const LONGEST: Duration = Duration::from_secs(10);
@@ -155,6 +159,19 @@ impl Home {
             && since.elapsed() < LONGEST
             && matches!(self.place, Place::Away(_))
             && self.limit.check().is_ok()
+    }
+
+    /// Tells the user, once, that a guest waits in a call that needs home.
+    fn tell_what_holds(&mut self, blockers: &[api::Blocker]) {
+        let (Some(reason), Some(first)) = (&self.needs_home, blockers.first()) else { return };
+        if !std::mem::replace(&mut self.is_held, true) {
+            let news = format!(
+                "waits, as it needs its home node ({reason}) and cannot come home\n  why:  {}\n  next: it goes on \
+                 when that has passed; if it does not, end it and start it with `mosrun --home`",
+                first.what
+            );
+            super::notice::tell(self.args.pid, self.args.stderr, &news);
+        }
     }
 
     /// Puts the names of files into an error: a host knows mapped files by home's handles.

@@ -92,6 +92,7 @@ impl Home {
     /// which may have to wait for another move. Without a daemon, the shepherd orders it itself.
     pub(super) fn retreat(&mut self, reason: String) {
         let (pid, target) = (self.args.pid, None);
+        self.needs_home = Some(reason.clone());
         if self.control.send(&HomeEvent::Retreat { reason: reason.clone() }) {
             return;
         }

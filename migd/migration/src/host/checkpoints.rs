@@ -2,7 +2,7 @@
 
 use super::send::FromHost;
 use super::{Host, STEP_LIMIT};
-use crate::messages::session::{CheckpointWish, Stands, ToHome};
+use crate::messages::session::{CheckpointWish, Stands, ToHome, WITH_SHARED_EPOLLS};
 use crate::move_error::MoveError;
 use crate::preflight;
 use crate::source::SourceNode;
@@ -119,6 +119,12 @@ impl Host {
         let blockers = preflight::blockers_of_images(&images);
         if !blockers.is_empty() {
             return Err(MoveError::Blocked(blockers));
+        }
+        let is_older = node.host.wiring.link.get().is_some_and(|link| link.version() < WITH_SHARED_EPOLLS);
+        if is_older && checkpoint::inspect::shared_epolls::any(&images) {
+            return Err(MoveError::Failed(
+                "its processes share an epoll, which needs a newer migd at home".into(),
+            ));
         }
         let objects = objects::collect(&tree.pids(), &mut images, Rules::Homed, &BTreeSet::new());
         let mut objects = objects.map_err(|error| MoveError::while_("looking at what they share", error))?;

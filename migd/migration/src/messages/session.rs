@@ -30,6 +30,8 @@ use std::collections::BTreeSet;
 pub const VERSION: u32 = 26;
 /// The first version that has [`AddressRequest::Release`].
 pub const WITH_RELEASE: u32 = 26;
+/// The first version that restores an epoll of several processes as one. An older node cannot read their move.
+pub const WITH_SHARED_EPOLLS: u32 = 26;
 /// The first version that has [`ToHost::Restarts`] and [`ToHome::OutOfMemory`].
 pub const WITH_SHORTAGE: u32 = 25;
 /// The oldest version that is spoken. It has no patience, no new connections and no checkpoints.

@@ -325,6 +325,7 @@ fn open_file(file: &OpenFile, sources: Sources<'_>) -> Result<OwnedFd> {
         FileKind::LocalDevice
         | FileKind::Pidfd { .. }
         | FileKind::EventFd { .. }
+        | FileKind::SharedEpoll { .. }
         | FileKind::TimerFd { .. }
         | FileKind::SignalFd { .. }
         | FileKind::RouteSocket

@@ -155,6 +155,15 @@ impl Assembler {
                 self.tell_if_in(values, told);
                 return self.push(RET, 0, 0, ALLOW);
             }
+            When::FileControl => {
+                self.push(LD, 0, 0, low(1));
+                self.tell_if_in(super::policy::FCNTL, told);
+                self.push(JEQ, 1, 0, libc::F_SETFL as u32);
+                self.push(RET, 0, 0, ALLOW);
+                self.push(LD, 0, 0, low(2));
+                told.push(self.far(JSET, libc::O_ASYNC as u32, true));
+                return self.push(RET, 0, 0, ALLOW);
+            }
             When::UnlessIs(arg, value) => {
                 self.push(LD, 0, 0, low(arg));
                 self.allow_if(JEQ, value);

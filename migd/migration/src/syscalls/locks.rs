@@ -79,6 +79,11 @@ fn count_from_start(call: &Call, range: &mut [u8]) {
     }
 }
 
+fn is_of_a_memfd(call: &Call) -> bool {
+    let link = linux::proc::link(call.tid, &format!("fd/{}", call.args[0] as i32));
+    link.is_ok_and(|link| link.starts_with(b"/memfd:"))
+}
+
 /// Asks home once. `Ok(None)`: the call waits no more.
 fn ask(shared: &Shared, call: &Call, handle: u64, request: &LockRequest) -> std::io::Result<Option<Reply>> {
     let hooks = &shared.hooks;
@@ -110,6 +115,8 @@ pub(super) fn lock(shared: &Shared, call: &Call, name: &str, guest: BorrowedFd<'
     };
     let handle = match descriptors::handle_of(guest, call.args[0]) {
         Ok(handle) => handle,
+        // The guest could not come home with the lock.
+        Err(_) if is_of_a_memfd(call) => return Outcome::Retreat("a lock on a memfd".into()),
         Err(outcome) => return outcome,
     };
     let (begun, mut pause) = (Instant::now(), FIRST_PAUSE);

@@ -42,6 +42,8 @@ pub enum When {
     SocketOption,
     /// mmap(2): if the mapping is writable, shared and of a file.
     SharedWritable,
+    /// fcntl(2): if the command is one of [`FCNTL`], or sets `O_ASYNC`, with which a guest could not come home.
+    FileControl,
     /// mknod(2): if this argument, the mode, is that of a device.
     Device(u8),
     /// ioctl(2): if the request asks the terminal, the file system, the block device or the network behind a file.
@@ -165,7 +167,7 @@ pub struct Rule {
 /// Commands of fcntl(2) for record and open-file-description locks, owners and signals of a file, leases and
 /// notices, sizes of pipes, seals: 5 to 8 GETLK, SETLK, SETLKW, SETOWN; 10 SETSIG; 15 SETOWN_EX; 36 to 38 OFD
 /// locks; 1024 to 1026 SETLEASE, GETLEASE, NOTIFY; 1031, 1032 SETPIPE_SZ, GETPIPE_SZ; 1033 ADD_SEALS.
-const FCNTL: &[u32] = &[5, 6, 7, 8, 10, 15, 36, 37, 38, 1024, 1025, 1026, 1031, 1032, 1033];
+pub const FCNTL: &[u32] = &[5, 6, 7, 8, 10, 15, 36, 37, 38, 1024, 1025, 1026, 1031, 1032, 1033];
 /// Options of prctl(2) that change identity, rights or what a restore in the deputy does not carry:
 /// PDEATHSIG, DUMPABLE, KEEPCAPS, SECCOMP, CAPBSET_DROP, TSC, SECUREBITS, MM, CHILD_SUBREAPER, NO_NEW_PRIVS,
 /// CAP_AMBIENT, SPECULATION, IO_FLUSHER, SYSCALL_USER_DISPATCH, SCHED_CORE, MDWE, PTRACER.
@@ -276,7 +278,7 @@ pub const RULES: &[Rule] = rules! {
     "msgsnd" libc::SYS_msgsnd, Always, Retreat;
     "msgrcv" libc::SYS_msgrcv, Always, Retreat;
     "msgctl" libc::SYS_msgctl, Always, Retreat;
-    "fcntl" libc::SYS_fcntl, In(1, FCNTL), Lock;
+    "fcntl" libc::SYS_fcntl, When::FileControl, Lock;
     "flock" libc::SYS_flock, Always, Lock;
     "ptrace" libc::SYS_ptrace, Always, Retreat;
     "syslog" libc::SYS_syslog, Always, Retreat;

@@ -5,7 +5,7 @@ use super::{Outcome, SupervisorHooks, descriptors, person_of, program};
 use crate::messages::session::Question;
 use linux::apart;
 use linux::fd::{pidfd_getfd, pidfd_open};
-use linux::path_call::path_at;
+use linux::path_call::{path_at, string_at};
 use linux::seccomp::{self, Answer, Call};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open};
@@ -69,6 +69,9 @@ pub fn decide(call: &Call, name: &str, guest: BorrowedFd<'_>, hooks: &dyn Superv
         WatchRequest::Remove { handle, wd: call.args[1] as i32 }
     } else {
         let mask = call.args[2] as u32;
+        if string_at(call.tid, call.args[1]).is_some_and(|name| name.is_empty()) {
+            return Outcome::Answer(Answer::Error(Errno::ENOENT));
+        }
         let Some(path) = path_at(call.tid, None, call.args[1]) else {
             return Outcome::Answer(Answer::Error(Errno::EFAULT));
         };

@@ -13,7 +13,13 @@ pub const FEATURES: &[Feature] = &[
         "where something else of it was ready, an edge may be told once more",
     ),
     (
-        "epoll: a target closed under its number, one epoll in several processes",
+        "one epoll in several processes",
+        Yes(WATCHING, "an_epoll_of_two_processes"),
+        Yes(LOOPBACK, "an_epoll_that_a_child_has_inherited_stays_one"),
+        "",
+    ),
+    (
+        "epoll: a target closed under its number",
         Yes(WATCHING, "an_epoll_of_two_processes"),
         Refused(INVENTORY, "an epoll that watches a file which was closed as fd"),
         "",

@@ -6,6 +6,7 @@
 //! addresses (`TIME_WAIT`) is removed first. Nothing is sent to others.
 
 pub mod packet;
+mod refusal;
 mod repaired;
 pub mod tcp;
 pub mod udp;
@@ -131,7 +132,8 @@ pub fn is_consistent(image: &SocketImage) -> bool {
         // A connection that has ended tells no peer any more.
         Peer::Gone { name, reset } => name.is_empty() && !reset && (peer.is_some() || is_tcp(image)),
         Peer::Socket(_) | Peer::Waiting(_) => is_tcp(image) && peer.is_some(),
-        Peer::Lost => is_tcp(image),
+        Peer::Lost | Peer::Failed(libc::EPIPE | libc::ECONNRESET) => is_tcp(image),
+        Peer::Failed(errno) => *errno == libc::ECONNREFUSED && image.queue.is_empty(),
         Peer::Server { .. } => false,
     };
     let whole = |message: &crate::image::sockets::Message| {

@@ -3,7 +3,7 @@
 //! A connection with others ends. A connection within this program takes its place, and is reset when what was not read
 //! is in it. An orderly end would be taken for the end of what the peer had to say.
 
-use super::{Plan, address, bound, is_bound, is_tcp, new_one, no_address, repaired, taken};
+use super::{Plan, address, bound, is_bound, is_tcp, new_one, no_address, refusal, repaired, taken};
 use crate::image::sockets::{Peer, SocketImage, SocketOption};
 use crate::inspect::sockets::internet::{connected_for, state, tcp_state};
 use crate::restore::RestoreError;
@@ -50,6 +50,11 @@ pub fn make_all(sockets: &mut Sockets<'_>, plan: &Plan) -> Result<(), RestoreErr
         let (made, other) = of_others(image)?;
         sockets.made.insert(place, made);
         sockets.gone.insert(place, other);
+    }
+    for (place, image) in all().filter(|(_, image)| matches!(image.peer, Peer::Failed(_))) {
+        let (made, other) = of_failed(image)?;
+        sockets.made.insert(place, made);
+        sockets.gone.extend(other.map(|other| (place, other)));
     }
     for (place, image) in all() {
         let Peer::Socket(peer) = image.peer else { continue };
@@ -205,12 +210,31 @@ fn of_others(image: &SocketImage) -> Result<(OwnedFd, OwnedFd), RestoreError> {
     let loopback =
         if image.family == libc::AF_INET { IpAddr::from([127, 0, 0, 1]) } else { Ipv6Addr::LOCALHOST.into() };
     let near = SocketAddr::new(own.map_or(loopback, |own| own.ip()), 0);
-    let listener = socket::make(image.family, libc::SOCK_STREAM, 0).map_err(at)?;
     let name = address::write(image.family, near).ok_or_else(|| at(Errno::EINVAL))?;
-    socket::bind(listener.as_fd(), &name).and_then(|()| socket::listen(listener.as_fd(), 1)).map_err(at)?;
-    let to = socket::name(listener.as_fd()).map_err(at)?;
-    let other = connect(&[listener.as_fd()], made.as_fd(), image, &to, image)?;
+    let other = connect_to_new(made.as_fd(), image, &name)?;
     Ok((made, other))
+}
+
+/// Makes a socket that was refused, or one with a peer that is to reset it. It has given up its port, and gets any.
+fn of_failed(image: &SocketImage) -> Result<(OwnedFd, Option<OwnedFd>), RestoreError> {
+    let at = |errno| failed(image, "its error", errno);
+    let made = new_one(image)?;
+    if image.peer == Peer::Failed(libc::ECONNREFUSED) {
+        refusal::earn(made.as_fd(), image).map_err(at)?;
+        return Ok((made, None));
+    }
+    let name = refusal::any_port_near(image).ok_or_else(|| at(Errno::EINVAL))?;
+    let other = connect_to_new(made.as_fd(), image, &name)?;
+    Ok((made, Some(other)))
+}
+
+/// Connects a socket with a new one at this address, and returns that.
+fn connect_to_new(made: BorrowedFd<'_>, image: &SocketImage, name: &[u8]) -> Result<OwnedFd, RestoreError> {
+    let at = |errno| failed(image, "ending its connection", errno);
+    let listener = socket::make(image.family, libc::SOCK_STREAM, 0).map_err(at)?;
+    socket::bind(listener.as_fd(), name).and_then(|()| socket::listen(listener.as_fd(), 1)).map_err(at)?;
+    let to = socket::name(listener.as_fd()).map_err(at)?;
+    connect(&[listener.as_fd()], made, image, &to, image)
 }
 
 /// Binds a socket that is to connect. Others may have its address too: the kernel asks only whether there is such a
@@ -338,7 +362,7 @@ pub fn finish(sockets: &mut Sockets<'_>) -> Result<(), RestoreError> {
     for (place, image) in all().filter(|(_, image)| image.underway.is_empty()) {
         let ends = match image.peer {
             Peer::Socket(peer) => images[sockets.by_ino[&peer]].shutdown & 2 != 0,
-            Peer::Gone { .. } | Peer::Lost => true,
+            Peer::Gone { .. } | Peer::Lost | Peer::Failed(_) => true,
             _ => false,
         };
         if let (true, Some(made)) = (ends, sockets.made.get(&place)) {
@@ -427,7 +451,7 @@ fn shut(sockets: &mut Sockets<'_>, place: usize, image: &SocketImage) -> Result<
             drop(closed);
             shut_down(made.as_fd(), image, image.shutdown & 2)
         }
-        Peer::Lost => {
+        Peer::Lost | Peer::Failed(_) => {
             let Some(other) = closed else { return Ok(()) };
             if image.shutdown & 1 != 0 {
                 // The others had said all that they had to say, and the process has heard that.

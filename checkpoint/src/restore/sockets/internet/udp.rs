@@ -2,7 +2,7 @@
 
 use super::packet::{Datagram, build};
 use super::{Plan, address, bound, is_bound, is_udp, new_one};
-use crate::image::sockets::{Message, SocketImage};
+use crate::image::sockets::{Message, Peer, SocketImage};
 use crate::restore::RestoreError;
 use crate::restore::sockets::{Sockets, failed, options};
 use linux::socket;
@@ -21,6 +21,9 @@ pub fn make(sockets: &Sockets<'_>, image: &SocketImage, plan: &Plan) -> Result<O
     let made = if is_bound(image) { bound(sockets, image, plan)? } else { new_one(image)? };
     if !image.queue.is_empty() {
         fill(made.as_fd(), image, images)?;
+    }
+    if matches!(image.peer, Peer::Failed(_)) {
+        super::refusal::earn(made.as_fd(), image).map_err(|errno| failed(image, "its error", errno))?;
     }
     if !image.peer_name.is_empty() {
         socket::connect(made.as_fd(), &image.peer_name)

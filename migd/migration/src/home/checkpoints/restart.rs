@@ -80,6 +80,7 @@ impl Home {
         let files = (&*view, &self.checkpoints.closes.held);
         let pipes = Pipes::set_back(files, &pins, &mut undone).context("setting its pipes back")?;
         let shared = pins.bring_back(files, &undone, pipes.handles.clone(), &mut images)?;
+        checkpoint::inspect::shared_epolls::divide(&mut images);
         for (_, pid, info) in self.checkpoints.signals.iter().filter(|(since, ..)| *since >= epoch) {
             let image = images.iter_mut().find(|image| image.pid == *pid);
             image.into_iter().for_each(|image| image.signals.pending.push(info.to_vec()));

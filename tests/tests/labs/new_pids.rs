@@ -1,0 +1,55 @@
+//! Tests that threads and processes that an ordinary user's guest makes get their numbers at a busy home.
+
+use crate::steps::{await_step, expect_at, go_on, lab, start, tour};
+use std::process::Command;
+use systest::require_labs;
+
+const MAKER: &str = r#"
+import subprocess, threading
+os.nice(5)
+wait("0")
+wait("busy")
+threads = [threading.Thread(target=time.sleep, args=[600], daemon=True) for _ in range(60)]
+for thread in threads: thread.start()
+children = [subprocess.Popen(["sleep", "600"]) for _ in range(10)]
+wait("made")
+for task in [os.getpid()] + [one.native_id for one in threads] + [one.pid for one in children]:
+    assert (os.sched_getscheduler(task), os.getpriority(os.PRIO_PROCESS, task)) == (os.SCHED_OTHER, 5)
+for child in children: child.kill()
+"#;
+
+/// Makes threads that last.
+const STRANGER: &str = r#"python3 -c '
+import _thread, os, time
+_thread.stack_size(65536)
+open("/srv/jobs/stranger", "w")
+for _ in range(4000):
+    if os.path.exists("/srv/jobs/made.on"): break
+    _thread.start_new_thread(time.sleep, (600,)); time.sleep(0.0005)
+'"#;
+
+#[test]
+fn new_tasks_at_home_take_no_number_of_a_job_that_comes_home() {
+    require_labs!();
+    if !Command::new("chrt").args(["--fifo", "1", "true"]).status().expect("chrt runs").success() {
+        return skips::skip_this("needs real-time priorities");
+    }
+    // A standstill has a time limit, which a virtual machine misses now and then. Without one, every attempt fails.
+    assert!((0..3).any(|_| comes_home()));
+}
+
+fn comes_home() -> bool {
+    let lab = lab();
+    let running = start(&lab, MAKER);
+    tour(&lab, &["node2"]);
+    let stranger = lab.start("node1", STRANGER);
+    await_step(&lab, "stranger");
+    go_on(&lab, "busy");
+    expect_at(&lab, "made", "node2");
+    let moved = lab.sh("node1", "migrate job:away home");
+    assert!(moved.status == 0 || moved.stderr.contains("another task has it"), "{moved:?}");
+    go_on(&lab, "made");
+    running.end().ok();
+    stranger.end().ok();
+    moved.status == 0
+}

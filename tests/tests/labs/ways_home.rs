@@ -1,0 +1,91 @@
+//! Tests that what a guest has made away does not keep it from coming home. It would wait for ever in a call that needs
+//! home.
+
+use crate::steps::{await_step, go_on, lab, start, tour};
+use systest::lab::wait_for;
+use systest::require_labs;
+
+/// Each socket is made twice. One tells at once what the other has to tell after the moves.
+const ERRORS: &str = r#"
+def connected(family, ip):
+    with socket.create_server((ip, 0), family=family) as server:
+        return socket.create_connection(server.getsockname()[:2]), server.accept()[0]
+def failed(family, ip):
+    refused = socket.socket(family); refused.setblocking(False); refused.connect_ex((ip, 9)); yield refused
+    udp = socket.socket(family, socket.SOCK_DGRAM); udp.connect((ip, 9)); udp.send(b"x"); yield udp
+    for unread in b"", b"last words":
+        for order in 1, -1:
+            one, other = connected(family, ip)[::order]; other.send(unread); one.send(b"x"); other.close(); yield one
+            one, other = connected(family, ip)[::order]; other.send(unread); other.close(); one.send(b"x"); yield one
+def made(): all = [*failed(socket.AF_INET, "127.0.0.1"), *failed(socket.AF_INET6, "::1")]; time.sleep(0.1); return all
+def told(one):
+    error = one.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+    assert error
+    with one: return error, one.recv(99) if one.type == socket.SOCK_STREAM else one.getpeername()
+wait("0")
+wanted, sockets = list(map(told, made())), made()
+wait("1")
+wait("2")
+got = list(map(told, sockets))
+assert got == wanted, (got, wanted)
+"#;
+
+#[test]
+fn sockets_take_along_the_errors_that_they_have_yet_to_report() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, ERRORS);
+    tour(&lab, &["node2", "node3", "node1"]);
+    running.end().ok();
+}
+
+const MADE_AWAY: &str = r#"
+import ctypes, fcntl, subprocess, termios
+def home(): ctypes.CDLL(None).setgroups(0, 0)
+wait("0")
+with socket.socketpair()[0] as like_nginx: fcntl.ioctl(like_nginx, termios.FIOASYNC, b"\1\0\0\0"); home()
+wait("1")
+with socket.socketpair()[0] as one: fcntl.fcntl(one, fcntl.F_SETFL, os.O_ASYNC); home()
+wait("2")
+with open(os.memfd_create("locked")) as one: fcntl.flock(one, fcntl.LOCK_EX); home()
+wait("3")
+place, child = os.open("/dev/null", os.O_PATH), subprocess.Popen(["sleep", "600"])
+stat = open(f"/proc/{child.pid}/stat")
+child.kill(); child.wait(); home()
+try: stat.read()
+except ProcessLookupError: print("ended")
+"#;
+
+#[test]
+fn signal_driven_sockets_locked_memory_and_files_of_ended_processes_do_not_hold_a_guest() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, MADE_AWAY);
+    for step in ["0", "1", "2", "3"] {
+        await_step(&lab, step);
+        wait_for("the move", || (lab.sh("node1", "migrate job:away node2").status == 0).then_some(()));
+        go_on(&lab, step);
+    }
+    assert_eq!(running.end().ok(), "ended\n");
+}
+
+const HELD: &str = r#"
+import ctypes, threading
+wait("0")
+with open("/proc/self/ns/net"):
+    threading.Thread(target=ctypes.CDLL(None).setpriority, args=(1, 1 << 30, 0)).start()
+    wait("told")
+"#;
+
+#[test]
+fn the_user_learns_why_a_guest_waits_that_cannot_come_home() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, HELD);
+    tour(&lab, &["node2"]);
+    wait_for("the failure", || lab.verb("logs", &["node1"]).stdout.contains("not moved").then_some(()));
+    go_on(&lab, "told");
+    let ended = running.end();
+    assert_eq!(ended.stderr.matches("cannot come home").count(), 1, "{ended:?}");
+    assert!(ended.stderr.contains("a kernel file, net:") && ended.status == 0, "{ended:?}");
+}
