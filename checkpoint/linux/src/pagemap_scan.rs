@@ -317,7 +317,9 @@ fn ask<'a>(
     // SAFETY: `arg` and the vector it names outlive the call, with the sizes given.
     let got = unsafe { libc::ioctl(pagemap.as_raw_fd(), PAGEMAP_SCAN, &raw mut arg) };
     let n = Errno::result(got)? as usize;
-    Ok((batch.get(..n).ok_or(Errno::EPROTO)?, arg.walk_end))
+    let found = batch.get(..n).ok_or(Errno::EPROTO)?;
+    // The kernel collects 512 regions at a time, and may tell where it has last paused instead of where it has ended.
+    Ok((found, arg.walk_end.max(found.last().map_or(0, |last| last.end))))
 }
 
 /// All regions in a range.
@@ -413,6 +415,22 @@ mod tests {
         let regions = scanner.occupied(code, code + PAGE, true).expect("scans");
         assert!(regions.iter().all(|region| region.categories & IS_FILE != 0), "{regions:?}");
         assert!(!regions.is_empty());
+    }
+
+    #[test]
+    fn more_regions_than_the_kernel_collects_at_a_time_come_once_each() {
+        const REGIONS: u64 = 700;
+        let memory = vec![1u8; ((2 * REGIONS + 1) * PAGE) as usize];
+        let first = (memory.as_ptr() as u64).next_multiple_of(PAGE);
+        let starts: Vec<u64> = (0..REGIONS).map(|n| first + 2 * n * PAGE).collect();
+        for start in &starts {
+            // SAFETY: a page inside a vector of ours, which nobody reads.
+            unsafe { libc::madvise((start + PAGE) as *mut libc::c_void, PAGE as usize, libc::MADV_DONTNEED) };
+        }
+        let mut scanner = Scanner::open(std::process::id() as i32).expect("pagemap");
+        let found = scanner.look(first, first + 2 * REGIONS * PAGE, false).expect("scans");
+        assert!(found.windows(2).all(|pair| pair[0].end <= pair[1].start), "{} regions", found.len());
+        assert!(starts.iter().all(|at| found.iter().any(|region| (region.start..region.end).contains(at))));
     }
 
     /// Simulates a kernel that has guard pages, and does not report them.
