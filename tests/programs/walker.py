@@ -1,6 +1,6 @@
 # Keeps directories open, and asks all around them with every call that takes a directory descriptor. What it sees it says
 # once: however often it looks, and wherever it is, it says the same. Says in the folder of the first argument that it is ready,
-# and ends when there is a file `stop` there.
+# and ends when there is a file `stop` there and it has said everything.
 import ctypes, errno, os, stat, sys, time
 
 libc = ctypes.CDLL(None, use_errno=True)
@@ -97,7 +97,7 @@ removed = os.open("gone/in it", os.O_RDONLY)
 os.rmdir("gone/in it")
 reader, changes = Reader("t/many"), 0
 open(sys.argv[1] + "/ready", "w").close()
-while not os.path.exists(sys.argv[1] + "/stop"):
+while not os.path.exists(sys.argv[1] + "/stop") or not any(" of them " in line for line in said):
     for name, fd in opened.items():
         look(name, fd)
         change(name, fd)

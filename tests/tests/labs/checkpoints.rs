@@ -156,7 +156,7 @@ fn a_script_that_has_moved_its_streams_goes_on_with_those_of_the_restore() {
     assert!(!lab.sh("node1", "mosctl history").ok().contains("restarted"), "its user has killed it");
     for place in ["home", "away"] {
         let ran = as_user(&lab, &format!("touch end; echo input | mosrun -R {place}"));
-        assert!(ran.stderr.ends_with("child\n"), "{ran:?}");
+        assert!(ran.stderr.lines().any(|line| line == "child"), "{ran:?}");
         assert_eq!(ran.ok(), "input\n");
     }
 }

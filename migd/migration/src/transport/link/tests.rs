@@ -131,11 +131,13 @@ fn who_was_shut_out_is_not_heard() {
     assert!(heard.recv().expect("is told").is_empty());
 }
 
-/// Sends back whatever comes.
+/// Sends back whatever comes, as often as its first byte says. Endless echoes could keep a sender from its turn.
 struct Echo(Arc<std::sync::OnceLock<Link>>);
 
 impl LinkSink for Echo {
-    fn frame(&mut self, channel: Channel, body: Vec<u8>) {
+    fn frame(&mut self, channel: Channel, mut body: Vec<u8>) {
+        let Some(left) = body[0].checked_sub(1) else { return };
+        body[0] = left;
         let link = self.0.get().expect("the first frame comes when the link is there");
         // The other end may have closed.
         let _ = link.send(channel, body);
@@ -150,7 +152,7 @@ fn two_ends_that_answer_while_both_send_do_not_wait_for_each_other() {
     let [near, far] = ends.each_ref().map(|end| Box::new(Echo(Arc::clone(end))));
     let (home, host) = pair(near, far);
     assert!(ends[0].set(home.clone()).is_ok() && ends[1].set(host.clone()).is_ok());
-    // Each frame goes to and fro until the end: more than both sockets hold is under way.
+    // Each frame goes to and fro: more than both sockets hold is under way.
     let sends =
         |link: Link| move || (0..48).for_each(|_| link.send(Channel::Home, vec![7; 1 << 20]).expect("sent"));
     let (one, other) = (std::thread::spawn(sends(home.clone())), std::thread::spawn(sends(host)));
