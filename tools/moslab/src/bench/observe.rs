@@ -67,6 +67,12 @@ impl Watch {
     }
 }
 
+/// The CPU time that the processes of node 1 have used, except for the victim, ms.
+pub fn cpu_beside_ms(cluster: &Cluster, victim: i32) -> f64 {
+    let others = processes(&cluster.proc_folder(1)).into_iter().filter(|(pid, _)| *pid != victim);
+    others.filter_map(|(_, folder)| Process::read(&folder)).map(|one| one.ticks as f64 * TICK_MS).sum()
+}
+
 /// Identifies a process by its node, its PID there, and its start time.
 type Key = (usize, i32, u64);
 

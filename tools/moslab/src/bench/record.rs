@@ -29,6 +29,8 @@ pub struct Sample {
     pub work: u64,
     /// CPU time that the victim's thread has used on this node.
     pub cpu_ns: u64,
+    /// Time in units of work that nothing has interrupted.
+    pub worked_ns: u64,
 }
 
 /// Everything that a victim has recorded.
@@ -78,18 +80,23 @@ impl Record {
         self.gaps.iter().map(part).sum::<f64>() / 1e6
     }
 
-    /// Units of work done between two moments.
-    pub fn work(&self, from_ns: u64, until_ns: u64) -> f64 {
-        let by =
-            |ns: u64| self.samples.iter().rfind(|sample| sample.at_ns <= ns).map_or(0, |sample| sample.work);
-        by(until_ns).saturating_sub(by(from_ns)) as f64
+    /// The first and the last sample between two moments.
+    fn ends(&self, from_ns: u64, until_ns: u64) -> Option<(&Sample, &Sample)> {
+        let mut inside = self.samples.iter().filter(|s| (from_ns..=until_ns).contains(&s.at_ns));
+        inside.next().zip(inside.next_back())
+    }
+
+    /// The part of the time between two moments in which the victim worked. Unlike the amount of work, it does not depend on
+    /// the CPU's speed, which changes by a tenth from minute to minute in a virtual machine.
+    pub fn share_at_work(&self, from_ns: u64, until_ns: u64) -> Option<f64> {
+        let (first, last) = self.ends(from_ns, until_ns)?;
+        stats::ratio((last.worked_ns - first.worked_ns) as f64, (last.at_ns - first.at_ns) as f64)
     }
 
     /// Work done for each second of CPU time between two moments. Absent if the thread's CPU time was reset, as on
     /// another node.
     pub fn work_per_cpu_s(&self, from_ns: u64, until_ns: u64) -> Option<f64> {
-        let mut inside = self.samples.iter().filter(|s| (from_ns..=until_ns).contains(&s.at_ns));
-        let (first, last) = (inside.next()?, inside.next_back()?);
+        let (first, last) = self.ends(from_ns, until_ns)?;
         let cpu_s = last.cpu_ns.checked_sub(first.cpu_ns)? as f64 / 1e9;
         stats::ratio((last.work - first.work) as f64, cpu_s)
     }
@@ -151,12 +158,18 @@ mod tests {
     fn work_is_counted_against_cpu_time() {
         let mut record = Record::default();
         for n in 0..100 {
-            record.note_sample(Sample { at_ns: n * MS, work: n * 3, cpu_ns: n * MS / 2 });
+            record.note_sample(Sample {
+                at_ns: n * MS,
+                work: n * 3,
+                cpu_ns: n * MS / 2,
+                worked_ns: n * MS / 4,
+            });
         }
         assert_eq!(record.work_per_cpu_s(10 * MS, 50 * MS), Some(6000.0));
         assert_eq!(record.work_per_cpu_s(200 * MS, 300 * MS), None);
+        assert_eq!(record.share_at_work(10 * MS, 50 * MS), Some(0.25));
         // CPU time starts from zero on another node.
-        record.note_sample(Sample { at_ns: 100 * MS, work: 300, cpu_ns: 0 });
+        record.note_sample(Sample { at_ns: 100 * MS, work: 300, cpu_ns: 0, worked_ns: 25 * MS });
         assert_eq!(record.work_per_cpu_s(90 * MS, 100 * MS), None);
     }
 }

@@ -30,6 +30,8 @@ const LONGEST_LIFE_NS: u64 = 1800 * 1_000_000_000;
 const ONE_OF: usize = 20;
 /// Number of steps in one unit of work, which takes some microseconds.
 const UNIT_STEPS: u32 = 4000;
+/// A unit of work that takes longer was interrupted.
+const LONGEST_UNIT_NS: u64 = 100_000;
 
 /// `moslab __victim MIB KIND`
 #[derive(Debug, clap::Args)]
@@ -144,7 +146,7 @@ fn first_thread(part: &mut [u8], shared: &Shared, arguments: &Victim, signals: &
     let started_ns = unix_ns();
     let mut pacer = Pacer::new(shared.rate, started_ns);
     let mut record = Record::default();
-    let (mut last_ns, mut looked_ns, mut work) = (started_ns, started_ns, 0u64);
+    let (mut last_ns, mut looked_ns, mut work, mut worked_ns) = (started_ns, started_ns, 0u64, 0);
     while last_ns.saturating_sub(started_ns) < LONGEST_LIFE_NS {
         let now_ns = unix_ns();
         record.note_readings(last_ns, now_ns);
@@ -157,7 +159,7 @@ fn first_thread(part: &mut [u8], shared: &Shared, arguments: &Victim, signals: &
         }
         if now_ns.saturating_sub(looked_ns) >= LOOK_NS {
             looked_ns = now_ns;
-            record.note_sample(Sample { at_ns: now_ns, work, cpu_ns: own_cpu_ns()? });
+            record.note_sample(Sample { at_ns: now_ns, work, cpu_ns: own_cpu_ns()?, worked_ns });
             match signals.read_signal()?.map(|info| info.ssi_signo as i32) {
                 Some(number) if number == Signal::SIGTERM as i32 => break,
                 Some(_) => change(&mut share)?,
@@ -166,6 +168,7 @@ fn first_thread(part: &mut [u8], shared: &Shared, arguments: &Victim, signals: &
         }
         if arguments.busy {
             work += unit_of_work(work);
+            worked_ns += unix_ns().checked_sub(last_ns).filter(|&ns| ns <= LONGEST_UNIT_NS).unwrap_or(0);
         } else {
             std::thread::sleep(Duration::from_micros(arguments.tick));
         }

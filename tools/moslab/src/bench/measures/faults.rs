@@ -1,6 +1,7 @@
 //! Measures what checkpoints cost a job, and how soon a job goes on after a fault.
 
 use super::super::memory::Kind;
+use super::super::observe::cpu_beside_ms;
 use super::super::plan::Topic;
 use super::super::record::{Record, freeze_ms};
 use super::super::results::{Measure, Row};
@@ -30,16 +31,17 @@ pub fn measure(session: &Session<'_>) -> Result<Measure> {
     Ok(measure)
 }
 
-/// Starts a victim with checkpoints and its twin, lets `watch` look at them, and ends them.
+/// Starts a victim that gets checkpoints on request, and its twin, lets `watch` look at them, and ends them.
 fn with_victim<T>(
     session: &Session<'_>,
     spec: &Spec,
-    every: Duration,
     watch: impl FnOnce(&Subject<'_>) -> Result<T>,
 ) -> Result<Option<(T, Record, Record)>> {
-    let options = format!("-A {}ms -N 1 -C /srv/{FOLDER}", every.as_millis());
+    let options = format!("-A 1h -N 1 -C /srv/{FOLDER}");
+    // A twin that computed would take the CPU on which the checkpoints are written.
+    let twin = Spec { busy: false, quiet: spec.busy, ..spec.at_most(64) };
     let watched = session.attempt(Topic::Faults, spec, || {
-        let [victim, twin] = Subject::start_with_options(session.cluster, spec, &options, &spec.at_most(64))?;
+        let [victim, twin] = Subject::start_with_options(session.cluster, spec, &options, &twin)?;
         Ok((watch(&victim)?, victim.end()?, twin.end()?))
     });
     // They are large.
@@ -50,7 +52,7 @@ fn with_victim<T>(
 fn freezes(session: &Session<'_>, node: usize, measure: &mut Measure) -> Result<()> {
     let (cluster, plan) = (session.cluster, session.plan);
     let spec = Spec { dirty_mb_per_s: 5, ..Spec::synthetic(Kind::Random, plan.size_mib) };
-    let watched = with_victim(session, &spec, Duration::from_secs(3600), |victim| {
+    let watched = with_victim(session, &spec, |victim| {
         cluster.migrate(&victim.job, cluster.name(node))?;
         cluster.checkpoint(&victim.job)?;
         let one = |_| {
@@ -74,31 +76,33 @@ fn freezes(session: &Session<'_>, node: usize, measure: &mut Measure) -> Result<
     Ok(())
 }
 
-/// Compares the work of a job with checkpoints with that of its twin, against the same before its first checkpoint.
+/// Compares the time that a job with checkpoints has for its work with the same before its first checkpoint. The CPU time
+/// of the writing is told apart: the job loses that too if no other CPU is free.
 fn cost(session: &Session<'_>, measure: &mut Measure) -> Result<()> {
     let every = Duration::from_millis(if session.plan.short { 1000 } else { 30_000 });
     let spec =
         Spec { dirty_mb_per_s: 50, busy: true, ..Spec::synthetic(Kind::Random, session.plan.size_mib) };
-    let watched = with_victim(session, &spec, every, |victim| {
+    let watched = with_victim(session, &spec, |victim| {
         let begun = unix_ns();
-        sleep(every / 2);
+        sleep(every);
         let first = unix_ns();
         session.cluster.checkpoint(&victim.job)?;
-        let from = unix_ns();
-        // One interval says little: its checkpoint is written on the victim's CPU or on the twin's. A victim's record holds
-        // ten intervals.
-        for _ in 0..session.plan.repeat.min(9) {
-            sleep(every * 9 / 10);
+        let beside_ms = || cpu_beside_ms(session.cluster, victim.pid);
+        let (from, used_ms) = (unix_ns(), beside_ms());
+        // A victim's record holds nine intervals with their checkpoints.
+        for _ in 0..session.plan.repeat.min(7) {
+            sleep(every);
             session.cluster.checkpoint(&victim.job)?;
         }
-        Ok([(begun, first), (from, unix_ns())])
+        let until = unix_ns();
+        Ok(([(begun, first), (from, until)], ratio(beside_ms() - used_ms, (until - from) as f64 / 1e6)))
     })?;
-    let Some((times, victim, twin)) = watched else { return Ok(()) };
-    let [before, with] = times.map(|(from, until)| ratio(victim.work(from, until), twin.work(from, until)));
+    let Some(((times, beside), victim, _)) = watched else { return Ok(()) };
+    let [before, with] = times.map(|(from, until)| victim.share_at_work(from, until));
     let slower_pct =
         before.zip(with).and_then(|(before, with)| ratio(with, before)).map(|part| (1.0 - part) * 100.0);
     let mut row = Row::new(format!("{spec}, every {every:?}"));
-    row.value("slower_pct", slower_pct);
+    row.value("slower_pct", slower_pct).value("cpu_beside_pct", beside.map(|part| part * 100.0));
     measure.rows.push(row);
     measure.want("cost of checkpoints for a job that dirties 50 MB/s, per cent", slower_pct, 2.0);
     Ok(())
