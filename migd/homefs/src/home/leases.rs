@@ -26,7 +26,7 @@ use super::delegations::Delegations;
 use super::devices::{Shown, put_attr};
 use super::nodes::{Body, Node};
 use super::thread::Thread;
-use super::watch_limit::WatchLimit;
+use super::watch_limit::{WatchLimit, new_inotify};
 use super::{Brings, Connection, Shared};
 use crate::abi::{
     ATTR, ENTRY, InHeader, NAME_SECONDS, NOTIFY_CHANGED, OPENED, OWNED, Reader, Reply, TOKEN_DIR_ID, WHOLE,
@@ -266,7 +266,7 @@ impl Leases {
     /// those of open files among them.
     fn events(&self, shared: &Arc<Shared>) -> Option<&OwnedFd> {
         let make = || {
-            let events = inotify::make(true).ok()?;
+            let events = new_inotify().ok()?;
             let (copy, all) = (events.try_clone().ok()?, Arc::downgrade(shared));
             let follow = move || {
                 let mounts = std::fs::File::open("/proc/self/mountinfo").ok();

@@ -24,7 +24,7 @@ use nix::sys::stat::Mode;
 use super::directories::entry;
 use super::leases::lets_everybody_in;
 use super::nodes::{Body, Node};
-use super::{Connection, Shared};
+use super::{Connection, Shared, watch_limit};
 use crate::abi::{Answer, NOTIFY_LISTED, NOTIFY_NAMES, ROOT_ID, Reader, Reply};
 
 /// Most folders of which hosts know the names. Beyond them, the older half is given up.
@@ -365,7 +365,7 @@ impl State {
 
 /// Makes an instance of inotify(7), with a thread that tells of changes when no answer does.
 fn start(shared: &Arc<Shared>) -> std::io::Result<OwnedFd> {
-    let events = inotify::make(true)?;
+    let events = watch_limit::new_inotify()?;
     follow(shared, events.as_fd()).map(|()| events)
 }
 

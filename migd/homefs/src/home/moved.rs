@@ -20,6 +20,7 @@ use nix::unistd::{Gid, Uid};
 
 use super::Shared;
 use super::places::{Goal, Place};
+use super::watch_limit::new_inotify;
 use crate::abi::{Answer, NOTIFY_LOOK, Reply};
 
 /// Number of last entered directories that are watched: one of them may still be a working directory.
@@ -232,7 +233,7 @@ struct Watch {
 
 impl Watch {
     fn new() -> Result<Watch, Errno> {
-        Ok(Watch { file: inotify::make(true)?, marks: Mutex::default() })
+        Ok(Watch { file: new_inotify()?, marks: Mutex::default() })
     }
 
     fn is_readable(&self, limit_ms: u16) -> bool {

@@ -1,8 +1,13 @@
-//! The watches that a job may have. All shepherds of a node share the superuser's limits with its other programs.
+//! The watches that a job may have. The node's other programs must not go short of them.
 
+use std::os::fd::OwnedFd;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::OnceLock;
+
+use linux::in_person::Person;
+use linux::inotify;
+use nix::errno::Errno;
 
 /// Most watches of a job. The tables of a host have room for the answers about so many files.
 const MOST: usize = 56 << 10;
@@ -11,6 +16,17 @@ const USUAL_PART: usize = 16;
 const LARGE_PART: usize = 4;
 /// Jobs of a node that may have the large part at the same time.
 const LARGE_JOBS: usize = 2;
+/// The first of a range of user ids that no account has (systemd's UIDS-GIDS.md). There is room for each PID behind it.
+const UNUSED_IDS: u32 = 0x7000_0000;
+
+/// Makes an instance of inotify(7) for this job.
+///
+/// The kernel allows a user 128 instances, and 32 jobs would take all of root's: then not even systemd gets one. So the instance
+/// is made under an id of the job's own, where the user namespace has that id.
+pub fn new_inotify() -> Result<OwnedFd, Errno> {
+    let id = UNUSED_IDS + std::process::id();
+    Person { uid: id, gid: id }.act(|| inotify::make(true)).unwrap_or_else(|_| inotify::make(true))
+}
 
 /// The limit of a job.
 #[derive(Default)]
@@ -56,6 +72,18 @@ fn limit(name: &str) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_job_at_its_limit_of_instances_leaves_root_its_own() {
+        let may_open = crate::allow_descriptors().expect("a limit") as usize;
+        let most = limit("inotify/max_user_instances").filter(|&most| most <= 1024.min(may_open / 2));
+        let (Some(most), Ok(())) = (most, Person { uid: UNUSED_IDS, gid: UNUSED_IDS }.act(|| ())) else {
+            return skips::skip_this("needs root, and a usual limit of inotify instances");
+        };
+        let all: Vec<_> = (0..=most).map(|_| new_inotify()).collect();
+        assert!(all[0].is_ok() && all[most].is_err());
+        inotify::make(true).expect("an instance for root");
+    }
 
     #[test]
     fn few_jobs_have_the_large_part_at_a_time() {
