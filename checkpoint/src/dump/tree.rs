@@ -111,6 +111,11 @@ impl FrozenTree {
         self.members.iter().map(|member| member.tracee.pid()).collect()
     }
 
+    /// The number under which `/proc` shows a frozen process ([`proc::face`]). `None`: it is not among these.
+    pub fn face_of(&self, process: i32) -> Option<i32> {
+        self.tracees().find(|tracee| tracee.process() == process).map(Tracee::pid)
+    }
+
     /// Whether the root has children, zombies among them.
     pub fn has_children(&self) -> bool {
         self.members.len() > 1 || self.members.iter().any(|member| !member.zombies.is_empty())

@@ -363,7 +363,10 @@ pub fn image_threads(image: &ProcessImage, rules: Rules, blockers: &mut Vec<Bloc
             let what = format!("it shares {what} with process {with}");
             blockers.push(Blocker { kind: "tree", what });
         }
-        if let Some(thread) = image.threads.iter().find(|thread| thread.apart != ApartImage::default()) {
+        // A process whose first thread has ended can come home.
+        let is_apart =
+            |apart: &ApartImage| *apart != ApartImage { ended: apart.ended, ..ApartImage::default() };
+        if let Some(thread) = image.threads.iter().find(|thread| is_apart(&thread.apart)) {
             let what = format!("thread {} has a working directory of its own (unshare)", thread.tid);
             blockers.push(Blocker { kind: "tree", what });
         }

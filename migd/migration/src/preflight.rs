@@ -119,7 +119,11 @@ pub fn blockers_of_images(images: &[ProcessImage]) -> Vec<Blocker> {
 pub fn blockers_for_hosts(images: &[ProcessImage]) -> Vec<Blocker> {
     let root = images.first().map_or(0, |image| image.pid);
     let of_image = |image: &ProcessImage| {
-        let (pid, found) = (image.pid, named(inspect::proc_files::blockers(&image.files)));
+        let (pid, mut found) = (image.pid, named(inspect::proc_files::blockers(&image.files)));
+        if image.threads.iter().any(|thread| thread.apart.ended.is_some()) {
+            let what = "its first thread has ended, and the others run on".into();
+            found.push(Blocker { kind: "kernel".into(), what });
+        }
         found.into_iter().map(move |blocker| of_one(root, pid, blocker))
     };
     images.iter().flat_map(of_image).collect()

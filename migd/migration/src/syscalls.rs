@@ -30,6 +30,7 @@
 //! the same house.
 
 mod askers;
+mod caller;
 mod descriptors;
 mod device;
 mod errands;
@@ -62,10 +63,10 @@ pub use watches::WatchRequest;
 
 use super::messages::session::{IdentityQuestion, Question, Reply};
 use crate::priority;
+use caller::{has_thread, person_of, process_of, table_of};
 use checkpoint::image::cpu::CpuImage;
 use checkpoint::restore::has_protection_keys;
 use checkpoint::tracee::{Pause, Tracee, TraceeError};
-use linux::fd::pidfd_open;
 use linux::proc::status::Status;
 use linux::seccomp::{self, ARCH_X86_64, Answer, Call};
 use nix::errno::Errno;
@@ -498,7 +499,7 @@ impl Shared {
 
     /// Decides about a call by the open file that it names.
     fn on_descriptor(&self, call: &Call, what: What) -> Outcome {
-        let pidfd = match pidfd_open(process_of(call.tid)) {
+        let pidfd = match table_of(call.tid) {
             Ok(pidfd) => pidfd,
             Err(Errno::EMFILE | Errno::ENFILE) => return Outcome::Again,
             // The process has just ended.
@@ -657,28 +658,6 @@ fn changes_ids(call: &Call) -> bool {
         _ => all_same && call.args[0] as u32 == real,
     };
     !stays
-}
-
-/// The process of a thread.
-fn process_of(tid: i32) -> i32 {
-    // Only the first thread of a process has a pidfd, which is ten times quicker to get than its status.
-    if pidfd_open(tid).is_ok() {
-        return tid;
-    }
-    Status::read(tid).ok().and_then(|status| status.decimal("Tgid")).map_or(tid, |pid| pid as i32)
-}
-
-/// The effective user and group of a thread.
-fn person_of(tid: i32) -> (u32, u32) {
-    let status = Status::read(tid).ok();
-    let effective = |key| status.as_ref().and_then(|status| status.numbers(key).get(1).copied());
-    (effective("Uid").unwrap_or(u32::MAX), effective("Gid").unwrap_or(u32::MAX))
-}
-
-/// Whether a process has a thread with this TID, as it is numbered inside.
-fn has_thread(pid: i32, inside: i32) -> bool {
-    let Ok(tids) = linux::proc::tids(pid) else { return false };
-    tids.into_iter().any(|tid| Status::read(tid).ok().and_then(|status| status.inner_id()) == Some(inside))
 }
 
 /// The error of a negative result. A result that is no known error counts as `EIO`.

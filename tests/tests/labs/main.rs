@@ -50,6 +50,7 @@ mod spreading;
 mod staying;
 mod steps;
 mod terminal;
+mod threads;
 mod trees;
 mod unix_sockets;
 mod versions;

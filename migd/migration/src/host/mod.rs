@@ -613,9 +613,8 @@ impl Host {
             let pids: Vec<i32> = self.guests.iter().map(|guest| guest.pid).chain(self.orphans()).collect();
             let tree = FrozenTree::freeze_with(&pids, &mut |pid| self.freeze_one(pid));
             let Ok(tree) = tree else { break tree };
-            let frozen = tree.pids();
             // A process whose parent has ended meanwhile is found by the next look.
-            if self.natives().iter().all(|found| frozen.contains(&found.pid)) {
+            if self.natives().iter().all(|found| tree.face_of(found.pid).is_some()) {
                 break Ok(tree);
             }
             if rounds.next().is_none() {

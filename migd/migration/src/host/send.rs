@@ -200,8 +200,13 @@ impl Host {
             let is_known = guest.top || parent.is_some();
             is_known.then_some(Candidate { pid: guest.pid, kin, parent: parent.map(|parent| parent.pid) })
         };
-        // The deputy of a process that was born here may have to run another program first.
-        self.guests.iter().filter(|guest| !guest.born).filter_map(candidate).collect()
+        // The deputy of a process that was born here may have to run another program first. One whose first thread has
+        // ended goes whole, in the freeze.
+        self.guests
+            .iter()
+            .filter(|guest| !guest.born && linux::proc::face(guest.pid) == guest.pid)
+            .filter_map(candidate)
+            .collect()
     }
 
     fn freeze_and_send(&mut self, epoch: u64) -> Result<SendFigures, MoveError> {
@@ -211,10 +216,9 @@ impl Host {
         let mut tree = tree?;
         let stop_us = begun.elapsed().as_micros() as u64;
         self.tell_unlocks();
-        let frozen: Vec<i32> = tree.tracees().map(|tracee| tracee.process()).collect();
         let is_there = |top: &i32| {
             self.new_deputies.contains(top)
-                || self.guests.iter().any(|guest| guest.inside == *top && frozen.contains(&guest.pid))
+                || self.guests.iter().any(|guest| guest.inside == *top && tree.face_of(guest.pid).is_some())
         };
         if let Some(top) = self.tops.iter().find(|top| !is_there(top)) {
             self.standing = Some(tree);
@@ -290,8 +294,9 @@ impl SourceNode for FromHost<'_> {
     fn tell_directories(&self, tree: &FrozenTree) -> Result<(), MoveError> {
         let view = self.view()?;
         // The directory itself is told, whatever has become of its name.
-        let mut guests = self.host.guests.iter().filter(|guest| tree.pids().contains(&guest.pid));
-        let told = guests.try_for_each(|guest| view.tell_directory(guest.inside, guest.pid));
+        let mut guests =
+            self.host.guests.iter().filter_map(|guest| Some((guest.inside, tree.face_of(guest.pid)?)));
+        let told = guests.try_for_each(|(inside, face)| view.tell_directory(inside, face));
         told.map_err(|error| MoveError::while_("telling its working directory", error))
     }
 

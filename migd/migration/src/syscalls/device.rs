@@ -1,9 +1,9 @@
 //! ioctl(2) requests of a guest. Home answers those for its own files.
 
 use super::descriptors::{Open, look_at};
-use super::{Outcome, Shared, SupervisorHooks, errno_of, memory, process_of};
+use super::{Outcome, Shared, SupervisorHooks, errno_of, memory, table_of};
 use crate::terminal::{DESPITE_BACKGROUND, IN_BACKGROUND};
-use linux::fd::{pidfd_getfd, pidfd_open};
+use linux::fd::pidfd_getfd;
 use linux::seccomp::{Answer, Call};
 use linux::statx::statx_fd;
 use linux::terminal_ioctl::{Argument, argument, needs_foreground};
@@ -56,7 +56,7 @@ pub fn answer_for_plain_file(call: &Call, closes_quietly: bool) -> Option<Answer
         let flags = i32::from_str_radix(flags.trim(), 8).ok()?;
         Some(flags & (libc::O_ACCMODE | libc::O_PATH) == libc::O_RDONLY)
     };
-    let file = || pidfd_getfd(pidfd_open(process_of(call.tid)).ok()?.as_fd(), descriptor).ok();
+    let file = || pidfd_getfd(table_of(call.tid).ok()?.as_fd(), descriptor).ok();
     let request = call.args[1] as u32;
     let may_look = request & 0xff00 == TERMINAL && (closes_quietly || reads_only() == Some(true));
     let file = may_look.then(file).flatten().filter(|file| !is_stream(file))?;

@@ -1,7 +1,7 @@
 //! statfs(2) of home's files. The kernel here would say that their file system is FUSE, and programs treat that as one
 //! whose files others change unseen: `tail -F` gives such a file up.
 
-use super::{Outcome, SupervisorHooks, memory, process_of, program};
+use super::{Outcome, SupervisorHooks, memory, program};
 use crate::messages::session::Question;
 use linux::path_call::path_at;
 use linux::seccomp::{Answer, Call};
@@ -21,7 +21,7 @@ pub fn describe(call: &Call, hooks: &dyn SupervisorHooks) -> Outcome {
 fn place_of(call: &Call) -> Option<u64> {
     let tid = call.tid;
     if call.nr == libc::SYS_fstatfs {
-        return homefs::host::place_of(process_of(tid), call.args[0] as i32).ok()?;
+        return homefs::host::place_of(tid, call.args[0] as i32).ok()?;
     }
     let path = path_at(tid, None, call.args[0])?;
     program::place_of(tid, &path, true).ok()?

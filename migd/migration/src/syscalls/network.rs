@@ -5,7 +5,7 @@
 //! home's.
 
 use super::own_addresses::{self, Name};
-use super::{Outcome, SupervisorHooks, errno_of, memory, person_of, process_of, unix_sockets};
+use super::{Outcome, SupervisorHooks, errno_of, memory, person_of, unix_sockets};
 use crate::messages::session::Question;
 use checkpoint::inspect::sockets::internet::{is_loopback, serves};
 use linux::fd::pidfd_getfd;
@@ -185,7 +185,7 @@ fn know_home(tid: i32, hooks: &dyn SupervisorHooks) -> Outcome {
     /// Time after which home is asked again.
     const LASTS: Duration = Duration::from_secs(30);
     static KNOWN: Mutex<Option<(PathBuf, Instant)>> = Mutex::new(None);
-    let path = format!("/proc/{}/ns/net", process_of(tid));
+    let path = format!("/proc/{tid}/ns/net");
     let Ok(network) = std::fs::read_link(&path) else { return Outcome::Nothing };
     let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
     if known.as_ref().is_some_and(|(of, since)| *of == network && since.elapsed() < LASTS) {
@@ -326,7 +326,7 @@ fn reach(
 
 fn is_served_here(tid: i32, kind: i32, at: SocketAddr) -> bool {
     let look = || {
-        let network = File::open(format!("/proc/{}/ns/net", process_of(tid))).ok()?;
+        let network = File::open(format!("/proc/{tid}/ns/net")).ok()?;
         setns(network, CloneFlags::CLONE_NEWNET).ok()?;
         serves(kind, at, &BTreeSet::new()).ok()
     };

@@ -39,10 +39,11 @@ pub fn may_be_native(call: &Call) -> bool {
         || [libc::SCHED_OTHER, libc::SCHED_BATCH, libc::SCHED_IDLE].contains(&policy)
 }
 
-/// Whether a call sets something of the calling process itself.
+/// Whether a call sets something of the calling thread or its process.
 pub fn is_own(call: &Call) -> bool {
-    let own = || Status::read(process_of(call.tid)).ok().and_then(|status| status.inner_id());
-    target_of(call).is_some_and(|who| who == 0 || own() == Some(who))
+    let own = |task| Status::read(task).ok().and_then(|status| status.inner_id());
+    target_of(call)
+        .is_some_and(|who| who == 0 || own(call.tid) == Some(who) || own(process_of(call.tid)) == Some(who))
 }
 
 /// Whether an ordinary user sets something of another guest, which the kernel here judges as home's would.
