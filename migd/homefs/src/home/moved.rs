@@ -19,7 +19,7 @@ use nix::sys::eventfd::{EfdFlags, EventFd};
 use nix::unistd::{Gid, Uid};
 
 use super::Shared;
-use super::places::{Goal, Place};
+use super::places::{Confirmed, Goal, Place};
 use super::watch_limit::new_inotify;
 use crate::abi::{Answer, NOTIFY_LOOK, Reply};
 
@@ -190,12 +190,12 @@ impl Moves {
             };
             told.retain(|node| open.contains(node) || entered.contains(node));
             let open = open.iter().map(|node| (*node, false));
-            let mut news = 0;
+            let (mut news, mut confirmed) = (0, Confirmed::default());
             for (node, works) in open.chain(entered.iter().map(|node| (*node, true))) {
                 let removals = Some(&removals).filter(|_| works);
                 // An error means that hosts have forgotten the directory, or that it is outside of the root: nobody has
                 // to look.
-                news += look_at(shared, node, moves, removals, &mut told).unwrap_or(0);
+                news += look_at(shared, node, moves, removals, &mut told, &mut confirmed).unwrap_or(0);
             }
             moves.end_others();
             removals.end_others();
@@ -291,12 +291,16 @@ fn look_at(
     moves: &Watch,
     removals: Option<&Watch>,
     told: &mut HashSet<u64>,
+    confirmed: &mut Confirmed,
 ) -> Answer<usize> {
     let see = |directory: &OwnedFd, up: usize| {
         moves.add(directory, libc::IN_MOVE_SELF);
         // The kernel reports the removal of a directory to watches of the directory above it.
         removals.filter(|_| up == 1).inspect(|removals| removals.add(directory, libc::IN_DELETE));
     };
+    if confirmed.check(shared, Goal::Node(node).open(shared)?, see)? {
+        return Ok(0);
+    }
     let place = Place::climb(shared, Goal::Node(node).open(shared)?, see)?;
     let path = if place.is_removed() {
         // Hosts are told only once: another directory may soon have the name.
@@ -306,9 +310,6 @@ fn look_at(
         [&shared.link_path(Goal::Above(node)), &b"/"[..], place.name()].concat()
     } else {
         told.remove(&node);
-        if place.is_known(shared) {
-            return Ok(0);
-        }
         shared.link_path(Goal::Node(node))
     };
     // The host's kernel must not find the old name in its memory.

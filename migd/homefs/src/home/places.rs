@@ -9,6 +9,7 @@
 //! A directory without a place below the root is opened below the directory of handles: one that is outside of the
 //! root, or on a file system that was unmounted.
 
+use std::collections::HashSet;
 use std::ffi::CStr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
@@ -168,6 +169,42 @@ pub(super) fn learn_name(shared: &Shared, above: &Node, name: &CStr) {
     }
 }
 
+/// Directories that were found where hosts know them, as were all above them.
+#[derive(Default)]
+pub(super) struct Confirmed(HashSet<Key>);
+
+impl Confirmed {
+    /// Whether that holds for the directory `file`. Climbs like [`Place::climb`], but only up to a confirmed directory: a
+    /// walker holds hundreds that have most of their way in common.
+    pub fn check(
+        &mut self,
+        shared: &Shared,
+        mut file: OwnedFd,
+        seen: impl Fn(&OwnedFd, usize),
+    ) -> Answer<bool> {
+        let root = key(&shared.devices.find(shared.nodes.get(ROOT_ID)?.fd()?.as_fd())?);
+        let number = |key: Key| if key == root { Some(ROOT_ID) } else { shared.nodes.number(&key) };
+        let (mut way, mut found) = (Vec::new(), shared.devices.find(file.as_fd())?);
+        seen(&file, 0);
+        while key(&found) != root && (way.is_empty() || !self.0.contains(&key(&found))) {
+            let above = climb(shared, &file)?;
+            way.push(key(&found));
+            seen(&above, way.len());
+            let found_above = shared.devices.find(above.as_fd())?;
+            let (name, removed) = name_in(shared, &above, &file, &found)?;
+            let node = number(key(&found)).and_then(|id| shared.nodes.get(id).ok());
+            let is_known =
+                node.zip(number(key(&found_above))).is_some_and(|(node, above)| node.place.is(above, &name));
+            if removed || !is_known || way.len() > DEEPEST {
+                return Ok(false);
+            }
+            (file, found) = (above, found_above);
+        }
+        self.0.extend(way);
+        Ok(true)
+    }
+}
+
 /// The way from the root to a directory.
 pub(super) struct Place {
     /// Directories on the way, without the root. The goal comes last.
@@ -244,14 +281,6 @@ impl Place {
             None => Some(ROOT_ID),
             Some(above) => shared.nodes.number(&key(&self.steps[above].found)),
         }
-    }
-
-    /// Whether hosts have last found each directory on the way at the place that it has.
-    pub fn is_known(&self, shared: &Shared) -> bool {
-        self.steps.iter().enumerate().all(|(at, step)| {
-            let node = shared.nodes.number(&key(&step.found)).and_then(|id| shared.nodes.get(id).ok());
-            node.zip(self.above(shared, at)).is_some_and(|(node, above)| node.place.is(above, &step.name))
-        })
     }
 
     /// The text of the link to the directory `up` levels above this one, as the directory of handles has it.
