@@ -446,6 +446,12 @@ impl Shared {
     }
 
     fn answer_of_home(&self, call: &Call, what: What) -> Outcome {
+        let names_process =
+            matches!(call.nr, libc::SYS_getpgid | libc::SYS_getsid) && call.args[0] as i32 != 0;
+        if names_process && has_thread(call.tid, call.args[0] as i32) {
+            // Home does not know the threads that were made here.
+            return self.answer_of_home(&Call { args: [0; 6], ..*call }, what);
+        }
         let leader = match what {
             What::ProcessGroup => self.leader_here(call, "NSpgid"),
             What::Session => self.leader_here(call, "NSsid"),

@@ -10,13 +10,13 @@ fn is_locked(lab: &Lab) -> bool {
 }
 
 const IN_A_THREAD: &str = r#"
-import concurrent.futures, fcntl, resource
+import concurrent.futures, fcntl, resource, threading
 def calls():
     fcntl.lockf(lock, fcntl.LOCK_EX)
     try: os.kill(1, 0)
     except PermissionError: print("refused")
     resource.prlimit(os.getpid(), resource.RLIMIT_CORE, (0, 0))
-    assert os.fstatvfs(lock.fileno()).f_blocks
+    assert os.getsid(threading.get_native_id()) == os.getsid(0) and os.fstatvfs(lock.fileno()).f_blocks
 wait("0")
 lock = open("lock", "w")
 with concurrent.futures.ThreadPoolExecutor() as pool: pool.submit(calls).result()
