@@ -2,6 +2,7 @@
 
 use crate::steps::{await_step, expect_at, go_on, lab, start, tour};
 use std::process::Command;
+use systest::lab::wait_for;
 use systest::require_labs;
 
 const MAKER: &str = r#"
@@ -52,4 +53,35 @@ fn comes_home() -> bool {
     running.end().ok();
     stranger.end().ok();
     moved.status == 0
+}
+
+const NEEDS_HOME: &str = r#"
+import ctypes, threading
+wait("0")
+thread = threading.Thread(target=time.sleep, args=[600], daemon=True); thread.start()
+with open("before", "w") as file: print(thread.native_id - 1, file=file)
+wait("made")
+ctypes.CDLL(None).setgroups(0, 0)
+"#;
+
+/// Takes the number of the guest's thread until the test goes on.
+const TAKER: &str = r#"cd /srv/jobs && read before <before && until [ "$!" = $((before + 1)) ]; do
+    echo $before >/proc/sys/kernel/ns_last_pid; until [ -e taken.on ]; do sleep 0.1; done &
+done; : >taken; wait"#;
+
+#[test]
+fn the_user_learns_that_a_guest_waits_for_a_number() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, NEEDS_HOME);
+    tour(&lab, &["node2"]);
+    await_step(&lab, "made");
+    let taker = lab.start("node1", TAKER);
+    await_step(&lab, "taken");
+    go_on(&lab, "made");
+    wait_for("the notice", || lab.verb("logs", &["node1"]).stdout.contains("is held away").then_some(()));
+    go_on(&lab, "taken");
+    taker.end().ok();
+    let ended = running.end();
+    assert_eq!((ended.status, ended.stderr.matches("another task has it").count()), (0, 1), "{ended:?}");
 }

@@ -255,8 +255,8 @@ pub(super) struct Home {
     patience: Duration,
     /// The daemon has been told that the host is silent.
     is_cut_off: bool,
-    /// Why a guest has asked to come home since the last move.
-    needs_home: Option<String>,
+    /// Why a guest has asked to come home since the last move, and since when.
+    needs_home: Option<(String, Instant)>,
     /// The user has been told that it cannot.
     is_held: bool,
 }

@@ -10,6 +10,9 @@ use api::move_options::{Manner, PostCopy};
 use checkpoint::inspect::tree;
 use std::time::{Duration, Instant};
 
+/// The time within which most of what keeps a job from coming home passes.
+const PASSES_WITHIN: Duration = Duration::from_secs(10);
+
 impl Home {
     /// Carries out an order to move; `true`: the shepherd's work is done.
     pub(super) fn order_move(
@@ -72,8 +75,12 @@ impl Home {
                 while matches!(&result, Err(MoveError::Blocked(_))) && self.passes(&source, started) {
                     result = self.move_home(id, source.clone(), how);
                 }
-                if let Err(MoveError::Blocked(blockers)) = &result {
-                    self.tell_what_holds(blockers);
+                if let (Err(error), Place::Away(_)) = (&result, &self.place) {
+                    self.tell_what_holds(error);
+                    // The guest asks again as soon as it runs.
+                    if self.is_held {
+                        self.passes(&source, started);
+                    }
                 }
                 match &result {
                     Err(error)
@@ -150,25 +157,30 @@ impl Home {
     /// Waits a moment for what keeps a job from coming home, while the job is served; `false`: no longer. Most of it
     /// passes, such as a client that has sent something before its server has accepted it.
     fn passes(&mut self, source: &Host, since: Instant) -> bool {
-        const PAUSE: Duration = Duration::from_millis(50);
-        const LONGEST: Duration = Duration::from_secs(10);
+        // Each attempt freezes the job, and copies its memory.
+        let pause = Duration::from_millis(if self.is_held { 1000 } else { 50 });
         let parties =
             Parties { epoch: self.epoch, source: Some(source.number), target: None, are_frozen: false };
-        let heard = self.hear(parties, Some(Instant::now() + PAUSE));
+        let heard = self.hear(parties, Some(Instant::now() + pause));
         matches!(heard.event, commit::HomeEvent::TimedOut)
-            && since.elapsed() < LONGEST
+            && since.elapsed() < PASSES_WITHIN
             && matches!(self.place, Place::Away(_))
             && self.limit.check().is_ok()
     }
 
     /// Tells the user, once, that a guest waits in a call that needs home.
-    fn tell_what_holds(&mut self, blockers: &[api::Blocker]) {
-        let (Some(reason), Some(first)) = (&self.needs_home, blockers.first()) else { return };
+    fn tell_what_holds(&mut self, error: &MoveError) {
+        let Some((reason, since)) = &self.needs_home else { return };
+        let why = match error {
+            MoveError::Blocked(blockers) if !blockers.is_empty() => &blockers[0].what,
+            MoveError::Failed(why) if since.elapsed() >= PASSES_WITHIN => why,
+            _ => return,
+        };
         if !std::mem::replace(&mut self.is_held, true) {
+            tracing::warn!(pid = self.args.pid, reason, why, "a guest is held away");
             let news = format!(
-                "waits, as it needs its home node ({reason}) and cannot come home\n  why:  {}\n  next: it goes on \
-                 when that has passed; if it does not, end it and start it with `mosrun --home`",
-                first.what
+                "waits, as it needs its home node ({reason}) and cannot come home\n  why:  {why}\n  next: it goes on \
+                 when that has passed; if it does not, end it and start it with `mosrun --home`"
             );
             super::notice::tell(self.args.pid, self.args.stderr, &news);
         }

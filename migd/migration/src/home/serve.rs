@@ -14,7 +14,7 @@ use checkpoint::image::ProcessImage;
 use checkpoint::tracee::cpu_usage;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The time limit of a way home that this shepherd has ordered itself.
 pub(super) const RETREAT_LIMIT: Duration = Duration::from_secs(300);
@@ -92,7 +92,8 @@ impl Home {
     /// which may have to wait for another move. Without a daemon, the shepherd orders it itself.
     pub(super) fn retreat(&mut self, reason: String) {
         let (pid, target) = (self.args.pid, None);
-        self.needs_home = Some(reason.clone());
+        let since = self.needs_home.take().map_or_else(Instant::now, |(_, since)| since);
+        self.needs_home = Some((reason.clone(), since));
         if self.control.send(&HomeEvent::Retreat { reason: reason.clone() }) {
             return;
         }
