@@ -131,6 +131,8 @@ pub trait Place {
     fn runs(&mut self) -> bool;
     /// Tries to move the work.
     fn attempt(&mut self, moments: &mut Moments) -> Attempt;
+    /// Makes all further moves stop the work first, if they do not anyway. A work can outrun a live move.
+    fn stop_first(&mut self) {}
     /// Waits for the end of the work.
     fn end(&mut self) -> Ended;
 }
@@ -225,6 +227,9 @@ pub fn run(program: &Program, place: &mut dyn Place) -> Result<(), String> {
         if outcome.moves == 0 && !outcome.refusals.is_empty() {
             break;
         }
+        if outcome.moves == 0 && outcome.runs == 2 {
+            place.stop_first();
+        }
     }
     outcome.report(program, started.elapsed(), seed);
     for why in &outcome.refusals {
@@ -270,6 +275,8 @@ fn one_run(place: &mut dyn Place, moves: u64, moments: &mut Moments, outcome: &m
     let (started, mut moved) = (Instant::now(), 0);
     // The moves are spread over the work, most of which is done between them.
     let pause = (outcome.unmoved / (moves as u32 + 2)).min(Duration::from_secs(2));
+    // The unmoved run may have been the slowest, as it met cold caches. Each run without a move brings the next earlier.
+    let pause = if outcome.moves == 0 { pause / (1 + outcome.runs as u32) } else { pause };
     while place.runs() && moved < moves {
         std::thread::sleep(
             pause.mul_f64(0.2 + moments.below(1000) as f64 / 800.0).max(Duration::from_millis(5)),

@@ -25,6 +25,8 @@ struct Away {
     folder: PathBuf,
     running: Option<Running>,
     job: String,
+    /// Flags of `migrate`.
+    flags: &'static str,
 }
 
 impl Away {
@@ -32,7 +34,7 @@ impl Away {
         let lab = Lab::up_with(3, &["--cpus-per-node", "0"]);
         lab.sh("node1", "mkdir -m 777 /srv/jobs").ok();
         let folder = lab.srv("node1", "jobs");
-        Away { lab, folder, running: None, job: String::new() }
+        Away { lab, folder, running: None, job: String::new(), flags: "" }
     }
 }
 
@@ -89,13 +91,17 @@ impl Place for Away {
 
     fn attempt(&mut self, moments: &mut Moments) -> Attempt {
         let to = ["node2", "node3", "home"][moments.below(3) as usize];
-        let moved = self.lab.sh("node1", &format!("migrate job:{} {to}", self.job));
+        let moved = self.lab.sh("node1", &format!("migrate {} job:{} {to}", self.flags, self.job));
         match moved.status {
             0 if moved.stdout.contains("already") => Attempt::Later(moved.stdout),
             0 => Attempt::Moved,
             _ if passes(&moved.stderr) => Attempt::Later(moved.stderr),
             _ => Attempt::Refused(moved.stderr),
         }
+    }
+
+    fn stop_first(&mut self) {
+        self.flags = "--stop";
     }
 
     fn end(&mut self) -> Ended {
