@@ -23,6 +23,7 @@ pub mod in_person;
 pub mod inotify;
 pub mod kcmp;
 pub mod kernel;
+pub mod landlock;
 pub mod local_time;
 pub mod loopback;
 pub mod mapping;

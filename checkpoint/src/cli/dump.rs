@@ -286,6 +286,10 @@ fn save(
             return Err(Error::Forsaken(pid));
         }
     }
+    if let Some((pid, _)) = found.iter().find(|(pid, _)| linux::landlock::confines(*pid) == Some(true)) {
+        let text = "is in a Landlock sandbox, whose rules cannot be read: it is restored without them";
+        let _ = writeln!(std::io::stderr().lock(), "migckpt: process {pid} {text}");
+    }
     let mut frozen = FrozenTree::freeze(arguments.pid)?;
     frozen.set_others(match (arguments.tcp_keep, arguments.tcp_close) {
         (true, _) => Others::Keep,

@@ -47,6 +47,9 @@ pub struct SupplementImage {
     // CPU time.
     /// The kernel's answers to getrusage(2): user and system time of the task, then those of its children, µs.
     pub usage_us: [u64; 4],
+    // Sandboxes.
+    /// The process is, or may be, in a sandbox of landlock(7) at home. Only processes between nodes have this mark.
+    pub is_confined: bool,
 }
 
 /// CPU time as the clocks of a process have shown it, ns. All 0: not recorded.

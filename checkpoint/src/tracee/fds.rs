@@ -1,21 +1,17 @@
 //! Gives a frozen process descriptors that are open in this program.
 //!
-//! pidfd_getfd(2) takes descriptors from a process, but only a Unix socket gives some to it. So the process is made to
-//! connect to an abstract socket of this program, and to receive descriptors by `SCM_RIGHTS`, as many at a time as the
-//! kernel allows. The very open file descriptions arrive, with their positions and flags.
+//! pidfd_getfd(2) takes descriptors from a process, but only a Unix socket gives some to it. So the process makes a
+//! pair of sockets, of which this program takes one. That works in any network namespace, and in a sandbox that forbids
+//! connections. The process then receives descriptors by `SCM_RIGHTS`, as many at a time as the kernel allows. The very
+//! open file descriptions arrive, with their positions and flags.
 
 use crate::tracee::{Call, Tracee, TraceeError};
 use linux::fd::{pidfd_getfd, pidfd_open};
 use linux::rlimit::Lifted;
-use nix::errno::Errno;
-use nix::sys::socket::{
-    AddressFamily, Backlog, ControlMessage, MsgFlags, SockFlag, SockType, UnixAddr, UnixCredentials, accept4,
-    bind, getsockopt, listen, sendmsg, socket, sockopt,
-};
+use nix::sys::socket::{ControlMessage, MsgFlags, UnixAddr, sendmsg};
 use std::collections::BTreeSet;
 use std::io::IoSlice;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Bound on descriptor numbers.
 const MAX_FD: i32 = 1 << 20;
@@ -86,27 +82,6 @@ pub fn pass_one(tracee: &mut Tracee, file: BorrowedFd<'_>) -> Result<i32, Tracee
     got.map(|numbers| numbers[0])
 }
 
-/// Like [`pass_one`], for a process in another network namespace, from which no name leads to this program.
-pub fn pass_by_pair(tracee: &mut Tracee, file: BorrowedFd<'_>) -> Result<i32, TraceeError> {
-    let pid = tracee.pid();
-    let _lifted = Lifted::of(pid, &[libc::RLIMIT_NOFILE]);
-    let arguments = [libc::AF_UNIX as u64, (libc::SOCK_SEQPACKET | libc::SOCK_CLOEXEC) as u64, 0, 0, 0, 0];
-    let made =
-        tracee.must_all(0, &[Call::must("making sockets", libc::SYS_socketpair, arguments).output(3, 8)])?;
-    let (ends, _) = made[0].answer(0).as_chunks::<4>();
-    let [inside, other] = [ends[0], ends[1]].map(i32::from_le_bytes);
-    let got = pidfd_open(pid)
-        .and_then(|process| pidfd_getfd(process.as_fd(), other))
-        .map_err(|errno| TraceeError::Kernel { operation: "taking a socket", tid: pid, errno })
-        .and_then(|ours| {
-            let door = Door { ours, inside };
-            door.send(pid, &[file]).and_then(|()| door.receive_inside(tracee, 1))
-        });
-    let close = |fd: i32| Call::may("closing a socket", libc::SYS_close, [fd as u64, 0, 0, 0, 0, 0]);
-    tracee.must_all(0, &[inside, other].map(close))?;
-    got.map(|numbers| numbers[0])
-}
-
 /// Sets or clears close-on-exec of descriptors in the process.
 pub fn set_cloexec(tracee: &mut Tracee, fds: &[(i32, bool)]) -> Result<(), TraceeError> {
     let calls: Vec<Call> = fds.iter().map(|&(fd, cloexec)| cloexec_of(fd, cloexec)).collect();
@@ -164,31 +139,24 @@ struct Door {
 impl Door {
     fn open(tracee: &mut Tracee, taken: &BTreeSet<i32>) -> Result<Door, TraceeError> {
         let pid = tracee.pid();
-        let at = |operation| move |errno: Errno| TraceeError::Kernel { operation, tid: pid, errno };
-        static SERIAL: AtomicU64 = AtomicU64::new(0);
-        let serial = SERIAL.fetch_add(1, Ordering::Relaxed);
-        let name = format!("migd-door-{}-{serial}", std::process::id());
-        let listener = socket(AddressFamily::Unix, SockType::SeqPacket, SockFlag::SOCK_CLOEXEC, None)
-            .map_err(at("making a socket"))?;
-        let address = UnixAddr::new_abstract(name.as_bytes()).map_err(at("naming a socket"))?;
-        bind(listener.as_raw_fd(), &address).map_err(at("binding a socket"))?;
-        listen(&listener, Backlog::new(1).map_err(at("listening"))?).map_err(at("listening"))?;
-
-        let inside = Door::connect_inside(tracee, name.as_bytes(), taken)?;
-        let ours = accept4(listener.as_raw_fd(), SockFlag::SOCK_CLOEXEC).map_err(at("accepting"))?;
-        let ours = linux::fd::own(ours);
-        // Any process in this network namespace could have connected first.
-        let peer: UnixCredentials = getsockopt(&ours, sockopt::PeerCredentials).map_err(at("SO_PEERCRED"))?;
-        if peer.pid() != pid {
-            return Err(TraceeError::Unfit { pid, what: "another process came through its door" });
+        let arguments =
+            [libc::AF_UNIX as u64, (libc::SOCK_SEQPACKET | libc::SOCK_CLOEXEC) as u64, 0, 0, 0, 0];
+        let made = tracee
+            .must_all(0, &[Call::must("making sockets", libc::SYS_socketpair, arguments).output(3, 8)])?;
+        let (ends, _) = made[0].answer(0).as_chunks::<4>();
+        let [inside, other] = [ends[0], ends[1]].map(i32::from_le_bytes);
+        let ours = pidfd_open(pid).and_then(|process| pidfd_getfd(process.as_fd(), other));
+        tracee.syscall(0, libc::SYS_close, [other as u64, 0, 0, 0, 0, 0])?;
+        match ours {
+            Ok(ours) => Ok(Door { ours, inside: Door::move_aside(tracee, inside, taken)? }),
+            Err(errno) => {
+                tracee.syscall(0, libc::SYS_close, [inside as u64, 0, 0, 0, 0, 0])?;
+                Err(TraceeError::Kernel { operation: "taking a socket", tid: pid, errno })
+            }
         }
-        Ok(Door { ours, inside })
     }
 
-    fn connect_inside(tracee: &mut Tracee, name: &[u8], taken: &BTreeSet<i32>) -> Result<i32, TraceeError> {
-        let kind = (libc::SOCK_SEQPACKET | libc::SOCK_CLOEXEC) as u64;
-        let domain = libc::AF_UNIX as u64;
-        let mut fd = tracee.must(0, "making a socket", libc::SYS_socket, [domain, kind, 0, 0, 0, 0])? as i32;
+    fn move_aside(tracee: &mut Tracee, mut fd: i32, taken: &BTreeSet<i32>) -> Result<i32, TraceeError> {
         let mut seen = vec![fd];
         // The socket must not stand where another descriptor is to go.
         while taken.contains(&fd) && seen.len() < 64 {
@@ -200,14 +168,6 @@ impl Door {
         for &old in seen.iter().filter(|&&old| old != fd) {
             tracee.syscall(0, libc::SYS_close, [old as u64, 0, 0, 0, 0, 0])?;
         }
-        // struct sockaddr_un with an abstract name: family, NUL, name.
-        let mut address = (libc::AF_UNIX as u16).to_le_bytes().to_vec();
-        address.push(0);
-        address.extend_from_slice(name);
-        let scratch = tracee.scratch();
-        tracee.write_mem(scratch, &address)?;
-        let args = [fd as u64, scratch, address.len() as u64, 0, 0, 0];
-        tracee.must(0, "connecting", libc::SYS_connect, args)?;
         Ok(fd)
     }
 

@@ -40,7 +40,7 @@ pub fn give(tracee: &mut Tracee, behind: u64, board: &Board) -> Result<bool, Tra
         None => None,
     };
     let Some(page) = page else { return Ok(false) };
-    let fd = fds::pass_by_pair(tracee, board.as_fd())?;
+    let fd = fds::pass_one(tracee, board.as_fd())?;
     let mapped =
         map(tracee, (page + PAGE, BOARD_LEN), libc::PROT_READ, libc::MAP_SHARED | libc::MAP_FIXED, fd);
     tracee.syscall(0, libc::SYS_close, [fd as u64, 0, 0, 0, 0, 0])?;

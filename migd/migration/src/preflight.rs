@@ -1,5 +1,6 @@
 //! Facts about a process before and during a move, gathered without stopping it.
 
+use super::messages::session::WITH_CONFINEMENT;
 use super::sandbox::Kin;
 use api::{Blocker, Explanation};
 use checkpoint::image::ProcessImage;
@@ -127,6 +128,26 @@ pub fn blockers_for_hosts(images: &[ProcessImage]) -> Vec<Blocker> {
         found.into_iter().map(move |blocker| of_one(root, pid, blocker))
     };
     images.iter().flat_map(of_image).collect()
+}
+
+/// Further blockers for a host that speaks this version of the session protocol.
+pub fn blockers_for_version<'a>(
+    mut images: impl Iterator<Item = &'a ProcessImage>,
+    version: u32,
+) -> Vec<Blocker> {
+    let confined = images.find(|image| image.supplement.is_confined && version < WITH_CONFINEMENT);
+    let what = confined.map(|image| {
+        format!(
+            "process {} is in a Landlock sandbox, which the older migd of that node would not keep",
+            image.pid
+        )
+    });
+    what.map(|what| Blocker { kind: "identity".into(), what }).into_iter().collect()
+}
+
+/// Whether a process has to be treated as one in a sandbox of landlock(7).
+pub fn is_confined(pid: i32) -> bool {
+    linux::landlock::confines(pid) != Some(false)
 }
 
 /// Blockers and a prediction, for `migrate --explain`.

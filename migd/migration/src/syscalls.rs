@@ -31,6 +31,7 @@
 
 mod askers;
 mod caller;
+mod confined;
 mod descriptors;
 mod device;
 mod errands;
@@ -53,7 +54,7 @@ mod watches;
 
 pub use errands::{AT_HOME_ONLY, Errand, NO_DEPUTY};
 pub use hooks::SupervisorHooks;
-pub use install::install;
+pub use install::{install, install_confined};
 pub use locks::LockRequest;
 pub use network::{AddressRequest, Endpoint};
 pub use own_addresses::OwnAddresses;
@@ -304,6 +305,12 @@ impl Shared {
     fn tell(self: &Arc<Self>, call: Call) {
         // The thread makes a new call, so the one before is over.
         self.held().remove(&call.tid);
+        if call.arch == ARCH_X86_64
+            && self.hooks.is_confined()
+            && let Some(reason) = confined::needs_home(call.nr)
+        {
+            return self.settle(call, Outcome::Retreat(reason));
+        }
         let rule = policy::rule(call.nr).filter(|_| call.arch == ARCH_X86_64);
         let Some(rule) = rule else {
             return self.settle(call, Outcome::Retreat(format!("the 32-bit system call {}", call.nr)));
@@ -328,7 +335,7 @@ impl Shared {
                 self.settle(call, outcome);
             }
             What::Ids => {
-                let outcome = match changes_ids(&call) {
+                let outcome = match settings::changes_ids(&call) {
                     true => Outcome::Retreat(reason(rule)),
                     false => Outcome::NATIVE,
                 };
@@ -541,6 +548,8 @@ impl Shared {
     fn fork(&self, flags: u64, nr: i64, rule: &Rule) -> Outcome {
         let has_flags = ![libc::SYS_fork, libc::SYS_vfork].contains(&nr);
         match !has_flags || policy::makes_plain_child(flags) {
+            // A child of vfork(2) could not go home to run its program.
+            _ if self.hooks.is_confined() => Outcome::Retreat(confined::reason(rule)),
             true if self.hooks.has_all_memory() => Outcome::NATIVE,
             true => Outcome::Again,
             false => Outcome::Retreat(format!("a special {}", rule.name)),
@@ -643,27 +652,6 @@ impl Shared {
     fn held(&self) -> MutexGuard<'_, HashMap<i32, Held>> {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-/// Whether a call that sets ids would change any. posix_spawn(3) sets the ids that a process has, for example.
-fn changes_ids(call: &Call) -> bool {
-    let key = match call.nr {
-        libc::SYS_setresuid | libc::SYS_setreuid | libc::SYS_setuid => "Uid",
-        _ => "Gid",
-    };
-    let Ok(status) = Status::read(call.tid) else { return true };
-    let [real, effective, saved, files] = status.numbers(key)[..] else { return true };
-    let wanted = |arg: usize, now: u32| [u32::MAX, now].contains(&(call.args[arg] as u32));
-    let all_same = real == effective && effective == saved && saved == files;
-    let stays = match call.nr {
-        libc::SYS_setresuid | libc::SYS_setresgid => {
-            wanted(0, real) && wanted(1, effective) && wanted(2, saved) && effective == files
-        }
-        // These may set the saved id as well.
-        libc::SYS_setreuid | libc::SYS_setregid => all_same && wanted(0, real) && wanted(1, effective),
-        _ => all_same && call.args[0] as u32 == real,
-    };
-    !stays
 }
 
 /// The error of a negative result. A result that is no known error counts as `EIO`.

@@ -67,6 +67,7 @@ const MACHINE_FILES: &str = "tests/tests/labs/machine_files.rs";
 const PROC_FILES: &str = "checkpoint/src/inspect/proc_files.rs";
 const MAPPED_FILES: &str = "tests/tests/labs/mapped_files.rs";
 const PROGRAMS: &str = "tests/programs/list.rs";
+const SANDBOXES: &str = "tests/tests/labs/sandboxes.rs";
 const WALKERS: &str = "tests/tests/labs/walkers.rs";
 const TERMINAL: &str = "tests/tests/labs/terminal.rs";
 const FILES: &str = "checkpoint/src/inspect/files.rs";

@@ -42,6 +42,7 @@ mod readme;
 mod refusals;
 mod revisits;
 mod rounds;
+mod sandboxes;
 mod seen_at_home;
 mod shared_memory;
 mod shelves;

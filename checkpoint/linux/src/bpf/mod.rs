@@ -10,6 +10,7 @@ mod btf;
 pub mod files;
 pub mod mappings;
 mod program;
+pub(crate) mod security;
 pub mod sleepers;
 pub mod threads;
 

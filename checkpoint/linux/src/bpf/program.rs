@@ -89,6 +89,25 @@ pub fn assemble_task(btf: &Btf, fields: &[Field]) -> Option<Vec<u64>> {
     Some(code)
 }
 
+/// Number of words in a row of [`assemble_security`].
+pub const WORDS_OF_SECURITY: usize = 32;
+
+/// Assembles the program that copies the beginning of `task->cred->security`. Each word is copied by itself, as those
+/// behind the end of the data may not be readable.
+pub fn assemble_security(btf: &Btf) -> Option<Vec<u64>> {
+    const POINTER: u8 = PID;
+    let row = WORDS_OF_SECURITY as i16 * 8;
+    let mut code = begin(TASK, 8)?;
+    for (from, structure, member) in [(TASK, "task_struct", "cred"), (POINTER, "cred", "security")] {
+        code.extend(copy(-row, 8, from, btf.member(btf.structure(structure)?, member)?.offset));
+        code.push(instruction(LOAD_DOUBLE, POINTER, FRAME, -row, 0));
+    }
+    code.extend((0..row).step_by(8).flat_map(|at| copy(at - row, 8, POINTER, at as u32)));
+    code.extend(write(row));
+    code.extend(END);
+    Some(code)
+}
+
 /// Number of pieces in which a thread's kernel stack is copied into its row. If a piece goes beyond the end of the
 /// stack, only this piece becomes zeros.
 pub const STACK_CHUNKS: usize = 9;

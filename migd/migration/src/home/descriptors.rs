@@ -8,7 +8,9 @@ use checkpoint::image::{FileKind, OpenFile, ProcessImage};
 use checkpoint::tracee::Tracee;
 use linux::in_person::Person;
 use linux::proc::status::Status;
-use nix::fcntl::{FcntlArg, OFlag, OpenHow, ResolveFlag, fcntl, openat2};
+use nix::errno::Errno;
+use nix::fcntl::{AT_FDCWD, FcntlArg, OFlag, OpenHow, ResolveFlag, fcntl, openat2};
+use nix::sys::statfs::{PROC_SUPER_MAGIC, fstatfs};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::File;
@@ -93,10 +95,7 @@ pub(super) fn open_of_proc(file: &OpenFile, deputy: i32) -> Result<OwnedFd, Move
         let flags = file.flags as i32 & (libc::O_ACCMODE | libc::O_NONBLOCK) | libc::O_CLOEXEC;
         let how = OpenHow::new().flags(OFlag::from_bits_retain(flags));
         let how = how.resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS);
-        let status = Status::read(deputy)?;
-        let effective = |key| status.numbers(key).get(1).copied().ok_or(io::ErrorKind::InvalidData);
-        let person = Person { uid: effective("Uid")?, gid: effective("Gid")? };
-        io::Result::Ok(person.act_in(&status.numbers("Groups"), || openat2(&proc, &below, how))??)
+        with_rights_of(deputy, || openat2(&proc, &below, how))
     };
     let opened = open().or_else(|error| match file.kind {
         FileKind::Proc { pid: 1.. } if error.kind() == io::ErrorKind::NotFound => of_an_ended_process(file),
@@ -105,6 +104,23 @@ pub(super) fn open_of_proc(file: &OpenFile, deputy: i32) -> Result<OwnedFd, Move
     let opened = opened.map_err(|error| MoveError::while_(&format!("opening {}", path.display()), error))?;
     settle(opened.as_fd(), file, file.pos > 0);
     Ok(opened)
+}
+
+/// Opens a program or library for a deputy whose sandbox forbids it to. A host may name any file, so the path must follow
+/// no link and not lead into `/proc`.
+pub(super) fn open_for_confined(path: &[u8], deputy: i32) -> io::Result<OwnedFd> {
+    let how = OpenHow::new().flags(OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_NOCTTY | OFlag::O_CLOEXEC);
+    with_rights_of(deputy, || {
+        let file = openat2(AT_FDCWD, path, how.resolve(ResolveFlag::RESOLVE_NO_SYMLINKS))?;
+        if fstatfs(&file)?.filesystem_type() == PROC_SUPER_MAGIC { Err(Errno::EACCES) } else { Ok(file) }
+    })
+}
+
+fn with_rights_of(deputy: i32, open: impl FnOnce() -> nix::Result<OwnedFd> + Send) -> io::Result<OwnedFd> {
+    let status = Status::read(deputy)?;
+    let effective = |key| status.numbers(key).get(1).copied().ok_or(io::ErrorKind::InvalidData);
+    let person = Person { uid: effective("Uid")?, gid: effective("Gid")? };
+    Ok(person.act_in(&status.numbers("Groups"), open)??)
 }
 
 /// Stands in for a file of a process that is gone. Such files only answer with errors, so that of any ended task will do.

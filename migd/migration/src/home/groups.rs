@@ -148,8 +148,13 @@ impl Witnesses {
         if self.looked_at == pids || self.failed.is_some_and(|failed| failed.elapsed() < TRY_AGAIN) {
             return;
         }
-        let groups: Vec<(i32, i32)> =
-            pids.iter().filter_map(|&pid| Some((pid, process_group(pid)?))).collect();
+        // A guest in a sandbox makes no children away, and its deputy may not run the program of a witness.
+        let free = away
+            .members
+            .iter()
+            .filter(|member| !member.image.supplement.is_confined)
+            .map(|member| member.deputy.pid());
+        let groups: Vec<(i32, i32)> = free.filter_map(|pid| Some((pid, process_group(pid)?))).collect();
         // The foreground group of a pipeline must outlast its leader, as the next program may still have to join it.
         const FOREGROUND: usize = 8;
         let foreground = pids.first().and_then(|&pid| Stat::read(pid).ok()?.number(FOREGROUND));

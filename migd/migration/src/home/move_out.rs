@@ -406,8 +406,13 @@ impl Out {
         if !leaving.goes_ahead() {
             home.progress(self.course.id, "copying", 0, 0);
         }
-        let mut node =
-            FromHome { home, ahead: &self.ahead, asked: &mut self.asked, carried: &mut self.carried };
+        let mut node = FromHome {
+            home,
+            version: self.host.link.version(),
+            ahead: &self.ahead,
+            asked: &mut self.asked,
+            carried: &mut self.carried,
+        };
         let mut sent = leaving.send_frozen(tree, &mut node)?;
         sent.figures.stop_us = stop_us;
         Ok(sent)
@@ -458,6 +463,8 @@ fn settle(
 /// Home as the source of a move.
 struct FromHome<'a> {
     home: &'a Home,
+    /// The version of the session protocol that the target speaks.
+    version: u32,
     ahead: &'a Ahead,
     asked: &'a mut Option<TlsStream>,
     carried: &'a mut Vec<Carried>,
@@ -473,7 +480,11 @@ impl SourceNode for FromHome<'_> {
     }
 
     fn translate(&mut self, tree: &mut FrozenTree, images: &mut [ProcessImage]) -> Result<(), MoveError> {
-        let blockers = preflight::blockers_for_hosts(images);
+        for image in images.iter_mut().filter(|image| image.creds.no_new_privs) {
+            image.supplement.is_confined = preflight::is_confined(image.pid);
+        }
+        let mut blockers = preflight::blockers_for_hosts(images);
+        blockers.extend(preflight::blockers_for_version(images.iter(), self.version));
         if !blockers.is_empty() {
             return Err(MoveError::Blocked(blockers));
         }

@@ -93,6 +93,15 @@ impl Home {
         let view = self.view.clone().ok_or_else(|| MoveError::Failed("there is no home view".into()))?;
         self.connections += 1;
         let target = Host::connect(node, self.connections, &self.key, &view, self.sender.clone())?;
+        if let Place::Away(away) = &self.place {
+            let images = away.members.iter().map(|member| &member.image);
+            let blockers = crate::preflight::blockers_for_version(images, target.link.version());
+            if !blockers.is_empty() {
+                target.link.close();
+                view.disconnect(target.view_connection);
+                return Err(MoveError::Blocked(blockers));
+            }
+        }
         let terminal = self.terminal(&view);
         target.welcome(self.welcome(terminal, false)?)?;
         Ok(target)

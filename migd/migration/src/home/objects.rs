@@ -107,6 +107,7 @@ impl FileSource for AtHome<'_> {
         tracee: &mut Tracee,
         files: &[(&MappedFile, bool)],
     ) -> Result<Vec<i32>, RestoreError> {
+        let is_confined = crate::preflight::is_confined(tracee.pid());
         let open = |&(file, writable): &(&MappedFile, bool)| {
             let ours = self.view.file_at(&file.path);
             if !self.locks.is_empty()
@@ -117,6 +118,14 @@ impl FileSource for AtHome<'_> {
             }
             match ours {
                 Some(ours) => Ok(deputy::pass_one(tracee, ours.as_fd())?),
+                None if is_confined && !writable => {
+                    let what = format!("opening {}", String::from_utf8_lossy(&file.path));
+                    let ours = super::descriptors::open_for_confined(&file.path, tracee.pid());
+                    Ok(deputy::pass_one(
+                        tracee,
+                        ours.map_err(|source| RestoreError::File { what, source })?.as_fd(),
+                    )?)
+                }
                 None => restore::open_inside(tracee, &file.path, writable),
             }
         };

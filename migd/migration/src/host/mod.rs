@@ -163,6 +163,8 @@ struct Host {
     new_deputies: Vec<i32>,
     /// The supervisors of the guests that have come. Their descendants have the same.
     supervisors: Vec<Supervisor>,
+    /// A guest is in a sandbox of landlock(7) at home.
+    has_confined: bool,
     /// The guests have been let run.
     released: bool,
     /// The guests that have a deputy at home, from the commit until they run ([`StepKind::Commit`]).
@@ -289,6 +291,7 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
         appearances: HashMap::new(),
         new_deputies: Vec::new(),
         supervisors: Vec::new(),
+        has_confined: false,
         released: false,
         deputies: Vec::new(),
         built: Vec::new(),

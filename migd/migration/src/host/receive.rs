@@ -188,7 +188,8 @@ impl Host {
         // All supervisors listen before the first guest can make a call.
         for built in &mut self.built {
             let (pid, inside) = (built.tracee.pid(), built.inside);
-            let hooks = super::serve::hooks(&self.wiring, inside);
+            let hooks = super::serve::hooks(&self.wiring, inside, built.is_confined);
+            self.has_confined |= built.is_confined;
             self.wiring.own_locks.watch(Arc::clone(&hooks));
             let listener = built.listener.take().context("there is no filter to listen to")?;
             let supervisor = Supervisor::start(listener, pid, hooks).context("supervising the guest")?;
@@ -354,6 +355,7 @@ impl Host {
                 tracking,
                 inside: image.pid,
                 top: image.ppid == 0,
+                is_confined: image.supplement.is_confined,
                 stopped: image.signals.stopped_by.is_some(),
             })
             .collect())
@@ -368,6 +370,7 @@ pub(super) struct Built {
     tracking: Option<Tracking>,
     inside: i32,
     top: bool,
+    is_confined: bool,
     stopped: bool,
 }
 
@@ -620,7 +623,12 @@ fn fill(
     // Threads are made before the filter is installed, as all of them are to have it.
     rebuild.make_threads().context("making its threads")?;
     let listener = match listener {
+        Some(_) if image.supplement.is_confined => bail!("it has a filter that does not keep its sandbox"),
         Some(listener) => listener,
+        None if image.supplement.is_confined => {
+            syscalls::install_confined(rebuild.tracee(), &coming.kin_of(image))
+                .context("installing the filter")?
+        }
         None => {
             let makes_children =
                 !coming.may_lack.contains(&image.pid) && !coming.late.pages.contains_key(&image.pid);

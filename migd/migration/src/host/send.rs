@@ -304,6 +304,8 @@ impl SourceNode for FromHost<'_> {
         tree.read_pipes(images).map_err(|error| MoveError::while_("reading its pipes", error))?;
         for (tracee, image) in tree.tracees().zip(&mut *images) {
             image.forget_filters();
+            // No descendant of a confined guest can lose `no_new_privs`.
+            image.supplement.is_confined = self.host.has_confined && image.creds.no_new_privs;
             self.host.handles.name(tracee.pid(), image).map_err(MoveError::failed)?;
             self.host.name_mapped(tracee.pid(), image).map_err(MoveError::failed)?;
             self.host.name_relations(tracee.pid(), image);

@@ -99,8 +99,8 @@ impl Host {
 }
 
 /// The hooks for the supervisor of the guest `pid` (its PID at home).
-pub(super) fn hooks(wiring: &Arc<Wiring>, pid: i32) -> Arc<dyn SupervisorHooks> {
-    Arc::new(Hooks { wiring: Arc::clone(wiring), pid })
+pub(super) fn hooks(wiring: &Arc<Wiring>, pid: i32, is_confined: bool) -> Arc<dyn SupervisorHooks> {
+    Arc::new(Hooks { wiring: Arc::clone(wiring), pid, is_confined })
 }
 
 /// Hooks of one guest's supervisor, which ask home over the link.
@@ -108,6 +108,7 @@ struct Hooks {
     wiring: Arc<Wiring>,
     /// PID at home of the guest that is supervised.
     pid: i32,
+    is_confined: bool,
 }
 
 impl Hooks {
@@ -188,6 +189,10 @@ impl SupervisorHooks for Hooks {
 
     fn has_mapped(&self) {
         self.wiring.has_mapped.store(true, Ordering::Release);
+    }
+
+    fn is_confined(&self) -> bool {
+        self.is_confined
     }
 
     fn wants_deputies(&self) {

@@ -27,7 +27,9 @@ use std::collections::BTreeSet;
 
 /// Version of these messages. Two shepherds speak the newest that both know ([`crate::transport::link::Link::version`]).
 /// So a new version adds messages at the ends of the lists, and changes none.
-pub const VERSION: u32 = 26;
+pub const VERSION: u32 = 27;
+/// The first version whose hosts keep a guest in its sandbox of landlock(7).
+pub const WITH_CONFINEMENT: u32 = 27;
 /// The first version that has [`AddressRequest::Release`].
 pub const WITH_RELEASE: u32 = 26;
 /// The first version that restores an epoll of several processes as one. An older node cannot read their move.

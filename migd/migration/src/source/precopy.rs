@@ -90,9 +90,13 @@ impl Candidate {
         Candidate::among(root, tree::relations(&tree::descendants(root)))
     }
 
-    /// Like [`Candidate::at_home`]. `None`: some descendant is no candidate, such as one that has ended.
+    /// Like [`Candidate::at_home`]. `None`: some descendant is no candidate, such as one that has ended, or needs
+    /// another filter than the one that a host makes ahead.
     pub fn all_at_home(root: i32) -> Option<Vec<Candidate>> {
         let pids = tree::descendants(root);
+        if pids.iter().any(|&pid| crate::preflight::is_confined(pid)) {
+            return None;
+        }
         Some(Candidate::among(root, tree::relations(&pids))).filter(|all| all.len() == pids.len())
     }
 

@@ -55,6 +55,19 @@ const LOCAL_REQUESTS: [u32; 5] = [0x5421, 0x5451, 0x5450, 0x8905, 0x894b];
 /// The filter of a guest with PID `own` whose stub's code page is at `stub`. `native`: answers that the
 /// kernel gives here as at home.
 pub fn program(own: i32, stub: u64, native: Native) -> Vec<Instruction> {
+    assemble(own, &rules(native), Some(stub))
+}
+
+/// The filter of a guest that is [confined](super::confined). It spares no address, as the guest could put code there.
+pub fn of_confined(own: i32, native: Native) -> Vec<Instruction> {
+    assemble(own, &super::confined::rules(rules(native)), None)
+}
+
+fn rules(native: Native) -> Vec<Rule> {
+    RULES.iter().filter_map(|rule| native.narrow(rule)).collect()
+}
+
+fn assemble(own: i32, rules: &[Rule], stub: Option<u64>) -> Vec<Instruction> {
     let mut asm = Assembler { code: Vec::new(), own: own as u32 };
     asm.push(LD, 0, 0, ARCH);
     let foreign = asm.far(JEQ, ARCH_X86_64, false);
@@ -63,13 +76,14 @@ pub fn program(own: i32, stub: u64, native: Native) -> Vec<Instruction> {
     asm.push(JGE, 0, 1, X32);
     asm.push(RET, 0, 0, ERRNO | libc::ENOSYS as u32);
     let mut told = Vec::new();
-    let rules: Vec<Rule> = RULES.iter().filter_map(|rule| native.narrow(rule)).collect();
-    asm.tree(&rules, &mut told);
+    asm.tree(rules, &mut told);
     let end = asm.code.len();
     for at in told {
         asm.land(at, end);
     }
-    asm.unless_in_stub(stub);
+    if let Some(stub) = stub {
+        asm.unless_in_stub(stub);
+    }
     let end = asm.code.len();
     asm.land(foreign, end);
     asm.push(RET, 0, 0, NOTIFY);

@@ -35,6 +35,10 @@ pub trait SupervisorHooks: Send + Sync {
     }
     /// A guest maps a file of home's, whose pages are to be written back from here on.
     fn has_mapped(&self) {}
+    /// Whether the guest is in a sandbox of landlock(7) at home.
+    fn is_confined(&self) -> bool {
+        false
+    }
     /// Home is to make deputies for all processes that were born here.
     fn wants_deputies(&self) {}
     /// Whether this is the PID of a guest of the same house: calls that concern such a guest are made here.

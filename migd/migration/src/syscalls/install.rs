@@ -21,17 +21,26 @@ const FPROG: usize = 16;
 pub fn install(tracee: &mut Tracee, home: &Kin, makes_children: bool) -> Result<OwnedFd> {
     let (stub, _) = tracee.stub_range().context("the guest has no stub")?;
     let native = Native { children: makes_children, ..Native::of(tracee.pid(), home) };
-    let program = filter::program(home.pid, stub, native);
-    let instructions = filter::to_bytes(&program);
+    put(tracee, &filter::program(home.pid, stub, native))
+}
+
+/// Like [`install`], for a guest that is in a sandbox of landlock(7) at home.
+pub fn install_confined(tracee: &mut Tracee, home: &Kin) -> Result<OwnedFd> {
+    tracee.suspend_filters()?;
+    put(tracee, &filter::of_confined(home.pid, Native::of(tracee.pid(), home)))
+}
+
+fn put(tracee: &mut Tracee, program: &[filter::Instruction]) -> Result<OwnedFd> {
+    let instructions = filter::to_bytes(program);
     if FPROG + instructions.len() <= Tracee::SCRATCH_LEN {
         let at = tracee.scratch();
-        return load(tracee, at, &program, &instructions);
+        return load(tracee, at, program, &instructions);
     }
     let len = (FPROG + instructions.len()).next_multiple_of(PAGE) as u64;
     let prot = (libc::PROT_READ | libc::PROT_WRITE) as u64;
     let flags = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS) as u64;
     let at = tracee.must(0, "mapping memory", libc::SYS_mmap, [0, len, prot, flags, u64::MAX, 0])? as u64;
-    let installed = load(tracee, at, &program, &instructions);
+    let installed = load(tracee, at, program, &instructions);
     let unmapped = tracee.must(0, "unmapping memory", libc::SYS_munmap, [at, len, 0, 0, 0, 0]);
     let listener = installed?;
     unmapped?;

@@ -80,3 +80,24 @@ pub fn is_allowed_alike(call: &Call) -> bool {
         _ => call.args[2] >> IOPRIO_CLASS_SHIFT != IOPRIO_CLASS_RT,
     }
 }
+
+/// Whether a call that sets ids would change any. posix_spawn(3) sets the ids that a process has, for example.
+pub fn changes_ids(call: &Call) -> bool {
+    let key = match call.nr {
+        libc::SYS_setresuid | libc::SYS_setreuid | libc::SYS_setuid => "Uid",
+        _ => "Gid",
+    };
+    let Ok(status) = Status::read(call.tid) else { return true };
+    let [real, effective, saved, files] = status.numbers(key)[..] else { return true };
+    let wanted = |arg: usize, now: u32| [u32::MAX, now].contains(&(call.args[arg] as u32));
+    let all_same = real == effective && effective == saved && saved == files;
+    let stays = match call.nr {
+        libc::SYS_setresuid | libc::SYS_setresgid => {
+            wanted(0, real) && wanted(1, effective) && wanted(2, saved) && effective == files
+        }
+        // These may set the saved id as well.
+        libc::SYS_setreuid | libc::SYS_setregid => all_same && wanted(0, real) && wanted(1, effective),
+        _ => all_same && call.args[0] as u32 == real,
+    };
+    !stays
+}

@@ -1,7 +1,8 @@
 //! Rows of the feature table about threads, registers and settings.
 
 use super::{
-    Feature, INSTALL, Instead, OTHER_CPUS, PROGRAMS, Refused, SHARES, Same, TRAITS, TREE, VDSO, VICTIMS, Yes,
+    Feature, INSTALL, Instead, OTHER_CPUS, PROGRAMS, Refused, SANDBOXES, SHARES, Same, TRAITS, TREE, VDSO,
+    VICTIMS, Yes,
 };
 
 pub const FEATURES: &[Feature] = &[
@@ -78,6 +79,12 @@ pub const FEATURES: &[Feature] = &[
         Yes(VICTIMS, "seccomp_filters"),
         Refused(TREE, "it has a seccomp filter of its own"),
         "one that asks a supervisor is a blocker",
+    ),
+    (
+        "a Landlock sandbox (`xz` since 5.6)",
+        Instead("restored without it"),
+        Yes(SANDBOXES, "a_sandbox_holds_wherever_the_job_is"),
+        "its rules cannot be read. A guest goes home for each call that they might refuse",
     ),
     (
         "the vDSO of a kernel of another build",
