@@ -241,6 +241,10 @@ impl Lab {
     /// Moves a job by hand. The move must succeed.
     #[track_caller]
     pub fn migrate(&self, job: &str, to: &str) -> String {
+        if std::env::var_os("DRY_RUNS").is_some() {
+            // Whatever comes of these, the job must be as it was.
+            self.sh("node1", &format!("migrate --dry-run job:{job} home; migrate --dry-run job:{job} {to}"));
+        }
         self.sh("node1", &format!("migrate job:{job} {to}")).ok()
     }
 

@@ -65,8 +65,10 @@ pub fn leave_zombies(parent: &mut Tracee, zombies: &[ZombieImage]) -> Result<(),
 
 /// Ends a process that was made for nothing. Its parent never had it.
 pub fn unmake(parent: &mut Tracee, child: Tracee) -> Result<(), RestoreError> {
-    let pid = child.pid();
-    finish_off(child, libc::SIGKILL)?;
+    let pid = child.process();
+    // Both may have been filled: the child then has threads, and the parent no stub.
+    child.end()?;
+    parent.install_stub(&[])?;
     Ok(forget(parent, pid)?)
 }
 

@@ -89,3 +89,34 @@ fn the_user_learns_why_a_guest_waits_that_cannot_come_home() {
     assert_eq!(ended.stderr.matches("cannot come home").count(), 1, "{ended:?}");
     assert!(ended.stderr.contains("a kernel file, net:") && ended.status == 0, "{ended:?}");
 }
+
+/// At the dry run, the output is redirected, a lock is held, and a young child has threads.
+const REHEARSED: &str = r#"
+import fcntl, threading
+wait("0")
+output, other, lock = os.dup(1), open("other", "w"), open("lock", "w")
+os.dup2(other.fileno(), 1); fcntl.flock(lock, fcntl.LOCK_EX)
+if os.fork() == 0:
+    lock.close(); threading.Thread(target=wait, args=["rehearsed"]).start(); wait("home"); os._exit(7)
+while not os.path.exists("rehearsed.on"): time.sleep(0.01)
+os.dup2(output, 1); lock.close()
+wait("unlocked")
+print(os.wait()[1] >> 8)
+"#;
+
+/// A dry run fills the deputies and is then taken back, like a move that fails at its last step.
+#[test]
+fn a_move_home_that_is_taken_back_leaves_nothing_in_the_deputies() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, REHEARSED);
+    tour(&lab, &["node2"]);
+    await_step(&lab, "rehearsed");
+    lab.sh("node1", "migrate --dry-run job:away home").ok();
+    go_on(&lab, "rehearsed");
+    await_step(&lab, "unlocked");
+    lab.sh("node1", "flock -w 20 /srv/jobs/lock true").ok();
+    lab.migrate("away", "home");
+    ["unlocked", "home"].iter().for_each(|step| go_on(&lab, step));
+    assert_eq!(running.end().ok(), "7\n");
+}

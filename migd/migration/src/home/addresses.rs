@@ -49,7 +49,7 @@ struct StandIn {
     socket: Arc<OwnedFd>,
     /// How many datagrams or clients wait there that have gone along with the job. They came first.
     stale: usize,
-    /// The socket was given to a process that comes home, to be filled with so many datagrams.
+    /// The socket was given to a process that comes home, to be filled with so many datagrams or clients.
     given: Option<usize>,
 }
 
@@ -84,6 +84,10 @@ fn family_of(name: &[u8]) -> Option<i32> {
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn is_called(socket: &OwnedFd) -> bool {
+    poll(&mut [PollFd::new(socket.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) == Ok(1)
 }
 
 /// The number of datagrams or clients that wait at a socket.
@@ -244,11 +248,7 @@ impl Addresses {
             // The kernel has spread the clients over the sockets of one address, and does not tell how.
             let mut stale: usize = all.iter_mut().map(|stand_in| std::mem::take(&mut stand_in.stale)).sum();
             for StandIn { socket, .. } in all {
-                let waits = || {
-                    let mut asked = [PollFd::new(socket.as_fd(), PollFlags::POLLIN)];
-                    poll(&mut asked, PollTimeout::ZERO) == Ok(1)
-                };
-                while stale > 0 && waits() {
+                while stale > 0 && is_called(socket) {
                     let _ = match *kind {
                         libc::SOCK_DGRAM => {
                             recv(socket.as_raw_fd(), &mut [0], MsgFlags::MSG_DONTWAIT).map(drop)
@@ -303,8 +303,16 @@ impl Reserved for Addresses {
             held.remove(&key);
             return None;
         }
-        let stand_in = held.get_mut(&key)?.iter_mut().find(|stand_in| stand_in.given.is_none())?;
-        stand_in.given = Some(if is_unix { waiting(image) } else { image.queue.len() });
+        let all = held.get_mut(&key)?;
+        // If the move fails, only the front of a queue can be taken out again, where another program's client may wait.
+        let has_client = image.listening.is_some() && all.iter().any(|stand_in| is_called(&stand_in.socket));
+        let count = if has_client { 0 } else { waiting(image) };
+        let Some(stand_in) = all.iter_mut().find(|stand_in| stand_in.given.is_none()) else {
+            // The kernel may give the clients of this socket to another one of its address.
+            *all.first_mut()?.given.as_mut()? += count;
+            return None;
+        };
+        stand_in.given = Some(count);
         if is_unix && image.kind == libc::SOCK_DGRAM {
             // The socket may still be connected with its old peer.
             socket::connect(stand_in.socket.as_fd(), &(libc::AF_UNSPEC as u16).to_ne_bytes()).ok()?;

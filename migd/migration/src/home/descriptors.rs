@@ -20,12 +20,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 impl Home {
-    /// Makes the deputy's descriptor table that of the guest. Returns the locks that the deputy has to keep.
+    /// Makes the deputy's descriptor table that of the guest, and notes that in `carried`, as the move may still fail.
+    /// Returns the locks that the deputy has to keep.
     pub(super) fn place_files(
         &mut self,
         tracee: &mut Tracee,
         image: &ProcessImage,
-        carried: &Carried,
+        carried: &mut Carried,
         make: &mut dyn FnMut(&OpenFile) -> Result<OwnedFd, MoveError>,
     ) -> Result<Locks, MoveError> {
         let view = self.view.clone().ok_or_else(no_view)?;
@@ -75,8 +76,15 @@ impl Home {
         locks.keep_those_of(tracee, &image.files)?;
         let (locked, others): (Vec<_>, Vec<_>) =
             table.into_iter().partition(|(_, file, _)| locks.are_on(*file));
+        carried.fds.retain(|fd, _| keep.contains(fd));
+        carried.locked.retain(|fd| keep.contains(fd));
         deputy::install_fds(tracee, &keep, &others)?;
         locked.into_iter().try_for_each(|entry| deputy::pass_directly(tracee, entry))?;
+        for fd in &image.files.fds {
+            if let FileKind::Foreign { handle } = image.files.files[fd.file as usize].kind {
+                carried.fds.insert(fd.fd, handle);
+            }
+        }
         Ok(locks)
     }
 }

@@ -276,6 +276,10 @@ impl Phases for Homewards {
                 }
                 continue;
             }
+            if let Some(view) = &home.view {
+                // The deputy has to close the files that it was given when its guest does.
+                frozen.carried.fds.values().for_each(|&handle| _ = view.shared_with_deputy(handle));
+            }
             match park(frozen) {
                 Some(member) => members.push(member),
                 None => self.host.kill_guest(Some(pid)),
@@ -603,6 +607,7 @@ impl Home {
             copies_vdso: *born,
             limits: *born || has_new_settings(known, image),
             misc: *born,
+            pdeathsig: *born && image.ppid != 0,
             ..RebuildOptions::deputy()
         };
         let filling = Filling { options, prefill: prefill.take(), parent: files.parent };
