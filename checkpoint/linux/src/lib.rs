@@ -60,6 +60,7 @@ pub mod terminal_ioctl;
 pub mod thread_kick;
 pub mod time_namespace;
 pub mod timerfd;
+pub mod uring;
 pub mod userfaultfd;
 pub mod vm_flags;
 pub mod wait;

@@ -130,6 +130,13 @@ pub enum Backing {
         /// Inode number of the kernel's internal file.
         id: u64,
     },
+    /// A part of an io_uring(7), whose contents are recorded with its open file.
+    Uring {
+        /// Inode number of the ring.
+        id: u64,
+        /// The offset that selects the part.
+        offset: u64,
+    },
 }
 
 /// The file behind a mapping.

@@ -220,6 +220,7 @@ impl MappingView {
             Backing::Vdso => ("[vdso]".into(), 0),
             Backing::Vvar => ("[vvar]".into(), 0),
             Backing::Vsyscall => ("[vsyscall]".into(), 0),
+            Backing::Uring { offset, .. } => ("[io_uring]".into(), *offset),
             Backing::Aio { .. } => ("[aio]".into(), 0),
         };
         MappingView {
@@ -273,6 +274,7 @@ fn kind_of(kind: &FileKind) -> (&'static str, String) {
     match kind {
         FileKind::Regular { deleted: true } => ("file", "the name is gone".into()),
         FileKind::Regular { .. } => ("file", String::new()),
+        FileKind::Uring(_) => ("io_uring", String::new()),
         FileKind::Memfd => ("memfd", String::new()),
         FileKind::HugeMemfd => ("memfd", "of huge pages".into()),
         FileKind::Directory => ("directory", String::new()),

@@ -127,6 +127,7 @@ fn regions(pid: i32, scanner: &mut Scanner, given: &mut Given, vma: &Vma) -> Res
         | Backing::Vdso
         | Backing::Vvar
         | Backing::Vsyscall
+        | Backing::Uring { .. }
         | Backing::Aio { .. } => Ok(Vec::new()),
     }
 }

@@ -284,6 +284,8 @@ pub enum FileKind {
         /// The targets that this process adds.
         targets: Vec<EpollTarget>,
     },
+    /// An io_uring(7) in which no request is under way.
+    Uring(Box<linux::uring::Uring>),
 }
 
 impl OpenFile {
@@ -295,9 +297,9 @@ impl OpenFile {
 
 impl FileKind {
     /// Whether the file of a guest is made inside its process, when all else is there: an epoll, which knows its targets by
-    /// their numbers, or a pidfd of a process that is there.
+    /// their numbers, a pidfd of a process that is there, or an io_uring.
     pub fn is_made_inside(&self) -> bool {
-        matches!(self, FileKind::Epoll { .. } | FileKind::Pidfd { pid: 1.. })
+        matches!(self, FileKind::Epoll { .. } | FileKind::Pidfd { pid: 1.. } | FileKind::Uring(_))
     }
 
     /// Whether the file is a memfd, with pages of any size.

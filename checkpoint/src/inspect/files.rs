@@ -2,7 +2,7 @@
 
 use super::family::Family;
 use super::mappings::{BELIEVED, named_lately};
-use super::{locks, pipes, plain_files, sockets, spread, timers, watches};
+use super::{locks, pipes, plain_files, sockets, spread, timers, urings, watches};
 use crate::image::{FdImage, FileKind, FilesImage, OpenFile};
 use linux::bpf::files::Descriptor;
 use linux::file_identity::{self, Identity};
@@ -170,6 +170,9 @@ fn classify(
     found: Identity,
     copy: Option<&OwnedFd>,
 ) -> FileKind {
+    if link == urings::NAME {
+        return urings::classify(info, copy.map(AsFd::as_fd));
+    }
     if let Some(kind) = anon_inode((pid, fd), family, link, info) {
         return kind;
     }

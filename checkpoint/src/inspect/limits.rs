@@ -36,6 +36,13 @@ pub fn blockers(pid: i32, status: &Status, blockers: &mut Vec<Blocker>) {
     }
 }
 
+/// Whether a process has a limit of address space that this program cannot lift.
+pub fn bounds_address_space(pid: i32) -> bool {
+    let (limits, (line, _, resource, _)) = (proc::read(pid, "limits").unwrap_or_default(), OF_MAPPINGS[0]);
+    soft(&String::from_utf8_lossy(&limits), line).is_some()
+        && !can_be_lifted(pid, resource, libc::RLIM_INFINITY)
+}
+
 /// Whether this program can lift a limit for as long as it needs the room ([`rlimit::Lifted`]).
 fn can_be_lifted(pid: i32, resource: u32, wanted: u64) -> bool {
     /// linux/capability.h.

@@ -89,6 +89,10 @@ fn know_files(pid: i32, vmas: &mut [Vma]) {
     let mut last: Option<(Vec<u8>, u64, u64, bool)> = None;
     for vma in vmas {
         if let Backing::File(file) = &mut vma.backing {
+            if file.path == super::urings::NAME && vma.shared {
+                vma.backing = Backing::Uring { id: file.ino, offset: file.offset };
+                continue;
+            }
             let gone = match &last {
                 Some((path, dev, ino, gone)) if (path, *dev, *ino) == (&file.path, file.dev, file.ino) => {
                     *gone
@@ -220,7 +224,8 @@ fn why_not(vma: &Vma, rules: Rules) -> Option<&'static str> {
     if let (true, Some(why)) = (vma.is_huge(), why_not_huge(vma, rules)) {
         return Some(why);
     }
-    if flags.intersects(VmaFlags::IO | VmaFlags::PFNMAP) {
+    // Older kernels map an io_uring like a device.
+    if flags.intersects(VmaFlags::IO | VmaFlags::PFNMAP) && !matches!(vma.backing, Backing::Uring { .. }) {
         return Some("memory of a device");
     }
     if flags.contains(VmaFlags::USERFAULT) {
@@ -332,7 +337,7 @@ mod tests {
         // A user's file with such a name is an ordinary file.
         assert_eq!(why(b"/SYSV00000000", false, Rules::Homed), None);
         assert_eq!(why(b"/memfd:x", true, Rules::Homed), None);
-        assert_eq!(why(b"anon_inode:[io_uring]", false, Rules::Homed), Some("a kernel object"));
+        assert_eq!(why(b"anon_inode:[perf_event]", false, Rules::Homed), Some("a kernel object"));
         assert_eq!(why(b"/dev/shm/x", false, Rules::Homed), None);
         assert_eq!(why(b"/dev/mem", false, Rules::Homed), Some("memory of a device"));
         assert_eq!(why(b"/lib/x.so", true, Rules::Homed), None);

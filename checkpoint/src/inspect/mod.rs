@@ -28,6 +28,7 @@ pub(crate) mod spread;
 pub mod terminals;
 pub mod timers;
 pub mod tree;
+pub mod urings;
 pub mod watches;
 
 pub use advice::advice;
@@ -281,11 +282,13 @@ fn inspect_prepared(
     mappings::blockers(&vmas, rules, &mut blockers);
     objects::blockers(face, family, &vmas, rules, &mut blockers);
     file_blockers(&files, rules, &mut blockers);
+    blockers.extend(urings::blockers(&files, &vmas));
     locks::blockers(&files, rules, &mut blockers);
     nameless::blockers(face, family, &files, rules, &mut blockers);
     if rules == Rules::Homed {
         mapped_files::blockers(face, family, &vmas, &mut blockers);
         blockers.extend(proc_files::blockers(&files));
+        blockers.extend(urings::lack_of_room(face, &files));
     }
     if rules == Rules::Standalone {
         aio::blockers(face, &vmas, &mut blockers);
@@ -312,6 +315,8 @@ pub fn image_blockers(image: &ProcessImage, rules: Rules) -> Vec<Blocker> {
         // The others have become a [`FileKind::MovingSocket`].
         let left = sockets::of_table(&image.files).into_iter();
         blockers.extend(left.map(|(_, fd, what)| Blocker { kind: "fd", what: format!("fd {fd}: {what}") }));
+    } else {
+        blockers.extend(urings::blockers(&image.files, &image.mm.vmas));
     }
     locks::blockers(&image.files, rules, &mut blockers);
     tree::image_threads(image, rules, &mut blockers);

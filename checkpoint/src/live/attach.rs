@@ -41,7 +41,8 @@ pub fn attach(pid: i32) -> Result<(Tracking, Option<Stray>), LiveError> {
     let face = proc::face(pid);
     let tids = proc::tids(face).map_err(LiveError::proc("threads", pid))?;
     let mut refused = LiveError::Ended { pid };
-    let tried: Vec<i32> = in_order(&tids).into_iter().take(TRIES).collect();
+    let tried: Vec<i32> =
+        in_order(&tids).into_iter().filter(|&tid| !proc::is_io_worker(tid)).take(TRIES).collect();
     let (begun, mut waits) = (Instant::now(), false);
     for (n, &tid) in tried.iter().cycle().enumerate() {
         if n >= tried.len() && (!waits || begun.elapsed() > PATIENCE) {

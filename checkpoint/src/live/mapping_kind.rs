@@ -48,7 +48,9 @@ pub fn kind(vma: &Vma, huge: bool) -> Kind {
         Backing::File(_) if vma.shared => Kind::Left,
         Backing::File(file) if file.deleted => Kind::Untracked(NAMELESS),
         Backing::File(_) => Kind::Own,
-        Backing::Vdso | Backing::Vvar | Backing::Vsyscall | Backing::Aio { .. } => Kind::Left,
+        Backing::Vdso | Backing::Vvar | Backing::Vsyscall | Backing::Aio { .. } | Backing::Uring { .. } => {
+            Kind::Left
+        }
     }
 }
 

@@ -156,6 +156,7 @@ pub fn make_local(file: &OpenFile) -> Result<OwnedFd, RestoreError> {
             flags.set(SockFlag::SOCK_NONBLOCK, nonblocking);
             socket(AddressFamily::Unix, kind, flags, None).map_err(failed)
         }
+        FileKind::Uring(ring) => super::urings::make(ring),
         FileKind::RouteSocket => {
             let mut flags = SockFlag::SOCK_CLOEXEC;
             flags.set(SockFlag::SOCK_NONBLOCK, nonblocking);
@@ -332,13 +333,17 @@ fn make_pidfd(pid: i32, flags: u32) -> Result<OwnedFd, Errno> {
     made
 }
 
-/// Makes pidfds and epolls inside the task (of a guest, whose table another program has built). All else that the epolls
+/// Makes pidfds, io_urings and epolls inside the task (of a guest, whose table another program has built). All else that the epolls
 /// watch is there. Their targets are added when all epolls exist, as they may watch each other.
 pub(super) fn make_inside(tracee: &mut Tracee, files: &FilesImage) -> Result<(), RestoreError> {
     for (index, file) in files.files.iter().enumerate() {
         if let (FileKind::Pidfd { pid: pid @ 1.. }, Some(_)) = (&file.kind, number_of(files, index)) {
             let args = [*pid as u64, u64::from(file.flags & libc::O_NONBLOCK as u32), 0, 0, 0, 0];
             let made = tracee.must(0, "opening a pidfd", libc::SYS_pidfd_open, args)?;
+            place_inside(tracee, files, index, made)?;
+        }
+        if let FileKind::Uring(ring) = &file.kind {
+            let made = super::urings::make_inside(tracee, ring)?;
             place_inside(tracee, files, index, made)?;
         }
     }

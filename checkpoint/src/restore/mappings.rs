@@ -109,6 +109,8 @@ pub fn map_all(
                 plan.map(vma, 0, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE, None);
                 rings.push(vma);
             }
+            // The ring takes this place when the task has its descriptors.
+            Backing::Uring { .. } => plan.map(vma, prot, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS, None),
             Backing::File(file) => {
                 let key = key_of(file, vma);
                 if !open.contains_key(&key) {

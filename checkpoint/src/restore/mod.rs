@@ -45,6 +45,7 @@ pub mod terminals;
 mod threads;
 mod timers;
 mod traces;
+mod urings;
 mod vdso;
 mod waits;
 mod watches;
@@ -353,10 +354,13 @@ impl<'a> Rebuild<'a> {
     fn complete(self) -> Result<(&'a mut Tracee, &'a ProcessImage, RebuildOptions), RestoreError> {
         let Rebuild { tracee, image, options, filled } = self;
         let Filled { contents, queue_after, born, program, .. } = filled;
-        contents.settle(tracee)?;
         if options.epolls {
             files::make_inside(tracee, &image.files)?;
         }
+        if image.shares.memory == 0 {
+            urings::map_all(tracee, image)?;
+        }
+        contents.settle(tracee)?;
         if image.shares.memory == 0 {
             layout::set_mm(tracee, image, options.exe, &program)?;
         }

@@ -284,7 +284,11 @@ impl Tracee {
                         // not allowed everywhere, and needed only where there are filters.
                         let options = self.options | ptrace::O_SUSPEND_SECCOMP;
                         let _ = ptrace::set_options(tid, options);
-                        self.threads.push(Thread::read(&self.mem, tid)?);
+                        let thread = Thread::read(&self.mem, tid)?;
+                        match thread.found.regs.rip() == 0 && linux::proc::is_io_worker(tid) {
+                            true => _ = ptrace::detach(tid, 0),
+                            false => self.threads.push(thread),
+                        }
                     }
                 }
                 under_way.remove(&tid);

@@ -33,6 +33,7 @@ mod trees;
 mod trees_edges;
 mod trees_leaders;
 mod trees_memory;
+mod urings;
 mod vdso;
 mod victims;
 mod waits;

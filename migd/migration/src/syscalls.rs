@@ -49,6 +49,7 @@ mod policy;
 mod program;
 mod settings;
 mod unix_sockets;
+mod urings;
 mod vfork;
 mod watches;
 
@@ -316,7 +317,10 @@ impl Shared {
             return self.settle(call, Outcome::Retreat(format!("the 32-bit system call {}", call.nr)));
         };
         match rule.what {
-            What::Retreat => self.settle(call, Outcome::Retreat(reason(rule))),
+            What::Control if settings::follows_parent_here(&call, &*self.hooks) => {
+                self.settle(call, Outcome::NATIVE)
+            }
+            What::Retreat | What::Control => self.settle(call, Outcome::Retreat(reason(rule))),
             What::Clone3 => {
                 let outcome = self.clone3(&call, rule);
                 self.settle(call, outcome);
@@ -411,6 +415,7 @@ impl Shared {
             | What::Watch
             | What::FileSystem
             | What::Exec
+            | What::Uring
             | What::Lock => self.ask(call, rule.what),
         }
     }
@@ -526,6 +531,7 @@ impl Shared {
                 self.once(call, || network::decide(call, name, guest, hooks))
             }
             What::Network => network::decide(call, name, guest, hooks),
+            What::Uring => urings::decide(call, name, guest, hooks),
             What::Map => descriptors::map(call, guest, hooks),
             What::Splice => descriptors::splice(call, name, guest),
             What::Lock => locks::lock(self, call, name, guest),

@@ -312,3 +312,55 @@ fn an_event_loop_moves_with_the_workers_that_it_has_forked_away() {
     steps::tour(&lab, &["node2", "node1", "node3"]);
     running.end().ok();
 }
+
+/// Listens as Go does since version 1.24.
+const MULTIPATH: &str = r#"
+wait("0")
+server = socket.socket(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_MPTCP)
+server.bind(("127.0.0.1", 0)); server.listen()
+pairs = []
+for step in "123":
+    pairs.append((socket.create_connection(server.getsockname()), server.accept()[0]))
+    for client, _ in pairs: client.send(step.encode())
+    wait(step)
+print(*(end.recv(9).decode() for _, end in pairs))
+"#;
+
+#[test]
+fn a_listener_of_multipath_tcp_begins_away() {
+    require_labs!();
+    if linux::socket::make(libc::AF_INET, libc::SOCK_STREAM, libc::IPPROTO_MPTCP).is_err() {
+        return systest::skip("a_listener_of_multipath_tcp_begins_away", "this kernel has no multipath TCP");
+    }
+    let lab = lab();
+    let running = steps::start(&lab, MULTIPATH);
+    steps::tour(&lab, &["node2", "node3", "node1", "node2"]);
+    assert_eq!(running.end().ok(), "123 23 3\n");
+}
+
+/// Each grandchild counts the signals that it gets at the end of its parent. Real-time signals do not merge.
+const DEATH_SIGNALS: &str = r#"
+import ctypes, signal
+signal.pthread_sigmask(signal.SIG_BLOCK, [40])
+def line():
+    r, w = os.pipe()
+    if parent := os.fork(): os.read(r, 1); return parent, r
+    if os.fork(): time.sleep(600)
+    ctypes.CDLL(None).prctl(1, 40); os.write(w, b".")
+    count = 0
+    while signal.sigtimedwait([40], 0.3 if count else 100): count += 1
+    os.write(w, b"%d" % count); os._exit(0)
+wait("0")
+for step, (parent, r) in enumerate([line() for _ in range(4)], 1):
+    os.kill(parent, 9); os.waitpid(parent, 0); print(os.read(r, 1).decode())
+    if step < 4: wait(str(step))
+"#;
+
+#[test]
+fn a_signal_at_the_end_of_a_parent_is_asked_for_away_and_comes_once() {
+    require_labs!();
+    let lab = lab();
+    let running = steps::start(&lab, DEATH_SIGNALS);
+    steps::tour(&lab, &["node2", "node3", "node1", "node2"]);
+    assert_eq!(running.end().ok(), "1\n".repeat(4));
+}

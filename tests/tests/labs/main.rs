@@ -54,6 +54,7 @@ mod terminal;
 mod threads;
 mod trees;
 mod unix_sockets;
+mod urings;
 mod versions;
 mod walkers;
 mod watching;

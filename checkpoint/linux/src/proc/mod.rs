@@ -114,6 +114,14 @@ pub fn face(pid: i32) -> i32 {
     others.find(|&tid| !has_ended(tid)).unwrap_or(pid)
 }
 
+/// Whether a thread is one that the kernel has made for an io_uring. It never runs the program's code, stays when its work
+/// is done, and is made again when it is needed.
+pub fn is_io_worker(tid: i32) -> bool {
+    /// `PF_IO_WORKER` (include/linux/sched.h).
+    const IO_WORKER: u64 = 0x10;
+    status::Stat::read(tid).is_ok_and(|stat| stat.number(9).is_some_and(|flags| flags & IO_WORKER != 0))
+}
+
 /// PIDs of all processes in this `/proc`.
 pub fn pids() -> Vec<i32> {
     let Ok(dir) = fs::read_dir("/proc") else { return Vec::new() };

@@ -420,6 +420,7 @@ pub fn refuse_in_flight(flight: &[OpenFile]) -> Option<String> {
         FileKind::Unsupported { what } => Some(what.clone()),
         FileKind::Epoll { .. } => Some("an epoll".into()),
         FileKind::Inotify { .. } => Some("an inotify".into()),
+        FileKind::Uring(_) => Some("an io_uring".into()),
         FileKind::Pidfd { .. } => Some("a pidfd".into()),
         FileKind::Proc { .. } => Some("a file of the process file system".into()),
         FileKind::Tty => Some("a terminal".into()),

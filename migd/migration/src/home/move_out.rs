@@ -483,6 +483,8 @@ impl SourceNode for FromHome<'_> {
         for image in images.iter_mut().filter(|image| image.creds.no_new_privs) {
             image.supplement.is_confined = preflight::is_confined(image.pid);
         }
+        // The deputies keep this setting, and their signals reach the guests.
+        images.iter_mut().flat_map(|image| &mut image.threads).for_each(|thread| thread.pdeathsig = 0);
         let mut blockers = preflight::blockers_for_hosts(images);
         blockers.extend(preflight::blockers_for_version(images.iter(), self.version));
         if !blockers.is_empty() {

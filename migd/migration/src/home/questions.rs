@@ -73,6 +73,13 @@ impl Home {
                 let ask = || fcntl(&file, wanted.map_or(FcntlArg::F_GETPIPE_SZ, FcntlArg::F_SETPIPE_SZ));
                 Reply::number(in_the_name_of(pid, person)?.act(ask).map_err(|_| Errno::ENOMEM)??)
             }
+            Question::MakesUring(layout) => {
+                let made = in_the_name_of(pid, (0, 0))?.act(linux::uring::Layout::of_new_ring);
+                Reply::number(made.is_ok_and(|made| made == Ok(layout)))
+            }
+            Question::HasMultipath => Reply::number(
+                linux::socket::make(libc::AF_INET, libc::SOCK_STREAM, libc::IPPROTO_MPTCP).is_ok(),
+            ),
             Question::HasProtectionKeys => Reply::number(has_protection_keys(CpuImage::here())),
         })
     }

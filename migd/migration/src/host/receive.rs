@@ -8,7 +8,7 @@ use super::standing::Readied;
 use super::{Event, Guest, Host, Next, STEP_LIMIT, lock};
 use crate::commit::{Order, TargetAction, TargetEvent};
 use crate::messages::rounds::{MAX_FOLLOWED, Piece};
-use crate::messages::session::{StepKind, Welcome};
+use crate::messages::session::{StepKind, WITH_DEATH_SIGNALS, Welcome};
 use crate::move_error::MoveError;
 use crate::preflight;
 use crate::sandbox::{self, GuestHouse, Kin, Setup};
@@ -609,7 +609,9 @@ fn fill(
 ) -> anyhow::Result<(OwnedFd, Option<usize>)> {
     // A returning guest has the memory of its program already.
     let exe = !coming.is_back && program != Program::IsSet;
-    let filling = Filling { options: RebuildOptions { exe, ..RebuildOptions::guest() }, prefill, parent };
+    let pdeathsig = image.ppid != 0 && coming.link.0.version() >= WITH_DEATH_SIGNALS;
+    let filling =
+        Filling { options: RebuildOptions { exe, pdeathsig, ..RebuildOptions::guest() }, prefill, parent };
     // If home calls the move off, the stream ends.
     let (mut rebuild, next) = filling.fill(tracee, image, files, stream, &|| Ok(()))?;
     if let Program::Open(program) = program {

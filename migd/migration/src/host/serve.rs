@@ -1,7 +1,7 @@
 //! Serves a running guest: signals from home, questions and retreats.
 
 use super::{Host, Wiring, lock};
-use crate::messages::session::{IdentityQuestion, Question, Reply, ToHome};
+use crate::messages::session::{IdentityQuestion, OLDEST, Question, Reply, ToHome};
 use crate::preflight::Usage;
 use crate::sandbox::HouseEvent;
 use crate::syscalls::{LockRequest, OwnAddresses, OwnLocks, SupervisorHooks};
@@ -139,6 +139,9 @@ impl Hooks {
 impl SupervisorHooks for Hooks {
     fn ask(&self, question: Question) -> io::Result<Reply> {
         static SERIAL: AtomicU64 = AtomicU64::new(1);
+        if question.first_version() > self.version() {
+            return Ok(Reply::refused(nix::errno::Errno::ENOSYS));
+        }
         let id = SERIAL.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = mpsc::channel();
         let mut questions = lock(&self.wiring.questions);
@@ -193,6 +196,10 @@ impl SupervisorHooks for Hooks {
 
     fn is_confined(&self) -> bool {
         self.is_confined
+    }
+
+    fn version(&self) -> u32 {
+        self.wiring.link.get().map_or(OLDEST, |link| link.version())
     }
 
     fn wants_deputies(&self) {

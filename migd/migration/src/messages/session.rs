@@ -30,6 +30,8 @@ use std::collections::BTreeSet;
 pub const VERSION: u32 = 27;
 /// The first version whose hosts keep a guest in its sandbox of landlock(7).
 pub const WITH_CONFINEMENT: u32 = 27;
+/// The first version in which an image has only those signals at a parent's end (`PR_SET_PDEATHSIG`) that no deputy has.
+pub const WITH_DEATH_SIGNALS: u32 = 27;
 /// The first version that has [`AddressRequest::Release`].
 pub const WITH_RELEASE: u32 = 26;
 /// The first version that restores an epoll of several processes as one. An older node cannot read their move.
@@ -434,9 +436,22 @@ pub enum Question {
     },
     /// Whether this process group has a process that is not of the job: 1, or 0.
     HasStrangers(i32),
+    /// Whether the job's user can make io_urings of this layout at home: 1, or 0.
+    MakesUring(linux::uring::Layout),
+    /// Whether home's kernel has multipath TCP: 1, or 0.
+    HasMultipath,
 }
 
 impl Question {
+    /// The first version of the protocol that has the question.
+    pub fn first_version(&self) -> u32 {
+        match self {
+            Question::MakesUring(_) | Question::HasMultipath => 27,
+            Question::Address(AddressRequest::Release(_)) => WITH_RELEASE,
+            _ => OLDEST,
+        }
+    }
+
     /// Whether a deputy makes a call for this. Deputies make none in the freeze of a move.
     pub fn needs_deputy(&self) -> bool {
         matches!(

@@ -35,6 +35,10 @@ pub trait SupervisorHooks: Send + Sync {
     }
     /// A guest maps a file of home's, whose pages are to be written back from here on.
     fn has_mapped(&self) {}
+    /// The version of the session protocol that home speaks.
+    fn version(&self) -> u32 {
+        crate::messages::session::OLDEST
+    }
     /// Whether the guest is in a sandbox of landlock(7) at home.
     fn is_confined(&self) -> bool {
         false

@@ -130,7 +130,10 @@ pub fn decide(call: &Call, name: &str, guest: BorrowedFd<'_>, hooks: &dyn Superv
         _ => return Outcome::Retreat(name.into()),
     }
     let of = |name: Vec<u8>| {
-        let sharing = SHARING.iter().filter_map(|&(level, name)| {
+        // A multipath socket of IPv4 tells options of IPv6 that it does not take.
+        let known =
+            SHARING.iter().filter(|(level, _)| *level != libc::IPPROTO_IPV6 || family == libc::AF_INET6);
+        let sharing = known.filter_map(|&(level, name)| {
             Some((level, name, socket::number(copy.as_fd(), level, name).ok()?))
         });
         Endpoint { kind, protocol, name, sharing: sharing.collect(), file: None, person: person_of(call.tid) }
@@ -142,6 +145,8 @@ pub fn decide(call: &Call, name: &str, guest: BorrowedFd<'_>, hooks: &dyn Superv
             Some(_) => Outcome::Retreat(format!("{name} to an address of this machine")),
             None => Outcome::NATIVE,
         }),
+        // Only a listener of multipath TCP can move. It gives clients of plain TCP plain connections.
+        _ if protocol == libc::IPPROTO_MPTCP => Ok(Outcome::Retreat(format!("{name} of multipath TCP"))),
         _ => receiver(call).and_then(|receiver| {
             let Some(receiver) = receiver else { return Ok(Outcome::NATIVE) };
             Ok(match at(call, receiver)? {
@@ -175,6 +180,10 @@ fn is_carried(call: &Call) -> bool {
 fn made(call: &Call, name: &str, hooks: &dyn SupervisorHooks) -> Outcome {
     match (call.args[0] as i32, call.args[2] as i32) {
         (libc::AF_NETLINK, libc::NETLINK_ROUTE) => know_home(call.tid, hooks),
+        // Go listens with such a socket since version 1.24.
+        (libc::AF_INET | libc::AF_INET6, libc::IPPROTO_MPTCP) => {
+            Outcome::native_if(hooks.ask(Question::HasMultipath), 1, name)
+        }
         _ => Outcome::Retreat(name.into()),
     }
 }

@@ -100,6 +100,10 @@ pub enum What {
     Ioctl,
     /// flock(2) or fcntl(2): see [`super::locks`].
     Lock,
+    /// A call of io_uring(7): see [`super::urings`].
+    Uring,
+    /// prctl(2): native if a process that was born here asks for a signal at its parent's end, else [`What::Retreat`].
+    Control,
 }
 
 /// Questions of a guest about itself that the kernel answers here as at home. These calls are not told, as
@@ -231,8 +235,9 @@ macro_rules! rules {
 }
 
 use What::{
-    Clone3, Exec, FileSystem, Fork, Ids, Ioctl, Lock, Map, Network, NewWatcher, Own, OwnSelf, OwnThread,
-    ParentPid, ProcessGroup, ProtectionKey, Relative, Retreat, Session, Settings, Splice, Watch,
+    Clone3, Control, Exec, FileSystem, Fork, Ids, Ioctl, Lock, Map, Network, NewWatcher, Own, OwnSelf,
+    OwnThread, ParentPid, ProcessGroup, ProtectionKey, Relative, Retreat, Session, Settings, Splice, Uring,
+    Watch,
 };
 use When::{
     Always, Device, DeviceRequest, HasAddress, In, Prlimit, Process, SharedWritable, SocketOption, UnlessIs,
@@ -245,7 +250,13 @@ impl Rule {
     pub fn never_waits_here(&self) -> bool {
         !matches!(
             self.what,
-            What::Ioctl | What::Exec | What::Splice | What::Network | What::Settings | What::FileSystem
+            What::Ioctl
+                | What::Exec
+                | What::Splice
+                | What::Network
+                | What::Settings
+                | What::FileSystem
+                | What::Uring
         )
     }
 }
@@ -314,7 +325,7 @@ pub const RULES: &[Rule] = rules! {
     "vhangup" libc::SYS_vhangup, Always, Retreat;
     "modify_ldt" libc::SYS_modify_ldt, Always, Retreat;
     "pivot_root" libc::SYS_pivot_root, Always, Retreat;
-    "prctl" libc::SYS_prctl, In(0, PRCTL), Retreat;
+    "prctl" libc::SYS_prctl, In(0, PRCTL), Control;
     "arch_prctl" libc::SYS_arch_prctl, In(0, ARCH_PRCTL), Retreat;
     "adjtimex" libc::SYS_adjtimex, Always, Retreat;
     "setrlimit" libc::SYS_setrlimit, Always, Settings;
@@ -385,7 +396,9 @@ pub const RULES: &[Rule] = rules! {
     "execveat" libc::SYS_execveat, Always, Exec;
     "userfaultfd" libc::SYS_userfaultfd, Always, Retreat;
     "pkey_alloc" libc::SYS_pkey_alloc, Always, ProtectionKey;
-    "io_uring_setup" libc::SYS_io_uring_setup, Always, Retreat;
+    "io_uring_setup" libc::SYS_io_uring_setup, Always, Uring;
+    "io_uring_enter" libc::SYS_io_uring_enter, Always, Uring;
+    "io_uring_register" libc::SYS_io_uring_register, Always, Retreat;
     "open_tree" libc::SYS_open_tree, Always, Retreat;
     "move_mount" libc::SYS_move_mount, Always, Retreat;
     "fsopen" libc::SYS_fsopen, Always, Retreat;

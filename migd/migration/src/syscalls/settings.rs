@@ -1,7 +1,7 @@
 //! Limits and priorities that a process sets for itself or for a relative. A guest has them here from then on, and brings them home
 //! (`home/move_home.rs`).
 
-use super::{memory, process_of};
+use super::{SupervisorHooks, memory, process_of};
 use linux::proc::status::{Stat, Status};
 use linux::rlimit;
 use linux::seccomp::Call;
@@ -79,6 +79,17 @@ pub fn is_allowed_alike(call: &Call) -> bool {
         libc::SYS_sched_setscheduler | libc::SYS_sched_setparam => true,
         _ => call.args[2] >> IOPRIO_CLASS_SHIFT != IOPRIO_CLASS_RT,
     }
+}
+
+/// Whether a process that was born here asks for a signal at the end of a parent that is here too, as the child of
+/// timeout(1) does. Other processes have that setting in their deputies.
+pub fn follows_parent_here(call: &Call, hooks: &dyn SupervisorHooks) -> bool {
+    let parent = || Status::read(crate::preflight::parent(call.tid)?).ok()?.inner_id();
+    call.args[0] as i32 == libc::PR_SET_PDEATHSIG
+        && call.args[1] != 0
+        && hooks.version() >= crate::messages::session::WITH_DEATH_SIGNALS
+        && hooks.is_native(call.tid)
+        && parent().is_some_and(|parent| hooks.is_relative(parent))
 }
 
 /// Whether a call that sets ids would change any. posix_spawn(3) sets the ids that a process has, for example.

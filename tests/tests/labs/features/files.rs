@@ -2,8 +2,8 @@
 
 use super::{
     AIO, CHANGED_FILES, DUMPED_AIO, Feature, GONE_PROGRAMS, GUEST_VIEW, IN_SUBMISSION, Instead, JOBS, LOCKS,
-    MACHINE_FILES, MAPPINGS, MOVED_TREES, NAMELESS, OBJECTS, OPEN_FILES, POSIX_LOCKS, PROC_FILES, PROGRAMS,
-    Refused, Same, TREES, VICTIMS, WALKERS, WATCHING, Yes,
+    MACHINE_FILES, MAPPINGS, MOVED_TREES, MOVED_URINGS, NAMELESS, OBJECTS, OPEN_FILES, OTHER_URINGS,
+    POSIX_LOCKS, PROC_FILES, PROGRAMS, Refused, Same, TREES, URINGS, VICTIMS, WALKERS, WATCHING, Yes,
 };
 
 pub const FEATURES: &[Feature] = &[
@@ -133,5 +133,16 @@ pub const FEATURES: &[Feature] = &[
         Refused(MAPPINGS, "an asynchronous I/O context"),
         "",
     ),
-    ("io_uring", Refused(MAPPINGS, "a kernel object"), Refused(MAPPINGS, "a kernel object"), ""),
+    (
+        "the io_uring by which libuv changes its epoll (Node.js, CMake)",
+        Yes(URINGS, "rings_of_event_loops"),
+        Yes(MOVED_URINGS, "event_loops_go_along_and_other_requests_go_home"),
+        "only between kernels that lay a ring out alike. migrate: a child gets a copy of a ring that it has inherited",
+    ),
+    (
+        "any other io_uring",
+        Refused(OTHER_URINGS, "that does more than change an epoll"),
+        Refused(OTHER_URINGS, "that does more than change an epoll"),
+        "",
+    ),
 ];

@@ -1,0 +1,75 @@
+//! Tells the io_urings of event loops ([`linux::uring`]) from all others.
+//!
+//! The kernel does not show everything that a program may have registered with a ring. So a process leaves its home, or
+//! is saved, only with rings that are used as libuv uses them. A guest's rings need no such test to come home: its host
+//! has seen each call on them.
+
+use super::Blocker;
+use crate::image::{Backing, FileKind, FilesImage, Vma};
+use linux::proc::fdinfo::FdInfo;
+use linux::uring::{self, ENTRIES, QUEUES, REQUESTS, Uring};
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::fd::BorrowedFd;
+
+/// The name of a ring in `/proc`.
+pub const NAME: &[u8] = b"anon_inode:[io_uring]";
+
+/// The kind of an open ring.
+pub fn classify(info: &FdInfo, copy: Option<BorrowedFd<'_>>) -> FileKind {
+    match read(info, copy) {
+        Ok(ring) => FileKind::Uring(Box::new(ring)),
+        Err(why) => FileKind::Unsupported { what: format!("an io_uring {why}") },
+    }
+}
+
+fn read(info: &FdInfo, copy: Option<BorrowedFd<'_>>) -> Result<Uring, &'static str> {
+    let entries = u64::from(ENTRIES);
+    let wanted = [("SqMask", entries - 1), ("CqMask", 2 * entries - 1), ("UserFiles", 0), ("UserBufs", 0)];
+    // `SqThread` is -1 unless a thread of the kernel takes the requests.
+    let is_usual = wanted.iter().all(|&(key, value)| info.number(key, 16) == Some(value))
+        && info.number("SqThread", 10).is_none();
+    let copy = copy.filter(|&copy| is_usual && uring::is_plain(copy)).ok_or(OTHER)?;
+    let ring = Uring::read(copy).map_err(|_| "that cannot be read")?;
+    ring.why_not().map_or(Ok(ring), Err)
+}
+
+const OTHER: &str = "that does more than change an epoll";
+
+/// Names a limit with which a deputy could not map its rings again. That takes all of the address space for a moment.
+pub fn lack_of_room(pid: i32, files: &FilesImage) -> Option<Blocker> {
+    let what =
+        "it has an io_uring and a limit of address space (ulimit -v), which only CAP_SYS_RESOURCE lifts";
+    let has_ring = files.files.iter().any(|file| matches!(file.kind, FileKind::Uring(_)));
+    (has_ring && super::limits::bounds_address_space(pid))
+        .then(|| Blocker { kind: "kernel", what: what.into() })
+}
+
+/// Names the rings of a process that are not those of an event loop.
+pub fn blockers(files: &FilesImage, vmas: &[Vma]) -> Vec<Blocker> {
+    let mut parts: BTreeMap<u64, BTreeSet<(u64, usize)>> = BTreeMap::new();
+    for vma in vmas {
+        if let Backing::Uring { id, offset } = vma.backing {
+            parts.entry(id).or_default().insert((offset, (vma.end - vma.start) as usize));
+        }
+    }
+    let has_epoll = || {
+        files
+            .files
+            .iter()
+            .any(|file| matches!(file.kind, FileKind::Epoll { .. } | FileKind::SharedEpoll { .. }))
+    };
+    let mut found = Vec::new();
+    for (file, fd) in files.files.iter().zip(files.first_fds()).filter(|(file, _)| file.link == NAME) {
+        // A ring that is just being set up or closed lacks a part.
+        let is_usual = parts.remove(&file.stat.1).unwrap_or_default().is_subset(&[QUEUES, REQUESTS].into());
+        if let (FileKind::Uring(ring), Some(fd)) = (&file.kind, fd)
+            && !(is_usual && ring.is_for_epoll() && has_epoll())
+        {
+            found.push(Blocker { kind: "fd", what: format!("fd {fd}: an io_uring {OTHER}") });
+        }
+    }
+    if !parts.is_empty() {
+        found.push(Blocker { kind: "fd", what: "an io_uring that is mapped and has no descriptor".into() });
+    }
+    found
+}

@@ -1,0 +1,106 @@
+//! Makes the io_urings of a process, and maps them where they were.
+//!
+//! The kernel maps a ring at no address that a program names, and mremap(2) cannot move it there
+//! (`io_uring_get_unmapped_area`, io_uring/memmap.c). So the ring's place is made the only one that is free.
+
+use super::{RestoreError, layout};
+use crate::image::{Backing, FileKind, ProcessImage, Vma};
+use crate::tracee::{Call, Tracee};
+use linux::fd::{pidfd_getfd, pidfd_open};
+use linux::rlimit::Lifted;
+use linux::uring::{ENTRIES, Layout, PARAMETERS, Uring};
+use nix::errno::Errno;
+use std::os::fd::{AsFd, OwnedFd};
+
+const PAGE: u64 = 4096;
+/// The usual value of `vm.mmap_min_addr`. Pages below it may or may not be mapped.
+const LOW: u64 = 0x1_0000;
+/// The end of the addresses among which the kernel chooses (`DEFAULT_MAP_WINDOW`).
+const END: u64 = (1 << 47) - PAGE;
+
+/// Makes a ring in this process.
+pub fn make(ring: &Uring) -> Result<OwnedFd, RestoreError> {
+    check(ring)?;
+    ring.make().map_err(failed)
+}
+
+/// Makes a ring inside the task, as no socket passes one. Returns its descriptor there.
+pub fn make_inside(tracee: &mut Tracee, ring: &Uring) -> Result<i64, RestoreError> {
+    check(ring)?;
+    let set_up = Call::must(MAKING, libc::SYS_io_uring_setup, [ENTRIES.into(), 0, 0, 0, 0, 0]);
+    let made = tracee.must_all(0, &[set_up.input(1, &[0; PARAMETERS])])?[0].value;
+    let copy =
+        pidfd_open(tracee.pid()).and_then(|task| pidfd_getfd(task.as_fd(), made as i32)).map_err(failed)?;
+    let submit = |count: u32| match tracee.syscall(
+        0,
+        libc::SYS_io_uring_enter,
+        [made as u64, count.into(), 0, 0, 0, 0],
+    ) {
+        Ok(taken) if taken == i64::from(count) => Ok(()),
+        Ok(_) => Err(Errno::EAGAIN),
+        Err(_) => Err(Errno::ESRCH),
+    };
+    ring.fill(copy.as_fd(), submit).map(|()| made).map_err(failed)
+}
+
+fn check(ring: &Uring) -> Result<(), RestoreError> {
+    match Layout::here().map_err(failed)? == ring.layout {
+        true => Ok(()),
+        false => {
+            Err(RestoreError::Unfit("it has an io_uring, which this kernel lays out in another way".into()))
+        }
+    }
+}
+
+const MAKING: &str = "making an io_uring (kernel.io_uring_disabled?)";
+
+fn failed(errno: Errno) -> RestoreError {
+    RestoreError::file(MAKING, errno)
+}
+
+/// Maps the rings that the task has open. Plain memory holds their places until then, and stays where a child has closed
+/// the ring of its parent.
+pub fn map_all(tracee: &mut Tracee, image: &ProcessImage) -> Result<(), RestoreError> {
+    let parts: Vec<(&Vma, Call)> =
+        image.mm.vmas.iter().filter_map(|vma| Some((vma, mapping(vma, image)?))).collect();
+    if parts.is_empty() {
+        return Ok(());
+    }
+    let _lifted = Lifted::of(tracee.pid(), &[libc::RLIMIT_AS]);
+    let taken = layout::all_ranges(tracee)?;
+    let all = (1..LOW / PAGE).map(|page| (page * PAGE, (page + 1) * PAGE)).chain([(LOW, END)]);
+    let gaps: Vec<(u64, u64)> = all.flat_map(|range| crate::ranges::without(range, &taken)).collect();
+    let mut calls: Vec<Call> = gaps.iter().copied().map(filling).collect();
+    calls.extend(parts.iter().flat_map(|(vma, map)| [unmapping((vma.start, vma.end)), map.clone()]));
+    calls.extend(gaps.iter().copied().map(unmapping));
+    let replies = tracee.batch(0, &calls)?;
+    for ((vma, _), reply) in parts.iter().zip(replies.iter().skip(gaps.len() + 1).step_by(2)) {
+        if reply.value as u64 != vma.start {
+            let what = format!("mapping an io_uring at {:#x} (limit of address space?)", vma.start);
+            return Err(RestoreError::file(what, reply.errno().unwrap_or(Errno::ENOMEM)));
+        }
+    }
+    Ok(())
+}
+
+/// The call that maps a part of a ring. `None`: the mapping is of no open ring.
+fn mapping(vma: &Vma, image: &ProcessImage) -> Option<Call> {
+    let Backing::Uring { id, offset } = vma.backing else { return None };
+    let file = image
+        .files
+        .files
+        .iter()
+        .position(|file| matches!(file.kind, FileKind::Uring(_)) && file.stat.1 == id)?;
+    let fd = image.files.fds.iter().find(|fd| fd.file as usize == file)?.fd;
+    let args = [0, vma.end - vma.start, vma.prot.into(), libc::MAP_SHARED as u64, fd as u64, offset];
+    Some(Call::may("mapping an io_uring", libc::SYS_mmap, args))
+}
+
+fn filling((start, end): (u64, u64)) -> Call {
+    let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE | libc::MAP_FIXED_NOREPLACE;
+    Call::may("filling a gap", libc::SYS_mmap, [start, end - start, 0, flags as u64, u64::MAX, 0])
+}
+
+fn unmapping((start, end): (u64, u64)) -> Call {
+    Call::may("unmapping", libc::SYS_munmap, [start, end - start, 0, 0, 0, 0])
+}
