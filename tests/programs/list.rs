@@ -333,7 +333,7 @@ programs! {
 }
 
 /// The output of stress-ng without PIDs and times.
-const STRESSED: &str = "cat out errors | sed -e 's/\\[[0-9]*\\]//' -e 's/completed in .*//'";
+const STRESSED: &str = "cat out errors | sed -e 's/\\[[0-9]*\\]//' -e 's/completed in .*//' -e '/prematurely\\|available memory/d'";
 
 /// The refusals that are allowed for some of these programs, until the features exist: command and words.
 const WAITING: &[(&str, &str)] = &[

@@ -7,8 +7,11 @@
 use super::{Backing, MmImage, Vma, VmaFlags};
 
 /// Flags that parent and child must have in common. All other flags are set once the memory is there.
-const FROM_THE_START: VmaFlags =
-    VmaFlags::GROWSDOWN.union(VmaFlags::HUGEPAGE).union(VmaFlags::NORESERVE).union(VmaFlags::HUGETLB);
+const FROM_THE_START: VmaFlags = VmaFlags::GROWSDOWN
+    .union(VmaFlags::HUGEPAGE)
+    .union(VmaFlags::NORESERVE)
+    .union(VmaFlags::HUGETLB)
+    .union(VmaFlags::DROPPABLE);
 
 /// Flags of mappings that are never inherited.
 const NEVER: VmaFlags = VmaFlags::USERFAULT.union(VmaFlags::IO).union(VmaFlags::PFNMAP);

@@ -454,7 +454,12 @@ pub fn forget_marks(mm: &MmImage, is_used: impl Fn(&Vma) -> bool) -> Vec<Call> {
             let args = [vma.start, vma.end - vma.start, 0, 0, 0, 0];
             calls.push(Call::may("unlocking", libc::SYS_munlock, args));
         }
-        let undone = UNDOING.iter().filter(|(flag, _)| vma.flags.intersects(*flag));
+        let mut marks = vma.flags;
+        if marks.contains(VmaFlags::DROPPABLE) {
+            // Such memory has these for good. glibc keeps its random numbers in it since version 2.41.
+            marks.remove(VmaFlags::WIPEONFORK | VmaFlags::DONTDUMP);
+        }
+        let undone = UNDOING.iter().filter(|(flag, _)| marks.intersects(*flag));
         calls.extend(undone.map(|&(_, advice)| advise(vma, advice)));
         if vma.name.is_some() {
             let args = [PR_SET_VMA, 0, vma.start, vma.end - vma.start, 0, 0];

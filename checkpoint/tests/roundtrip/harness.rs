@@ -175,6 +175,8 @@ impl Case {
         command.arg("exec").arg(program).args(arguments);
         // PATH leads to the programs themselves: a shim of a version manager is a shell script with children.
         command.env("PATH", PROGRAMS).current_dir(self.dir.path()).stdin(Stdio::null());
+        // Python warns of a fork beside threads since version 3.12.
+        command.env("PYTHONWARNINGS", "ignore::DeprecationWarning");
         command.stdout(out.try_clone().expect("a copy")).stderr(out);
         let running = Running(command.spawn().expect("starts"));
         // Until the program itself has taken over, the process has the descriptors that this one was started with.

@@ -89,7 +89,7 @@ memory = mmap.mmap(sealed, 4096); memory[0] = 7; fcntl.fcntl(sealed, fcntl.F_ADD
 watcher = libc.inotify_init1(os.O_CLOEXEC); libc.inotify_add_watch(watcher, b"watched", 0x100)
 def made(name): os.mkdir("watched/" + name); return os.read(watcher, 99)[16:].strip(b"\0").decode()
 first, key = made("away"), libc.pkey_alloc(0, 0)
-subprocess.run("echo 'int main() { return 0; }' | gcc -fuse-ld=gold -xc - && ./a.out", shell=True, check=True)
+subprocess.run("echo 'int main() { return 0; }' | gcc $([ -e /bin/ld.gold ] && echo -fuse-ld=gold) -xc - && ./a.out", shell=True, check=True)
 wait("1"); wait("2")
 print([fcntl.fcntl(pipe[0], fcntl.F_GETPIPE_SZ) for pipe in (old, new)], os.read(other[0], 9))
 print(memory[0], fcntl.fcntl(sealed, fcntl.F_GET_SEALS), first, made("home"), os.get_inheritable(watcher))
@@ -152,4 +152,28 @@ fn posix_locks_are_not_let_go_for_a_moment_on_any_way() {
     for waiter in waiters {
         waiter.end().ok();
     }
+}
+
+/// What glibc 2.41 does: it keeps random numbers in memory that may be dropped (Linux 6.11), and spawns with
+/// `CLONE_CLEAR_SIGHAND`.
+const NEW_LIBRARY: &str = r#"
+import ctypes, struct
+libc = ctypes.PyDLL(None); libc.mmap.restype = ctypes.c_long
+if (state := libc.mmap(0, 4096, 3, 0x28, -1, 0)) > 0: ctypes.memset(state, 1, 9)
+filled = os.urandom(32 << 20)
+wait("0")
+if libc.syscall(435, struct.pack("8Q", 1 << 32, 0, 0, 0, 17, 0, 0, 0), 64) == 0: os._exit(0)
+os.wait(); wait("spawned")
+"#;
+
+#[test]
+fn a_new_c_library_neither_brings_a_job_home_nor_costs_its_retained_memory() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, NEW_LIBRARY);
+    tour(&lab, &["node2"]);
+    expect_at(&lab, "spawned", "node2");
+    assert!(lab.migrate_bytes("away", "home") < 16 << 20);
+    go_on(&lab, "spawned");
+    running.end().ok();
 }

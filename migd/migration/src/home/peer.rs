@@ -163,10 +163,10 @@ impl Sink {
         if matches!(message, ToHome::OutOfMemory) {
             return self.last_word = Some("its kernel has killed a process for lack of memory");
         }
-        if let ToHome::Move(Step { kind: StepKind::Failed { why, .. }, .. }) = &message {
+        if let ToHome::Move(Step { kind: StepKind::Failed { why, .. }, epoch }) = &message {
             // A thread that writes or reads image data must not wait for a peer that has given up.
-            self.queue.end(why);
-            self.credits.end();
+            self.queue.give_up(*epoch, why);
+            self.credits.give_up(*epoch);
         }
         if matches!(message, ToHome::Ask { .. }) {
             self.traffic.calls.fetch_add(1, Ordering::Relaxed);

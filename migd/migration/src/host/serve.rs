@@ -22,13 +22,15 @@ const STAT_EVERY: Duration = Duration::from_secs(1);
 impl Host {
     /// Queues a signal in the guest as if it had been sent to it here, with home's siginfo.
     pub(super) fn pass_signal(&mut self, pid: i32, tid: Option<i32>, info: &[u8]) {
-        let guest = self.guests.iter().find(|guest| guest.inside == pid);
+        let guest = self.guests.iter().find(|guest| guest.inside == pid).map(|guest| guest.pid);
+        // A new deputy may catch a signal before its process is taken in here.
+        let guest = guest.or_else(|| self.new_deputies.contains(&pid).then(|| self.wiring.pid_here(pid))?);
         let (Some(guest), Ok(info)) = (guest, SigInfo::try_from(info)) else { return };
         let queue = |tracee: &mut Tracee| {
             let thread = tid.and_then(|tid| crate::preflight::index_inside(tracee, tid));
             deputy::requeue_signal(tracee, thread, &info)
         };
-        match self.act_in(guest.pid, queue) {
+        match self.act_in(guest, queue) {
             // A guest that has just ended needs no signal.
             Ok(()) | Err(TraceeError::Died { .. }) => {}
             Err(error) => tracing::error!(%error, "a signal could not be passed on"),
@@ -44,7 +46,8 @@ impl Host {
             .iter()
             .map(|guest| guest.inside)
             .filter(|inside| pid.is_none_or(|pid| pid == *inside));
-        for inside in guests.chain(natives.iter().map(|found| found.kin.pid)) {
+        let new = pid.filter(|pid| self.new_deputies.contains(pid));
+        for inside in guests.chain(new).chain(natives.iter().map(|found| found.kin.pid)) {
             let _ = house.kill(inside, signal);
         }
     }

@@ -225,7 +225,9 @@ pub const MEMORY: u64 = (libc::CLONE_VM | libc::CLONE_VFORK) as u64;
 
 /// Whether clone(2) or clone3(2) with these flags makes a process as fork(2) or vfork(2) do.
 pub fn makes_plain_child(flags: u64) -> bool {
-    flags & SPECIAL == 0 && flags >> 32 == 0 && flags & MEMORY != libc::CLONE_VM as u64
+    /// The posix_spawn(3) of newer C libraries has the kernel reset the child's signal handlers.
+    const CLEAR_SIGHAND: u64 = 1 << 32;
+    flags & SPECIAL == 0 && (flags & !CLEAR_SIGHAND) >> 32 == 0 && flags & MEMORY != libc::CLONE_VM as u64
 }
 
 macro_rules! rules {
@@ -388,7 +390,7 @@ pub const RULES: &[Rule] = rules! {
     "process_vm_writev" libc::SYS_process_vm_writev, UnlessSelf(0), Retreat;
     "kcmp" libc::SYS_kcmp, Always, Retreat;
     "finit_module" libc::SYS_finit_module, Always, Retreat;
-    "sched_setattr" libc::SYS_sched_setattr, Always, Retreat;
+    "sched_setattr" libc::SYS_sched_setattr, Always, Settings;
     "sched_getattr" libc::SYS_sched_getattr, UnlessSelfOrZero(0), OwnThread(0);
     "seccomp" libc::SYS_seccomp, Always, Retreat;
     "kexec_file_load" libc::SYS_kexec_file_load, Always, Retreat;

@@ -25,18 +25,31 @@ pub fn priority_of(call: &Call) -> Option<i32> {
 fn target_of(call: &Call) -> Option<i32> {
     match call.nr {
         libc::SYS_setrlimit => Some(0),
-        libc::SYS_prlimit64 | libc::SYS_sched_setscheduler | libc::SYS_sched_setparam => {
-            Some(call.args[0] as i32)
-        }
+        libc::SYS_prlimit64
+        | libc::SYS_sched_setscheduler
+        | libc::SYS_sched_setparam
+        | libc::SYS_sched_setattr => Some(call.args[0] as i32),
         _ => priority_of(call),
     }
 }
 
 /// Whether a guest may have the setting. Real time would put it before the host's own work.
 pub fn may_be_native(call: &Call) -> bool {
-    let policy = call.args[1] as i32 & !libc::SCHED_RESET_ON_FORK;
-    call.nr != libc::SYS_sched_setscheduler
-        || [libc::SCHED_OTHER, libc::SCHED_BATCH, libc::SCHED_IDLE].contains(&policy)
+    let policy = match call.nr {
+        libc::SYS_sched_setscheduler => Some(call.args[1] as i32 & !libc::SCHED_RESET_ON_FORK),
+        libc::SYS_sched_setattr => attributes(call).map(|(policy, _)| policy),
+        _ => return true,
+    };
+    matches!(policy, Some(libc::SCHED_OTHER | libc::SCHED_BATCH | libc::SCHED_IDLE))
+}
+
+/// The policy and the nice value of a sched_setattr(2). `None`: the call asks for more, such as clamps of utilisation.
+fn attributes(call: &Call) -> Option<(i32, i32)> {
+    const RESET_ON_FORK: i32 = 1;
+    let mut words = [[0; 4]; 5];
+    memory::read(call.tid, call.args[1], words.as_flattened_mut()).ok()?;
+    let [_size, policy, flags, _, nice] = words.map(i32::from_ne_bytes);
+    (flags & !RESET_ON_FORK == 0).then_some((policy, nice))
 }
 
 /// Whether a call sets something of the calling thread or its process.
@@ -67,15 +80,17 @@ pub fn is_allowed_alike(call: &Call) -> bool {
                 u64::from_le_bytes(wanted[8..].try_into().expect("eight bytes")) <= hard
             })
     };
+    let is_nicer = |wanted: i32| {
+        const NICE: usize = 19;
+        let nice = Stat::read(call.tid).ok().and_then(|stat| stat.field(NICE)?.parse::<i32>().ok());
+        nice.is_some_and(|nice| wanted >= nice)
+    };
     match call.nr {
         libc::SYS_setrlimit => lowers_limit(call.args[0], call.args[1]),
         // Without new limits, it only asks.
         libc::SYS_prlimit64 => call.args[2] == 0 || lowers_limit(call.args[1], call.args[2]),
-        libc::SYS_setpriority => {
-            const NICE: usize = 19;
-            let nice = Stat::read(call.tid).ok().and_then(|stat| stat.field(NICE)?.parse::<i64>().ok());
-            nice.is_some_and(|nice| i64::from(call.args[2] as i32) >= nice)
-        }
+        libc::SYS_setpriority => is_nicer(call.args[2] as i32),
+        libc::SYS_sched_setattr => attributes(call).is_some_and(|(_, nice)| is_nicer(nice)),
         libc::SYS_sched_setscheduler | libc::SYS_sched_setparam => true,
         _ => call.args[2] >> IOPRIO_CLASS_SHIFT != IOPRIO_CLASS_RT,
     }

@@ -30,6 +30,7 @@ pub struct Credits {
 
 #[derive(Default)]
 struct CreditState {
+    epoch: u64,
     under_way: usize,
     ended: bool,
     /// Move and round of the last pages that have been placed.
@@ -38,8 +39,9 @@ struct CreditState {
 
 impl Credits {
     /// Begins a transfer: nothing is under way.
-    pub fn reset(&self) {
-        *self.state.lock().unwrap_or_else(PoisonError::into_inner) = CreditState::default();
+    fn reset(&self, epoch: u64) {
+        *self.state.lock().unwrap_or_else(PoisonError::into_inner) =
+            CreditState { epoch, ..CreditState::default() };
     }
 
     /// Notes that the peer has taken so many bytes (the body of a [`Channel::Credit`] frame).
@@ -85,7 +87,13 @@ impl Credits {
 
     /// Ends the transfer: everybody who waits gets an error.
     pub fn end(&self) {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner).ended = true;
+        self.give_up(u64::MAX);
+    }
+
+    /// Ends the transfer, unless it is that of a later move than `epoch`.
+    pub fn give_up(&self, epoch: u64) {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        state.ended |= state.epoch <= epoch;
         self.changed.notify_all();
     }
 
@@ -120,7 +128,7 @@ pub struct ImageWriter {
 impl ImageWriter {
     /// Makes a writer that gives up when the peer takes nothing for `stall_limit`.
     pub fn new(link: Link, credits: Arc<Credits>, epoch: u64, stall_limit: Duration) -> ImageWriter {
-        credits.reset();
+        credits.reset(epoch);
         ImageWriter { link, credits, stall_limit, epoch, buffer: frame_of(epoch), sent: 0 }
     }
 
@@ -250,7 +258,14 @@ struct QueueState {
     /// How many transfers have begun.
     number: u64,
     frames: VecDeque<Vec<u8>>,
-    ended: Option<String>,
+    /// The moves that were given up, in rising order, with the reasons.
+    ended: Vec<(u64, String)>,
+}
+
+impl QueueState {
+    fn why_ended(&self, epoch: u64) -> Option<&String> {
+        self.ended.iter().find(|(last, _)| epoch <= *last).map(|(_, why)| why)
+    }
 }
 
 impl ImageQueue {
@@ -276,16 +291,25 @@ impl ImageQueue {
 
     /// Lets the reader fail with this reason.
     pub fn end(&self, why: &str) {
+        self.give_up(u64::MAX, why);
+    }
+
+    /// Lets the reader fail, unless it is that of a later move than `epoch`. A peer's last word about a move may come when
+    /// the next one has begun.
+    pub fn give_up(&self, epoch: u64, why: &str) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.ended.get_or_insert_with(|| why.to_string());
+        // The reader of each move gets the first reason.
+        if state.why_ended(epoch).is_none() {
+            state.ended.push((epoch, why.to_string()));
+        }
         self.changed.notify_all();
     }
 
     /// Waits for the next frame of this transfer.
-    fn pop(&self, number: u64, limit: Duration) -> io::Result<Vec<u8>> {
+    fn pop(&self, number: u64, epoch: u64, limit: Duration) -> io::Result<Vec<u8>> {
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let empty = |state: &mut QueueState| {
-            state.frames.is_empty() && state.ended.is_none() && state.number == number
+            state.frames.is_empty() && state.why_ended(epoch).is_none() && state.number == number
         };
         let (mut state, _) =
             self.changed.wait_timeout_while(state, limit, empty).unwrap_or_else(PoisonError::into_inner);
@@ -295,7 +319,7 @@ impl ImageQueue {
         if let Some(frame) = state.frames.pop_front() {
             return Ok(frame);
         }
-        match &state.ended {
+        match state.why_ended(epoch) {
             Some(why) => Err(io::Error::new(io::ErrorKind::ConnectionAborted, why.clone())),
             None => Err(io::Error::new(io::ErrorKind::TimedOut, "the other node sends no data")),
         }
@@ -333,7 +357,7 @@ impl Read for ImageReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         if self.at == self.frame.len() {
             self.frame = loop {
-                let frame = self.queue.pop(self.number, self.stall_limit)?;
+                let frame = self.queue.pop(self.number, self.epoch, self.stall_limit)?;
                 match frame.first_chunk() {
                     // An empty frame says that the stream goes on ([`Pulse`]).
                     Some(_) if frame.len() == EPOCH => {}

@@ -122,6 +122,20 @@ fn a_stream_that_says_nothing_for_long_goes_on_as_long_as_its_pulse() {
 }
 
 #[test]
+fn the_late_failure_of_a_move_leaves_the_next_one_alone() {
+    let (queue, credits) = (Arc::<ImageQueue>::default(), Arc::<Credits>::default());
+    let (source, target) = pair(collector().0, Box::new(Frames(Arc::clone(&queue))));
+    let mut reader = ImageReader::new(target, Arc::clone(&queue), 7, Duration::ZERO);
+    let writer = ImageWriter::new(source, Arc::clone(&credits), 7, Duration::ZERO);
+    for (epoch, kind) in [(6, io::ErrorKind::TimedOut), (7, io::ErrorKind::ConnectionAborted)] {
+        queue.give_up(epoch, "failed");
+        credits.give_up(epoch);
+        assert_eq!(reader.read(&mut [0]).map_err(|error| error.kind()), Err(kind));
+        assert_eq!(writer.works().is_ok(), epoch < 7);
+    }
+}
+
+#[test]
 fn who_was_shut_out_is_not_heard() {
     let (collects, heard) = collector();
     let (home, host) = pair(collects, collector().0);
