@@ -154,7 +154,7 @@ fn posix_locks_are_not_let_go_for_a_moment_on_any_way() {
     }
 }
 
-/// What glibc 2.41 does: it keeps random numbers in memory that may be dropped (Linux 6.11), and spawns with
+/// glibc 2.41 keeps random numbers in memory that may be dropped (Linux 6.11), and spawns with
 /// `CLONE_CLEAR_SIGHAND`.
 const NEW_LIBRARY: &str = r#"
 import ctypes, struct
