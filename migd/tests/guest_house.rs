@@ -201,8 +201,9 @@ fn move_in(victim: &Victim) -> (Guest, Tracee) {
     })
     .expect("pages");
     rebuild.make_threads().expect("threads");
-    let listener = syscalls::install(rebuild.tracee(), &Kin { pid: image.pid, ..Kin::default() }, true)
-        .expect("a filter");
+    let listener =
+        syscalls::install(rebuild.tracee(), &Kin { pid: image.pid, ..Kin::default() }, Default::default())
+            .expect("a filter");
     rebuild.finish().expect("rebuilt");
     let (sender, retreats) = channel();
     let home = Arc::new(Home { view, deputy: victim.pid(), retreats: Mutex::new(sender) });

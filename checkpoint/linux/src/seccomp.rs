@@ -88,6 +88,8 @@ pub enum Answer {
     /// A signal ends the call (`ERESTARTSYS`): if its handler has `SA_RESTART`, the thread makes the call again,
     /// otherwise it gets `EINTR`. Only for a thread that has such a signal.
     Interrupted,
+    /// Like [`Answer::Interrupted`], for a call that is never made again after a handler (`ERESTARTNOHAND`).
+    InterruptedForGood,
 }
 
 /// Receives the next notification, and waits for one if there is none. `ENOENT`: the call went away meanwhile, and the
@@ -116,6 +118,7 @@ pub fn answer(listener: BorrowedFd<'_>, id: u64, answer: Answer) -> Result<(), E
         Answer::Continue => (0, 0, CONTINUE),
         Answer::Repeat => (0, -513, 0),
         Answer::Interrupted => (0, -512, 0),
+        Answer::InterruptedForGood => (0, -514, 0),
     };
     let response = Response { id, val, error, flags };
     // SAFETY: the request reads a `struct seccomp_notif_resp`, which outlives the call.

@@ -369,11 +369,12 @@ impl Tracee {
     }
 
     /// Repeats those calls that a supervisor had not heard of when the threads were stopped. `is_told` says by a
-    /// call's number whether the supervisor decides on it.
-    pub fn repeat_undecided(&mut self, is_told: impl Fn(i64) -> bool) {
+    /// thread and its call's number whether the supervisor is still to decide on the call.
+    pub fn repeat_undecided(&mut self, is_told: impl Fn(i32, i64) -> bool) {
         for thread in &mut self.threads {
             let regs = &mut thread.found.regs;
-            thread.amended |= is_told(regs.orig_rax() as i64) && restart::repeat_undecided(regs);
+            thread.amended |=
+                is_told(thread.found.tid, regs.orig_rax() as i64) && restart::repeat_undecided(regs);
         }
     }
 

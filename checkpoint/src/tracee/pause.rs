@@ -58,8 +58,8 @@ impl Pause {
         }
     }
 
-    /// Lets each thread go on as soon as it has stopped, with the call that the pause has interrupted. `is_told`: see
-    /// [`super::Tracee::repeat_undecided`].
+    /// Lets each thread go on as soon as it has stopped, with the call that the pause has interrupted. `is_told` says by a
+    /// call's number whether a supervisor decides on it.
     pub fn end(&mut self, is_told: impl Fn(i64) -> bool) {
         let (deadline, mut naps) = (Instant::now() + STOP_LIMIT, Naps::default());
         while !self.held.is_empty() && Instant::now() < deadline {

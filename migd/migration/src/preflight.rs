@@ -54,7 +54,7 @@ type Found = Vec<(i32, inspect::Inventory)>;
 /// The inventories of a process and its descendants, which are to be moved together, and what blocks them.
 /// Running processes change while they are examined (a mapping is another one by the time that it is asked
 /// about). So a blocker counts only if each look finds it.
-fn inspect(pid: i32) -> Result<(Found, Vec<Blocker>), InventoryError> {
+pub(crate) fn inspect(pid: i32) -> Result<(Found, Vec<Blocker>), InventoryError> {
     let mut found = inspect::inspect_tree(pid, Rules::Homed)?;
     let mut blockers = of_all(pid, &found);
     if blockers.iter().any(|blocker| blocker.kind == "namespace") && is_restorer(pid) {
@@ -87,11 +87,6 @@ fn of_one(root: i32, pid: i32, blocker: Blocker) -> Blocker {
         return blocker;
     }
     Blocker { what: format!("its descendant {pid}: {}", blocker.what), ..blocker }
-}
-
-/// Reasons why a process with its descendants cannot be moved; empty: it can.
-pub fn blockers(pid: i32) -> Result<Vec<Blocker>, InventoryError> {
-    Ok(inspect(pid)?.1)
 }
 
 /// Blockers in images that were just read.

@@ -37,8 +37,11 @@ mod device;
 mod errands;
 mod file_system;
 mod filter;
+mod freezing;
+mod home_sockets;
 mod hooks;
 mod install;
+mod ipc;
 mod locks;
 mod memory;
 mod network;
@@ -48,14 +51,18 @@ mod pinned;
 mod policy;
 mod program;
 mod settings;
+mod sleep;
 mod unix_sockets;
 mod urings;
 mod vfork;
 mod watches;
 
 pub use errands::{AT_HOME_ONLY, Errand, NO_DEPUTY};
+pub use freezing::{freeze, is_told, pause};
+pub use home_sockets::SocketRequest;
 pub use hooks::SupervisorHooks;
-pub use install::{install, install_confined};
+pub use install::{Lacks, install, install_confined};
+pub use ipc::IpcCall;
 pub use locks::LockRequest;
 pub use network::{AddressRequest, Endpoint};
 pub use own_addresses::OwnAddresses;
@@ -68,14 +75,15 @@ use crate::priority;
 use caller::{has_thread, person_of, process_of, table_of};
 use checkpoint::image::cpu::CpuImage;
 use checkpoint::restore::has_protection_keys;
-use checkpoint::tracee::{Pause, Tracee, TraceeError};
+use checkpoint::tracee::{Tracee, TraceeError};
+use freezing::Waiting;
 use linux::proc::status::Status;
 use linux::seccomp::{self, ARCH_X86_64, Answer, Call};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use policy::{Rule, What, When};
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -145,16 +153,6 @@ struct Shared {
     askers: AtomicUsize,
 }
 
-/// Threads that wait in a call.
-#[derive(Default)]
-struct Waiting {
-    /// By thread: notifications that were taken and are not answered yet.
-    calls: HashMap<i32, u64>,
-    /// Threads that have been interrupted during a freeze. They cannot run before the freeze is over, so a
-    /// call of theirs that is taken meanwhile was made before.
-    interrupted: Option<HashSet<i32>>,
-}
-
 /// A running supervisor of a guest and of all processes that descend from it here, as these have the same filter.
 /// Dropping it stops it: filtered calls then fail with `ENOSYS` when the last copy of the listener is closed, so all of
 /// them must have ended or be frozen for good by then.
@@ -189,32 +187,6 @@ impl Supervisor {
     pub fn freeze(&self) -> Result<Tracee, TraceeError> {
         freeze(self.shared.guest, std::iter::once(self))
     }
-}
-
-/// Freezes a process that is supervised by one of `supervisors`, whatever call it waits in. To be used instead of
-/// [`Tracee::freeze`], which would wait in vain for a thread in a call that was told.
-pub fn freeze<'a>(
-    pid: i32,
-    supervisors: impl Iterator<Item = &'a Supervisor>,
-) -> Result<Tracee, TraceeError> {
-    let freezing: Vec<Freezing<'_>> =
-        supervisors.map(|supervisor| Freezing::begin(&supervisor.shared)).collect();
-    let mut let_go = |tid| freezing.iter().for_each(|freezing| freezing.0.let_go(tid));
-    let mut tracee = Tracee::freeze_with(pid, &mut let_go)?;
-    tracee.repeat_undecided(is_told);
-    Ok(tracee)
-}
-
-/// Holds the threads of these processes, like [`freeze`].
-pub fn pause<'a>(pause: &mut Pause, pids: &[i32], supervisors: impl Iterator<Item = &'a Supervisor>) {
-    let freezing: Vec<Freezing<'_>> =
-        supervisors.map(|supervisor| Freezing::begin(&supervisor.shared)).collect();
-    pause.hold(pids, &mut |tid| freezing.iter().for_each(|freezing| freezing.0.let_go(tid)));
-}
-
-/// Whether a supervisor decides on the call with this number, which would never wait by itself.
-pub fn is_told(number: i64) -> bool {
-    policy::rule(number).is_some_and(policy::Rule::never_waits_here)
 }
 
 impl Drop for Supervisor {
@@ -257,49 +229,10 @@ fn run(shared: &Arc<Shared>, stop: &EventFd) {
     }
 }
 
-/// Marks a freeze. As long as this lives, calls of interrupted threads are let go.
-struct Freezing<'a>(&'a Shared);
-
-impl Freezing<'_> {
-    fn begin(shared: &Shared) -> Freezing<'_> {
-        shared.waiting().interrupted = Some(HashSet::new());
-        Freezing(shared)
-    }
-}
-
-impl Drop for Freezing<'_> {
-    fn drop(&mut self) {
-        self.0.waiting().interrupted = None;
-    }
-}
-
 impl Shared {
     fn take(self: &Arc<Self>, call: Call) {
         if self.admit(&call) {
             self.tell(call);
-        }
-    }
-
-    /// Notes that a call waits. `false`: a freeze has interrupted its thread, and the call is let go.
-    fn admit(&self, call: &Call) -> bool {
-        let mut waiting = self.waiting();
-        if waiting.interrupted.as_ref().is_some_and(|interrupted| interrupted.contains(&call.tid)) {
-            let _ = seccomp::answer(self.listener.as_fd(), call.id, Answer::Repeat);
-            return false;
-        }
-        waiting.calls.insert(call.tid, call.id);
-        true
-    }
-
-    /// Lets go the call of a thread that its tracer has interrupted.
-    fn let_go(&self, tid: i32) {
-        let mut waiting = self.waiting();
-        if let Some(interrupted) = &mut waiting.interrupted {
-            interrupted.insert(tid);
-        }
-        if let Some(id) = waiting.calls.remove(&tid) {
-            // ENOENT: the call has been answered, or its thread was killed.
-            let _ = seccomp::answer(self.listener.as_fd(), id, Answer::Repeat);
         }
     }
 
@@ -317,10 +250,17 @@ impl Shared {
             return self.settle(call, Outcome::Retreat(format!("the 32-bit system call {}", call.nr)));
         };
         match rule.what {
+            _ if rule.names_socket() && self.hooks.lacks_sockets() && descriptors::concerns_home(&call) => {
+                self.ask(call, What::HomeSocket)
+            }
+            What::HomeSocket => self.settle(call, Outcome::NATIVE),
+            What::SetOption if network::carries_option(&call) => self.settle(call, Outcome::NATIVE),
             What::Control if settings::follows_parent_here(&call, &*self.hooks) => {
                 self.settle(call, Outcome::NATIVE)
             }
-            What::Retreat | What::Control => self.settle(call, Outcome::Retreat(reason(rule))),
+            What::Retreat | What::Control | What::SetOption => {
+                self.settle(call, Outcome::Retreat(reason(rule)))
+            }
             What::Clone3 => {
                 let outcome = self.clone3(&call, rule);
                 self.settle(call, outcome);
@@ -404,7 +344,11 @@ impl Shared {
             What::Map | What::Splice if !descriptors::concerns_home(&call) => {
                 self.settle(call, Outcome::NATIVE)
             }
+            What::CopyBytes if descriptors::copies_plain_files(&call, self.hooks.closes_quietly()) => {
+                self.settle(call, Outcome::NATIVE)
+            }
             What::Map
+            | What::CopyBytes
             | What::Splice
             | What::NewWatcher
             | What::ProtectionKey
@@ -416,6 +360,8 @@ impl Shared {
             | What::FileSystem
             | What::Exec
             | What::Uring
+            | What::Ipc
+            | What::Flush
             | What::Lock => self.ask(call, rule.what),
         }
     }
@@ -489,6 +435,7 @@ impl Shared {
             What::ProcessGroup => IdentityQuestion::ProcessGroup(pid),
             What::Session => IdentityQuestion::Session(pid),
             What::Exec => return self.execute(call),
+            What::Ipc => return self.ipc(call),
             What::FileSystem => return file_system::describe(call, &*self.hooks),
             What::NewWatcher => return watches::make(call, self.listener.as_fd(), &*self.hooks),
             What::ProtectionKey if !has_protection_keys(CpuImage::here()) => return Outcome::NATIVE,
@@ -532,8 +479,11 @@ impl Shared {
             }
             What::Network => network::decide(call, name, guest, hooks),
             What::Uring => urings::decide(call, name, guest, hooks),
+            What::Flush => file_system::flush(call, guest, hooks),
+            What::CopyBytes => descriptors::copy(call, name, guest, hooks),
             What::Map => descriptors::map(call, guest, hooks),
-            What::Splice => descriptors::splice(call, name, guest),
+            What::Splice => descriptors::splice(call, name, guest, hooks),
+            What::HomeSocket => self.on_home_socket(call, name, guest),
             What::Lock => locks::lock(self, call, name, guest),
             What::Watch => self.once(call, || watches::decide(call, name, guest, hooks)),
             _ => device::request(self, call, guest, waits),

@@ -23,6 +23,8 @@ mod file_promises;
 mod file_suites;
 mod group_signals;
 mod guest_view;
+mod home_sockets;
+mod ipc;
 mod job_control;
 mod jobs;
 mod lab;

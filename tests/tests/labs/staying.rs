@@ -177,3 +177,60 @@ fn a_new_c_library_neither_brings_a_job_home_nor_costs_its_retained_memory() {
     go_on(&lab, "spawned");
     running.end().ok();
 }
+
+/// Copies a file as the `cat` of GNU coreutils 9.11 does, to a reader at home.
+const SPLICES: &str = r#"
+import ctypes, syslog
+os.system("seq 999999 > in"); os.mkfifo("out"); has_log = os.path.lexists("/dev/log"); wait("0")
+source, target, (reader, writer) = os.open("in", os.O_RDONLY), os.open("out", os.O_WRONLY), os.pipe()
+while left := os.splice(source, writer, 1 << 19):
+    while left: left -= os.splice(reader, target, left)
+os.close(target); assert ctypes.CDLL(None).syncfs(source) == 0
+if not has_log: syslog.syslog("to nobody")
+wait("copied")
+"#;
+
+#[test]
+fn a_guest_splices_to_a_pipe_at_home_and_syncs_its_disk() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, SPLICES);
+    tour(&lab, &["node2"]);
+    let slowly = "head -c 99999; touch full; until [ -e full.on ]; do sleep 0.1; done; cat";
+    let reader = lab.start("node1", &format!("cd /srv/jobs; ({slowly}) < out | cmp - in"));
+    expect_at(&lab, "full", "node2");
+    for node in ["node3", "node2"] {
+        lab.migrate("away", node);
+    }
+    go_on(&lab, "full");
+    reader.end().ok();
+    expect_at(&lab, "copied", "node2");
+    go_on(&lab, "copied");
+    running.end().ok();
+}
+
+/// The `cat` of BusyBox tries sendfile(2) on any input, and takes 0 for its end.
+const COPIES: &str = r#"
+os.mkfifo("fifo"); fifo = os.open("fifo", os.O_RDWR); os.write(fifo, b"input")
+def tried(call, *args):
+    try: return call(*args)
+    except OSError as error: return error.strerror
+def results():
+    file, copy = os.open("job.py", os.O_RDONLY), os.open("copy", os.O_WRONLY | os.O_CREAT)
+    tried(os.posix_fadvise, os.open("fifo", os.O_RDONLY), 0, 9999, os.POSIX_FADV_WILLNEED); os.fstat(fifo)
+    with open("/proc/mounts") as mounts: yield tried(os.copy_file_range, mounts.fileno(), copy, 9)
+    for source, target in (fifo, copy), (fifo, os.pipe()[1]), (file, fifo), (file, copy):
+        yield tried(os.copy_file_range, source, target, 9), [tried(os.sendfile, target, source, at, 9) for at in (None, 0)]
+wanted = list(results()); wait("0"); got = list(results()); wait("1")
+assert got == wanted and os.read(fifo, 5) == b"input", (got, wanted)
+assert tried(os.sendfile, fifo, os.open("/proc/mounts", os.O_RDONLY), None, 9) != 0
+"#;
+
+#[test]
+fn a_pipe_at_home_is_not_copied_like_an_empty_file() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, COPIES);
+    tour(&lab, &["node2", "node3"]);
+    running.end().ok();
+}

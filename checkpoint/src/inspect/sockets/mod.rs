@@ -10,6 +10,7 @@ mod groups;
 pub mod internet;
 pub mod pending_error;
 pub mod reuse;
+pub mod staying;
 
 use super::{Blocker, Rules};
 use crate::image::{FileKind, FilesImage};
@@ -96,6 +97,11 @@ pub struct Sockets {
 impl Sockets {
     /// Looks at all sockets. Every process outside the family counts as outside, except this program itself.
     pub fn look(family: &[i32]) -> Result<Sockets, Errno> {
+        Sockets::without_holders().map(|sockets| Sockets { outside: holders_outside(family), ..sockets })
+    }
+
+    /// Looks at all sockets, and not at the tables of processes.
+    fn without_holders() -> Result<Sockets, Errno> {
         let unix = sock_diag::unix_sockets()?;
         let unix = unix.into_iter().filter(|socket| socket.ino != 0);
         let unix: BTreeMap<u64, UnixSocket> = unix.map(|socket| (u64::from(socket.ino), socket)).collect();
@@ -106,7 +112,7 @@ impl Sockets {
                 clients.entry(peer).or_default().push(socket.ino);
             }
         }
-        Ok(Sockets { unix, internet: OnceCell::new(), outside: holders_outside(family), clients, waiting })
+        Ok(Sockets { unix, internet: OnceCell::new(), outside: BTreeMap::new(), clients, waiting })
     }
 
     /// The Unix socket of this network namespace that has this inode number.
@@ -315,7 +321,8 @@ pub fn blockers(tables: &[(i32, &FilesImage)], family: &[i32], rules: Rules) -> 
     let ours: BTreeSet<u64> = found.iter().map(|&(_, ino, ..)| ino).collect();
     let mut out = Vec::new();
     let mut open = None;
-    for (pid, ino, fd, what) in found {
+    let staying = if rules == Rules::Homed { sockets.staying(tables) } else { BTreeSet::new() };
+    for (pid, ino, fd, what) in found.into_iter().filter(|(_, ino, ..)| !staying.contains(ino)) {
         if open.as_ref().is_none_or(|&(of, _)| of != pid) {
             open = pidfd_open(pid).ok().map(|pidfd| (pid, pidfd));
         }

@@ -402,6 +402,8 @@ pub(super) fn read(call: &mut Call<'_>, body: Request) -> Answer<Done> {
     let _lock_owner = r.u64()?;
     let flags = OFlag::from_bits_retain(r.u32()? as i32);
     match &handle.kind {
+        // Bytes that went into the host's page cache, after readahead(2) for example, would never reach a read(2).
+        Kind::Stream(_) if for_cache => return Err(Errno::EINVAL),
         Kind::Stream(_) => return streams::read(call, handle, size, flags.contains(OFlag::O_NONBLOCK)),
         Kind::Directory(_) => return Err(Errno::EISDIR),
         Kind::Regular(position) => {

@@ -76,6 +76,8 @@ pub struct Stream {
     pub terminal: Option<u64>,
     /// The stream is the master end of a pseudo-terminal, which must not be opened a second time.
     pub master: bool,
+    /// The stream is a socket.
+    pub is_socket: bool,
     /// Device and inode number, if the stream is a pipe or a FIFO.
     pub pipe: Option<(u64, u64)>,
     /// The size that the pipe had before it was enlarged for a write; 0: it was not.

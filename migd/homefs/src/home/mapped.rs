@@ -86,6 +86,11 @@ impl HomeView {
         self.shared.is_mapped(file)
     }
 
+    /// Whether guests write any file through memory.
+    pub fn has_mapped(&self) -> bool {
+        self.shared.mapped().values().flatten().any(|handle| handle.strong_count() > 0)
+    }
+
     /// Whether a guest has opened the file of this handle, and nobody else has it open or mapped. This is quick, but a
     /// second open file of the guests counts as somebody else's.
     pub fn is_only_open(&self, handle: u64) -> bool {

@@ -1,16 +1,16 @@
-//! Pipes, FIFOs, terminals and other character devices.
+//! Pipes, FIFOs, sockets, terminals and other character devices.
 //!
 //! A read at home happens only when the guest reads, and never takes more than it asked for: the other readers of a
 //! shared pipe (make's job server) are to find the rest. The open file description may be shared with other processes
 //! at home, so its flags are never changed. `RWF_NOWAIT` keeps a call from waiting. Where the kernel does not offer
 //! that (FIFOs, terminals), a second description of the same file does.
 
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use linux::rw_flags;
+use linux::{rw_flags, socket_message};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll as poll_now};
@@ -22,7 +22,7 @@ use super::journal::Pass;
 use super::nodes::{Node, NodeFd};
 use super::terminal::{self, Wants};
 use super::thread::{Thread, Work};
-use super::{Brings, Call, Connection, Done, Shared, files, pipe_room};
+use super::{Brings, Call, Connection, Done, HomeView, Shared, files, pipe_room};
 use crate::abi::{Answer, InHeader, MAX_WRITE, NOTIFY_POLL, POLL_SCHEDULE_NOTIFY, Reader, Reply, op};
 
 /// Interval at which a background group is looked at, to see whether it has come to the foreground.
@@ -74,7 +74,13 @@ pub(super) fn state_of(file: &OwnedFd, found: &Found) -> Stream {
     let terminal = character && !master && nix::unistd::isatty(file).unwrap_or(false);
     let terminal = terminal.then(|| u64::from(encode_dev(major, minor)));
     let pipe = (found.kind() == libc::S_IFIFO).then(|| nix::sys::stat::fstat(file).ok()).flatten();
-    Stream { terminal, master, pipe: pipe.map(|pipe| (pipe.st_dev, pipe.st_ino)), ..Stream::default() }
+    Stream {
+        terminal,
+        master,
+        is_socket: found.kind() == libc::S_IFSOCK,
+        pipe: pipe.map(|pipe| (pipe.st_dev, pipe.st_ino)),
+        ..Stream::default()
+    }
 }
 
 /// Opens a FIFO or a character device of the tree; on a thread of its own, as a FIFO waits for its
@@ -185,8 +191,7 @@ pub(super) fn write(
 ) -> Answer<Done> {
     let total = body.bytes().len();
     if call.header.opcode == op::WRITE_AHEAD {
-        let has_reader =
-            pipe_room::write_all(&handle, body.bytes(), |data| try_write(call.shared, &handle, data))?;
+        let has_reader = pipe_room::write_all(&handle, body.bytes(), |data| try_write(call, &handle, data))?;
         put_written(
             &mut call.thread.reply,
             total,
@@ -196,7 +201,7 @@ pub(super) fn write(
     }
     let mut written = 0;
     if background(call, &handle, Wants::Output).is_none() {
-        match try_write(call.shared, &handle, body.bytes()) {
+        match try_write(call, &handle, body.bytes()) {
             Ok(n) => written = n,
             Err(Errno::EAGAIN) if !nonblock => {}
             Err(errno) => return Err(errno),
@@ -211,7 +216,7 @@ pub(super) fn write(
         let mut result = Ok(());
         while result.is_ok() && !body.bytes().is_empty() {
             result = patiently(call, &handle, Wants::Output, |call| {
-                let n = try_write(call.shared, &handle, body.bytes())?;
+                let n = try_write(call, &handle, body.bytes())?;
                 body.skip(n);
                 written += n;
                 if n > 0 { Ok(()) } else { Err(Errno::EAGAIN) }
@@ -319,7 +324,7 @@ fn attempt<T>(
     shared: &Shared,
     handle: &Handle,
     events: PollFlags,
-    mut io: impl FnMut(std::os::fd::BorrowedFd<'_>, i32, bool) -> std::io::Result<T>,
+    mut io: impl FnMut(BorrowedFd<'_>, i32, bool) -> std::io::Result<T>,
 ) -> Answer<T> {
     let stream = handle.stream().ok_or(Errno::EBADF)?;
     let errno = |e: std::io::Error| Errno::from_raw(e.raw_os_error().unwrap_or(libc::EIO));
@@ -359,12 +364,46 @@ fn try_read(call: &mut Call<'_>, handle: &Handle, size: usize) -> Answer<()> {
     Ok(())
 }
 
-fn try_write(shared: &Shared, handle: &Handle, data: &[u8]) -> Answer<usize> {
+fn try_write(call: &Call<'_>, handle: &Handle, data: &[u8]) -> Answer<usize> {
+    let shared = call.shared;
+    if handle.stream().is_some_and(|stream| stream.is_socket) {
+        return send(shared, handle.file.as_fd(), data, 0, (call.header.uid, call.header.gid));
+    }
     let pipe = handle.stream().and_then(|stream| stream.pipe);
     attempt(shared, handle, PollFlags::POLLOUT, |fd, flags, never_waits| {
         let most = if never_waits { data.len() } else { data.len().min(SAFE_WRITE) };
         shared.pass(pipe, fd, Pass::Write(&data[..most]), flags)
     })
+}
+
+/// Sends through a Unix socket in the name of the deputy `owner`, or else of the first one. Without credentials, a receiver
+/// with `SO_PASSCRED` would take the bytes for the superuser's.
+fn send(
+    shared: &Shared,
+    socket: BorrowedFd<'_>,
+    data: &[u8],
+    owner: i32,
+    (uid, gid): (u32, u32),
+) -> Answer<usize> {
+    let ((uid, gid), mut family) = (shared.identity.squash(uid, gid), shared.identity.family());
+    family.sort_by_key(|&pid| pid != owner);
+    let mut results = family
+        .into_iter()
+        .map(|pid| socket_message::send(socket, data, &[], &[], Some([pid as u32, uid, gid])));
+    results.find(|sent| *sent != Err(Errno::ESRCH)).unwrap_or(Err(Errno::EIO))
+}
+
+impl HomeView {
+    /// Sends through a Unix socket without waiting, for the guest `owner` that says it has this user and group.
+    pub fn send(
+        &self,
+        socket: BorrowedFd<'_>,
+        data: &[u8],
+        owner: i32,
+        person: (u32, u32),
+    ) -> Result<usize, Errno> {
+        send(&self.shared, socket, data, owner, person)
+    }
 }
 
 pub(super) fn poll(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {

@@ -155,7 +155,7 @@ fn set_right(tid: i32, mut regs: Regs, home: Option<HomeStat>) -> Result<(), Err
 
 /// Writes home's numbers into the structure that the call has filled.
 fn write(tid: i32, regs: &Regs, home: &HomeStat) -> Result<(), Errno> {
-    let is_stream = matches!(home.mode & libc::S_IFMT, libc::S_IFIFO | libc::S_IFCHR);
+    let is_stream = matches!(home.mode & libc::S_IFMT, libc::S_IFIFO | libc::S_IFCHR | libc::S_IFSOCK);
     let pair = |(major, minor): (u32, u32)| u64::from(major) | u64::from(minor) << 32;
     // `struct stat` and `struct statx`, include/uapi.
     if regs.orig_rax() as i64 == libc::SYS_statx {

@@ -143,7 +143,11 @@ impl Home {
 
     /// Ends the shepherd's work if no process of the subtree is left; `true` in that case.
     pub(super) fn none_left(&mut self, detail: &str) -> bool {
-        if matches!(&self.place, Place::Away(away) if !away.members.is_empty()) {
+        if let Place::Away(away) = &self.place
+            && !away.members.is_empty()
+        {
+            // Another process may get the PID of a deputy that has ended, and nothing must be sent in its name.
+            self.view.iter().for_each(|view| view.set_family(away.pids()));
             return false;
         }
         self.checkpoints.let_files_go();

@@ -44,6 +44,18 @@ impl Home {
                 let info = info.as_slice().try_into().map_err(|_| Errno::EINVAL)?;
                 away.have_done(owner, |deputy| deputy.queue_signal(target, signal, info))
             }
+            // A job that starts again from a checkpoint would miss the messages that it has taken since.
+            Errand::Ipc(_) if self.checkpoints.restart() => Err(AT_HOME_ONLY),
+            Errand::Ipc(ref call) => {
+                let (mut call, buffer) = call.clone().for_deputy().ok_or(Errno::ENOSYS)?;
+                let mut bytes = std::mem::take(&mut call.bytes);
+                bytes.resize(buffer.reads.max(buffer.writes), 0);
+                let Reply { result, .. } = away.have_done(owner, |deputy| {
+                    deputy.call_with(call.nr, call.args, buffer.argument, &mut bytes)
+                })?;
+                bytes.truncate(call.written(buffer, result));
+                Ok(Reply { result, bytes })
+            }
             Errand::Foreground { handle, group, request, caller } => {
                 let file =
                     self.view.as_ref().and_then(|view| view.handle_file(handle)).ok_or(Errno::EBADF)?;

@@ -14,6 +14,7 @@ mod deputies;
 mod descriptors;
 mod directories;
 mod errands;
+mod flush;
 mod groups;
 mod limit;
 mod listen;
@@ -34,6 +35,7 @@ pub mod record;
 mod retained_memory;
 mod run;
 mod serve;
+mod sockets;
 mod visited;
 mod watches;
 
@@ -257,6 +259,8 @@ pub(super) struct Home {
     is_cut_off: bool,
     /// Why a guest has asked to come home since the last move, and since when.
     needs_home: Option<(String, Instant)>,
+    /// Sockets of the job stay here while it is away.
+    keeps_sockets: bool,
     /// The user has been told that it cannot.
     is_held: bool,
 }
@@ -320,6 +324,7 @@ pub fn main(args: HomeArgs) -> anyhow::Result<()> {
         new_pids: new_pids::NewPids::new(linux::next_pid::LAST.as_ref()),
         is_cut_off: false,
         needs_home: None,
+        keeps_sockets: false,
         is_held: false,
         checkpoints: Checkpoints::new(secret, standby),
     };

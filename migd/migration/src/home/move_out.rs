@@ -48,10 +48,13 @@ impl Home {
         let keeps = manner.keep_ms > 0 && !manner.stop && !dry_run && self.keeping.has_room();
         let prepared = match back {
             Some((host, known)) => {
-                self.check_again().map(|()| (host.clone(), known)).inspect_err(|_| host.link.close())
+                self.check_leaving().map(|()| (host.clone(), known)).inspect_err(|_| host.link.close())
             }
             None => self.prepare_out(node, keeps).map(|host| (host, BTreeMap::new())),
         };
+        let prepared = prepared.and_then(|(host, known)| {
+            self.announce_sockets(&host).inspect_err(|_| host.link.close()).map(|()| (host, known))
+        });
         let (host, known) = match prepared {
             Ok(prepared) => prepared,
             Err(error) => {
@@ -102,11 +105,7 @@ impl Home {
     /// Prepares a move as far as possible while the process runs: checks for blockers, connects to the host,
     /// and tells it who comes.
     fn prepare_out(&mut self, node: &TargetNode, keeps: bool) -> Result<Host, MoveError> {
-        let pid = self.args.pid;
-        let blockers = preflight::blockers(pid).map_err(MoveError::failed)?;
-        if !blockers.is_empty() {
-            return Err(MoveError::Blocked(blockers));
-        }
+        self.check_leaving()?;
         let view = self.make_view()?;
         let terminal = self.terminal(&view);
         self.terminal = terminal.as_ref().map(|(_, handle)| *handle);
@@ -477,6 +476,10 @@ impl SourceNode for FromHome<'_> {
 
     fn work_where_shown(&self, pids: &[i32]) -> bool {
         self.home.view.as_ref().is_some_and(|view| pids.iter().all(|&pid| view.works_where_shown(pid)))
+    }
+
+    fn leave_sockets(&self, images: &mut [ProcessImage]) -> Result<(), MoveError> {
+        self.home.leave_sockets(images)
     }
 
     fn translate(&mut self, tree: &mut FrozenTree, images: &mut [ProcessImage]) -> Result<(), MoveError> {

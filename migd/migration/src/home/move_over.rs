@@ -96,10 +96,15 @@ impl Home {
         if let Place::Away(away) = &self.place {
             let images = away.members.iter().map(|member| &member.image);
             let blockers = crate::preflight::blockers_for_version(images, target.link.version());
-            if !blockers.is_empty() {
+            let fits = if blockers.is_empty() {
+                self.announce_sockets(&target)
+            } else {
+                Err(MoveError::Blocked(blockers))
+            };
+            if let Err(error) = fits {
                 target.link.close();
                 view.disconnect(target.view_connection);
-                return Err(MoveError::Blocked(blockers));
+                return Err(error);
             }
         }
         let terminal = self.terminal(&view);

@@ -1,6 +1,6 @@
 //! Answers the questions of guests ([`Question`]).
 
-use super::{Home, Place, locks, watches};
+use super::{Home, Place, flush, locks, sockets, watches};
 use crate::messages::session::{IdentityQuestion, Question, Reply};
 use crate::syscalls::{AddressRequest, LockRequest};
 use crate::{preflight, terminal};
@@ -18,7 +18,14 @@ impl Home {
         let Place::Away(away) = &self.place else { return };
         let (host, is_known) = (away.host.clone(), away.family.contains(&pid));
         if host.number == connection {
-            let reply = if is_known { self.reply(pid, question) } else { Err(Errno::ESRCH) };
+            let reply = match (question, &self.view) {
+                _ if !is_known => Err(Errno::ESRCH),
+                (Question::Flush(handle), Some(view)) => match flush::begin(view, handle, host.clone(), id) {
+                    Ok(()) => return,
+                    Err(errno) => Err(errno),
+                },
+                (question, _) => self.reply(pid, question),
+            };
             // A guest that gets a lock must find what its last holder has written.
             self.view.iter().for_each(|view| view.tell_changes());
             host.answer(id, reply.unwrap_or_else(Reply::refused));
@@ -66,6 +73,8 @@ impl Home {
             },
             Question::Lock { handle, request } => locks::answer(file(handle)?.as_fd(), &request),
             Question::Errand { owner, errand } => self.run_errand(pid, owner, &errand)?,
+            Question::Flush(_) => return Err(Errno::EBADF),
+            Question::Socket { handle, request } => sockets::answer(&view, file(handle)?.as_fd(), request)?,
             Question::HasStrangers(group) => Reply::number(self.has_strangers(group)),
             Question::MayMap(handle) => Reply::number(self.may_map(handle)),
             Question::PipeSize { handle, wanted, person } => {

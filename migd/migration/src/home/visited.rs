@@ -5,9 +5,8 @@
 //! page a little. After a while, or when either node is short of memory, both sides give this up.
 
 use super::peer::Host;
-use super::{Home, How, MoveError};
+use super::{Home, How};
 use crate::messages::control::TargetNode;
-use crate::preflight;
 use crate::source::precopy::{Candidate, Followable};
 use api::move_options::Manner;
 use checkpoint::inspect::tree;
@@ -60,12 +59,6 @@ impl Home {
         host.link.close();
         self.view = None;
         None
-    }
-
-    /// Checks again for blockers before the process goes back.
-    pub(super) fn check_again(&self) -> Result<(), MoveError> {
-        let blockers = preflight::blockers(self.args.pid).map_err(MoveError::failed)?;
-        if blockers.is_empty() { Ok(()) } else { Err(MoveError::Blocked(blockers)) }
     }
 
     /// Whether the last host can be forgotten: its time is over, the process has ended, or memory is short.

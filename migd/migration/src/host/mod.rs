@@ -259,6 +259,7 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
         guests: Mutex::default(),
         new_pids: OnceLock::new(),
         staff: Mutex::default(),
+        lacks_sockets: AtomicBool::new(false),
         lacks_memory: AtomicBool::new(false),
         has_mapped: AtomicBool::new(false),
         leaving: AtomicBool::new(false),
@@ -429,6 +430,7 @@ impl Host {
                 self.apply_patience();
             }
             Event::Message(ToHost::Restarts) => self.restarts = true,
+            Event::Message(ToHost::KeepsSockets) => self.wiring.lacks_sockets.store(true, Ordering::Release),
             Event::Message(ToHost::Closes { handles }) => self.confirm_closes(handles),
             // The link's sink has taken the answer.
             Event::Message(ToHost::Answer { .. }) => {}

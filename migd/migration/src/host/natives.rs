@@ -121,10 +121,15 @@ impl Wiring {
         lock(&self.staff).groups.get(&group).is_some_and(|&at_home| at_home != group)
     }
 
+    /// The PIDs on this node of all guests, with or without a deputy.
+    pub fn all_guests(&self) -> Vec<i32> {
+        let staff = lock(&self.staff);
+        tree::descendants(staff.init).into_iter().filter(|pid| !staff.pids.contains(pid)).collect()
+    }
+
     /// Whether a living guest is in this group of the house.
     pub fn has_group(&self, group: i32) -> bool {
-        let staff = lock(&self.staff);
-        let guests = tree::descendants(staff.init).into_iter().filter(|pid| !staff.pids.contains(pid));
+        let guests = self.all_guests().into_iter();
         guests.filter(|&pid| tree::lives(pid)).filter_map(Found::of).any(|found| found.kin.pgid == group)
     }
 

@@ -233,6 +233,7 @@ impl Host {
         // No thread that is made here gets so high a number.
         let keeper_pid = welcome.setup.pid_max.min(preflight::pid_max()) - 1;
         let mut coming = Coming::new(self.wiring.lanes.inbound(epoch), (link, epoch), late, welcome);
+        coming.lacks_sockets = self.wiring.lacks_sockets.load(Ordering::Acquire);
         let reader = coming.receive(house, &arrivals, self.kept.take(), keeper_pid)?;
         self.keeper = coming.keeper.take();
         self.wiring.lacks_memory.store(!coming.late.pages.is_empty(), Ordering::Release);
@@ -398,6 +399,8 @@ pub(super) struct Coming {
     pub is_back: bool,
     /// PIDs at home of processes whose memory may come late.
     pub may_lack: BTreeSet<i32>,
+    /// Sockets of the job stay at home.
+    pub lacks_sockets: bool,
     /// Ranges of mapped files that are to be read as soon as they are mapped.
     in_use: BTreeMap<i32, Vec<(u64, u64)>>,
     /// The processes that were announced.
@@ -456,6 +459,7 @@ impl Coming {
             late,
             keeper: None,
             is_back: false,
+            lacks_sockets: false,
             may_lack: BTreeSet::new(),
             in_use: BTreeMap::new(),
             kins: Vec::new(),
@@ -624,19 +628,17 @@ fn fill(
     late.context("making ready for memory that comes late")?;
     // Threads are made before the filter is installed, as all of them are to have it.
     rebuild.make_threads().context("making its threads")?;
+    let memory = coming.may_lack.contains(&image.pid) || coming.late.pages.contains_key(&image.pid);
+    let lacks = syscalls::Lacks { memory, sockets: coming.lacks_sockets };
     let listener = match listener {
         Some(_) if image.supplement.is_confined => bail!("it has a filter that does not keep its sandbox"),
         Some(listener) => listener,
         None if image.supplement.is_confined => {
-            syscalls::install_confined(rebuild.tracee(), &coming.kin_of(image))
+            syscalls::install_confined(rebuild.tracee(), &coming.kin_of(image), lacks)
                 .context("installing the filter")?
         }
-        None => {
-            let makes_children =
-                !coming.may_lack.contains(&image.pid) && !coming.late.pages.contains_key(&image.pid);
-            syscalls::install(rebuild.tracee(), &coming.kin_of(image), makes_children)
-                .context("installing the filter")?
-        }
+        None => syscalls::install(rebuild.tracee(), &coming.kin_of(image), lacks)
+            .context("installing the filter")?,
     };
     checkpoint::deputy::copy_locks(rebuild.tracee(), &image.files).context("taking its locks")?;
     rebuild.finish().context("rebuilding its state")?;

@@ -201,6 +201,14 @@ impl SupervisorHooks for Hooks {
         self.is_confined
     }
 
+    fn lacks_sockets(&self) -> bool {
+        self.wiring.lacks_sockets.load(Ordering::Acquire)
+    }
+
+    fn all_guests(&self) -> Vec<i32> {
+        self.wiring.all_guests()
+    }
+
     fn version(&self) -> u32 {
         self.wiring.link.get().map_or(OLDEST, |link| link.version())
     }

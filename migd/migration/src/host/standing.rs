@@ -66,7 +66,9 @@ impl Coming {
                 None => Some(enter_directory(tracee, kin.pid, &self.token)?),
             };
             let at_home = if kin.ppid == 0 { Kin { ppid: self.root.ppid, ..kin } } else { kin };
-            let listener = syscalls::install(tracee, &at_home, !self.may_lack.contains(&kin.pid));
+            let lacks =
+                syscalls::Lacks { memory: self.may_lack.contains(&kin.pid), sockets: self.lacks_sockets };
+            let listener = syscalls::install(tracee, &at_home, lacks);
             readied.listener = Some(listener.context("installing the filter")?);
         }
         Ok(())

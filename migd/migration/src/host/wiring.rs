@@ -44,6 +44,8 @@ pub(super) struct Wiring {
     pub has_mapped: AtomicBool,
     /// Some guests still miss a part of their memory.
     pub lacks_memory: AtomicBool,
+    /// Sockets of the job have stayed at home.
+    pub lacks_sockets: AtomicBool,
     /// Threads that wait for an answer of home's.
     pub questions: Mutex<Questions>,
     /// The POSIX locks that deputies hold for the guests.

@@ -19,7 +19,7 @@
 
 use super::control::PulledFigures;
 use crate::sandbox::{HouseEvent, Kin, Setup};
-use crate::syscalls::{AddressRequest, LockRequest, WatchRequest};
+use crate::syscalls::{AddressRequest, Errand, LockRequest, SocketRequest, WatchRequest};
 use api::move_options::Manner;
 use checkpoint::image::{Backing, FileKind, ProcessImage};
 use serde::{Deserialize, Serialize};
@@ -27,7 +27,9 @@ use std::collections::BTreeSet;
 
 /// Version of these messages. Two shepherds speak the newest that both know ([`crate::transport::link::Link::version`]).
 /// So a new version adds messages at the ends of the lists, and changes none.
-pub const VERSION: u32 = 27;
+pub const VERSION: u32 = 28;
+/// The first version whose hosts know of sockets that stay at home.
+pub const WITH_HOME_SOCKETS: u32 = 28;
 /// The first version whose hosts keep a guest in its sandbox of landlock(7).
 pub const WITH_CONFINEMENT: u32 = 27;
 /// The first version in which an image has only those signals at a parent's end (`PR_SET_PDEATHSIG`) that no deputy has.
@@ -118,6 +120,8 @@ pub enum ToHost {
     },
     /// The job starts again if it is lost, so a kill for lack of memory is to count as a loss.
     Restarts,
+    /// Sockets of the job stay at home. This comes before the first step of a move.
+    KeepsSockets,
 }
 
 /// The processes that come, and what their place must look like.
@@ -432,7 +436,7 @@ pub enum Question {
         /// The caller's PID at home.
         owner: i32,
         /// The call.
-        errand: crate::syscalls::Errand,
+        errand: Errand,
     },
     /// Whether this process group has a process that is not of the job: 1, or 0.
     HasStrangers(i32),
@@ -440,19 +444,31 @@ pub enum Question {
     MakesUring(linux::uring::Layout),
     /// Whether home's kernel has multipath TCP: 1, or 0.
     HasMultipath,
+    /// Writes the file system of the open file with this handle to its disk; without a handle, all of them.
+    Flush(Option<u64>),
+    /// A call on a socket that has stayed at home.
+    Socket {
+        /// Handle in the home view.
+        handle: u64,
+        /// The call.
+        request: SocketRequest,
+    },
 }
 
 impl Question {
     /// The first version of the protocol that has the question.
     pub fn first_version(&self) -> u32 {
         match self {
+            Question::Flush(_)
+            | Question::Socket { .. }
+            | Question::Errand { errand: Errand::Ipc(_), .. } => 28,
             Question::MakesUring(_) | Question::HasMultipath => 27,
             Question::Address(AddressRequest::Release(_)) => WITH_RELEASE,
             _ => OLDEST,
         }
     }
 
-    /// Whether a deputy makes a call for this. Deputies make none in the freeze of a move.
+    /// Whether a deputy makes a call for this, or home does in a deputy's name. Neither happens in the freeze of a move.
     pub fn needs_deputy(&self) -> bool {
         matches!(
             self,
@@ -460,6 +476,7 @@ impl Question {
                 | Question::Unlock { .. }
                 | Question::Address(AddressRequest::Release(_))
                 | Question::Errand { .. }
+                | Question::Socket { request: SocketRequest::Send { .. }, .. }
         )
     }
 }

@@ -350,7 +350,11 @@ fn open_foreign(file: &OpenFile, handle: u64, sources: Sources<'_>) -> Result<Ow
     let seekable = kind == libc::S_IFREG || kind == libc::S_IFDIR;
     if seekable && file.pos != 0 && file.flags & libc::O_PATH as u32 == 0 {
         let pos = i64::try_from(file.pos).context("a position out of range")?;
-        lseek(&opened, pos, Whence::SeekSet).context("cannot set its position")?;
+        match lseek(&opened, pos, Whence::SeekSet) {
+            // On a host, splice(2) and sendfile(2) count a position even for a pipe of home's.
+            Ok(_) | Err(nix::errno::Errno::ESPIPE) => {}
+            Err(errno) => return Err(errno).context("cannot set its position"),
+        }
     }
     Ok(opened)
 }

@@ -1,12 +1,12 @@
 //! Calls that are native for pipes and memory of the host, and concern home if a descriptor is one of its files: shared
 //! mappings, splice(2) and its like, capacities of pipes, seals.
 
-use super::{Outcome, SupervisorHooks, device, person_of};
+use super::{Outcome, SupervisorHooks, device, person_of, table_of};
 use crate::messages::session::Question;
 use linux::apart;
 use linux::fd::{pidfd_getfd, pidfd_open};
-use linux::file_identity;
-use linux::seccomp::Call;
+use linux::seccomp::{Answer, Call};
+use linux::{file_identity, proc};
 use nix::errno::Errno;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::path::Path;
@@ -46,7 +46,8 @@ pub fn handle_of(guest: BorrowedFd<'_>, descriptor: u64) -> Result<u64, Outcome>
 fn of_home(call: &Call) -> impl Iterator<Item = i32> {
     let places: &[usize] = match call.nr {
         libc::SYS_mmap => &[4],
-        libc::SYS_splice => &[0, 2],
+        libc::SYS_splice | libc::SYS_copy_file_range => &[0, 2],
+        libc::SYS_sendfile => &[1],
         libc::SYS_tee => &[0, 1],
         _ => &[0],
     };
@@ -77,11 +78,87 @@ pub fn map(call: &Call, guest: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) -> O
 }
 
 /// Decides about splice(2), tee(2) and vmsplice(2). The kernel here does not know that a stream of home's is a pipe.
-pub fn splice(call: &Call, name: &str, guest: BorrowedFd<'_>) -> Outcome {
-    match of_home(call).all(|fd| look_at(guest, fd as u64).is_ok_and(|open| !open.is_stream)) {
+pub fn splice(call: &Call, name: &str, guest: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) -> Outcome {
+    if has_made_up_source(call, guest, hooks) {
+        return Outcome::Retreat(format!("{name} from a file of home's kernel"));
+    }
+    let is_file = |fd| look_at(guest, fd as u64).is_ok_and(|open| !open.is_stream);
+    match of_home(call).all(is_file) || has_private_pipe(call, hooks) {
         true => Outcome::NATIVE,
         false => Outcome::Retreat(format!("{name} with a pipe at home")),
     }
+}
+
+/// Whether a splice(2) that may wait empties a pipe that only its thread can use, as those of `cat` do.
+///
+/// The kernel here takes home's pipe for a file. It locks the other pipe while it waits for home, so no other user of that
+/// could be frozen, and it applies `ulimit -f`. In the other direction it may read through the page cache.
+fn has_private_pipe(call: &Call, hooks: &dyn SupervisorHooks) -> bool {
+    let [from, from_offset, _, to_offset, _, flags] = call.args;
+    let is_plain = from_offset | to_offset == 0 && flags as u32 & libc::SPLICE_F_NONBLOCK == 0;
+    if call.nr != libc::SYS_splice || !is_plain || proc::thread_count(call.tid) != 1 {
+        return false;
+    }
+    let name = |pid, fd: i32| proc::link(pid, &format!("fd/{fd}")).ok();
+    let Some(pipe) = name(call.tid, from as i32).filter(|name| name.starts_with(b"pipe:")) else {
+        return false;
+    };
+    let has_it = |&pid: &i32| proc::fds(pid).into_iter().any(|fd| name(pid, fd).as_ref() == Some(&pipe));
+    let limits = proc::read(call.tid, "limits").unwrap_or_default();
+    let is_free = |line: &str| {
+        line.strip_prefix("Max file size").is_some_and(|soft| soft.trim_start().starts_with("unlimited"))
+    };
+    String::from_utf8_lossy(&limits).lines().any(is_free)
+        && hooks.all_guests().into_iter().filter(has_it).eq([call.tid])
+}
+
+/// The descriptor from which a call copies, if that is a file of home's whose length the kernel here takes for 0.
+fn empty_source(call: &Call) -> Option<i32> {
+    let fd = call.args[usize::from(call.nr == libc::SYS_sendfile)] as i32;
+    let link = std::ffi::CString::new(format!("/proc/{}/fd/{fd}", call.tid)).ok()?;
+    let found =
+        linux::statx::statx(nix::fcntl::AT_FDCWD, &link, libc::AT_STATX_DONT_SYNC, libc::STATX_SIZE).ok()?;
+    (found.stx_size == 0 && of_home(call).any(|other| other == fd)).then_some(fd)
+}
+
+/// Whether a call copies from a file that has contents but no length, like those of `/proc`. The kernel here would copy nothing.
+fn has_made_up_source(call: &Call, guest: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) -> bool {
+    const BLOCKS_AT: usize = std::mem::offset_of!(libc::statfs, f_blocks);
+    let source = empty_source(call).and_then(|fd| look_at(guest, fd as u64).ok());
+    source.filter(|open| !open.is_stream).is_some_and(|open| {
+        let told = hooks.ask(Question::FileSystem(open.handle));
+        told.map_or(true, |told| told.bytes.get(BLOCKS_AT..BLOCKS_AT + 8) == Some(&[0; 8]))
+    })
+}
+
+/// Whether a sendfile(2) or copy_file_range(2) is known to need no stream of home's. Nobody is asked for that.
+pub fn copies_plain_files(call: &Call, closes_quietly: bool) -> bool {
+    let copy = |fd| pidfd_getfd(table_of(call.tid)?.as_fd(), fd);
+    empty_source(call).is_none()
+        && of_home(call).all(|fd| closes_quietly && copy(fd).is_ok_and(|file| !device::is_stream(&file)))
+}
+
+/// Decides about sendfile(2) and copy_file_range(2). Programs try these with any input, and go on with read(2) after an
+/// error. The kernel here would take a stream of home's for an empty file, and tell them that the input has ended.
+pub fn copy(call: &Call, name: &str, guest: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) -> Outcome {
+    let mut files = of_home(call).map(|fd| look_at(guest, fd as u64));
+    let handle = match files.find(|open| !matches!(open, Ok(Open { is_stream: false, .. }))) {
+        Some(Ok(stream)) => stream.handle,
+        Some(Err(outcome)) => return outcome,
+        None if !has_made_up_source(call, guest, hooks) => return Outcome::NATIVE,
+        None if call.nr == libc::SYS_copy_file_range => return Outcome::Answer(Answer::Error(Errno::EXDEV)),
+        None => return Outcome::Retreat(format!("{name} from a file of home's kernel")),
+    };
+    let is_pipe = || {
+        let size = hooks.ask(Question::PipeSize { handle, wanted: None, person: person_of(call.tid) });
+        size.is_ok_and(|size| size.result > 0)
+    };
+    Outcome::Answer(Answer::Error(match call.nr {
+        libc::SYS_copy_file_range => Errno::EINVAL,
+        _ if !is_pipe() => return Outcome::Retreat(format!("{name} from a terminal or socket at home")),
+        _ if call.args[2] != 0 => Errno::ESPIPE,
+        _ => Errno::EINVAL,
+    }))
 }
 
 /// Decides about the commands of fcntl(2) that are no locks.

@@ -18,7 +18,7 @@ pub const NO_DEPUTY: Errno = Errno::ECHILD;
 /// Home's answer if the call can be made right only when the job is there.
 pub const AT_HOME_ONLY: Errno = Errno::EXDEV;
 /// How long home may take to make the deputies that an errand needs.
-const DEPUTY_LIMIT: Duration = Duration::from_secs(10);
+pub(super) const DEPUTY_LIMIT: Duration = Duration::from_secs(10);
 const FIRST_PAUSE: Duration = Duration::from_micros(500);
 const LONGEST_PAUSE: Duration = Duration::from_millis(30);
 
@@ -40,10 +40,12 @@ pub enum Errand {
         /// Group and session at home of a caller that was born away.
         caller: Option<(i32, i32)>,
     },
+    /// A call on a semaphore set or message queue.
+    Ipc(super::IpcCall),
 }
 
 /// The PID in the house of a thread's process.
-fn inside(tid: i32) -> i32 {
+pub(super) fn inside(tid: i32) -> i32 {
     Status::read(process_of(tid)).ok().and_then(|status| status.inner_id()).unwrap_or(0)
 }
 
@@ -52,7 +54,7 @@ fn group_of(tid: i32) -> i32 {
     Status::read(tid).ok().and_then(|status| status.numbers("NSpgid").last().copied()).unwrap_or(0) as i32
 }
 
-fn retreat(call: &Call) -> Outcome {
+pub(super) fn retreat(call: &Call) -> Outcome {
     Outcome::Retreat(policy::rule(call.nr).map_or("a call".into(), reason))
 }
 

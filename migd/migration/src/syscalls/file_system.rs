@@ -1,12 +1,17 @@
-//! statfs(2) of home's files. The kernel here would say that their file system is FUSE, and programs treat that as one
-//! whose files others change unseen: `tail -F` gives such a file up.
+//! Calls about whole file systems of home's.
 
-use super::{Outcome, SupervisorHooks, memory, program};
+use super::errands::{AT_HOME_ONLY, retreat};
+use super::{Outcome, SupervisorHooks, descriptors, errno_of, memory, program};
 use crate::messages::session::Question;
 use linux::path_call::path_at;
 use linux::seccomp::{Answer, Call};
+use nix::errno::Errno;
+use std::os::fd::BorrowedFd;
 
 /// Has home answer for a file of its own. The kernel here answers for all others, and gives the errors.
+///
+/// That kernel would say that home's file system is FUSE, and programs treat that as one whose files others change unseen:
+/// `tail -F` gives such a file up.
 pub fn describe(call: &Call, hooks: &dyn SupervisorHooks) -> Outcome {
     let native = Outcome::NATIVE;
     let Some(place) = place_of(call) else { return native };
@@ -15,6 +20,23 @@ pub fn describe(call: &Call, hooks: &dyn SupervisorHooks) -> Outcome {
         return native;
     }
     Outcome::Answer(Answer::Value(0))
+}
+
+/// Has home write a file system, or all of them, to its disks.
+pub fn flush(call: &Call, guest: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) -> Outcome {
+    let handle = match call.nr {
+        libc::SYS_sync => None,
+        _ => match descriptors::handle_of(guest, call.args[0]) {
+            Ok(handle) => Some(handle),
+            Err(outcome) => return outcome,
+        },
+    };
+    match hooks.ask(Question::Flush(handle)) {
+        Ok(reply) if ![AT_HOME_ONLY, Errno::ENOSYS].contains(&errno_of(reply.result)) => {
+            Outcome::of(Ok(reply))
+        }
+        _ => retreat(call),
+    }
 }
 
 /// Home's handle of the file in the arguments of a call.

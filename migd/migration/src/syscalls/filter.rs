@@ -325,7 +325,7 @@ mod tests {
     }
 
     fn decide(nr: i64, args: [u64; 6]) -> bool {
-        let program = program(OWN, STUB, Native::default());
+        let program = program(OWN, STUB, Native { sockets: true, ..Native::default() });
         match run(&program, ARCH_X86_64, nr, 0x40_1000, args) {
             ALLOW => true,
             NOTIFY => false,
@@ -343,7 +343,8 @@ mod tests {
     fn unlisted_calls_are_native_and_listed_ones_are_told() {
         for nr in 0..600 {
             let always = RULES.iter().any(|rule| rule.nr == nr && rule.when == When::Always);
-            let listed = RULES.iter().any(|rule| rule.nr == nr);
+            let listed =
+                RULES.iter().any(|rule| rule.nr == nr && rule.what != super::super::policy::What::HomeSocket);
             if !listed {
                 assert!(decide(nr, [0; 6]), "{nr}");
             } else if always {
@@ -410,11 +411,13 @@ mod tests {
 
     #[test]
     fn native_answers_are_not_told() {
-        let native = Native { parent: true, group: true, session: true, children: true };
+        let native = Native { parent: true, group: true, session: true, children: true, sockets: false };
         let program = program(OWN, STUB, native);
         let own = OWN as u64;
         for (nr, pid, wanted) in [
             (libc::SYS_getppid, 0, ALLOW),
+            (libc::SYS_sendto, 1, NOTIFY),
+            (libc::SYS_recvfrom, 1, NOTIFY),
             (libc::SYS_getpgrp, 0, ALLOW),
             (libc::SYS_getpgid, 0, ALLOW),
             (libc::SYS_getsid, own, ALLOW),

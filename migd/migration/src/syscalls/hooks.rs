@@ -43,6 +43,14 @@ pub trait SupervisorHooks: Send + Sync {
     fn is_confined(&self) -> bool {
         false
     }
+    /// Whether sockets of the job have stayed at home.
+    fn lacks_sockets(&self) -> bool {
+        false
+    }
+    /// The PIDs on this node of all guests of the house.
+    fn all_guests(&self) -> Vec<i32> {
+        Vec::new()
+    }
     /// Home is to make deputies for all processes that were born here.
     fn wants_deputies(&self) {}
     /// Whether this is the PID of a guest of the same house: calls that concern such a guest are made here.

@@ -14,20 +14,33 @@ const PAGE: usize = 4096;
 /// Length of `struct sock_fprog`.
 const FPROG: usize = 16;
 
+/// Things that a guest does not have on its host, and for which further calls are told.
+#[derive(Debug, Default, Clone, Copy)]
+pub struct Lacks {
+    /// A part of the memory comes late, so the guest has to ask before it makes a child.
+    pub memory: bool,
+    /// Sockets of the job have stayed at home.
+    pub sockets: bool,
+}
+
 /// Installs the filter in every thread of a frozen guest, and returns the listener. `home`: how the guest is
 /// related there. To be called while the guest still has the right to install a filter (CAP_SYS_ADMIN), and
 /// with the stub in it: calls from the stub's code page are not filtered, so that the rest can still be
-/// injected. `makes_children`: the guest has all of its memory, so it may make children without asking.
-pub fn install(tracee: &mut Tracee, home: &Kin, makes_children: bool) -> Result<OwnedFd> {
+/// injected.
+pub fn install(tracee: &mut Tracee, home: &Kin, lacks: Lacks) -> Result<OwnedFd> {
     let (stub, _) = tracee.stub_range().context("the guest has no stub")?;
-    let native = Native { children: makes_children, ..Native::of(tracee.pid(), home) };
+    let native =
+        Native { children: !lacks.memory, sockets: !lacks.sockets, ..Native::of(tracee.pid(), home) };
     put(tracee, &filter::program(home.pid, stub, native))
 }
 
 /// Like [`install`], for a guest that is in a sandbox of landlock(7) at home.
-pub fn install_confined(tracee: &mut Tracee, home: &Kin) -> Result<OwnedFd> {
+pub fn install_confined(tracee: &mut Tracee, home: &Kin, lacks: Lacks) -> Result<OwnedFd> {
     tracee.suspend_filters()?;
-    put(tracee, &filter::of_confined(home.pid, Native::of(tracee.pid(), home)))
+    put(
+        tracee,
+        &filter::of_confined(home.pid, Native { sockets: !lacks.sockets, ..Native::of(tracee.pid(), home) }),
+    )
 }
 
 fn put(tracee: &mut Tracee, program: &[filter::Instruction]) -> Result<OwnedFd> {

@@ -1,10 +1,10 @@
 //! Locks on home's files. Those that belong to an open file (flock(2), `F_OFD_*` of fcntl(2)) are held by home, which has
 //! the file open. Those that belong to a process (`F_SETLK`) are held by its deputy ([`super::own_locks`]).
-//!
-//! Home never waits for a lock, as it has other guests to answer. It is asked again and again for a guest that waits.
 
 use super::descriptors;
+use super::errands::DEPUTY_LIMIT;
 use super::own_locks::{Holder, info_of};
+use super::sleep::Sleep;
 use super::{Outcome, Shared, errno_of, memory, process_of};
 use crate::messages::session::Reply;
 use linux::file_lock::RANGE_BYTES;
@@ -14,14 +14,7 @@ use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::thread;
-use std::time::{Duration, Instant};
-
-/// How long home may take to make a deputy that is to have a lock.
-const DEPUTY_LIMIT: Duration = Duration::from_secs(10);
-const FIRST_PAUSE: Duration = Duration::from_millis(1);
-const LONGEST_PAUSE: Duration = Duration::from_millis(30);
+use std::time::Instant;
 
 /// A lock that is set, cleared or looked for. Home does not wait for it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -104,10 +97,9 @@ fn ask(shared: &Shared, call: &Call, handle: u64, request: &LockRequest) -> std:
     Ok(None)
 }
 
-/// Decides what becomes of the call. This thread counts as an asker while it asks, and not while it waits: otherwise many
-/// that wait would keep the holder of the lock from asking for anything.
+/// Decides what becomes of the call.
 pub(super) fn lock(shared: &Shared, call: &Call, name: &str, guest: BorrowedFd<'_>) -> Outcome {
-    let Shared { hooks, listener, askers, .. } = shared;
+    let Shared { hooks, listener, .. } = shared;
     let (request, waits) = match requested(call) {
         Some(Ok(requested)) => requested,
         Some(Err(errno)) => return Outcome::Answer(Answer::Error(errno)),
@@ -119,7 +111,7 @@ pub(super) fn lock(shared: &Shared, call: &Call, name: &str, guest: BorrowedFd<'
         Err(_) if is_of_a_memfd(call) => return Outcome::Retreat("a lock on a memfd".into()),
         Err(outcome) => return outcome,
     };
-    let (begun, mut pause) = (Instant::now(), FIRST_PAUSE);
+    let (begun, mut sleep) = (Instant::now(), Sleep::new(shared, call, None));
     loop {
         if !seccomp::is_waiting(listener.as_fd(), call.id) {
             return Outcome::Nothing;
@@ -145,23 +137,12 @@ pub(super) fn lock(shared: &Shared, call: &Call, name: &str, guest: BorrowedFd<'
             Errno::ESRCH if is_own => return Outcome::Retreat(name.into()),
             // Home moves the guests at this moment, or the deputy is stopped.
             Errno::EINTR => {}
-            Errno::EAGAIN | Errno::EACCES if waits => {}
+            Errno::EAGAIN | Errno::EACCES if waits => match sleep.nap(Answer::Interrupted) {
+                Ok(()) => continue,
+                Err(outcome) => return outcome,
+            },
             _ => return Outcome::Answer(Answer::Error(errno)),
         }
-        if waits && has_signal(call.tid) {
-            return Outcome::Answer(Answer::Interrupted);
-        }
-        askers.fetch_sub(1, Ordering::AcqRel);
-        thread::sleep(pause);
-        askers.fetch_add(1, Ordering::AcqRel);
-        pause = (pause * 2).min(LONGEST_PAUSE);
+        sleep.pause();
     }
-}
-
-/// Whether a signal is on its way to this very thread. The kernel may give one for the process to any of its threads.
-fn has_signal(tid: i32) -> bool {
-    let Ok(status) = Status::read(tid) else { return false };
-    let mask = |key| status.mask(key).unwrap_or(0);
-    let of_process = if status.decimal("Threads") == Some(1) { mask("ShdPnd") } else { 0 };
-    (mask("SigPnd") | of_process) & !mask("SigBlk") != 0
 }

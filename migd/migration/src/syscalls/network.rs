@@ -76,6 +76,12 @@ pub fn is_plainly_native(call: &Call) -> bool {
     if call.nr == libc::SYS_socket { is_carried(call) } else { matches!(receiver(call), Ok(None)) }
 }
 
+/// Whether the option that a setsockopt(2) names goes along in a move.
+pub fn carries_option(call: &Call) -> bool {
+    let [_, level, name, ..] = call.args.map(|arg| arg as u32);
+    super::policy::CARRIED_OPTIONS.iter().any(|&(of, names)| of == level && names.contains(&name))
+}
+
 /// The address in the arguments of a call that sends or connects: where it is, and its length.
 pub fn receiver(call: &Call) -> Result<Option<(u64, usize)>, Errno> {
     /// `struct msghdr`, and `struct mmsghdr` around it.

@@ -61,6 +61,8 @@ pub enum What {
     Map,
     /// splice(2) and its like: see [`super::descriptors::splice`].
     Splice,
+    /// sendfile(2) and copy_file_range(2): see [`super::descriptors::copy`].
+    CopyBytes,
     /// pkey_alloc(2): native if the process can come home with a protection key.
     ProtectionKey,
     /// inotify_init(2): see [`super::watches`].
@@ -104,6 +106,14 @@ pub enum What {
     Uring,
     /// prctl(2): native if a process that was born here asks for a signal at its parent's end, else [`What::Retreat`].
     Control,
+    /// A call on a semaphore set or message queue: see [`super::ipc`].
+    Ipc,
+    /// sync(2) or syncfs(2): see [`super::file_system::flush`].
+    Flush,
+    /// setsockopt(2): native for [`CARRIED_OPTIONS`], else [`What::Retreat`].
+    SetOption,
+    /// A call that is native unless its socket has stayed at home: see [`super::home_sockets`].
+    HomeSocket,
 }
 
 /// Questions of a guest about itself that the kernel answers here as at home. These calls are not told, as
@@ -118,6 +128,8 @@ pub struct Native {
     pub session: bool,
     /// Children may be made at any time: all of the guest's memory is here.
     pub children: bool,
+    /// All sockets of the job are here.
+    pub sockets: bool,
 }
 
 impl Native {
@@ -131,7 +143,7 @@ impl Native {
             parent: is(home.ppid, parent),
             group: is(home.pgid, inside("NSpgid")),
             session: is(home.sid, inside("NSsid")),
-            children: false,
+            ..Native::default()
         }
     }
 
@@ -143,6 +155,8 @@ impl Native {
                 return Some(Rule { when: When::SpecialProcess, ..*rule });
             }
             (What::Fork, _) if self.children => return None,
+            (What::HomeSocket, _) if self.sockets => return None,
+            _ if rule.names_socket() && !self.sockets => return Some(Rule { when: When::Always, ..*rule }),
             _ => {}
         }
         match rule.what {
@@ -237,9 +251,9 @@ macro_rules! rules {
 }
 
 use What::{
-    Clone3, Control, Exec, FileSystem, Fork, Ids, Ioctl, Lock, Map, Network, NewWatcher, Own, OwnSelf,
-    OwnThread, ParentPid, ProcessGroup, ProtectionKey, Relative, Retreat, Session, Settings, Splice, Uring,
-    Watch,
+    Clone3, Control, CopyBytes, Exec, FileSystem, Flush, Fork, HomeSocket, Ids, Ioctl, Ipc, Lock, Map,
+    Network, NewWatcher, Own, OwnSelf, OwnThread, ParentPid, ProcessGroup, ProtectionKey, Relative, Retreat,
+    Session, SetOption, Settings, Splice, Uring, Watch,
 };
 use When::{
     Always, Device, DeviceRequest, HasAddress, In, Prlimit, Process, SharedWritable, SocketOption, UnlessIs,
@@ -259,7 +273,13 @@ impl Rule {
                 | What::Settings
                 | What::FileSystem
                 | What::Uring
-        )
+        ) && ![libc::SYS_recvfrom, libc::SYS_recvmsg, libc::SYS_recvmmsg, libc::SYS_sendfile]
+            .contains(&self.nr)
+    }
+
+    /// Whether the call's first argument is a socket.
+    pub fn names_socket(&self) -> bool {
+        matches!(self.what, What::Network | What::SetOption | What::HomeSocket) && self.nr != libc::SYS_socket
     }
 }
 
@@ -270,27 +290,34 @@ pub const RULES: &[Rule] = rules! {
     "shmget" libc::SYS_shmget, Always, Retreat;
     "shmat" libc::SYS_shmat, Always, Retreat;
     "shmctl" libc::SYS_shmctl, Always, Retreat;
+    "sendfile" libc::SYS_sendfile, Always, CopyBytes;
     "socket" libc::SYS_socket, UnlessIs(0, libc::AF_UNIX as u32), Network;
     "connect" libc::SYS_connect, Always, Network;
     "sendto" libc::SYS_sendto, HasAddress(4), Network;
+    "recvfrom" libc::SYS_recvfrom, Always, HomeSocket;
     "sendmsg" libc::SYS_sendmsg, Always, Network;
+    "recvmsg" libc::SYS_recvmsg, Always, HomeSocket;
+    "shutdown" libc::SYS_shutdown, Always, HomeSocket;
     "bind" libc::SYS_bind, Always, Network;
     "listen" libc::SYS_listen, Always, Network;
+    "getsockname" libc::SYS_getsockname, Always, HomeSocket;
+    "getpeername" libc::SYS_getpeername, Always, HomeSocket;
     "socketpair" libc::SYS_socketpair, UnlessIs(0, libc::AF_UNIX as u32), Retreat;
-    "setsockopt" libc::SYS_setsockopt, SocketOption, Retreat;
+    "setsockopt" libc::SYS_setsockopt, SocketOption, SetOption;
+    "getsockopt" libc::SYS_getsockopt, Always, HomeSocket;
     "clone" libc::SYS_clone, Process, Fork;
     "fork" libc::SYS_fork, Always, Fork;
     "vfork" libc::SYS_vfork, Always, Fork;
     "execve" libc::SYS_execve, Always, Exec;
     "kill" libc::SYS_kill, UnlessSelf(0), Relative;
-    "semget" libc::SYS_semget, Always, Retreat;
-    "semop" libc::SYS_semop, Always, Retreat;
-    "semctl" libc::SYS_semctl, Always, Retreat;
+    "semget" libc::SYS_semget, Always, Ipc;
+    "semop" libc::SYS_semop, Always, Ipc;
+    "semctl" libc::SYS_semctl, Always, Ipc;
     "shmdt" libc::SYS_shmdt, Always, Retreat;
-    "msgget" libc::SYS_msgget, Always, Retreat;
-    "msgsnd" libc::SYS_msgsnd, Always, Retreat;
-    "msgrcv" libc::SYS_msgrcv, Always, Retreat;
-    "msgctl" libc::SYS_msgctl, Always, Retreat;
+    "msgget" libc::SYS_msgget, Always, Ipc;
+    "msgsnd" libc::SYS_msgsnd, Always, Ipc;
+    "msgrcv" libc::SYS_msgrcv, Always, Ipc;
+    "msgctl" libc::SYS_msgctl, Always, Ipc;
     "fcntl" libc::SYS_fcntl, When::FileControl, Lock;
     "flock" libc::SYS_flock, Always, Lock;
     "ptrace" libc::SYS_ptrace, Always, Retreat;
@@ -332,7 +359,7 @@ pub const RULES: &[Rule] = rules! {
     "adjtimex" libc::SYS_adjtimex, Always, Retreat;
     "setrlimit" libc::SYS_setrlimit, Always, Settings;
     "chroot" libc::SYS_chroot, Always, Retreat;
-    "sync" libc::SYS_sync, Always, Retreat;
+    "sync" libc::SYS_sync, Always, Flush;
     "acct" libc::SYS_acct, Always, Retreat;
     "settimeofday" libc::SYS_settimeofday, Always, Retreat;
     "mount" libc::SYS_mount, Always, Retreat;
@@ -352,7 +379,7 @@ pub const RULES: &[Rule] = rules! {
     "sched_getaffinity" libc::SYS_sched_getaffinity, UnlessSelfOrZero(0), OwnThread(0);
     "io_setup" libc::SYS_io_setup, Always, Retreat;
     "remap_file_pages" libc::SYS_remap_file_pages, Always, Retreat;
-    "semtimedop" libc::SYS_semtimedop, Always, Retreat;
+    "semtimedop" libc::SYS_semtimedop, Always, Ipc;
     "clock_settime" libc::SYS_clock_settime, Always, Retreat;
     "tgkill" libc::SYS_tgkill, UnlessSelf(0), Relative;
     "mq_open" libc::SYS_mq_open, Always, Retreat;
@@ -378,12 +405,13 @@ pub const RULES: &[Rule] = rules! {
     "inotify_init1" libc::SYS_inotify_init1, Always, NewWatcher;
     "rt_tgsigqueueinfo" libc::SYS_rt_tgsigqueueinfo, UnlessSelf(0), Relative;
     "perf_event_open" libc::SYS_perf_event_open, Always, Retreat;
+    "recvmmsg" libc::SYS_recvmmsg, Always, HomeSocket;
     "fanotify_init" libc::SYS_fanotify_init, Always, Retreat;
     "prlimit64" libc::SYS_prlimit64, Prlimit, Settings;
     "name_to_handle_at" libc::SYS_name_to_handle_at, Always, Retreat;
     "open_by_handle_at" libc::SYS_open_by_handle_at, Always, Retreat;
     "clock_adjtime" libc::SYS_clock_adjtime, Always, Retreat;
-    "syncfs" libc::SYS_syncfs, Always, Retreat;
+    "syncfs" libc::SYS_syncfs, Always, Flush;
     "sendmmsg" libc::SYS_sendmmsg, Always, Network;
     "setns" libc::SYS_setns, Always, Retreat;
     "process_vm_readv" libc::SYS_process_vm_readv, UnlessSelf(0), Retreat;
@@ -397,6 +425,7 @@ pub const RULES: &[Rule] = rules! {
     "bpf" libc::SYS_bpf, Always, Retreat;
     "execveat" libc::SYS_execveat, Always, Exec;
     "userfaultfd" libc::SYS_userfaultfd, Always, Retreat;
+    "copy_file_range" libc::SYS_copy_file_range, Always, CopyBytes;
     "pkey_alloc" libc::SYS_pkey_alloc, Always, ProtectionKey;
     "io_uring_setup" libc::SYS_io_uring_setup, Always, Uring;
     "io_uring_enter" libc::SYS_io_uring_enter, Always, Uring;

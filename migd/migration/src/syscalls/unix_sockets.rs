@@ -4,6 +4,7 @@
 use super::network::{AddressRequest, Endpoint, receiver, refusal};
 use super::{Outcome, SupervisorHooks, memory, own_addresses, person_of, program};
 use crate::messages::session::{Question, Reply};
+use crate::sandbox::UNCOVERED;
 use checkpoint::inspect::sockets::file_number;
 use linux::seccomp::{Answer, Call};
 use linux::{socket, socket_address as address};
@@ -60,7 +61,12 @@ pub fn decide(
     };
     let path = start.join(path);
     if is_of_host(&path) {
-        return Ok(Outcome::Retreat(reason));
+        // A machine without a system log has no `/dev/log`.
+        let at_home = Path::new(UNCOVERED).join("dev/log");
+        let is_missing = !binds
+            && path == Path::new("/dev/log")
+            && program::place_of(call.tid, &at_home, false) == Err(Errno::ENOENT);
+        return Ok(if is_missing { Outcome::NATIVE } else { Outcome::Retreat(reason) });
     }
     Ok(match program::place_of(call.tid, if binds { &start } else { &path }, true) {
         Ok(Some(directory)) if binds => Outcome::native_if(

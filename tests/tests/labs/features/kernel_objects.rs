@@ -1,7 +1,8 @@
 //! Rows of the feature table about events, watches and queues.
 
 use super::{
-    FILES, Feature, INVENTORY, Instead, LOOPBACK, OPEN_FILES, PROGRAMS, Refused, Same, VICTIMS, WATCHING, Yes,
+    FILES, Feature, INVENTORY, IPC, Instead, LOOPBACK, OPEN_FILES, PROGRAMS, Refused, Same, VICTIMS,
+    WATCHING, Yes,
 };
 
 pub const FEATURES: &[Feature] = &[
@@ -51,8 +52,8 @@ pub const FEATURES: &[Feature] = &[
     (
         "System V semaphores, message queues",
         Instead("stay in the kernel, as files stay on the disk"),
-        Instead("stay at home"),
-        "what is to be undone at the end (SEM_UNDO) no interface of the kernel tells: it is undone when the image has been made",
+        Yes(IPC, "semaphores_and_queues_answer_as_at_home"),
+        "migrate: they stay at home, and are used from away. migckpt: what is to be undone at the end (SEM_UNDO) no interface of the kernel tells: it is undone when the image has been made",
     ),
     (
         "POSIX message queues",

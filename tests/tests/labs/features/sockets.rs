@@ -1,6 +1,9 @@
 //! Rows of the feature table about sockets.
 
-use super::{DESCRIBE, Feature, INET, INTERNET, LOOPBACK, NATIVES, OTHERS, Refused, SOCKETS, Same, Yes};
+use super::{
+    DESCRIBE, Feature, HOME_SOCKETS, INET, INTERNET, Instead, LOOPBACK, NATIVES, OTHERS, Refused, SOCKETS,
+    Same, Yes,
+};
 
 pub const FEATURES: &[Feature] = &[
     (
@@ -28,7 +31,13 @@ pub const FEATURES: &[Feature] = &[
         "",
     ),
     (
-        "Unix sockets to other processes",
+        "Unix sockets as standard streams (systemd, children of Node.js)",
+        Instead("treated like pipes to others"),
+        Yes(HOME_SOCKETS, "a_service_whose_standard_streams_are_sockets_moves"),
+        "migrate: they stay open at home; not with `-A`",
+    ),
+    (
+        "other Unix sockets to other processes",
         Refused("checkpoint/src/inspect/sockets/mod.rs", "connected to {}"),
         Refused(DESCRIBE, "Unix {kind} socket"),
         "",
@@ -36,8 +45,8 @@ pub const FEATURES: &[Feature] = &[
     (
         "Unix datagram sockets connected to a server of others by its name (syslog)",
         Yes(OTHERS, "a_client_of_a_server_with_a_name"),
-        Refused(DESCRIBE, "Unix {kind} socket"),
-        "connected again; without the server the next message fails, as when it had ended",
+        Yes(HOME_SOCKETS, "a_client_of_the_system_log_moves_and_sends_each_message_once"),
+        "migrate: stays open at home, and not with `-A`. migckpt: connected again; without the server the next message fails, as when it had ended",
     ),
     (
         "UDP over loopback: bound, connected, datagrams with their senders, TTL, TOS and destinations",

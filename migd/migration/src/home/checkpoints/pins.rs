@@ -102,7 +102,7 @@ impl Pin {
             _ if self.is_terminal => FileKind::Tty,
             libc::S_IFREG if links > 0 => FileKind::Regular { deleted: false },
             libc::S_IFDIR => FileKind::Directory,
-            libc::S_IFIFO => FileKind::Pipe { internal: false },
+            libc::S_IFIFO | libc::S_IFSOCK => FileKind::Pipe { internal: false },
             _ => {
                 FileKind::Unsupported { what: format!("{}, which stayed open at home", self.path.display()) }
             }

@@ -1,0 +1,93 @@
+//! Sockets that stay at home while their job is away ([`staying`]), and the calls of guests on them.
+
+use super::peer::Host;
+use super::{Home, MoveError};
+use crate::messages::session::{Reply, ToHost, WITH_HOME_SOCKETS};
+use crate::syscalls::{AT_HOME_ONLY, SocketRequest};
+use api::Blocker;
+use checkpoint::image::{FileKind, ProcessImage};
+use checkpoint::inspect::sockets::staying;
+use homefs::HomeView;
+use linux::socket;
+use nix::errno::Errno;
+use std::os::fd::BorrowedFd;
+
+/// Options that are plain values, and that a question does not change.
+const OPTIONS: [i32; 7] = [
+    libc::SO_TYPE,
+    libc::SO_DOMAIN,
+    libc::SO_PROTOCOL,
+    libc::SO_SNDBUF,
+    libc::SO_RCVBUF,
+    libc::SO_ACCEPTCONN,
+    libc::SO_PEERCRED,
+];
+
+fn blocked(why: &str) -> MoveError {
+    MoveError::Blocked(vec![Blocker {
+        kind: "fd".into(),
+        what: format!("a Unix socket to another process, {why}"),
+    }])
+}
+
+impl Home {
+    /// Tells the target of a move if sockets stay, as its guests need another filter then.
+    pub(super) fn announce_sockets(&self, target: &Host) -> Result<(), MoveError> {
+        if !self.keeps_sockets {
+            return Ok(());
+        }
+        if target.link.version() < WITH_HOME_SOCKETS {
+            return Err(blocked("which the older migd of that node cannot serve"));
+        }
+        // If the host is lost, its link tells that.
+        let _ = target.tell(&ToHost::KeepsSockets);
+        Ok(())
+    }
+
+    /// Has the sockets of frozen processes that stay be treated like pipes to others.
+    pub(super) fn leave_sockets(&self, images: &mut [ProcessImage]) -> Result<(), MoveError> {
+        let staying =
+            staying::among(&images.iter().map(|image| (image.pid, &image.files)).collect::<Vec<_>>());
+        if !staying.is_empty() && !self.keeps_sockets {
+            return Err(blocked("which it has made during the move"));
+        }
+        for file in images.iter_mut().flat_map(|image| &mut image.files.files) {
+            if matches!(file.kind, FileKind::Socket { .. }) && staying.contains(&file.stat.1) {
+                file.kind = FileKind::Pipe { internal: false };
+            }
+        }
+        Ok(())
+    }
+
+    /// Looks for blockers of a job that runs at home, and notes whether sockets are to stay when it leaves.
+    pub(super) fn check_leaving(&mut self) -> Result<(), MoveError> {
+        let (found, blockers) = crate::preflight::inspect(self.args.pid).map_err(MoveError::failed)?;
+        if !blockers.is_empty() {
+            return Err(MoveError::Blocked(blockers));
+        }
+        let tables: Vec<_> = found.iter().map(|(pid, inventory)| (*pid, &inventory.files)).collect();
+        self.keeps_sockets = !staying::among(&tables).is_empty();
+        match self.keeps_sockets && self.checkpoints.are_planned() {
+            true => Err(blocked("of which checkpoints away would not know what has passed through it")),
+            false => Ok(()),
+        }
+    }
+}
+
+/// Carries out a guest's request.
+pub(super) fn answer(view: &HomeView, file: BorrowedFd<'_>, request: SocketRequest) -> Result<Reply, Errno> {
+    let kind = socket::number(file, libc::SOL_SOCKET, libc::SO_TYPE)?;
+    let bytes = match request {
+        SocketRequest::Name => socket::name(file)?,
+        SocketRequest::PeerName => socket::peer_name(file)?,
+        SocketRequest::Option(name) if OPTIONS.contains(&name) => {
+            socket::option(file, libc::SOL_SOCKET, name, size_of::<libc::ucred>())?
+        }
+        SocketRequest::Shutdown(how) => socket::shutdown(file, how).map(|()| Vec::new())?,
+        SocketRequest::Send { owner, person, bytes } if kind == libc::SOCK_DGRAM => {
+            return view.send(file, &bytes, owner, person).map(|sent| Reply::number(sent as i64));
+        }
+        _ => return Err(AT_HOME_ONLY),
+    };
+    Ok(Reply { result: 0, bytes })
+}

@@ -1,0 +1,100 @@
+//! Lets calls that wait for the supervisor go when their threads are frozen.
+
+use super::{Shared, Supervisor, policy};
+use checkpoint::tracee::{Pause, Tracee, TraceeError};
+use linux::seccomp::{self, Answer, Call};
+use std::collections::{HashMap, HashSet};
+use std::os::fd::AsFd;
+
+/// Threads that wait in a call.
+#[derive(Default)]
+pub(super) struct Waiting {
+    /// By thread: notifications that were taken and are not answered yet.
+    pub calls: HashMap<i32, u64>,
+    /// By notification: how a signal ends a call that [sleeps](super::sleep).
+    pub asleep: HashMap<u64, Answer>,
+    /// Threads whose sleep the present freeze has ended.
+    woken: HashSet<i32>,
+    /// Threads that have been interrupted during a freeze. They cannot run before the freeze is over, so a
+    /// call of theirs that is taken meanwhile was made before.
+    interrupted: Option<HashSet<i32>>,
+}
+
+impl Waiting {
+    /// The answer that lets a call go. Only a call that sleeps may end for a signal that comes in the freeze.
+    fn release(&mut self, tid: i32, id: u64) -> Answer {
+        let Some(&answer) = self.asleep.get(&id) else { return Answer::Repeat };
+        self.woken.insert(tid);
+        answer
+    }
+}
+
+/// Freezes a process that is supervised by one of `supervisors`, whatever call it waits in. To be used instead of
+/// [`Tracee::freeze`], which would wait in vain for a thread in a call that was told.
+pub fn freeze<'a>(
+    pid: i32,
+    supervisors: impl Iterator<Item = &'a Supervisor>,
+) -> Result<Tracee, TraceeError> {
+    let freezing: Vec<Freezing<'_>> =
+        supervisors.map(|supervisor| Freezing::begin(&supervisor.shared)).collect();
+    let mut let_go = |tid| freezing.iter().for_each(|freezing| freezing.0.let_go(tid));
+    let mut tracee = Tracee::freeze_with(pid, &mut let_go)?;
+    let has_slept = |tid| freezing.iter().any(|freezing| freezing.0.waiting().woken.contains(&tid));
+    tracee.repeat_undecided(|tid, nr| is_told(nr) && !has_slept(tid));
+    Ok(tracee)
+}
+
+/// Holds the threads of these processes, like [`freeze`].
+pub fn pause<'a>(pause: &mut Pause, pids: &[i32], supervisors: impl Iterator<Item = &'a Supervisor>) {
+    let freezing: Vec<Freezing<'_>> =
+        supervisors.map(|supervisor| Freezing::begin(&supervisor.shared)).collect();
+    pause.hold(pids, &mut |tid| freezing.iter().for_each(|freezing| freezing.0.let_go(tid)));
+}
+
+/// Whether a supervisor decides on the call with this number, which would never wait by itself.
+pub fn is_told(number: i64) -> bool {
+    policy::rule(number).is_some_and(policy::Rule::never_waits_here)
+}
+
+/// Marks a freeze. As long as this lives, calls of interrupted threads are let go.
+struct Freezing<'a>(&'a Shared);
+
+impl Freezing<'_> {
+    fn begin(shared: &Shared) -> Freezing<'_> {
+        shared.waiting().interrupted = Some(HashSet::new());
+        Freezing(shared)
+    }
+}
+
+impl Drop for Freezing<'_> {
+    fn drop(&mut self) {
+        let mut waiting = self.0.waiting();
+        waiting.interrupted = None;
+        waiting.woken.clear();
+    }
+}
+
+impl Shared {
+    /// Notes that a call waits. `false`: a freeze has interrupted its thread, and the call is let go.
+    pub(super) fn admit(&self, call: &Call) -> bool {
+        let mut waiting = self.waiting();
+        if waiting.interrupted.as_ref().is_some_and(|interrupted| interrupted.contains(&call.tid)) {
+            let _ = seccomp::answer(self.listener.as_fd(), call.id, waiting.release(call.tid, call.id));
+            return false;
+        }
+        waiting.calls.insert(call.tid, call.id);
+        true
+    }
+
+    /// Lets go the call of a thread that its tracer has interrupted.
+    fn let_go(&self, tid: i32) {
+        let mut waiting = self.waiting();
+        if let Some(interrupted) = &mut waiting.interrupted {
+            interrupted.insert(tid);
+        }
+        if let Some(id) = waiting.calls.remove(&tid) {
+            // ENOENT: the call has been answered, or its thread was killed.
+            let _ = seccomp::answer(self.listener.as_fd(), id, waiting.release(tid, id));
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! Calls that wait for something at home: a lock, a semaphore, a message, room in a socket.
+//!
+//! Home never waits, as it has other guests to answer. So it is asked again and again. The kernel lets no signal end such
+//! a call, and the supervisor does that in its place.
+
+use super::{Outcome, Shared, askers};
+use linux::proc::status::Status;
+use linux::ptrace::{self, Stop};
+use linux::seccomp::{Answer, Call};
+use std::sync::atomic::Ordering;
+use std::sync::{Condvar, Mutex, PoisonError};
+use std::thread;
+use std::time::{Duration, Instant};
+
+const FIRST_PAUSE: Duration = Duration::from_millis(1);
+const LONGEST_PAUSE: Duration = Duration::from_millis(30);
+
+/// Ends the pauses of calls when a guest has changed what they wait for.
+pub(super) struct Bell(Mutex<u64>, Condvar);
+
+impl Bell {
+    pub const fn new() -> Bell {
+        Bell(Mutex::new(0), Condvar::new())
+    }
+
+    pub fn ring(&self) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) += 1;
+        self.1.notify_all();
+    }
+
+    /// Waits for more than `heard` rings, and returns their number.
+    fn wait(&self, heard: u64, limit: Duration) -> u64 {
+        let rings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let waited = self.1.wait_timeout_while(rings, limit, |rings| *rings == heard);
+        *waited.unwrap_or_else(PoisonError::into_inner).0
+    }
+}
+
+/// The time between the questions for one call.
+pub(super) struct Sleep<'a> {
+    shared: &'a Shared,
+    call: &'a Call,
+    pause: Duration,
+    /// The bell, and its rings before the last question.
+    bell: Option<(&'a Bell, u64)>,
+    /// Signals for the whole process that the last look has found.
+    found: u64,
+    since: Option<Instant>,
+}
+
+impl<'a> Sleep<'a> {
+    pub fn new(shared: &'a Shared, call: &'a Call, bell: Option<&'a Bell>) -> Sleep<'a> {
+        let bell = bell.map(|bell| (bell, bell.wait(u64::MAX, Duration::ZERO)));
+        Sleep { shared, call, pause: FIRST_PAUSE, bell, found: 0, since: None }
+    }
+
+    /// How long the call would have slept at home. `None`: it has not had to.
+    pub fn time(&self) -> Option<Duration> {
+        self.since.map(|since| since.elapsed())
+    }
+
+    /// Makes a pause of which the program notices nothing. The thread does not count as an asker meanwhile: otherwise many
+    /// that wait would keep the holder of a lock from asking for anything.
+    pub fn pause(&mut self) {
+        self.shared.askers.fetch_sub(1, Ordering::AcqRel);
+        match &mut self.bell {
+            Some((bell, heard)) => *heard = bell.wait(*heard, self.pause),
+            None => thread::sleep(self.pause),
+        }
+        self.shared.askers.fetch_add(1, Ordering::AcqRel);
+        self.pause = (self.pause * 2).min(LONGEST_PAUSE);
+    }
+
+    /// Makes a pause for a call that would sleep at home. An error: a signal has ended the call, with `interrupted`.
+    pub fn nap(&mut self, interrupted: Answer) -> Result<(), Outcome> {
+        self.since.get_or_insert_with(Instant::now);
+        self.shared.waiting().asleep.insert(self.call.id, interrupted);
+        let status = Status::read(self.call.tid).map_err(|_| Outcome::Nothing)?;
+        let pending = |key| status.mask(key).unwrap_or(0) & !status.mask("SigBlk").unwrap_or(0);
+        let (own, common) = (pending("SigPnd"), pending("ShdPnd"));
+        if own != 0 || common != 0 && status.decimal("Threads") == Some(1) {
+            return Err(Outcome::Answer(interrupted));
+        }
+        // Nothing tells which thread the kernel has chosen. Another one would have taken the signal by now.
+        if std::mem::replace(&mut self.found, common) & common != 0 && self.interrupt(interrupted) {
+            return Err(Outcome::Answered);
+        }
+        self.pause();
+        Ok(())
+    }
+
+    /// Ends the call by way of a stop, after which the kernel repeats it if the thread gets no signal after all.
+    fn interrupt(&self, answer: Answer) -> bool {
+        let Some(pinned) = self.shared.pin(self.call) else { return false };
+        let (tid, (tell, told)) = (self.call.tid, std::sync::mpsc::channel());
+        let hold = move || {
+            if ptrace::seize(tid, 0).and_then(|()| ptrace::interrupt(tid)).is_ok() {
+                let _ = tell.send(());
+                let signal =
+                    if let Ok(Some(Stop::Signal(signal))) = ptrace::wait(tid, true) { signal } else { 0 };
+                // An error: the thread was killed.
+                let _ = ptrace::detach(tid, signal);
+            }
+        };
+        let is_held = askers::in_new_thread(hold).is_ok() && told.recv().is_ok();
+        if is_held {
+            pinned.answer(answer);
+        }
+        is_held
+    }
+}
+
+impl Drop for Sleep<'_> {
+    fn drop(&mut self) {
+        self.shared.waiting().asleep.remove(&self.call.id);
+    }
+}

@@ -1,0 +1,102 @@
+//! Tests jobs with Unix sockets that stay at home: standard streams, and clients of a system log.
+
+use crate::steps::{WAIT, await_step, expect_at, go_on, lab, tour};
+use std::fs;
+use systest::lab::{Lab, Running};
+use systest::require_labs;
+
+/// Starts a job as a service manager does, and prints what comes from it. All must come from the job's user.
+const MANAGER: &str = r#"
+import os, socket, struct, subprocess, sys, threading, time
+os.umask(0); log = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM); log.bind("log")
+ours, theirs = socket.socketpair()
+for one in ours, log: one.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
+job = subprocess.Popen(["mosrun", "-J", "away", *sys.argv[2:], "/usr/bin/python3", "-u", "job.py"], stdin=theirs, stdout=theirs, user=sys.argv[1])
+theirs.close(); ours.send(b"first second ")
+def messages(one):
+    while (got := one.recvmsg(9999, 99))[0]:
+        pid, user, _ = struct.unpack("3i", got[1][0][2])
+        yield got[0].decode() if user and (pid == job.pid or one is ours) else f"from {pid} of {user}"
+        time.sleep(0.005)
+logged = []; reader = threading.Thread(target=lambda: logged.extend(messages(log)), daemon=True); reader.start()
+print("".join(messages(ours)), end=""); ours.close(); job.wait()
+socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM).sendto(b"", "log"); reader.join(); print(*logged); sys.exit(job.returncode)
+"#;
+
+fn start_service(lab: &Lab, options: &str, program: &str) -> Running {
+    fs::write(lab.srv("node1", "jobs/job.py"), format!("{WAIT}{program}")).expect("written");
+    fs::write(lab.srv("node1", "jobs/manager.py"), MANAGER).expect("written");
+    lab.start("node1", &format!("cd /srv/jobs && python3 manager.py {} {options}", lab.user()))
+}
+
+const SERVICE: &str = r#"
+import select, shutil, stat, subprocess
+def facts():
+    with socket.socket(fileno=os.dup(1)) as one:
+        return one.type, one.family, one.getsockname(), one.getpeername(), os.fstat(1)[:3], os.isatty(1), select.select([0], [1], [])
+wanted = facts(); wait("0")
+assert facts() == wanted, (facts(), wanted)
+print(os.read(0, 6).decode() + "away")
+subprocess.run(["node", "-p", "'child'"] if shutil.which("node") else ["echo", "child"], check=True)
+wait("1")
+with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as client:
+    client.send(b"own"); print(server.accept()[0].recv(9).decode(), facts() == wanted)
+wait("peeks"); stream = socket.socket(fileno=0); print(stream.recv(6, socket.MSG_PEEK).decode()); wait("home")
+stream.shutdown(socket.SHUT_WR); assert sys.stdin.read() == "second "
+try: os.write(1, b"late")
+except BrokenPipeError: wait("end")
+"#;
+
+#[test]
+fn a_service_whose_standard_streams_are_sockets_moves() {
+    require_labs!();
+    let lab = lab();
+    let running = start_service(&lab, "", SERVICE);
+    tour(&lab, &["node2", "node3"]);
+    expect_at(&lab, "peeks", "node3");
+    go_on(&lab, "peeks");
+    expect_at(&lab, "home", "node1");
+    lab.migrate("away", "node3");
+    go_on(&lab, "home");
+    expect_at(&lab, "end", "node3");
+    go_on(&lab, "end");
+    assert_eq!(running.end().ok(), "first away\nchild\nown True\nsecond\n\n");
+}
+
+/// The server is slower than its client.
+const LOGS: &str = r#"
+log = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM); log.connect("log"); count = 0; os.read(0, 99)
+wait("0")
+while not os.path.exists("logs.on"):
+    count += 1; log.send(b"%d" % count)
+    if count == 50: open("logs", "w").close()
+print(*range(1, count + 1))
+"#;
+
+#[test]
+fn a_client_of_the_system_log_moves_and_sends_each_message_once() {
+    require_labs!();
+    let lab = lab();
+    let running = start_service(&lab, "", LOGS);
+    tour(&lab, &["node2"]);
+    expect_at(&lab, "logs", "node2");
+    for node in ["node3", "home", "node2"].repeat(4) {
+        lab.migrate("away", node);
+    }
+    go_on(&lab, "logs");
+    let said = running.end().ok();
+    let (sent, logged) = said.trim().split_once('\n').expect("two lines");
+    assert_eq!(sent, logged);
+}
+
+#[test]
+fn a_service_with_checkpoints_stays_at_home() {
+    require_labs!();
+    let lab = lab();
+    let running = start_service(&lab, "-A 1s -C /srv/jobs/c", "os.read(0, 99); wait('0')");
+    await_step(&lab, "0");
+    let refused = lab.sh("node1", "migrate job:away node2");
+    assert!(refused.status == 4 && refused.stderr.contains("checkpoints"), "{refused:?}");
+    go_on(&lab, "0");
+    running.end().ok();
+}
