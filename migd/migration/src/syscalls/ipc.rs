@@ -27,8 +27,8 @@ const OVERTAKEN_FOR: Duration = Duration::from_secs(2);
 /// A job goes home that spends more than one of so many parts of its time in these calls, and [`CREDIT`] besides.
 const PARTS: u32 = 5;
 const CREDIT: Duration = Duration::from_secs(3);
-/// Most time that counts for one call, which may have had to wait at home too.
-const LONGEST: Duration = Duration::from_millis(20);
+/// Most time that counts for one call, which a cut may have held up. A new deputy on a busy home can take that long.
+const LONGEST: Duration = Duration::from_millis(250);
 
 /// The bells of queues and of semaphore sets, which objects share by their numbers.
 static BELLS: [[Bell; 16]; 2] = [const { [const { Bell::new() }; 16] }; 2];
@@ -158,7 +158,7 @@ impl Shared {
             if result >= 0 {
                 pinned.answer(Answer::Value(result));
                 bell.ring();
-                if is_too_dear(begun.elapsed()) {
+                if is_too_dear(begun.elapsed().saturating_sub(sleep.time().unwrap_or_default())) {
                     self.hooks.retreat("many calls on semaphores or message queues".into());
                 }
                 return Outcome::Answered;
