@@ -68,7 +68,7 @@ impl Home {
         let tables: Vec<_> = found.iter().map(|(pid, inventory)| (*pid, &inventory.files)).collect();
         self.keeps_sockets = !staying::among(&tables).is_empty();
         match self.keeps_sockets && self.checkpoints.are_planned() {
-            true => Err(blocked("of which checkpoints away would not know what has passed through it")),
+            true => Err(blocked("which a job with checkpoints cannot use away; files and pipes it can")),
             false => Ok(()),
         }
     }
