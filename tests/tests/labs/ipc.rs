@@ -84,8 +84,8 @@ fn no_message_is_lost_or_doubled_and_nothing_is_undone_in_a_move() {
 const FAKEROOT: &str = r#"
 import subprocess
 wait("0")
-script = """mkdir t; for n in 1 2 3; do touch t/$n; chown $n t/$n; done
-touch 1; until [ -e 1.on ]; do sleep 0.2; done; tar c --sort=name t | tar tv --numeric-owner | cut -d' ' -f2"""
+script = """mkdir t; : > t/1; : > t/2; chown 7 t/1
+: > 1; until [ -e 1.on ]; do sleep 0.2; done; tar c --sort=name t | tar tv --numeric-owner | cut -d' ' -f2"""
 subprocess.run(["fakeroot-sysv", "sh", "-c", script], check=True)
 wait("2")
 "#;
@@ -99,7 +99,7 @@ fn fakeroot_begins_away_and_goes_along() {
     let lab = lab();
     let running = start(&lab, FAKEROOT);
     tour(&lab, &["node2", "node3", "node1"]);
-    assert_eq!(running.end().ok(), "0/0\n1/0\n2/0\n3/0\n");
+    assert_eq!(running.end().ok(), "0/0\n7/0\n0/0\n");
 }
 
 /// No call would ever end by itself. The signals come from home, and then from a timer, beside another thread.

@@ -29,6 +29,8 @@ const PARTS: u32 = 5;
 const CREDIT: Duration = Duration::from_secs(3);
 /// Most time that counts for one call, which a cut may have held up. A new deputy on a busy home can take that long.
 const LONGEST: Duration = Duration::from_millis(250);
+/// Least time that counts for a call that needs a new deputy, so that a script of short programs is home within a second.
+const BIRTH: Duration = Duration::from_millis(150);
 
 /// The bells of queues and of semaphore sets, which objects share by their numbers.
 static BELLS: [[Bell; 16]; 2] = [const { [const { Bell::new() }; 16] }; 2];
@@ -148,6 +150,7 @@ impl Shared {
         let bell = &bells[call.args[0] as usize % bells.len()];
         let (owner, begun, mut sleep) =
             (inside(call.tid), Instant::now(), Sleep::new(self, call, Some(bell)));
+        let mut least = Duration::ZERO;
         loop {
             let Some(pinned) = self.pin(call) else { return Outcome::Nothing };
             let result = match self.attempt(call.tid, owner, &mut wanted) {
@@ -158,14 +161,17 @@ impl Shared {
             if result >= 0 {
                 pinned.answer(Answer::Value(result));
                 bell.ring();
-                if is_too_dear(begun.elapsed().saturating_sub(sleep.time().unwrap_or_default())) {
+                if is_too_dear(begun.elapsed().saturating_sub(sleep.time().unwrap_or_default()).max(least)) {
                     self.hooks.retreat("many calls on semaphores or message queues".into());
                 }
                 return Outcome::Answered;
             }
             drop(pinned);
             match errno_of(result) {
-                NO_DEPUTY if begun.elapsed() < DEPUTY_LIMIT => self.hooks.wants_deputies(),
+                NO_DEPUTY if begun.elapsed() < DEPUTY_LIMIT => {
+                    least = BIRTH;
+                    self.hooks.wants_deputies();
+                }
                 // Home moves the guests at this moment, or the deputy is stopped.
                 Errno::EINTR => {}
                 NO_DEPUTY | AT_HOME_ONLY | Errno::ENOSYS => return retreat(call),
