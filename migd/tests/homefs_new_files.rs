@@ -5,11 +5,12 @@ mod homefs_support;
 
 use std::fs::{self, File, Permissions};
 use std::io::Write;
+use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, fchown, symlink};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use homefs::abi::op;
+use homefs::abi::{self, op};
 use homefs_support::{Join, Mounted, SENT, mounted, native, text};
 
 /// Number of requests that hosts have sent since the last call, by opcode.
@@ -218,6 +219,21 @@ fn everybody_writes_open_files(m: &Mounted) {
     }
 }
 
+/// Home has the host drop its pages of files that change. A read at that moment must not end at the old length.
+fn a_growing_file_is_read_to_its_end(m: &Mounted) {
+    let mut at_home = open_or_make(&m.scratch.join("growing"));
+    let away = File::open(m.path(m.scratch.join("growing"))).expect("opened");
+    let node = homefs::host::place_of_file(away.as_fd()).expect("home's") & !homefs::OF_NODE;
+    let mut notice = [0, 0, node, 0, 0].map(u64::to_le_bytes).concat();
+    abi::put_header(&mut notice, 0, abi::NOTIFY_INVAL_INODE);
+    for length in 1..=300 {
+        at_home.write_all(b"x").expect("written");
+        m.arrive();
+        m.host.deliver(&notice).expect("taken");
+        assert_eq!(away.read_at(&mut [0; 1000], 0).expect("read"), length);
+    }
+}
+
 /// Both the guest and others make, rename and remove whatever they find, in turns.
 fn everybody_works_in_a_folder(m: &Mounted) {
     let here = m.scratch.join("common");
@@ -276,10 +292,12 @@ fn new_files_are_right_here_and_at_home() {
         a_removed_name_comes_back,
         changes_of_others_are_seen,
         everybody_writes_open_files,
+        a_growing_file_is_read_to_its_end,
         everybody_works_in_a_folder,
     ] {
         mounted(Join::Tcp, move |m| {
             m.home.set_deputy(std::process::id() as i32).expect("this process");
+            m.host.follow_names(m.at.clone());
             test(m);
         });
     }

@@ -28,6 +28,7 @@ mod removals;
 mod replies;
 mod requests;
 mod seat;
+mod stale_pages;
 mod stat;
 mod walks;
 mod writes;
@@ -231,6 +232,7 @@ pub struct HostView {
     delegated: Delegated,
     fresh: Fresh,
     gates: gates::Gates,
+    stale_pages: stale_pages::StalePages,
     ahead: Arc<Ahead>,
     owned: Owned,
     listings: Listings,
@@ -298,6 +300,7 @@ impl HostView {
             delegated: Delegated::default(),
             fresh: Fresh::default(),
             gates: Default::default(),
+            stale_pages: Default::default(),
             ahead,
             owned: Owned::default(),
             listings: Listings::default(),

@@ -38,6 +38,11 @@ impl Names {
         let _ = self.root.set(root);
     }
 
+    /// That root, once it is set.
+    pub fn root(&self) -> Option<&Path> {
+        self.root.get().map(PathBuf::as_path)
+    }
+
     /// Looks up a path, and tells home when that is done. Another thread does it: the caller has read home's word from
     /// the link, and must not wait for an answer that comes by the same link.
     pub fn look_soon(&self, path: &[u8], view: &Weak<HostView>, home: &Arc<dyn Wire>) {

@@ -13,6 +13,9 @@ use nix::sys::stat::Mode;
 use super::answers::AsksHome;
 use super::names::look;
 
+/// `FILEID_INO64_GEN` (include/linux/exportfs.h): the node's number, its upper half first, and its generation.
+const NODE: i32 = 0x81;
+
 /// The device number of the home file system that the process `pid` sees, as its mappings have it (proc(5)).
 pub fn device_of(pid: i32) -> io::Result<u64> {
     let mounts = std::fs::read_to_string(format!("/proc/{pid}/mountinfo"))?;
@@ -62,9 +65,15 @@ pub fn place_of_file(file: BorrowedFd<'_>) -> io::Result<u64> {
     Ok(node_of_file(file)? | crate::OF_NODE)
 }
 
+/// The handle by which the kernel finds a node that it knows. Home gives all nodes the generation 0.
+pub(super) fn handle_of_node(node: u64) -> Option<file_handle::FileHandle> {
+    file_handle::FileHandle::of_parts(
+        NODE,
+        &[(node >> 32) as u32, node as u32, 0].map(u32::to_ne_bytes).concat(),
+    )
+}
+
 fn node_of_file(file: BorrowedFd<'_>) -> io::Result<u64> {
-    /// `FILEID_INO64_GEN` (include/linux/exportfs.h): the node's number, its upper half first, and its generation.
-    const NODE: i32 = 0x81;
     let handle = file_handle::of(file)?;
     let half = |at: usize| handle.bytes().get(at..at + 4).and_then(|bytes| bytes.try_into().ok());
     let (Some(upper), Some(lower), NODE) = (half(0), half(4), handle.kind()) else {

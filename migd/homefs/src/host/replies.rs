@@ -32,11 +32,9 @@ impl HostView {
             return match header.error {
                 // Few notifications go to the kernel. Others would let home write this host's memory of files.
                 abi::NOTIFY_INVAL_INODE if body.len() == 24 => {
-                    self.delegated.changed(Reader(body).u64()?, Moment::default());
-                    // The kernel may wait for a page that comes behind this frame.
-                    let (view, frame) = (self.weak.upgrade(), frame.to_vec());
-                    let tell = move || view.map(|view| view.write(&frame));
-                    std::thread::Builder::new().name("drop-pages".into()).spawn(tell).map(drop)
+                    let node = Reader(body).u64()?;
+                    self.delegated.changed(node, Moment::default());
+                    self.drop_pages_soon(node, frame.to_vec())
                 }
                 abi::NOTIFY_POLL if body.len() == 8 => self.write(frame),
                 abi::NOTIFY_LOOK => {

@@ -26,8 +26,10 @@ const ALWAYS_READY: i16 = libc::POLLIN | libc::POLLOUT | libc::POLLRDNORM | libc
 
 impl HostView {
     pub(super) fn request(&self, header: InHeader, frame: &[u8], body: &[u8], reply: &mut Reply) {
-        if let Some(answer) = self.gates.answer(&header, body) {
-            if let Err(error) = self.pass_gate(&header, &answer) {
+        let own = self.stale_pages.answer(&header, body).map(|answer| self.write(&answer));
+        let gate = || self.gates.answer(&header, body).map(|answer| self.pass_gate(&header, &answer));
+        if let Some(answered) = own.or_else(gate) {
+            if let Err(error) = answered {
                 tracing::error!(%error, "an answer to the kernel was refused");
             }
             return;

@@ -1,0 +1,76 @@
+//! Has the kernel drop its pages of a file that has changed at home (`home/changed.rs`).
+//!
+//! FUSE has a notification for that. But the kernel then discards the attributes that a guest is asking for at that moment
+//! (`attr_version` in fs/fuse/inode.c), and the guest's read(2) ends at the file's old length. An open drops the pages too
+//! (`fuse_open`), and leaves the attributes alone. So the host opens the file, and answers that open by itself.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd;
+use std::path::Path;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::thread;
+
+use linux::file_handle;
+
+use super::HostView;
+use super::answers::AsksHome;
+use super::places::handle_of_node;
+use crate::abi::{self, InHeader, Reader, fopen, op};
+
+/// The handle of such an open. Home gives out no such number.
+const HANDLE: u64 = u64::MAX;
+
+/// The threads that open files for this purpose.
+#[derive(Default)]
+pub struct StalePages(Mutex<Vec<u32>>);
+
+impl StalePages {
+    fn openers(&self) -> MutexGuard<'_, Vec<u32>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn open(&self, root: &Path, node: u64) -> Option<()> {
+        let open = || {
+            let thread = nix::unistd::gettid().as_raw() as u32;
+            let handle = handle_of_node(node)?;
+            self.openers().push(thread);
+            let opened =
+                File::open(root).and_then(|root| file_handle::open(root.as_fd(), &handle, libc::O_RDONLY));
+            self.openers().retain(|other| *other != thread);
+            opened.ok().map(drop)
+        };
+        AsksHome::ask(open).ok()?
+    }
+
+    /// Answers a request, if it belongs to such an open.
+    pub fn answer(&self, header: &InHeader, body: &[u8]) -> Option<Vec<u8>> {
+        let bare = |error| Some(abi::bare_reply(header.unique, error).to_vec());
+        let is_ours = || self.openers().contains(&header.pid);
+        let flags = match header.opcode {
+            op::RELEASE | op::RELEASEDIR if Reader(body).u64() == Ok(HANDLE) => return bare(0),
+            // The kernel has forgotten the file.
+            op::LOOKUP if is_ours() => return bare(-libc::ESTALE),
+            op::OPENDIR if is_ours() => fopen::KEEP_CACHE,
+            op::OPEN if is_ours() => fopen::NOFLUSH,
+            _ => return None,
+        };
+        // The header, and `struct fuse_open_out`.
+        let mut reply = [0, 0, HANDLE, flags.into()].map(u64::to_le_bytes).concat();
+        abi::put_header(&mut reply, header.unique, 0);
+        Some(reply)
+    }
+}
+
+impl HostView {
+    /// Drops the pages of a file, by home's `notice` if the file cannot be opened. Another thread does it: the kernel may wait
+    /// for a page that comes behind the notice.
+    pub(super) fn drop_pages_soon(&self, node: u64, notice: Vec<u8>) -> io::Result<()> {
+        let Some(view) = self.weak.upgrade() else { return Ok(()) };
+        let drop_pages = move || match view.names.root().and_then(|root| view.stale_pages.open(root, node)) {
+            Some(()) => Ok(()),
+            None => view.write(&notice),
+        };
+        thread::Builder::new().name("drop-pages".into()).spawn(drop_pages).map(drop)
+    }
+}
