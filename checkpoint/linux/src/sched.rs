@@ -1,5 +1,6 @@
 //! Scheduling attributes, affinity, I/O priority, robust lists and limits of another task.
 
+use super::proc::{self, status::Stat};
 use nix::errno::Errno;
 
 /// Reads the first 56 bytes of the `struct sched_attr` of a task.
@@ -85,6 +86,33 @@ pub fn leave(cpu: usize) {
     let _ = set_affinity(0, &mask);
 }
 
+/// The CPUs on which threads of these processes run or wait to run.
+pub fn cpus_in_use(pids: &[i32]) -> Vec<usize> {
+    // Fields of proc_pid_stat(5).
+    let (state, processor) = (3, 39);
+    let of_thread = |pid: i32, tid: i32| {
+        let stat = Stat::parse(&String::from_utf8_lossy(&proc::read(pid, &format!("task/{tid}/stat")).ok()?));
+        stat.number(processor).filter(|_| stat.field(state) == Some("R")).map(|cpu| cpu as usize)
+    };
+    let threads =
+        |&pid: &i32| proc::tids(pid).into_iter().flatten().filter_map(move |tid| of_thread(pid, tid));
+    pids.iter().flat_map(threads).collect()
+}
+
+/// Does `work` on other CPUs than these, if this thread may use any. Threads that it starts keep away from them for good.
+pub fn beside<T>(cpus: &[usize], work: impl FnOnce() -> T) -> T {
+    let Some(usual) = affinity(0).ok().filter(|_| !cpus.is_empty()) else { return work() };
+    let mut others = usual.clone();
+    for cpu in cpus {
+        others.get_mut(cpu / 8).into_iter().for_each(|byte| *byte &= !(1 << (cpu % 8)));
+    }
+    // This fails if no CPU is left.
+    let _ = set_affinity(0, &others);
+    let done = work();
+    let _ = set_affinity(0, &usual);
+    done
+}
+
 /// I/O priority of a task (`ioprio_get`).
 pub fn io_priority(tid: i32) -> Result<u32, Errno> {
     // SAFETY: no pointers. 1 is IOPRIO_WHO_PROCESS.
@@ -105,4 +133,18 @@ pub fn robust_list(tid: i32) -> Result<(u64, u64), Errno> {
     // SAFETY: both outlive the call.
     let got = unsafe { libc::syscall(libc::SYS_get_robust_list, tid, &raw mut head, &raw mut length) };
     Errno::result(got).map(|_| (head, length))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn work_keeps_away_from_cpus_unless_none_is_left() {
+        let all = cpus();
+        assert!(!cpus_in_use(&[std::process::id() as i32]).is_empty());
+        assert_eq!(beside(&[current_cpu()], cpus), (all - 1).max(1));
+        assert_eq!(beside(&Vec::from_iter(0..8192), cpus), all);
+        assert_eq!(cpus(), all);
+    }
 }

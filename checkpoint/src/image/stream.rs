@@ -42,6 +42,8 @@ pub const CHUNK: usize = 1 << 20;
 const PAGE: usize = 4096;
 /// zstd's level, unless the caller asks for another one.
 const AUTO_LEVEL: i32 = 1;
+/// After so many bytes that do not shrink, the fastest level tries only the beginning of each chunk.
+const MUCH_IN_VAIN: usize = 4 << 20;
 /// Frames up to this length are gathered before they are written, bytes.
 const SMALL: usize = 32 << 10;
 
@@ -144,6 +146,10 @@ pub fn make_ready() {
     SPARE.set(Coder::new(AUTO_LEVEL).ok());
 }
 
+fn has_shrunk(from: usize, to: usize) -> bool {
+    to < from - from / 20
+}
+
 /// Writes a stream.
 pub struct StreamWriter<W: Write> {
     out: W,
@@ -152,6 +158,8 @@ pub struct StreamWriter<W: Write> {
     /// Frames that are written together.
     small: Vec<u8>,
     judge: Judge,
+    /// Bytes in a row that have not become smaller.
+    in_vain: usize,
     sequence: u64,
     stats: StreamStats,
 }
@@ -170,6 +178,7 @@ impl<W: Write> StreamWriter<W> {
             sequence: 0,
             small: Vec::with_capacity(2 * SMALL + HEADER),
             judge: Judge::default(),
+            in_vain: 0,
             stats: StreamStats::default(),
         })
     }
@@ -239,6 +248,11 @@ impl<W: Write> StreamWriter<W> {
     fn chunk(&mut self, addr: u64, bytes: &[u8]) -> Result<(), StreamError> {
         let compress = match self.options.compress {
             Compress::Off => false,
+            Compress::Level(1) if self.in_vain >= MUCH_IN_VAIN => {
+                let (Coder { compressor, compressed, .. }, sample) =
+                    (&mut self.coder, &bytes[..bytes.len().min(SAMPLE)]);
+                has_shrunk(sample.len(), compressor.compress_to_buffer(sample, &mut compressed[..])?)
+            }
             Compress::Level(_) => true,
             Compress::Auto => self.is_worth_it(bytes)?,
         };
@@ -248,9 +262,11 @@ impl<W: Write> StreamWriter<W> {
         }
         let mut compressed = std::mem::take(&mut self.coder.compressed);
         let length = self.compress(bytes, &mut compressed)?;
-        let result = if length < bytes.len() - bytes.len() / 20 {
+        let result = if has_shrunk(bytes.len(), length) {
+            self.in_vain = 0;
             self.frame(Kind::Data, COMPRESSED, addr, &compressed[..length])
         } else {
+            self.in_vain += bytes.len();
             self.frame(Kind::Data, 0, addr, bytes)
         };
         self.coder.compressed = compressed;

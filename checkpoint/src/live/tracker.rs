@@ -3,6 +3,7 @@
 mod digests;
 mod noted;
 mod pass;
+mod rewritten;
 mod shared;
 mod table;
 #[cfg(test)]
@@ -116,6 +117,7 @@ pub struct Tracker {
     /// Ranges in mappings of files where the target may have private pages of the process.
     copies: Ranges,
     digests: digests::Digests,
+    rewritten: rewritten::Rewritten,
     /// The text of `maps` when the process was frozen.
     at_freeze: Option<Vec<u8>>,
     /// The parent whose pages the next round need not give again.
@@ -155,6 +157,7 @@ impl Tracker {
             unsettled,
             distrust: false,
             digests: Default::default(),
+            rewritten: Default::default(),
             told,
             copies,
             at_freeze,
@@ -255,18 +258,39 @@ impl Tracker {
     /// Approximate number of pages that were written since the last round. Only private anonymous memory that existed
     /// in that round counts. Arms nothing.
     pub fn dirty_pages(&mut self) -> u64 {
+        self.dirty().iter().map(|(start, end)| (end - start) / PAGE).sum()
+    }
+
+    /// Notes which memory the process has rewritten since its last checkpoint. To be called before the next one.
+    pub fn note_rewritten(&mut self) {
+        if matches!(self.watch.table, Table::Armed { .. }) {
+            let dirty = self.dirty();
+            self.rewritten.note(&dirty);
+        }
+    }
+
+    /// Spares the process the page faults in memory that it rewrites all the time. The next round gives all of that memory.
+    pub fn disarm_rewritten(&self) {
+        let Table::Armed { tracking, .. } = &self.watch.table else { return };
+        for (start, end) in self.rewritten.to_disarm() {
+            // The memory may be gone.
+            let _ = tracking.disarm(start, end);
+        }
+    }
+
+    fn dirty(&mut self) -> Vec<(u64, u64)> {
         let Watch { table, .. } = &mut self.watch;
-        let mut pages = 0;
+        let mut dirty = Vec::new();
         for place in &self.told {
             let Some((mut at, end)) = place.anonymous() else { continue };
             while at < end {
                 // Memory that is not registered is new, as the next round finds.
                 let Ok((found, until)) = table.dirty(Part { start: at, end, own: false }) else { break };
-                pages += found.iter().map(|region| (region.end - region.start) / PAGE).sum::<u64>();
+                dirty.extend(found.iter().map(|region| (region.start, region.end)));
                 at = until;
             }
         }
-        pages
+        dirty
     }
 
     /// Begins anew if the process has executed another program.
@@ -284,7 +308,7 @@ impl Tracker {
             }
             self.unsettled.clear();
             self.told.clear();
-            (self.copies, self.digests) = Default::default();
+            (self.copies, self.digests, self.rewritten) = Default::default();
             (self.anew, self.distrust) = (true, true);
         }
         Err(LiveError::Restless { pid: self.pid })

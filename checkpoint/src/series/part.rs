@@ -122,6 +122,14 @@ impl<W: Write> Part<W> {
         Ok(())
     }
 
+    /// Puts pages, which are copied only if they are held back.
+    pub(super) fn put_data(&mut self, addr: u64, bytes: &[u8]) -> Result<(), StreamError> {
+        match (&mut self.frames, self.held_bytes) {
+            (Some(frames), None) => frames.data(addr, bytes),
+            _ => self.put(Entry::Data(addr, bytes.to_vec())),
+        }
+    }
+
     fn write_held(&mut self) -> Result<(), StreamError> {
         std::mem::take(&mut self.held).into_iter().try_for_each(|entry| self.write(entry))
     }

@@ -14,6 +14,7 @@
 use super::copies::Copies;
 use super::{Chain, journal};
 use linux::file_lock;
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read, Write};
@@ -30,6 +31,10 @@ const LONGEST: u64 = 1 << 20;
 /// A chain begins anew when it has so many parts, or when the later ones have so many times the bytes of the first.
 const MOST_PARTS: usize = 64;
 const MOST_GROWTH: u64 = 2;
+/// Bytes of a part that stay in the page cache. A large part would push out the files with which the node's programs work.
+const MOST_CACHED: u64 = 64 << 20;
+/// Further bytes go to the disk in steps of this size.
+const WRITTEN_AT_ONCE: u64 = 16 << 20;
 
 /// The description of a checkpoint.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -300,7 +305,18 @@ pub(super) fn create(path: &Path) -> io::Result<File> {
 impl Write for Draft {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.file.write(bytes)?;
-        self.hasher.update(&bytes[..written]);
+        let before = self.hasher.count();
+        let steps = self.hasher.update(&bytes[..written]).count() / WRITTEN_AT_ONCE;
+        if steps > before / WRITTEN_AT_ONCE && before > MOST_CACHED {
+            // This begins to write dirty pages, and drops those that are written by now. It is only advice.
+            let length = (steps * WRITTEN_AT_ONCE - MOST_CACHED) as i64;
+            let _ = posix_fadvise(
+                &self.file,
+                MOST_CACHED as i64,
+                length,
+                PosixFadviseAdvice::POSIX_FADV_DONTNEED,
+            );
+        }
         Ok(written)
     }
 

@@ -77,13 +77,25 @@ impl Series {
         Series { followed: Vec::new(), reader: (uid != 0).then_some(uid) }
     }
 
+    /// Makes the next checkpoint a whole one, which this user can read.
+    pub fn begin_chain(&mut self, uid: u32) {
+        self.reader = Series::for_user(uid).reader;
+        for one in &mut self.followed {
+            one.has_rounds = false;
+            one.tracker.distrust();
+        }
+    }
+
     /// Begins a checkpoint of these processes, parents first. A thread of each that is new stands for a moment.
     pub fn follow(&mut self, pids: &[i32]) {
         let sharers = sort_sharers(pids, Shared::Memory);
         let has_own_memory = |pid: &i32| !sharers.iter().any(|set| set[1..].contains(pid));
         let is_current = |one: &Followed| pids.contains(&one.tracker.pid()) && !one.tracker.is_outdated();
         self.followed.extract_if(.., |one| !is_current(one)).for_each(|one| one.tracker.stop());
-        self.followed.iter_mut().for_each(|one| one.is_known = true);
+        for one in &mut self.followed {
+            one.is_known = one.has_rounds;
+            one.tracker.note_rewritten();
+        }
         for (at, &pid) in pids.iter().enumerate().filter(|(_, pid)| has_own_memory(pid)) {
             if self.followed.iter().any(|one| one.tracker.pid() == pid) {
                 continue;
@@ -167,6 +179,11 @@ impl Series {
         Ok(taken)
     }
 
+    /// Ends a checkpoint after which there will be another one.
+    pub fn rest(&self) {
+        self.followed.iter().for_each(|one| one.tracker.disarm_rewritten());
+    }
+
     /// Stops following the processes, which run on. The next checkpoint is whole.
     pub fn stop(&mut self) {
         self.followed.drain(..).for_each(|one| one.tracker.stop());
@@ -200,7 +217,7 @@ fn put_change(
         Change::Data { addr, bytes } => {
             // The process may have begun a set-user-ID program before these pages were read.
             may_read(pid, reader)?;
-            part.put(Entry::Data(addr, bytes.to_vec()))?
+            part.put_data(addr, &bytes)?
         }
         // No tracker of a series compares with a parent.
         Change::Common { .. } => {}

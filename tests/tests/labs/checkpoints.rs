@@ -64,6 +64,44 @@ fn a_job_at_home_gets_small_checkpoints_and_goes_on_from_one() {
     assert_eq!(as_user(&lab, "mosctl checkpoints rm c >/dev/null; ls -A c").ok(), "");
 }
 
+/// Rewrites all of its memory before the first of its checkpoints, and a little before the last. Checks it at each turn.
+const REWRITES: &str = r#"
+import os, time, zlib
+memory = bytearray(os.urandom(16 << 20))
+for turn in range(7):
+    length = len(memory) if turn < 5 else 5000
+    memory[-length:] = os.urandom(length)
+    known = zlib.crc32(memory)
+    open(f"ready{turn}", "w").close()
+    while not os.path.exists(f"go{turn}"): time.sleep(0.01)
+    assert zlib.crc32(memory) == known, turn
+"#;
+
+#[test]
+fn memory_that_is_rewritten_all_the_time_is_right_in_each_checkpoint() {
+    require_labs!();
+    let lab = lab(2);
+    fs::write(lab.srv("node1", "rewrites"), REWRITES).expect("written");
+    for node in ["node1", "node2"] {
+        let job = start(&lab, "mosrun -J r -A 1h -N 7 -C c python3 /srv/rewrites &>/dev/null </dev/null");
+        await_file(&lab, "w/ready0");
+        if node != "node1" {
+            lab.migrate("r", node);
+        }
+        for turn in 0..7 {
+            await_file(&lab, &format!("w/ready{turn}"));
+            as_user(&lab, &format!("mosctl checkpoint job:r && touch go{turn}")).ok();
+        }
+        job.end().ok();
+        let all = listed(&lab);
+        assert!(all[1..].iter().any(|one| one["own_bytes"] == one["bytes"]), "a new chain begins: {all:?}");
+        for one in &all {
+            as_user(&lab, &format!("mosrun -R {}", one["path"])).ok();
+        }
+        as_user(&lab, "rm -r ./*").ok();
+    }
+}
+
 /// Counts in a pipeline with a child for each line, until there is a file `end`.
 const PIPELINE: &str = "n=0; until [ -e end ]; do n=$(expr $n + 1); echo $n; sleep 0.02; done | cat";
 

@@ -239,7 +239,7 @@ for n in range(3):
     if pid == 0:
         blob = os.urandom(1 << 20) * int(sys.argv[2])
         end = time.time() + float(sys.argv[1])
-        while time.time() < end: time.sleep(0.02)
+        while time.time() < end and not os.path.exists('end'): time.sleep(0.02)
         os._exit(n)
     kids.append(pid)
 for n, pid in enumerate(kids):
@@ -259,7 +259,7 @@ fn a_child_moves_while_its_parent_waits_at_home() {
     require_labs!();
     let lab = lab(2);
     let cd = script(&lab, "node1", WAITING);
-    let running = lab.start("node1", &format!("{cd} mosrun -J middle python3 script 12 1"));
+    let running = lab.start("node1", &format!("{cd} mosrun -J middle python3 script 1000 1"));
     await_processes(&lab, "middle", 4);
     let all = pids(&lab, "middle");
     lab.sh("node1", &format!("migrate {} node2", all[1])).ok();
@@ -272,6 +272,7 @@ fn a_child_moves_while_its_parent_waits_at_home() {
     // A signal to a deputy at home reaches its guest. The guest's parent, which is away, learns of its end there.
     lab.sh("node1", &format!("kill -TERM {}", all[2])).ok();
     wait_for("the end of the second child", || (processes(&lab, "middle").len() == 3).then_some(()));
+    lab.sh("node1", &format!("{cd} touch end")).ok();
     assert_eq!(running.end().ok(), "0 0\n1 15\n2 512\n");
 }
 

@@ -221,3 +221,37 @@ fn flags_are_those_of_smaps() {
         assert_eq!(vmas, smaps);
     }
 }
+
+#[test]
+fn memory_is_disarmed_as_long_as_it_is_rewritten() {
+    const PAGES: u64 = rewritten::BLOCK / PAGE;
+    if !userfaultfd::can_track() {
+        return skips::skip_this("needs a kernel that arms single pages");
+    }
+    let Some(sleeper) = Sleeper::start() else { return };
+    let start = sleeper.map(0, 2 * PAGES).next_multiple_of(rewritten::BLOCK);
+    let block = start..start + rewritten::BLOCK;
+    sleeper.write(start, PAGES, 1);
+    let mut tracker = Tracker::start(sleeper.pid()).expect("begins");
+    tracker.round(nothing).expect("a round");
+    // Pages that are written, pages that the checkpoint then gives, and pages that it leaves disarmed.
+    let (all, most) = (PAGES, PAGES - 1);
+    for (written, given, disarmed) in
+        [(all, all, most), (all, all, most), (3, most, 0), (3, 3, 0), (all, all, 0), (500, 500, most)]
+    {
+        sleeper.write(start, written, 2);
+        tracker.note_rewritten();
+        let mut pages = 0;
+        let count = |change: Change<'_>| {
+            match change {
+                Change::Data { addr, bytes } if block.contains(&addr) => pages += bytes.len() as u64 / PAGE,
+                _ => {}
+            }
+            Ok::<(), LiveError>(())
+        };
+        tracker.round(count).expect("a round");
+        tracker.disarm_rewritten();
+        let dirty = tracker.dirty().into_iter().filter(|(at, _)| block.contains(at));
+        assert_eq!((pages, dirty.map(|(from, to)| (to - from) / PAGE).sum()), (given, disarmed), "{written}");
+    }
+}

@@ -65,10 +65,10 @@ impl Host {
     /// Takes a checkpoint. Home learns of a failure at the end of the part.
     pub(super) fn checkpoint(&mut self, epoch: u64, wish: CheckpointWish) {
         let Some(link) = self.wiring.link.get().cloned() else { return };
-        if wish.is_whole {
-            self.stop_series();
-        }
         let mut series = self.series.take().unwrap_or_else(|| Series::for_user(wish.reader));
+        if wish.is_whole {
+            series.begin_chain(wish.reader);
+        }
         let natives = self.natives().into_iter().map(|found| found.pid);
         let pids: Vec<i32> = self.guests.iter().map(|guest| guest.pid).chain(natives).collect();
         // Calls that wait at home are interrupted for a moment.
@@ -82,9 +82,11 @@ impl Host {
             take(epoch, &mut series, &mut out).map_err(|error| format!("on {name}: {}", error.why()));
         let is_sent = out.end(&outcome).is_ok() && outcome.is_ok();
         self.handles.let_go();
-        self.series = Some(series);
-        if !is_sent || !wish.goes_on {
-            self.stop_series();
+        if is_sent && wish.goes_on {
+            series.rest();
+            self.series = Some(series);
+        } else {
+            series.stop();
         }
     }
 

@@ -18,6 +18,7 @@ use checkpoint::inspect::{self, Rules};
 use checkpoint::series::copies::{self, Copies};
 use checkpoint::series::{Chain, Part, Series, Taken};
 use homefs::HomeView;
+use linux::sched;
 use std::io::{BufWriter, Write};
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, mpsc};
@@ -57,8 +58,7 @@ impl Home {
         let series = self.checkpoints.series.take();
         let mut series = series.unwrap_or_else(|| Series::for_user(wish.reader));
         if wish.is_whole {
-            series.stop();
-            series = Series::for_user(wish.reader);
+            series.begin_chain(wish.reader);
         }
         let begun =
             Begun { epoch: 0, id, shelf: shelf.clone(), host: None, marking: None, is_called_off: false };
@@ -69,6 +69,7 @@ impl Home {
             other => other.why(),
         });
         if out.end(&outcome).is_ok() && outcome.is_ok() && wish.goes_on {
+            series.rest();
             self.checkpoints.series = Some(series);
         } else {
             series.stop();
@@ -110,7 +111,7 @@ fn take(
         shelf.owner.act(|| copies::write_out(reflinked)).map_err(MoveError::failed)?;
     }
     let mut part = Part::new(out).map_err(MoveError::failed)?;
-    series.write_ahead(&mut part).map_err(MoveError::failed)?;
+    sched::beside(&sched::cpus_in_use(&pids), || series.write_ahead(&mut part)).map_err(MoveError::failed)?;
     let begun = Instant::now();
     let mut frozen = FrozenTree::freeze(subject.pid)?;
     let taken = match subject.outsider(&frozen.pids()) {

@@ -9,8 +9,10 @@ use crate::messages::control::Shelf;
 use crate::messages::session::{CheckpointWish, StepKind};
 use crate::transport::chunks;
 use crate::transport::link::ImageReader;
+use checkpoint::inspect::tree::descendants;
 use checkpoint::series::Chain;
 use checkpoint::series::store::{self, Checkpoint, Draft, Manifest};
+use linux::sched;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -130,7 +132,8 @@ fn write(task: Task, journal: String) -> Result<Written, String> {
     let mut draft = Draft::begin(folder).map_err(unwritable)?;
     let input = source.begin(marking.as_deref())?;
     let mut out = BufWriter::with_capacity(BUFFER, &mut draft);
-    let taken = chunks::receive(input, |chunk| out.write_all(chunk).map_err(unwritable))?;
+    let receive = || chunks::receive(input, |chunk| out.write_all(chunk).map_err(unwritable));
+    let taken = sched::beside(&sched::cpus_in_use(&descendants(pid)), receive)?;
     let unix_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
     if let Some(marking) = marking {
         marking.home_files()?.append_to(&mut out).map_err(|error| unwritable(io::Error::other(error)))?;
