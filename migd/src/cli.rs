@@ -117,6 +117,8 @@ fn next(error: &anyhow::Error) -> String {
 /// meant for it. It also keeps freed memory: unlike the daemon, it handles megabytes.
 fn ready() -> anyhow::Result<()> {
     nix::unistd::setsid()?;
+    // top(1) would show `exe`. With `migd` in the name, `pkill migd` would end jobs.
+    nix::sys::prctl::set_name(c"mosshepherd")?;
     linux::heap::keep_freed();
     Ok(())
 }
