@@ -58,7 +58,7 @@ fn programs(join: Join) {
         );
         let changes = include_str!("../../tests/programs/files.py");
         fs::write(dir.join("files.py"), changes).expect("written");
-        same(m, &dir, "changes", "python3 ../files.py changed 3000 && rm -r changed");
+        same(m, &dir, "changes", "python3 ../files.py changed 1500 && rm -r changed");
         same(
             m,
             &dir,
@@ -75,7 +75,7 @@ fn programs(join: Join) {
             m,
             &dir,
             "perl",
-            "perl -e 'use Data::Dumper; $Data::Dumper::Sortkeys=1; print Dumper({a=>1,b=>[1,2]})'; sort -S 1M -T . /usr/share/dict/words 2>/dev/null | md5sum; seq 1 300000 | sort -R --random-source=/bin/ls > r; sort -n -S 1M -T . r | md5sum",
+            "perl -e 'use Data::Dumper; $Data::Dumper::Sortkeys=1; print Dumper({a=>1,b=>[1,2]})'; sort -S 1M -T . /usr/share/dict/words 2>/dev/null | md5sum; seq 1 300000 | awk '{ print $1 * 7919 % 300007 }' > r; sort -n -S 1M -T . r | md5sum",
         );
         same(
             m,

@@ -8,7 +8,10 @@ use crate::lab::{Lab, wait_for};
 const SOURCE: &str = r#"
 import hashlib, os, sys, time
 mib, steps, pause = int(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3])
-blocks = [bytearray(hashlib.shake_128(b"%d" % i).digest(1 << 20)) for i in range(mib)]
+# Neighbours have nothing in common that could be compressed, and no two pages are equal.
+noise = memoryview(hashlib.shake_128().digest((min(mib, 16) + 1) << 20))
+blocks = [bytearray(noise[(i % 16 << 20) + i // 16:][:1 << 20]) for i in range(mib)]
+del noise
 print("filled", mib, flush=True)
 state = 1
 for step in range(steps):
@@ -21,7 +24,7 @@ for step in range(steps):
         print("step", step, flush=True)
 while sys.argv[4:] and not os.path.exists(sys.argv[4]):
     time.sleep(0.02)
-total = hashlib.sha256()
+total = hashlib.sha1()
 for block in blocks:
     total.update(block)
 print("sum", total.hexdigest(), flush=True)

@@ -14,13 +14,14 @@ const MAKEFILE: &str = "all: $(addprefix out,1 2 3 4 5 6 7 8 9 10 11 12)\nout%:\
 fn a_build_runs_on_all_nodes() {
     require_labs!();
     let lab = Lab::up_with(3, &["--cpus-per-node", "0.5"]);
-    lab.sh("node1", "mosctl policy set balance=off && mkdir /srv/a /srv/b").ok();
-    for folder in ["a", "b"] {
-        fs::write(lab.srv("node1", &format!("{folder}/Makefile")), MAKEFILE).expect("written");
+    lab.sh("node1", "mosctl policy set balance=off").ok();
+    fs::write(lab.srv("node1", "Makefile"), MAKEFILE).expect("written");
+    lab.sh("node1", "cd /srv && mosrun --spread -J build make -j6").ok();
+    for target in 1..=12 {
+        let result = (1..=8_000_000).fold(target, |x, step| (x * 31 + step) % 65521);
+        let made = fs::read_to_string(lab.srv("node1", &format!("out{target}"))).expect("made");
+        assert_eq!(made, format!("{target} {result}\n0\n"));
     }
-    lab.sh("node1", "cd /srv/a && make -j6").ok();
-    lab.sh("node1", "cd /srv/b && mosrun --spread -J build make -j6").ok();
-    lab.sh("node1", "diff -r /srv/a /srv/b").ok();
     let history: Value = serde_json::from_str(&lab.sh("node1", "mosctl history --json").ok()).expect("JSON");
     let moves = history.as_array().expect("a list").iter().filter(|one| one["phase"] == "done");
     let places: BTreeSet<&str> = moves.filter_map(|one| one["to"].as_str()).collect();

@@ -33,11 +33,13 @@ fn await_processes(lab: &Lab, job: &str, count: usize) {
     wait_for("the job's processes", || (processes(lab, job).len() >= count).then_some(()));
 }
 
+/// Each child does the same work again and again until there is a file `end`.
 const COUNTING: &str = "
-work() { i=0; x=$2; while [ $i -lt $1 ]; do i=$((i + 1)); x=$(((x * 31 + i) % 65521)); done; echo $2 $x; }
-work 2500000 3 > a & work 2500000 5 > b & work 2500000 7 > c &
+once() { i=0; x=$1; while [ $i -lt 50000 ]; do i=$((i + 1)); x=$(((x * 31 + i) % 65521)); done; echo $1 $x; }
+work() { until once $1; [ -e end ]; do :; done; }
+work 3 > a & work 5 > b & work 7 > c &
 wait
-cat a b c
+sort -u a b c
 ";
 
 /// The target makes ready for a family that has not changed for a while, and the family changes just then.
@@ -80,7 +82,7 @@ fn children_that_compute_go_out_and_come_home() {
     require_labs!();
     let lab = lab(3);
     let cd = script(&lab, "node1", COUNTING);
-    let plain = lab.sh("node1", &format!("{cd} sh script")).ok();
+    let plain = lab.sh("node1", &format!("{cd} touch end && sh script && rm end")).ok();
     let running = lab.start("node1", &format!("{cd} mosrun -J tree sh script"));
     await_processes(&lab, "tree", 4);
     lab.migrate("tree", "node2");
@@ -91,6 +93,7 @@ fn children_that_compute_go_out_and_come_home() {
     lab.migrate("tree", "node3");
     lab.migrate("tree", "home");
     assert!(processes(&lab, "tree").iter().all(|p| p["node"] == "node1"));
+    lab.sh("node1", &format!("{cd} touch end")).ok();
     assert_eq!(running.end().ok(), plain);
     let rid = |node: &str| !lab.sh(node, "ps -eo args").stdout.contains("script");
     wait_for("the guests to be gone", || (rid("node2") && rid("node3")).then_some(()));
@@ -120,12 +123,11 @@ fn a_family_with_one_of_everything() {
 fn children_end_and_are_waited_for_away() {
     require_labs!();
     let lab = lab(2);
-    // `wait` and `cat` of dash need no fork but `cat` itself, for which all come home.
     let text = "
-work() { i=0; while [ $i -lt $1 ]; do i=$((i + 1)); done; return $2; }
-work 800000 3 & one=$!
-work 900000 0 & two=$!
-work 3000000 5 & three=$!
+work() { until [ -e $1 ]; do :; done; return $2; }
+work away 3 & one=$!
+work away 0 & two=$!
+work back 5 & three=$!
 wait $one; echo first $?
 wait $two; echo second $?
 wait $three; echo third $?
@@ -134,9 +136,11 @@ wait $three; echo third $?
     let running = lab.start("node1", &format!("{cd} mosrun -J ends sh script"));
     await_processes(&lab, "ends", 4);
     lab.migrate("ends", "node2");
+    lab.sh("node1", &format!("{cd} touch away")).ok();
     // The first two children end on node 2, where the script waits for them.
     wait_for("the first two ends", || (processes(&lab, "ends").len() == 2).then_some(()));
     lab.migrate("ends", "home");
+    lab.sh("node1", &format!("{cd} touch back")).ok();
     assert_eq!(running.end().ok(), "first 3\nsecond 0\nthird 5\n");
 }
 
@@ -200,7 +204,7 @@ fn make_with_four_jobs() {
     require_labs!();
     let lab = lab(3);
     let makefile = "all: o1 o2 o3 o4 o5 o6 o7 o8\n\t@cat $^ | sort\n\
-        o%:\n\t@awk 'BEGIN { x = $*; for (i = 0; i < 4000000; i++) x = (x * 48271) % 2147483647; print $*, x }' > $@\n";
+        o%:\n\t@awk 'BEGIN { x = $*; for (i = 0; i < 2000000; i++) x = (x * 48271) % 2147483647; print $*, x }' > $@\n";
     let cd = script(&lab, "node1", makefile);
     as_unmoved(&lab, &cd, "sh -c 'rm -f o?; make -f script -s -j4 all'", 2);
 }
@@ -222,9 +226,9 @@ fn a_shell_with_jobs() {
     let lab = lab(3);
     let text = "
 work() { i=0; while [ $i -lt $1 ]; do i=$((i + 1)); x=$(((x * 31 + i) % 65521)); done; echo $1 $x; return $2; }
-work 150000 3 > a & one=$!; work 200000 0 > b & two=$!; work 100 5 > c & three=$!
+work 60000 3 > a & one=$!; work 80000 0 > b & two=$!; work 100 5 > c & three=$!
 wait $one; echo first $?; wait $two; echo second $?; wait $three; echo third $?
-cat a b c; for n in 1 2 3; do expr $n \\* 7; work 50000 0; done
+cat a b c; for n in 1 2 3; do expr $n \\* 7; work 20000 0; done
 ";
     let cd = script(&lab, "node1", text);
     as_unmoved(&lab, &cd, "bash script", 2);
@@ -237,9 +241,8 @@ kids = []
 for n in range(3):
     pid = os.fork()
     if pid == 0:
-        blob = os.urandom(1 << 20) * int(sys.argv[2])
-        end = time.time() + float(sys.argv[1])
-        while time.time() < end and not os.path.exists('end'): time.sleep(0.02)
+        blob = os.urandom(1 << 20) * int(sys.argv[1])
+        while not os.path.exists('end'): time.sleep(0.02)
         os._exit(n)
     kids.append(pid)
 for n, pid in enumerate(kids):
@@ -259,7 +262,7 @@ fn a_child_moves_while_its_parent_waits_at_home() {
     require_labs!();
     let lab = lab(2);
     let cd = script(&lab, "node1", WAITING);
-    let running = lab.start("node1", &format!("{cd} mosrun -J middle python3 script 1000 1"));
+    let running = lab.start("node1", &format!("{cd} mosrun -J middle python3 script 1"));
     await_processes(&lab, "middle", 4);
     let all = pids(&lab, "middle");
     lab.sh("node1", &format!("migrate {} node2", all[1])).ok();
@@ -377,7 +380,7 @@ fn homes_shepherd_is_killed_in_the_middle_of_a_move() {
     let lab = Lab::up_with(2, &["--bandwidth", "400mbit", "--cpus-per-node", "0"]);
     lab.sh("node1", "mosctl policy set balance=off").ok();
     let cd = script(&lab, "node1", WAITING);
-    let running = lab.start("node1", &format!("{cd} mosrun -J mid python3 script 40 60"));
+    let running = lab.start("node1", &format!("{cd} mosrun -J mid python3 script 60"));
     await_processes(&lab, "mid", 4);
     std::thread::sleep(Duration::from_secs(2));
     let root = pids(&lab, "mid")[0];
@@ -396,6 +399,7 @@ fn homes_shepherd_is_killed_in_the_middle_of_a_move() {
     assert_eq!(pids(&lab, "mid").len(), 4);
     lab.migrate("mid", "node2");
     lab.migrate("mid", "home");
+    lab.sh("node1", &format!("{cd} touch end")).ok();
     assert_eq!(running.end().ok(), "0 0\n1 256\n2 512\n");
 }
 
@@ -404,7 +408,7 @@ fn the_host_is_lost_with_a_subtree() {
     require_labs!();
     let lab = lab(2);
     let cd = script(&lab, "node1", WAITING);
-    let running = lab.start("node1", &format!("{cd} mosrun -J lost python3 script 1000 1; echo $?"));
+    let running = lab.start("node1", &format!("{cd} mosrun -J lost python3 script 1; echo $?"));
     await_processes(&lab, "lost", 4);
     lab.migrate("lost", "node2");
     lab.sh("node2", "pkill -9 -f '[s]hepherd host'").ok();
