@@ -359,6 +359,17 @@ impl Jobs {
         }
     }
 
+    /// Records that a process runs away in the subtree of `root`. A new daemon is told of the last move, which does not name
+    /// those that were born away since.
+    pub fn runs_with(&mut self, pid: i32, root: i32, now: Instant) {
+        if self.processes.get(&pid).is_some_and(|process| process.with.is_none())
+            && let Some(other) = self.processes.values().find(|other| other.with == Some(root))
+        {
+            self.arrived(pid, &other.node.clone(), None, now);
+            self.processes.entry(pid).and_modify(|process| process.with = Some(root));
+        }
+    }
+
     /// The processes that are away as the subtree of `root`.
     pub fn together(&self, root: i32) -> Vec<i32> {
         self.processes.values().filter(|p| p.with == Some(root)).map(|p| p.kept.pid).collect()

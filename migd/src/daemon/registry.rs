@@ -46,6 +46,12 @@ pub fn restore(daemon: &Daemon) {
         Ok(stats) => daemon.lock().jobs.restore(&daemon.config.name, saved, &stats),
         Err(error) => tracing::warn!(%error, "/proc cannot be read"),
     }
+    // Command lines are not saved.
+    let pids: Vec<i32> = daemon.lock().jobs.processes.keys().copied().collect();
+    for pid in pids {
+        let command = processes::command_line(pid);
+        daemon.lock().jobs.looked(pid, command, None);
+    }
     let accounts = read(&daemon.config.run_dir.join(ACCOUNTS)).unwrap_or_default();
     let state = &mut *daemon.lock();
     state.accounts.restore(accounts, &state.jobs);

@@ -548,8 +548,17 @@ fn home_event(daemon: &Arc<Daemon>, pid: i32, event: HomeEvent) {
             drop(state);
             moves::retreat(daemon, pid);
         }
-        HomeEvent::GuestStat { pid, cpu_ms, rss_bytes, state: letter, runnable, home_calls, home_bytes } => {
-            if let Some(process) = state.jobs.processes.get_mut(&pid) {
+        HomeEvent::GuestStat {
+            pid: guest,
+            cpu_ms,
+            rss_bytes,
+            state: letter,
+            runnable,
+            home_calls,
+            home_bytes,
+        } => {
+            state.jobs.runs_with(guest, pid, now);
+            if let Some(process) = state.jobs.processes.get_mut(&guest) {
                 process.rss_bytes = rss_bytes;
                 process.state = letter;
                 process.used(cpu_ms, now);

@@ -145,6 +145,27 @@ wait $three; echo third $?
 }
 
 #[test]
+fn a_new_daemon_knows_where_a_child_runs_that_was_born_away() {
+    require_labs!();
+    let lab = lab(2);
+    let cd = script(&lab, "node1", "until [ -e go ]; do sleep 0.05; done; sleep 1000; :");
+    let running = lab.start("node1", &format!("{cd} mosrun -J born sh script"));
+    await_processes(&lab, "born", 1);
+    lab.migrate("born", "node2");
+    lab.sh("node1", &format!("{cd} touch go")).ok();
+    let child = || processes(&lab, "born").into_iter().find(|one| one["command"] == "sleep 1000");
+    let pid = &wait_for("the child's deputy", child)["pid"];
+    let is_saved = || lab.sh("node1", &format!("grep -qw {pid} /run/migd/jobs.json")).status == 0;
+    wait_for("the daemon's note of it", || is_saved().then_some(()));
+    lab.verb("restart", &["--daemon", "node1"]).ok();
+    let away =
+        || processes(&lab, "born").into_iter().find(|one| one["pid"] == *pid && one["node"] == "node2");
+    assert_eq!(wait_for("the child to be shown away", away)["command"], "sleep 1000");
+    lab.sh("node1", &format!("kill {pid}")).ok();
+    running.end().ok();
+}
+
+#[test]
 fn a_job_whose_children_outlive_it() {
     require_labs!();
     let lab = lab(2);
