@@ -18,7 +18,7 @@ const STRIDE: u64 = 197 * PAGE;
 pub struct Rewritten {
     /// The blocks that were rewritten before the last checkpoint. `None`: that was the first one.
     last: Option<BTreeSet<u64>>,
-    /// Those that were rewritten twice in a row. A block that is written once must not be saved twice.
+    /// The blocks that were rewritten twice in a row. A block that is written once must not be saved twice.
     disarmed: BTreeSet<u64>,
     /// Place of the armed page in each of these.
     probe: u64,
