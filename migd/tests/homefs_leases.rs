@@ -147,9 +147,26 @@ fn hammer(m: &Mounted) {
     });
 }
 
-// One test, as both parts count in the same place what home is asked.
+/// A script waits for the last of some files, each of which it has missed before.
+fn results(m: &Mounted) {
+    let folders: Vec<PathBuf> = (0..20).map(|n| m.scratch.join(format!("results{n}"))).collect();
+    folders.iter().for_each(|folder| fs::create_dir(folder).expect("made"));
+    for here in &folders {
+        let there = m.path(here);
+        let exists = |n: u32| there.join(n.to_string()).exists();
+        assert!(!(0..2).any(|_| (0..300).rev().any(exists)));
+        std::thread::scope(|scope| {
+            scope.spawn(|| (0..=5).for_each(|n| fs::write(here.join(n.to_string()), b"").expect("written")));
+            while !exists(5) {}
+            assert!((0..5).all(exists), "an earlier file seems missing in {}", here.display());
+        });
+    }
+}
+
+// One test, as all parts count in the same place what home is asked.
 #[test]
 fn changes_at_home_are_seen_behind_its_next_word() {
     mounted(Join::Tcp, test);
+    mounted(Join::Tcp, results);
     mounted(Join::Tcp, hammer);
 }

@@ -21,6 +21,8 @@ pub const IN_HEADER: usize = 40;
 pub const OUT_HEADER: usize = 16;
 /// Length of `struct fuse_attr`.
 pub const ATTR: usize = 88;
+/// Place of the mode in `struct fuse_attr`.
+pub const MODE_AT: usize = 60;
 /// Length of `struct fuse_entry_out`.
 pub const ENTRY: usize = 40 + ATTR;
 /// Length of `struct fuse_open_out`.

@@ -9,15 +9,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::abi::{self, ATTR, Answer, ENTRY, InHeader, OUT_HEADER, Reader, Reply, op};
+use crate::abi::{self, ATTR, Answer, ENTRY, InHeader, MODE_AT, OUT_HEADER, Reader, Reply, op};
 use crate::home_stat::{self, HomeStat, INODE_BITS};
 
 /// Most files of which something is known.
 const MOST: usize = 64;
 /// Longest time for which something is known.
 const LASTS: Duration = Duration::from_millis(10);
-/// Place of the mode in `struct fuse_attr`, which begins with the inode number.
-const MODE_AT: usize = 60;
 
 struct File {
     /// Number of home's words up to the one that told of the file.

@@ -8,7 +8,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::abi::{self, ATTR, InHeader, Reader, fattr};
+use crate::abi::{self, ATTR, InHeader, MODE_AT, Reader, fattr};
 
 /// Most files of which something is known. Beyond them, all are forgotten.
 const MOST: usize = 1024;
@@ -29,7 +29,6 @@ const HARMLESS: u32 = fattr::MODE
 const SPECIAL: u32 = libc::S_ISUID | libc::S_ISGID;
 /// Places in `struct fuse_attr`.
 const SIZE_AT: usize = 8;
-const MODE_AT: usize = 60;
 const UID_AT: usize = 68;
 const GID_AT: usize = 72;
 

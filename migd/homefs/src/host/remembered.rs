@@ -4,6 +4,9 @@
 //! to ask again for the names in it. It may be holding the folder for a request, so this takes a moment, and home's
 //! answers do not wait for it. Instead, a path that leads to its end in that moment is refused with `ESTALE`. The kernel
 //! then asks for every part of the path once more (`LOOKUP_REVAL`), and no program sees the refusal.
+//!
+//! A path to a name that was missing makes no request that could be refused. So the kernel remembers missing names only
+//! among installed software, where most are looked for, and where no job waits for another one's files.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +17,9 @@ use linux::proc::call_of;
 
 use super::HostView;
 use super::board::{Boards, Closure};
-use crate::abi::{InHeader, NAME_SECONDS, NOTIFY_INVAL_ENTRY, Reader, Reply, op};
+use crate::abi::{
+    ATTR, ENTRY, InHeader, MODE_AT, NAME_SECONDS, NOTIFY_INVAL_ENTRY, ROOT_ID, Reader, Reply, op,
+};
 
 /// Most names that the kernel is allowed to remember.
 const MOST: usize = 1 << 16;
@@ -28,6 +33,9 @@ const UNSURE_PASSES: usize = 2;
 const LOOKS_WITHIN: Duration = Duration::from_secs(60);
 /// `FUSE_EXPIRE_ONLY`: the kernel asks again for the name, and keeps the file if it is the same (since Linux 6.2).
 const EXPIRE_ONLY: u32 = 1;
+/// Folders of `/` with installed software (hier(7)), and the name of those below them in which people work.
+const SOFTWARE: [&[u8]; 6] = [b"bin", b"etc", b"lib", b"lib64", b"sbin", b"usr"];
+const SOURCES: &[u8] = b"src";
 /// Place of the name's time-out in `struct fuse_entry_out`.
 pub(super) const VALID_AT: usize = 16;
 
@@ -45,6 +53,8 @@ struct State {
     count: usize,
     /// Folders in which the kernel remembers that nothing has a name.
     missing: HashSet<u64>,
+    /// Folders of installed software.
+    software: HashSet<u64>,
     passes: VecDeque<Pass>,
     /// The pass that is under way.
     passing: Option<Pass>,
@@ -58,6 +68,18 @@ struct State {
 }
 
 impl State {
+    /// Notes that a folder was found under a name.
+    fn found_folder(&mut self, above: u64, name: &[u8], folder: u64) {
+        let is_software = match above {
+            ROOT_ID => SOFTWARE.contains(&name),
+            _ => self.software.contains(&above) && name != SOURCES,
+        };
+        match is_software {
+            true => self.software.insert(folder),
+            false => self.software.remove(&folder),
+        };
+    }
+
     /// Whether the kernel may take a name for valid.
     fn may_know(&self, folder: u64, name: &[u8]) -> bool {
         self.names.get(&folder).is_some_and(|names| names.contains(name))
@@ -113,14 +135,18 @@ impl Remembered {
     /// Notes home's answer to a LOOKUP, by which the kernel may remember the name. If it cannot be told to ask again,
     /// the time-out is taken out of the answer.
     pub fn note(&self, view: &HostView, folder: u64, name: &[u8], entry: &mut [u8]) {
-        if !is_to_be(entry) {
-            return;
+        let Some(mode) = entry.get(ENTRY - ATTR + MODE_AT..) else { return };
+        let (node, mut state) = (Reader(entry).u64().unwrap_or(0), self.lock());
+        if Reader(mode).u32().is_ok_and(|mode| mode & libc::S_IFMT == libc::S_IFDIR) {
+            state.found_folder(folder, name, node);
         }
-        let mut state = self.lock();
+        if !is_to_be(entry) || node == 0 && !state.software.contains(&folder) {
+            return take_back(entry);
+        }
         if !self.is_able.load(Ordering::Acquire) || state.count >= MOST || !self.start(view) {
             return take_back(entry);
         }
-        if Reader(entry).u64() == Ok(0) {
+        if node == 0 {
             state.missing.insert(folder);
         }
         if state.names.entry(folder).or_default().insert(name.to_vec()) {
@@ -185,11 +211,10 @@ impl Remembered {
 
     /// Forgets the names in a folder that the kernel has forgotten itself.
     pub fn forget(&self, folder: u64) {
-        if self.is_started.load(Ordering::Acquire) {
-            let mut state = self.lock();
-            state.count -= state.names.remove(&folder).map_or(0, |names| names.len());
-            state.missing.remove(&folder);
-        }
+        let mut state = self.lock();
+        state.count -= state.names.remove(&folder).map_or(0, |names| names.len());
+        state.missing.remove(&folder);
+        state.software.remove(&folder);
     }
 
     /// Whether the path that has led a thread to this request may be out of date. The thread is then to get `ESTALE`,
@@ -275,7 +300,7 @@ impl Remembered {
 }
 
 /// Whether the kernel may remember the name by this `struct fuse_entry_out`.
-pub fn is_to_be(entry: &[u8]) -> bool {
+fn is_to_be(entry: &[u8]) -> bool {
     entry.get(VALID_AT..VALID_AT + 8) == Some(&NAME_SECONDS.to_le_bytes())
 }
 

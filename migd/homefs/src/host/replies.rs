@@ -9,7 +9,7 @@ use linux::thread_kick;
 use nix::sys::signal::Signal;
 
 use super::delegated::Moment;
-use super::{HostView, Request, Table, remembered};
+use super::{HostView, Request, Table};
 use crate::abi::{self, OutHeader, Reader, fopen, op};
 use crate::home_stat::HomeStat;
 
@@ -198,7 +198,7 @@ impl HostView {
                 self.gates.keep(name, &mut frame.to_mut()[abi::OUT_HEADER..]);
             }
             (op::LOOKUP | op::MKDIR, [(folder, name)]) => {
-                if header.error == 0 && remembered::is_to_be(body) {
+                if header.error == 0 {
                     self.remembered.note(self, *folder, name, &mut frame.to_mut()[abi::OUT_HEADER..]);
                 }
                 if header.error != 0 || Reader(body).u64() == Ok(0) {
