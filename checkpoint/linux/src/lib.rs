@@ -27,6 +27,7 @@ pub mod landlock;
 pub mod local_time;
 pub mod loopback;
 pub mod mapping;
+pub mod message_queue;
 pub mod next_pid;
 pub mod pagemap_scan;
 mod parallel;

@@ -447,7 +447,7 @@ fn read_fs(pid: i32, status: &Status) -> Result<FsImage, DumpError> {
         cwd = path.to_vec();
         cwd_deleted = true;
     }
-    let umask = status.line("Umask").and_then(|text| u32::from_str_radix(text, 8).ok());
+    let umask = status.umask();
     Ok(FsImage {
         cwd,
         cwd_deleted,

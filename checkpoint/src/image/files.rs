@@ -289,6 +289,16 @@ pub enum FileKind {
 }
 
 impl OpenFile {
+    /// The words with which [`FileKind::Unsupported`] begins for a message queue, which no image holds.
+    pub(crate) const QUEUE: &str = "a POSIX message queue";
+
+    /// Whether the file is an open message queue (mq_overview(7)).
+    pub fn is_queue(&self) -> bool {
+        matches!(&self.kind, FileKind::Unsupported { what } if what.starts_with(Self::QUEUE))
+            && self.stat.2 & libc::S_IFMT == libc::S_IFREG
+            && self.flags & libc::O_PATH as u32 == 0
+    }
+
     /// Whether the file is an inotify(7), whatever it watches.
     pub fn is_inotify(&self) -> bool {
         self.link == b"anon_inode:inotify"

@@ -284,7 +284,7 @@ fn of_special_file_system(pid: i32, fd: i32, link: &[u8], found: Identity) -> Op
             Some(pid) => FileKind::Proc { pid },
             None => FileKind::Unsupported { what: format!("a file of the process file system, {name}") },
         }),
-        MQUEUE_MAGIC => Some(FileKind::Unsupported { what: format!("a POSIX message queue, {name}") }),
+        MQUEUE_MAGIC => Some(FileKind::Unsupported { what: format!("{}, {name}", OpenFile::QUEUE) }),
         _ => None,
     }
 }

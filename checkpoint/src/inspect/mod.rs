@@ -335,7 +335,7 @@ fn file_blockers(files: &FilesImage, rules: Rules, blockers: &mut Vec<Blocker>) 
 
 fn why_not_file(file: &OpenFile, fd: i32, rules: Rules) -> Option<String> {
     let name = || String::from_utf8_lossy(&file.link).into_owned();
-    if rules == Rules::Homed && file.is_inotify() {
+    if rules == Rules::Homed && (file.is_inotify() || file.is_queue()) {
         return None;
     }
     if let FileKind::Unsupported { what } = &file.kind {

@@ -50,6 +50,7 @@ mod own_locks;
 mod pinned;
 mod policy;
 mod program;
+mod queues;
 mod settings;
 mod sleep;
 mod unix_sockets;
@@ -67,6 +68,7 @@ pub use locks::LockRequest;
 pub use network::{AddressRequest, Endpoint};
 pub use own_addresses::OwnAddresses;
 pub use own_locks::OwnLocks;
+pub use queues::QueueRequest;
 pub use vfork::holds_its_parent;
 pub use watches::WatchRequest;
 
@@ -361,6 +363,7 @@ impl Shared {
             | What::Exec
             | What::Uring
             | What::Ipc
+            | What::Queue
             | What::Flush
             | What::Lock => self.ask(call, rule.what),
         }
@@ -484,6 +487,7 @@ impl Shared {
             What::Map => descriptors::map(call, guest, hooks),
             What::Splice => descriptors::splice(call, name, guest, hooks),
             What::HomeSocket => self.on_home_socket(call, name, guest),
+            What::Queue => self.on_queue(call, guest),
             What::Lock => locks::lock(self, call, name, guest),
             What::Watch => self.once(call, || watches::decide(call, name, guest, hooks)),
             _ => device::request(self, call, guest, waits),

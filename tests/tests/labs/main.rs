@@ -40,6 +40,7 @@ mod page;
 mod posix_locks;
 mod precopy;
 mod programs;
+mod queues;
 mod readme;
 mod refusals;
 mod revisits;

@@ -66,6 +66,11 @@ impl Status {
         number(&self.0, key, 16)
     }
 
+    /// The mask of umask(2).
+    pub fn umask(&self) -> Option<u32> {
+        u32::from_str_radix(self.line("Umask")?, 8).ok()
+    }
+
     /// All numbers in the line with this key.
     pub fn numbers(&self, key: &str) -> Vec<u32> {
         let line = self.line(key).unwrap_or_default();

@@ -212,7 +212,7 @@ fn carry_mapped(
 
 fn handle_kind(file: &OpenFile, shared: bool) -> Option<HandleKind> {
     match &file.kind {
-        _ if file.is_inotify() => Some(HandleKind::Stream),
+        _ if file.is_inotify() || file.is_queue() => Some(HandleKind::Stream),
         FileKind::Regular { .. } => Some(HandleKind::Regular { shared_position: shared }),
         FileKind::Directory => Some(HandleKind::Directory),
         FileKind::Path { .. } => Some(HandleKind::Place),

@@ -31,6 +31,7 @@ mod peer;
 mod pull;
 mod push;
 mod questions;
+mod queues;
 pub mod record;
 mod retained_memory;
 mod run;
@@ -261,6 +262,7 @@ pub(super) struct Home {
     needs_home: Option<(String, Instant)>,
     /// Sockets of the job stay here while it is away.
     keeps_sockets: bool,
+    queues: queues::Queues,
     /// The user has been told that it cannot.
     is_held: bool,
 }
@@ -325,6 +327,7 @@ pub fn main(args: HomeArgs) -> anyhow::Result<()> {
         is_cut_off: false,
         needs_home: None,
         keeps_sockets: false,
+        queues: Default::default(),
         is_held: false,
         checkpoints: Checkpoints::new(secret, standby),
     };

@@ -493,6 +493,8 @@ impl SourceNode for FromHome<'_> {
         if !blockers.is_empty() {
             return Err(MoveError::Blocked(blockers));
         }
+        self.home.note_queues(images);
+        self.home.check_queues(self.version)?;
         super::carry::choose_pipes(images);
         tree.read_pipes(images).map_err(|error| MoveError::while_("reading its pipes", error))
     }

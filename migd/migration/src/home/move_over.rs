@@ -97,7 +97,7 @@ impl Home {
             let images = away.members.iter().map(|member| &member.image);
             let blockers = crate::preflight::blockers_for_version(images, target.link.version());
             let fits = if blockers.is_empty() {
-                self.announce_sockets(&target)
+                self.check_queues(target.link.version()).and_then(|()| self.announce_sockets(&target))
             } else {
                 Err(MoveError::Blocked(blockers))
             };

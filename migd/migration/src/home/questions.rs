@@ -75,6 +75,9 @@ impl Home {
             Question::Errand { owner, errand } => self.run_errand(pid, owner, &errand)?,
             Question::Flush(_) => return Err(Errno::EBADF),
             Question::Socket { handle, request } => sockets::answer(&view, file(handle)?.as_fd(), request)?,
+            Question::Queue { request, person } => {
+                self.on_queue(pid, in_the_name_of(pid, person)?, request)?
+            }
             Question::HasStrangers(group) => Reply::number(self.has_strangers(group)),
             Question::MayMap(handle) => Reply::number(self.may_map(handle)),
             Question::PipeSize { handle, wanted, person } => {

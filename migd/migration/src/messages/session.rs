@@ -19,7 +19,7 @@
 
 use super::control::PulledFigures;
 use crate::sandbox::{HouseEvent, Kin, Setup};
-use crate::syscalls::{AddressRequest, Errand, LockRequest, SocketRequest, WatchRequest};
+use crate::syscalls::{AddressRequest, Errand, LockRequest, QueueRequest, SocketRequest, WatchRequest};
 use api::move_options::Manner;
 use checkpoint::image::{Backing, FileKind, ProcessImage};
 use serde::{Deserialize, Serialize};
@@ -27,7 +27,9 @@ use std::collections::BTreeSet;
 
 /// Version of these messages. Two shepherds speak the newest that both know ([`crate::transport::link::Link::version`]).
 /// So a new version adds messages at the ends of the lists, and changes none.
-pub const VERSION: u32 = 28;
+pub const VERSION: u32 = 29;
+/// The first version whose guests use POSIX message queues.
+pub const WITH_QUEUES: u32 = 29;
 /// The first version whose hosts know of sockets that stay at home.
 pub const WITH_HOME_SOCKETS: u32 = 28;
 /// The first version whose hosts keep a guest in its sandbox of landlock(7).
@@ -453,12 +455,20 @@ pub enum Question {
         /// The call.
         request: SocketRequest,
     },
+    /// A call on a POSIX message queue.
+    Queue {
+        /// The call.
+        request: QueueRequest,
+        /// The guest's user and group.
+        person: (u32, u32),
+    },
 }
 
 impl Question {
     /// The first version of the protocol that has the question.
     pub fn first_version(&self) -> u32 {
         match self {
+            Question::Queue { .. } => WITH_QUEUES,
             Question::Flush(_)
             | Question::Socket { .. }
             | Question::Errand { errand: Errand::Ipc(_), .. } => 28,
@@ -476,6 +486,7 @@ impl Question {
                 | Question::Unlock { .. }
                 | Question::Address(AddressRequest::Release(_))
                 | Question::Errand { .. }
+                | Question::Queue { .. }
                 | Question::Socket { request: SocketRequest::Send { .. }, .. }
         )
     }

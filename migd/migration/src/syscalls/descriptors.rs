@@ -5,10 +5,12 @@ use super::{Outcome, SupervisorHooks, device, person_of, table_of};
 use crate::messages::session::Question;
 use linux::apart;
 use linux::fd::{pidfd_getfd, pidfd_open};
-use linux::seccomp::{Answer, Call};
+use linux::seccomp::{self, Answer, Call};
 use linux::{file_identity, proc};
 use nix::errno::Errno;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use nix::fcntl::{OFlag, open};
+use nix::sys::stat::Mode;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
 /// An open file of home's.
@@ -18,22 +20,39 @@ pub struct Open {
     pub is_stream: bool,
 }
 
+/// Calls `act` with a copy of a guest's descriptor.
+pub fn with_copy<T: Send>(
+    guest: BorrowedFd<'_>,
+    descriptor: u64,
+    act: impl FnOnce(&OwnedFd) -> Result<T, Errno> + Send,
+) -> Result<T, Errno> {
+    // Questions about the copy and its closing are requests that this process serves itself.
+    apart::ask(|| {
+        let guest = pidfd_getfd(pidfd_open(std::process::id() as i32)?.as_fd(), guest.as_raw_fd())?;
+        act(&pidfd_getfd(guest.as_fd(), descriptor as i32)?)
+    })
+}
+
 /// The open file behind a guest's descriptor, or the outcome of a call that does not concern home.
 pub fn look_at(guest: BorrowedFd<'_>, descriptor: u64) -> Result<Open, Outcome> {
-    // The question and the closing of the copy are requests that this process serves itself.
+    let found = with_copy(guest, descriptor, |file| {
+        let handle = homefs::handle_of(file.as_fd()).map_err(|_| Errno::ENOTTY)?;
+        Ok(Open { handle, is_stream: device::is_stream(file) })
+    });
+    found.map_err(|errno| match errno {
+        // This process has reached its own limit of open files.
+        Errno::EMFILE | Errno::ENFILE => Outcome::Again,
+        _ => Outcome::NATIVE,
+    })
+}
+
+/// Ends a call with a new descriptor of the handle that has this path. The `flags` are those of open(2).
+pub fn give(call: &Call, listener: BorrowedFd<'_>, handle: &[u8], flags: i32) -> Result<(), Errno> {
+    let path = [format!("/proc/{}/root", call.tid).as_bytes(), handle].concat();
     apart::ask(|| {
-        let file = pidfd_open(std::process::id() as i32)
-            .and_then(|own| pidfd_getfd(own.as_fd(), guest.as_raw_fd()))
-            .and_then(|guest| pidfd_getfd(guest.as_fd(), descriptor as i32));
-        match file {
-            Ok(file) => {
-                let handle = homefs::handle_of(file.as_fd()).map_err(|_| Outcome::NATIVE)?;
-                Ok(Open { handle, is_stream: device::is_stream(&file) })
-            }
-            // This process has reached its own limit of open files.
-            Err(Errno::EMFILE | Errno::ENFILE) => Err(Outcome::Again),
-            Err(_) => Err(Outcome::NATIVE),
-        }
+        let listener = pidfd_getfd(pidfd_open(std::process::id() as i32)?.as_fd(), listener.as_raw_fd())?;
+        let file = open(path.as_slice(), OFlag::from_bits_retain(flags) | OFlag::O_CLOEXEC, Mode::empty())?;
+        seccomp::answer_with_file(listener.as_fd(), call.id, file.as_fd(), flags & libc::O_CLOEXEC != 0)
     })
 }
 

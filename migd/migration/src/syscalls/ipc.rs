@@ -161,9 +161,7 @@ impl Shared {
             if result >= 0 {
                 pinned.answer(Answer::Value(result));
                 bell.ring();
-                if is_too_dear(begun.elapsed().saturating_sub(sleep.time().unwrap_or_default()).max(least)) {
-                    self.hooks.retreat("many calls on semaphores or message queues".into());
-                }
+                self.count_ipc(begun.elapsed().saturating_sub(sleep.time().unwrap_or_default()).max(least));
                 return Outcome::Answered;
             }
             drop(pinned);
@@ -193,6 +191,13 @@ impl Shared {
                 errno => return Outcome::Answer(Answer::Error(errno)),
             }
             sleep.pause();
+        }
+    }
+
+    /// Counts the time of a call on a semaphore or a queue, and brings guests home that do little else.
+    pub(super) fn count_ipc(&self, took: Duration) {
+        if is_too_dear(took) {
+            self.hooks.retreat("many calls on semaphores or message queues".into());
         }
     }
 

@@ -37,6 +37,11 @@ impl Shared {
 }
 
 impl Pinned<'_> {
+    /// Notes that the call was ended in another way. Its thread may wait in the next one by now.
+    pub fn has_ended(mut self) {
+        self.call = None;
+    }
+
     /// Ends the call.
     pub fn answer(mut self, answer: Answer) {
         if let Some(call) = self.call.take() {

@@ -108,6 +108,8 @@ pub enum What {
     Control,
     /// A call on a semaphore set or message queue: see [`super::ipc`].
     Ipc,
+    /// A call on a POSIX message queue: see [`super::queues`].
+    Queue,
     /// sync(2) or syncfs(2): see [`super::file_system::flush`].
     Flush,
     /// setsockopt(2): native for [`CARRIED_OPTIONS`], else [`What::Retreat`].
@@ -252,8 +254,8 @@ macro_rules! rules {
 
 use What::{
     Clone3, Control, CopyBytes, Exec, FileSystem, Flush, Fork, HomeSocket, Ids, Ioctl, Ipc, Lock, Map,
-    Network, NewWatcher, Own, OwnSelf, OwnThread, ParentPid, ProcessGroup, ProtectionKey, Relative, Retreat,
-    Session, SetOption, Settings, Splice, Uring, Watch,
+    Network, NewWatcher, Own, OwnSelf, OwnThread, ParentPid, ProcessGroup, ProtectionKey, Queue, Relative,
+    Retreat, Session, SetOption, Settings, Splice, Uring, Watch,
 };
 use When::{
     Always, Device, DeviceRequest, HasAddress, In, Prlimit, Process, SharedWritable, SocketOption, UnlessIs,
@@ -382,8 +384,12 @@ pub const RULES: &[Rule] = rules! {
     "semtimedop" libc::SYS_semtimedop, Always, Ipc;
     "clock_settime" libc::SYS_clock_settime, Always, Retreat;
     "tgkill" libc::SYS_tgkill, UnlessSelf(0), Relative;
-    "mq_open" libc::SYS_mq_open, Always, Retreat;
-    "mq_unlink" libc::SYS_mq_unlink, Always, Retreat;
+    "mq_open" libc::SYS_mq_open, Always, Queue;
+    "mq_unlink" libc::SYS_mq_unlink, Always, Queue;
+    "mq_timedsend" libc::SYS_mq_timedsend, Always, Queue;
+    "mq_timedreceive" libc::SYS_mq_timedreceive, Always, Queue;
+    "mq_notify" libc::SYS_mq_notify, Always, Retreat;
+    "mq_getsetattr" libc::SYS_mq_getsetattr, Always, Queue;
     "kexec_load" libc::SYS_kexec_load, Always, Retreat;
     "add_key" libc::SYS_add_key, Always, Retreat;
     "request_key" libc::SYS_request_key, Always, Retreat;

@@ -3,15 +3,11 @@
 
 use super::{Outcome, SupervisorHooks, descriptors, person_of, program};
 use crate::messages::session::Question;
-use linux::apart;
-use linux::fd::{pidfd_getfd, pidfd_open};
 use linux::path_call::{path_at, string_at};
-use linux::seccomp::{self, Answer, Call};
+use linux::seccomp::{Answer, Call};
 use nix::errno::Errno;
-use nix::fcntl::{OFlag, open};
-use nix::sys::stat::Mode;
 use serde::{Deserialize, Serialize};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::BorrowedFd;
 
 /// A request about an inotify.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,17 +39,10 @@ pub fn make(call: &Call, listener: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) 
         return Outcome::Answer(Answer::Error(Errno::EINVAL));
     }
     let path = match hooks.ask(Question::Watch { request: WatchRequest::Make, person: person_of(call.tid) }) {
-        Ok(reply) if reply.result == 0 => {
-            [format!("/proc/{}/root", call.tid).into_bytes(), reply.bytes].concat()
-        }
+        Ok(reply) if reply.result == 0 => reply.bytes,
         refused => return Outcome::of(refused),
     };
-    let given = apart::ask(|| {
-        let listener = pidfd_getfd(pidfd_open(std::process::id() as i32)?.as_fd(), listener.as_raw_fd())?;
-        let file = open(path.as_slice(), OFlag::from_bits_retain(flags) | OFlag::O_CLOEXEC, Mode::empty())?;
-        seccomp::answer_with_file(listener.as_fd(), call.id, file.as_fd(), flags & libc::IN_CLOEXEC != 0)
-    });
-    match given {
+    match descriptors::give(call, listener, &path, flags) {
         Ok(()) => Outcome::Answered,
         Err(errno) => Outcome::Answer(Answer::Error(errno)),
     }

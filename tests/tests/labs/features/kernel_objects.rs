@@ -57,8 +57,8 @@ pub const FEATURES: &[Feature] = &[
     ),
     (
         "POSIX message queues",
-        Refused(FILES, "a POSIX message queue, {name}"),
-        Refused(FILES, "a POSIX message queue, {name}"),
-        "",
+        Refused("checkpoint/src/image/files.rs", "a POSIX message queue"),
+        Yes("tests/tests/labs/queues.rs", "posix_queues_answer_as_at_home"),
+        "migrate: they stay at home, and are used from away",
     ),
 ];

@@ -1,0 +1,109 @@
+//! Makes the calls of guests on POSIX message queues ([`QueueRequest`]).
+
+use super::{Home, MoveError};
+use crate::messages::session::{Reply, WITH_QUEUES};
+use crate::preflight;
+use crate::syscalls::{AT_HOME_ONLY, QueueRequest};
+use api::Blocker;
+use checkpoint::image::{OpenFile, ProcessImage};
+use homefs::{HandleKind, HomeView};
+use linux::in_person::Person;
+use linux::message_queue;
+use nix::errno::Errno;
+use nix::sched::{CloneFlags, unshare};
+use nix::sys::stat::{Mode, umask};
+use std::cell::Cell;
+use std::ffi::CString;
+use std::os::fd::AsFd;
+use std::os::unix::ffi::OsStringExt;
+
+/// Keeps queues away from hosts that cannot serve them. Both facts count from the job's last departure from home.
+#[derive(Default)]
+pub(super) struct Queues {
+    were_open: Cell<bool>,
+    has_met_older_host: Cell<bool>,
+}
+
+impl Home {
+    /// Notes whether processes that leave home have queues.
+    pub(super) fn note_queues(&self, images: &[ProcessImage]) {
+        self.queues.were_open.set(images.iter().flat_map(|image| &image.files.files).any(OpenFile::is_queue));
+        self.queues.has_met_older_host.set(false);
+    }
+
+    /// Checks that the job could use its queues on a host with this version of the protocol.
+    pub(super) fn check_queues(&self, version: u32) -> Result<(), MoveError> {
+        let why = if !self.queues.were_open.get() {
+            self.queues.has_met_older_host.update(|has| has || version < WITH_QUEUES);
+            return Ok(());
+        } else if version < WITH_QUEUES {
+            "the older migd of that node cannot serve"
+        } else if self.checkpoints.are_planned() {
+            "a job with checkpoints cannot use away"
+        } else {
+            return Ok(());
+        };
+        let what = format!("a POSIX message queue, which {why}");
+        Err(MoveError::Blocked(vec![Blocker { kind: "fd".into(), what }]))
+    }
+
+    /// Carries out a request with the rights of `person`, in the groups of `deputy`.
+    pub(super) fn on_queue(
+        &self,
+        deputy: i32,
+        person: Person,
+        request: QueueRequest,
+    ) -> Result<Reply, Errno> {
+        if self.checkpoints.are_planned() || self.queues.has_met_older_host.get() {
+            return Err(AT_HOME_ONLY);
+        }
+        // The kernel judges a new queue by the limit of the process that makes it.
+        if matches!(request, QueueRequest::Open { flags, .. } if flags & libc::O_CREAT != 0)
+            && limit_of(deputy) != limit_of(std::process::id() as i32)
+        {
+            return Err(AT_HOME_ONLY);
+        }
+        self.queues.were_open.set(true);
+        let view = self.view.as_deref().ok_or(Errno::EBADF)?;
+        let groups = preflight::supplementary_groups(deputy).map_err(|_| AT_HOME_ONLY)?;
+        person.act_in(&groups, || carry_out(view, request)).map_err(|_| AT_HOME_ONLY)?
+    }
+}
+
+/// The line of `RLIMIT_MSGQUEUE`. prlimit(2) would need `CAP_SYS_RESOURCE`.
+fn limit_of(pid: i32) -> Option<Vec<u8>> {
+    let limits = linux::proc::read(pid, "limits").ok()?;
+    limits.split(|&byte| byte == b'\n').find(|line| line.starts_with(b"Max msgqueue")).map(<[u8]>::to_vec)
+}
+
+/// Runs in a thread of its own.
+fn carry_out(view: &HomeView, request: QueueRequest) -> Result<Reply, Errno> {
+    let file = |handle| view.handle_file(handle).ok_or(Errno::EBADF);
+    let ended = |name| CString::new(name).map_err(|_| Errno::EINVAL);
+    let bytes = match request {
+        QueueRequest::Open { name, flags, mode, attributes } => {
+            unshare(CloneFlags::CLONE_FS)?;
+            umask(Mode::empty());
+            let queue = message_queue::open(&ended(name)?, flags, mode, attributes.as_ref())?;
+            let handle = view.add_handle(queue, HandleKind::Stream).map_err(|_| Errno::ENFILE)?;
+            view.handle_path(handle).into_os_string().into_vec()
+        }
+        QueueRequest::Unlink(name) => message_queue::unlink(&ended(name)?).map(|()| Vec::new())?,
+        QueueRequest::Send(handle, text, priority) => {
+            message_queue::send(file(handle)?.as_fd(), &text, priority).map(|()| Vec::new())?
+        }
+        QueueRequest::Receive(handle, room) => {
+            return match message_queue::receive(
+                file(handle)?.as_fd(),
+                room.min(QueueRequest::LONGEST) as usize,
+            ) {
+                Err(Errno::EMSGSIZE) if room > QueueRequest::LONGEST => Err(AT_HOME_ONLY),
+                taken => taken.map(|(bytes, priority)| Reply { result: priority.into(), bytes }),
+            };
+        }
+        QueueRequest::Attributes(handle) => {
+            message_queue::attributes(file(handle)?.as_fd())?.map(i64::to_le_bytes).concat()
+        }
+    };
+    Ok(Reply { result: 0, bytes })
+}
