@@ -88,6 +88,12 @@ impl Native {
         Native { vmas, code: image.mm.vdso.clone() }
     }
 
+    /// A thread that stands in this kernel's vDSO, and could not go on with home's.
+    pub fn strands(image: &ProcessImage) -> Option<i32> {
+        let here = image.mm.vmas.iter().find(|vma| vma.backing == Backing::Vdso)?;
+        standing_in(image, (here.start, here.end))
+    }
+
     /// Puts home's vDSO into an image of the process as it is here. It replaces the copy of it, and this kernel's vDSO.
     pub fn tell(&self, image: &mut ProcessImage) {
         let here = image.mm.vmas.iter().filter(|vma| is_native(vma));

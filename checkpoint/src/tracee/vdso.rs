@@ -2,22 +2,31 @@
 //!
 //! The vDSO computes from the kernel's own data, which differ elsewhere. Its page also depends on whether the process
 //! is in a time namespace (`vvar_fault` in lib/vdso/datastore.c). A clock that is read half here and half there is
-//! wrong, or ends in SIGBUS. A call of the vDSO takes less than a microsecond, so the thread runs on for as long.
+//! wrong, or ends in SIGBUS. A call of the vDSO takes less than a microsecond, so the thread runs on for a moment.
 
 use super::tasks;
 use super::{TraceeError, cpu_clocks};
 use linux::proc;
-use linux::{process_vm, ptrace};
+use linux::process_vm;
+use linux::ptrace::{self, Regs};
 use std::time::{Duration, Instant};
 
 /// The type of the vDSO's address in auxv(5) (linux/auxvec.h).
 const AT_SYSINFO_EHDR: u64 = 33;
 /// Most bytes of a vDSO's code, which are two pages (arch/x86/entry/vdso).
 const LEN: u64 = 2 << 12;
-/// Attempts to get a thread out of the vDSO. A program that reads the clock all the time is in it more often than not.
-const TRIES: u32 = 200;
-const SHORTEST: Duration = Duration::from_micros(5);
-const LONGEST: Duration = Duration::from_micros(200);
+/// Time after which a thread is left in the vDSO, where another kernel refuses it. A program that reads the clock all the
+/// time is in it more often than not. Nobody would notice a thread in a signal handler, so that gets twice the time.
+const LIMIT: Duration = Duration::from_secs(1);
+/// Runs in a row after which a thread is left in a signal handler. The frame of one that has returned may look the same.
+const HANDLER_RUNS: u32 = 16;
+/// How long a thread runs on. The time grows while the thread gets no CPU.
+const SHORTEST: Duration = Duration::from_micros(20);
+const LONGEST: Duration = Duration::from_millis(4);
+/// Bytes of a stack in which the frame of a signal handler is looked for.
+const STACK: usize = 2048;
+/// The code segment of a 64-bit program (`__USER_CS`).
+const CODE_SEGMENT: u16 = 0x33;
 
 /// Mark of a vDSO that is the copy of another kernel's. The copy leads to this kernel's own vDSO ([`crate::restore`]).
 /// Behind the magic number of an ELF file, where other files have zeros, it has the page of the own vDSO and this
@@ -58,30 +67,57 @@ impl Vdso {
         Some(Vdso(at, own))
     }
 
+    fn contains(self, address: u64) -> bool {
+        [Some(self.0), self.1].into_iter().flatten().any(|at| (at..at + LEN).contains(&address))
+    }
+
+    /// Whether a stack has a `struct sigcontext` of the vDSO: the instruction pointer, flags, the code segment.
+    fn has_frame_in(self, stack: &[u8]) -> bool {
+        stack.as_chunks::<8>().0.windows(3).any(|words| {
+            self.contains(u64::from_le_bytes(words[0])) && words[2].starts_with(&CODE_SEGMENT.to_le_bytes())
+        })
+    }
+
+    /// Whether a thread computes in a signal handler that has interrupted the vDSO.
+    fn is_returned_to(self, tid: i32, regs: &Regs) -> bool {
+        let mut stack = [0; STACK];
+        (regs.orig_rax() as i64) < 0 && {
+            // A stack that ends sooner is read up to its end.
+            let _ = process_vm::read(tid, regs.rsp() & !7, &mut stack);
+            self.has_frame_in(&stack)
+        }
+    }
+
     /// Lets a thread that has just been stopped run on until it stands outside the vDSO. Returns its last stop, as
     /// [`tasks::wait_for_stop`] does.
     pub fn let_out(self, tid: i32, deadline: Instant) -> Result<Option<Option<u8>>, TraceeError> {
         let at = |operation| move |errno| TraceeError::kernel(operation, tid, errno);
-        let mut run_for = SHORTEST;
-        for _ in 0..TRIES {
+        let (mut run_for, mut before, mut in_handler) = (SHORTEST, None, 0);
+        let begun = Instant::now();
+        loop {
             let mut regs = ptrace::regs(tid).map_err(at("reading registers"))?;
-            let rip = regs.rip();
-            let is_in = |at: u64| (at..at + LEN).contains(&rip);
-            if !is_in(self.0) && !self.1.is_some_and(is_in) {
+            let (rip, has_run) = (regs.rip(), before.replace(regs) != Some(regs));
+            let goes_on = if self.contains(rip) {
+                in_handler = 0;
+                begun.elapsed() < LIMIT
+            } else {
+                in_handler += u32::from(has_run);
+                in_handler <= HANDLER_RUNS && begun.elapsed() < 2 * LIMIT && self.is_returned_to(tid, &regs)
+            };
+            if !goes_on {
                 break;
             }
             // The code for clocks of CPU time makes system calls, at whose ends the thread is stopped again and again.
-            if is_in(self.0) && cpu_clocks::call_again(tid, self.0, &mut regs) {
+            if (self.0..self.0 + LEN).contains(&rip) && cpu_clocks::call_again(tid, self.0, &mut regs) {
                 ptrace::set_regs(tid, &regs).map_err(at("setting registers"))?;
                 break;
             }
             ptrace::cont(tid, 0).map_err(at("PTRACE_CONT"))?;
-            let resumed = Instant::now();
-            // A sleep would take fifty times as long as the thread needs.
-            while resumed.elapsed() < run_for {
-                std::hint::spin_loop();
+            if !has_run {
+                run_for = (run_for * 2).min(LONGEST);
             }
-            run_for = (run_for * 2).min(LONGEST);
+            // The thread may need this very CPU.
+            std::thread::sleep(run_for);
             ptrace::interrupt(tid).map_err(at("PTRACE_INTERRUPT"))?;
             match tasks::wait_for_stop(tid, deadline)? {
                 Some(None) => {}
@@ -95,6 +131,46 @@ impl Vdso {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tracee::Tracee;
+    use nix::sched::{CpuSet, sched_setaffinity};
+    use nix::unistd::Pid;
+    use std::io::Read;
+    use std::process::{Command, Stdio};
+
+    /// Has a signal pending at most stops.
+    const CLOCK_READER: &str = "import itertools, signal, time
+signal.signal(signal.SIGALRM, lambda *_: 0); signal.setitimer(0, 0.001, 0.001); print(flush=True)
+max(itertools.islice(iter(time.monotonic, 0), 10**8))";
+
+    #[test]
+    fn a_thread_leaves_that_shares_its_cpu_with_its_tracer() {
+        let in_own_thread = std::thread::spawn(|| {
+            let mut one = CpuSet::new();
+            one.set(linux::sched::current_cpu()).expect("a CPU");
+            sched_setaffinity(Pid::from_raw(0), &one).expect("one CPU");
+            let mut child = Command::new("python3")
+                .args(["-c", CLOCK_READER])
+                .stdout(Stdio::piped())
+                .spawn()
+                .expect("python3");
+            child.stdout.as_mut().expect("a pipe").read_exact(&mut [0]).expect("it runs");
+            // Like a shepherd, this thread runs before the process. Only root may have that.
+            let tid = nix::unistd::gettid().to_string();
+            drop(Command::new("chrt").args(["-f", "-p", "1", &tid]).output());
+            let pid = child.id() as i32;
+            let vdso = Vdso::of(pid).expect("a vDSO");
+            let is_caught = |_: &u32| {
+                std::thread::sleep(Duration::from_millis(2));
+                let _frozen = Tracee::freeze(pid).expect("frozen");
+                let regs = ptrace::regs(pid).expect("registers");
+                vdso.contains(regs.rip()) || vdso.is_returned_to(pid, &regs)
+            };
+            let caught = (0..100).filter(is_caught).count();
+            child.kill().and_then(|()| child.wait()).expect("it ends");
+            caught
+        });
+        assert_eq!(in_own_thread.join().expect("no panic"), 0);
+    }
 
     #[test]
     fn a_copy_tells_where_the_kernels_own_is() {

@@ -18,6 +18,7 @@ use checkpoint::dump::tree::FrozenTree;
 use checkpoint::image::{Backing, ProcessImage, Vma};
 use checkpoint::inspect::mapped_files::named_and_written;
 use checkpoint::inspect::tree;
+use checkpoint::restore::NativeVdso;
 use homefs;
 use std::collections::VecDeque;
 use std::io;
@@ -303,6 +304,13 @@ impl SourceNode for FromHost<'_> {
     fn translate(&mut self, tree: &mut FrozenTree, images: &mut [ProcessImage]) -> Result<(), MoveError> {
         tree.read_pipes(images).map_err(|error| MoveError::while_("reading its pipes", error))?;
         for (tracee, image) in tree.tracees().zip(&mut *images) {
+            if copy_of_vdso(image).is_some_and(|at| self.host.vdsos.contains_key(&at))
+                && let Some(tid) = NativeVdso::strands(image)
+            {
+                return Err(MoveError::Failed(format!(
+                    "thread {tid} is reading the clock of a kernel that is not home's: let it run, and try again"
+                )));
+            }
             image.forget_filters();
             // No descendant of a confined guest can lose `no_new_privs`.
             image.supplement.is_confined = self.host.has_confined && image.creds.no_new_privs;
