@@ -143,7 +143,7 @@ impl Squeeze {
             zstd: Judge::default(),
             lz4: Judge::default(),
             compressor,
-            buffer: vec![0; bound],
+            buffer: linux::heap::untouched(bound),
             level: 0,
             coded: None,
             seen: Seen::default(),
