@@ -20,9 +20,10 @@ const LEN: u64 = 2 << 12;
 const LIMIT: Duration = Duration::from_secs(1);
 /// Runs in a row after which a thread is left in a signal handler. The frame of one that has returned may look the same.
 const HANDLER_RUNS: u32 = 16;
-/// How long a thread runs on. The time grows while the thread gets no CPU.
+/// How long a thread runs on. The time grows while the thread does not get on, as it may lack a CPU. Then it begins anew,
+/// as the thread may have spent it in the stop for the next signal of a fast timer.
 const SHORTEST: Duration = Duration::from_micros(20);
-const LONGEST: Duration = Duration::from_millis(4);
+const LONGEST: Duration = Duration::from_millis(2);
 /// Bytes of a stack in which the frame of a signal handler is looked for.
 const STACK: usize = 2048;
 /// The code segment of a 64-bit program (`__USER_CS`).
@@ -114,7 +115,7 @@ impl Vdso {
             }
             ptrace::cont(tid, 0).map_err(at("PTRACE_CONT"))?;
             if !has_run {
-                run_for = (run_for * 2).min(LONGEST);
+                run_for = if run_for < LONGEST { run_for * 2 } else { SHORTEST };
             }
             // The thread may need this very CPU.
             std::thread::sleep(run_for);
