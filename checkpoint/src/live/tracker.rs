@@ -124,6 +124,8 @@ pub struct Tracker {
     parent: Option<Parent>,
     /// Mappings of shared anonymous memory in the last look.
     shared: Vec<SharedMapping>,
+    /// Those of them that were found to have all their pages since then: starts and ends.
+    complete: Vec<(u64, u64)>,
 }
 
 impl Tracker {
@@ -163,6 +165,7 @@ impl Tracker {
             at_freeze,
             parent: None,
             shared: Vec::new(),
+            complete: Vec::new(),
         }
     }
 
@@ -343,6 +346,7 @@ impl Tracker {
         let is_huge = |vma: &Vma| huge.binary_search(&vma.start).is_ok();
         let kind_of = |vma: &Vma| kind(vma, is_huge(vma));
         self.shared = vmas.iter().filter_map(|vma| SharedMapping::of(vma, is_huge(vma))).collect();
+        self.complete.clear();
         let places = vmas.iter().map(|vma| Place::of(vma, kind_of(vma))).collect();
         let replaced = previous_mappings::replaced(&std::mem::replace(&mut self.told, places), &self.told);
         for &(start, end) in &replaced {

@@ -8,6 +8,9 @@ use linux::pagemap_scan::{Part, Region};
 use linux::{proc, process_vm};
 use nix::errno::Errno;
 
+/// Most written ranges for which a look at each is quicker than a search for guard pages in all of a mapping.
+const FEW: usize = 16;
+
 /// A mapping of shared anonymous memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SharedMapping {
@@ -46,6 +49,12 @@ impl Tracker {
         &self.shared
     }
 
+    /// Shared mappings of a frozen process that have no guard pages, as [`Tracker::written_to`] has found all their pages
+    /// after the last look.
+    pub fn complete_mappings(&self) -> &[(u64, u64)] {
+        &self.complete
+    }
+
     /// Adds to `dirty` the offsets of pages that the process may have written since they were armed. `data`: offsets of
     /// the pages that exist. The pages are armed again, unless `only_looks`. Returns whether the page table tells of all
     /// writes through this mapping.
@@ -77,6 +86,15 @@ impl Tracker {
             found.extend(self.missing(start, end)?);
             Ok::<(), Errno>(())
         });
+        let whole = (mapping.start, mapping.end);
+        if only_looks
+            && looked.is_ok()
+            && found.len() <= FEW
+            && mapping.addresses(data).eq([whole])
+            && found.iter().all(|&(start, end)| self.missing(start, end) == Ok(Vec::new()))
+        {
+            self.complete.push(whole);
+        }
         for (start, end) in found {
             dirty.add(start - mapping.start + mapping.offset, end - mapping.start + mapping.offset);
         }

@@ -1,4 +1,5 @@
 use super::*;
+use crate::live::SharedMemory;
 use crate::live::mapping_kind::Untracked;
 use crate::tracee::{Memory, Tracee};
 use std::process::{Child, Command};
@@ -81,10 +82,36 @@ fn nothing(_: Change<'_>) -> Result<(), LiveError> {
     Ok(())
 }
 
+const MADV_GUARD_INSTALL: u64 = 102;
+
+#[test]
+fn shared_memory_with_a_guard_page_is_not_complete() {
+    let Some(sleeper) = Sleeper::start() else { return };
+    let (rights, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_SHARED | libc::MAP_ANONYMOUS);
+    let args = [0, 128 * PAGE, rights as u64, flags as u64, u64::MAX, 0];
+    let start = sleeper.inside(|tracee| tracee.must(0, "mmap", libc::SYS_mmap, args).expect("mapped") as u64);
+    sleeper.write(start, 128, 1);
+    let (mut tracker, mut memory) = (Tracker::start(sleeper.pid()).expect("tracks"), SharedMemory::default());
+    for _ in 0..2 {
+        tracker.round(nothing).expect("a round");
+        memory.look(&mut [&mut tracker], None).expect("a look");
+    }
+    let mut complete = || {
+        tracker.last(nothing).expect("a look");
+        memory.look(&mut [&mut tracker], Some(&[sleeper.pid()])).expect("a look");
+        tracker.complete_mappings().to_vec()
+    };
+    sleeper.write(start, 1, 2);
+    let before = complete();
+    if !sleeper.advise(start + 3 * PAGE, MADV_GUARD_INSTALL) {
+        return skips::skip_this("shared memory has guard pages since Linux 6.15");
+    }
+    assert_eq!((before, complete()), (vec![(start, start + 128 * PAGE)], vec![]));
+}
+
 /// Guard pages are found in tracked memory too, for which the kernel is asked in another way.
 #[test]
 fn guards_are_found_in_tracked_memory() {
-    const MADV_GUARD_INSTALL: u64 = 102;
     let Some(sleeper) = Sleeper::start() else { return };
     let start = sleeper.map(0, 64);
     sleeper.write(start, 32, 1);

@@ -593,6 +593,9 @@ impl PreCopy {
         let (pages, ahead) =
             self.shared
                 .last(&mut frozen, &Frozen { pids, objects: shared }, out, lanes, &mut || pulse.beat())?;
+        for tracker in frozen {
+            self.guarded.entry(tracker.pid()).or_default()[0].extend(tracker.complete_mappings());
+        }
         (figures.pages, self.shared_ahead) = (figures.pages + pages, ahead);
         self.bytes += pages * PAGE;
         if many {
