@@ -124,7 +124,7 @@ pub struct Tracker {
     parent: Option<Parent>,
     /// Mappings of shared anonymous memory in the last look.
     shared: Vec<SharedMapping>,
-    /// Those of them that were found to have all their pages since then: starts and ends.
+    /// Shared mappings that were found to have all their pages since the last look: starts and ends.
     complete: Vec<(u64, u64)>,
 }
 
