@@ -129,6 +129,15 @@ impl Vdso {
     }
 }
 
+impl super::Tracee {
+    /// A thread of a stopped process whose signal handler returns into the vDSO. No freeze can let that one run on.
+    pub fn stopped_above_vdso(&self) -> Option<i32> {
+        let vdso = self.group_stop.and_then(|_| Vdso::of(self.pid()))?;
+        let mut threads = self.threads.iter().map(|thread| &thread.found);
+        threads.find(|found| vdso.is_returned_to(found.tid, &found.regs)).map(|found| found.tid)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -305,11 +305,12 @@ impl SourceNode for FromHost<'_> {
         tree.read_pipes(images).map_err(|error| MoveError::while_("reading its pipes", error))?;
         for (tracee, image) in tree.tracees().zip(&mut *images) {
             if copy_of_vdso(image).is_some_and(|at| self.host.vdsos.contains_key(&at))
-                && let Some(tid) = NativeVdso::strands(image)
+                && NativeVdso::strands(image).or_else(|| tracee.stopped_above_vdso()).is_some()
             {
-                return Err(MoveError::Failed(format!(
-                    "thread {tid} is reading the clock of a kernel that is not home's: let it run, and try again"
-                )));
+                return Err(MoveError::Failed(
+                    "it is reading the clock of a kernel that is not home's: let it run, and try again"
+                        .into(),
+                ));
             }
             image.forget_filters();
             // No descendant of a confined guest can lose `no_new_privs`.
