@@ -4,7 +4,7 @@
 pub(crate) mod entries;
 mod tracked;
 
-use super::{heap, kernel, parallel};
+use super::{kernel, parallel};
 use entries::categories_of;
 use nix::errno::Errno;
 use std::fs::File;
@@ -118,8 +118,7 @@ impl Scanner {
         let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
         let mut scanner = Scanner {
             pagemap,
-            // SAFETY: a region consists of numbers.
-            batch: unsafe { heap::untouched_of(BATCH) },
+            batch: vec![Region::default(); BATCH],
             guards: false,
             hidden: None,
             seen: (0, 0, Vec::new()),

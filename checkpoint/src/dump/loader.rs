@@ -29,13 +29,11 @@ struct Load {
 
 impl Load {
     fn new() -> Load {
-        Load { buffer: Vec::with_capacity(RUN), ranges: Vec::new(), filled: 0 }
+        Load { buffer: vec![0; RUN], ranges: Vec::new(), filled: 0 }
     }
 
     fn read(&mut self, memory: &Memory) -> Result<(), DumpError> {
         let Load { buffer, ranges, filled } = self;
-        // Few pages are left for the freeze of a live move, and clearing all of the buffer would take longer than they do.
-        buffer.resize(buffer.len().max(*filled), 0);
         if process_vm::read_ranges(memory.pid(), ranges, &mut buffer[..*filled]).is_ok() {
             return Ok(());
         }

@@ -58,7 +58,7 @@ pub enum Page<'a> {
 impl Reader {
     /// A reader for the memory that the process has at this moment.
     pub fn of(pid: i32) -> Result<Reader, TraceeError> {
-        let (memory, buffer) = (Memory::of(pid)?, linux::heap::untouched(PIECE));
+        let (memory, buffer) = (Memory::of(pid)?, vec![0; PIECE]);
         Ok(Reader { memory, buffer, whole: Vec::new(), ranges: Vec::new(), filled: 0, frames: None })
     }
 

@@ -8,14 +8,16 @@ use std::time::{Duration, Instant};
 
 /// Number of looks without a pause. The other task runs on another CPU, and needs no longer than these.
 const EAGER: u32 = 30;
-/// The first pauses after that. A sleep that is over as soon as its timer is set is no pause: no other task runs
+/// Number of short pauses after that. A sleep that is over as soon as its timer is set is no pause: no other task runs
 /// on this CPU meanwhile, and the awaited one may have to. Setting the timer takes up to 10 µs in a virtual machine.
-const SHORTEST_PAUSE: Duration = Duration::from_micros(20);
-/// Pauses grow with the wait, as the task waits itself then: for home's files, or for a CPU that each look takes.
-const PARTS: u32 = 8;
-const LONGEST_PAUSE: Duration = Duration::from_millis(2);
+const SHORT: u32 = 100;
+const SHORT_PAUSE: Duration = Duration::from_micros(20);
+const LONG_PAUSE: Duration = Duration::from_micros(50);
 
-/// The number of looks in vain, and when the pauses began.
+/// Later pauses grow with the wait, as the task waits itself then: for home's files, or for a CPU that each look takes.
+const LONGEST_PAUSE: Duration = Duration::from_millis(1);
+
+/// The number of looks in vain, and when the long pauses began.
 #[derive(Debug)]
 pub struct Naps(u32, Option<Instant>);
 
@@ -43,11 +45,13 @@ impl Naps {
     /// Pauses before the next look.
     pub fn nap(&mut self) {
         self.0 = self.0.saturating_add(1);
-        if self.0 <= EAGER {
-            return std::hint::spin_loop();
+        match self.0 {
+            0..=EAGER => std::hint::spin_loop(),
+            _ if self.0 <= EAGER + SHORT => exactly(SHORT_PAUSE),
+            _ => std::thread::sleep(
+                (self.1.get_or_insert_with(Instant::now).elapsed() / 16).clamp(LONG_PAUSE, LONGEST_PAUSE),
+            ),
         }
-        let waited = self.1.get_or_insert_with(Instant::now).elapsed();
-        exactly((waited / PARTS).clamp(SHORTEST_PAUSE, LONGEST_PAUSE));
     }
 }
 

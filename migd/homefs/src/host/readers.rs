@@ -47,7 +47,7 @@ impl HostView {
         if let Err(error) = thread_kick::accept() {
             tracing::warn!(%error, "a reader of the home file system cannot be interrupted");
         }
-        let mut buffer = linux::heap::untouched(MAX_FRAME);
+        let mut buffer = vec![0u8; MAX_FRAME];
         let mut reply = Reply::default();
         let mut is_free = true;
         while !self.stopping.load(Ordering::SeqCst) && is_free {

@@ -25,7 +25,7 @@ pub struct Incoming {
 
 impl Incoming {
     pub fn new(out: Arc<Outgoing>, tls: Arc<Mutex<rustls::Connection>>, mending: Arc<Mending>) -> Incoming {
-        Incoming { out, tls, mending, records: linux::heap::untouched(AT_ONCE), unread: 0..0, unconfirmed: 0 }
+        Incoming { out, tls, mending, records: vec![0; AT_ONCE], unread: 0..0, unconfirmed: 0 }
     }
 
     /// Whether everything that was taken from the socket has been read, except for a part of a record.

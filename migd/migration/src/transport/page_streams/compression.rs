@@ -143,7 +143,7 @@ impl Squeeze {
             zstd: Judge::default(),
             lz4: Judge::default(),
             compressor,
-            buffer: linux::heap::untouched(bound),
+            buffer: vec![0; bound],
             level: 0,
             coded: None,
             seen: Seen::default(),

@@ -136,7 +136,7 @@ impl Pages {
     /// Makes room for so many bytes of whole pages and of parts.
     fn room(&mut self, whole: usize, parts: usize) -> &mut [u8] {
         if self.buffer.is_empty() {
-            self.buffer = linux::heap::untouched(CONTENTS);
+            self.buffer = vec![0; CONTENTS];
         }
         (self.filled, self.closed) = (whole, parts);
         &mut self.buffer[..whole + parts]

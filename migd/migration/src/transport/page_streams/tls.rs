@@ -102,10 +102,10 @@ impl TlsStream {
         let mut stream = TlsStream {
             socket,
             session,
-            incoming: linux::heap::untouched(INCOMING),
+            incoming: vec![0; INCOMING],
             from: 0,
             to: 0,
-            outgoing: linux::heap::untouched(OUTGOING + (OUTGOING / RECORD + 1) * AROUND),
+            outgoing: vec![0; OUTGOING + (OUTGOING / RECORD + 1) * AROUND],
             queued: 0,
             rest: Vec::new(),
             taken: 0,
