@@ -7,16 +7,18 @@
 //! A page that is neither present nor missing is one that the process never had. It reads as zeros, as in any memory.
 
 use super::super::page_set::PageSet;
-use super::RestoreError;
+use super::{RestoreError, mappings};
 use crate::image::Vma;
 use crate::tracee::Tracee;
 use crate::tracee::fds::pass_one;
 use linux::fd::{pidfd_getfd, pidfd_open};
+use linux::pagemap_scan::Scanner;
 use linux::userfaultfd::{self, Event, FAULTS_FLAGS, Faults, USERFAULTFD_IOC_NEW};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::fmt;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::mpsc::{self, TryRecvError};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -190,8 +192,8 @@ impl State {
 }
 
 impl Missing {
-    /// Makes `pages` of a task come later: all of them private and anonymous, none of them present. The task stands in
-    /// its stub. From here on its page faults must be served.
+    /// Makes `pages` of a task come later: all of them private and anonymous. The task stands in its stub. From here
+    /// on its page faults must be served.
     pub fn of(
         tracee: &mut Tracee,
         vmas: &[Vma],
@@ -205,6 +207,10 @@ impl Missing {
         for vma in vmas.iter().filter(concerned) {
             let registered = faults.register(vma.start, vma.end);
             registered.map_err(|errno| RestoreError::file("registering missing memory", errno))?;
+        }
+        let filled = filled(tracee.pid(), vmas.iter().filter(concerned), &pages)?;
+        if !filled.is_empty() {
+            drop_registered(tracee, &faults, filled)?;
         }
         witness(faults.as_fd());
         let missed = Missed { same: pages, moved: Vec::new() };
@@ -350,6 +356,44 @@ impl Memory {
         }
         Ok(())
     }
+}
+
+/// The ranges of `pages` that are present, although they were dropped or never placed. When the kernel makes a huge page, at
+/// a fault or at any time by khugepaged, it fills the holes with zeros. It leaves them only in registered memory.
+fn filled<'a>(
+    pid: i32,
+    registered: impl Iterator<Item = &'a Vma>,
+    pages: &PageSet,
+) -> Result<Vec<(u64, u64)>, RestoreError> {
+    let mut scanner =
+        Scanner::open(pid).map_err(|source| RestoreError::File { what: "reading pagemap".into(), source })?;
+    let mut filled = Vec::new();
+    for vma in registered {
+        let there = scanner.occupied(vma.start, vma.end, false);
+        let there = there.map_err(|errno| RestoreError::file("reading pagemap", errno))?;
+        filled.extend(there.iter().flat_map(|region| pages.parts(region.start, region.end)));
+    }
+    Ok(filled)
+}
+
+/// Drops pages of registered memory. The task waits at each range until its event is read.
+fn drop_registered(
+    tracee: &mut Tracee,
+    faults: &Faults,
+    ranges: Vec<(u64, u64)>,
+) -> Result<(), RestoreError> {
+    std::thread::scope(|scope| {
+        let (_dropping, dropped) = mpsc::channel::<()>();
+        let read_events = move || {
+            while dropped.try_recv() == Err(TryRecvError::Empty) {
+                let _ = poll(&mut [PollFd::new(faults.as_fd(), PollFlags::POLLIN)], 1u8);
+                let _ = faults.next();
+            }
+        };
+        let started = std::thread::Builder::new().spawn_scoped(scope, read_events);
+        started.map_err(|source| RestoreError::File { what: "starting a thread".into(), source })?;
+        mappings::drop_pages(tracee, ranges)
+    })
 }
 
 /// Makes a userfaultfd of a task, with [`FAULTS_FLAGS`]. A user's task may not call userfaultfd(2) for that, but may

@@ -28,6 +28,7 @@ mod ipc;
 mod job_control;
 mod jobs;
 mod lab;
+mod late_pages;
 mod lookers;
 mod loopback;
 mod machine_files;

@@ -1,0 +1,42 @@
+//! Tests that nothing takes the place of pages that come late (post-copy).
+
+use crate::steps::{expect_at, go_on, lab, start};
+use systest::require_labs;
+
+/// Writes every other page on each node, so that the memory which the last node has retained gets holes.
+const WRITER: &str = r#"
+import ctypes, mmap
+memory = mmap.mmap(-1, 6 << 20, mmap.MAP_PRIVATE); memory[::4096] = b"." * 1536
+print(os.getpid(), ctypes.addressof(ctypes.c_char.from_buffer(memory)), file=open("where", "w"), flush=True)
+for step in "01234567":
+    memory[::8192] = step.encode() * 768; wait(step + "a"); memory[1::8192] = step.encode() * 768; wait(step + "b")
+    if memory[::4096] != (step + ".").encode() * 768: print(memory[::4096].count(0), "pages are zeros")
+"#;
+
+/// Does all the time what khugepaged does now and then: makes huge pages, with zeros for holes (`MADV_COLLAPSE`).
+const COLLAPSER: &str = r#"python3 - <<'END'
+import ctypes, os, select, struct
+pid, address = map(int, open("/srv/jobs/where").read().split()); process, made = os.pidfd_open(pid), False
+while not select.select([process], [], [], 0.0001)[0]:
+    made |= ctypes.CDLL(None).syscall(440, process, struct.pack("2Q", address, 6 << 20), ctypes.c_long(1), 25, 0) > 0
+print(made)
+END"#;
+
+#[test]
+fn huge_pages_do_not_fill_their_places_with_zeros() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, WRITER);
+    expect_at(&lab, "0a", "node1");
+    let collapser = lab.start("node1", COLLAPSER);
+    for step in 0..8 {
+        for (half, from, to) in [("a", "node1", "node2"), ("b", "node2", "--post-copy home")] {
+            let step = format!("{step}{half}");
+            expect_at(&lab, &step, from);
+            lab.sh("node1", &format!("migrate job:away {to}")).ok();
+            go_on(&lab, &step);
+        }
+    }
+    assert_eq!(running.end().ok(), "");
+    assert_eq!(collapser.end().ok(), "True\n");
+}
