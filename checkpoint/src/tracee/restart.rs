@@ -110,6 +110,7 @@ pub fn is_forgotten(nr: i64) -> bool {
 /// (`nanosleep_copyout`, kernel/time/hrtimer.c). A sleep whose own argument is at a bad address fails again.
 ///
 /// `ENOMEM` is the only error by which FUSE can end a path that leads on to another mount (`fuse_dentry_revalidate`).
+/// It also ends a transfer that is to be repeated whatever a signal's action says.
 pub fn hide_interrupt(regs: &mut Regs) -> bool {
     let nr = regs.orig_rax() as i64;
     let code = match regs.rax() as i64 {
@@ -119,7 +120,7 @@ pub fn hide_interrupt(regs: &mut Regs) -> bool {
         // The kernel has no restart block of this sleep yet.
         EFAULT if [libc::SYS_nanosleep, libc::SYS_clock_nanosleep].contains(&nr) => ERESTARTNOHAND,
         EFAULT if nr == libc::SYS_restart_syscall => ERESTART_RESTARTBLOCK,
-        ENOMEM if PathCall::knows(nr) => ERESTARTNOINTR,
+        ENOMEM if PathCall::knows(nr) || BARE_EINTR_TRANSFERS.contains(&nr) => ERESTARTNOINTR,
         _ => return false,
     };
     regs.set_rax(code as u64);

@@ -18,6 +18,7 @@ mod gates;
 mod init;
 mod listings;
 mod local_copies;
+mod mapped;
 mod names;
 mod openings;
 mod owned;
@@ -232,6 +233,7 @@ pub struct HostView {
     delegated: Delegated,
     fresh: Fresh,
     gates: gates::Gates,
+    mapped: mapped::Mapped,
     stale_pages: stale_pages::StalePages,
     ahead: Arc<Ahead>,
     owned: Owned,
@@ -300,6 +302,7 @@ impl HostView {
             delegated: Delegated::default(),
             fresh: Fresh::default(),
             gates: Default::default(),
+            mapped: Default::default(),
             stale_pages: Default::default(),
             ahead,
             owned: Owned::default(),

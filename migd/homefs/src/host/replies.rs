@@ -107,6 +107,9 @@ impl HostView {
         };
         if header.error == 0 && is_written_at_close(request.opcode, body) {
             self.writes_at_close.store(true, Ordering::Release);
+            if let Some((_, flags)) = opened(request.opcode, body).filter(|_| !self.hooks.may_remember()) {
+                self.mapped.opened(request.node, flags);
+            }
         }
         let is_short =
             request.opcode == op::WRITE && request.ahead.is_some_and(|size| Reader(body).u32() != Ok(size));

@@ -73,6 +73,7 @@ impl HostView {
             op::FSYNC if self.spares_disk.load(Ordering::Acquire) => {
                 self.write(&abi::bare_reply(header.unique, 0))
             }
+            op::READ | op::WRITE if self.passes_mapping(&header, body) => self.repeat_at_home(&header),
             op::INTERRUPT => return self.interrupt(&header, frame, body),
             op::FORGET | op::BATCH_FORGET => self.forget(&header, body),
             op::GETXATTR if writes::asks_for_rights(&header, body, || self.owned.has(header.nodeid)) => {
