@@ -57,8 +57,15 @@ pub fn clocks_ns() -> (u64, u64) {
     (read(ClockId::CLOCK_MONOTONIC), read(ClockId::CLOCK_BOOTTIME))
 }
 
+/// Moves this process, which must have one thread, into a new time namespace. The errors are those of [`ForChildren::make`].
+pub fn enter(offsets: Offsets) -> io::Result<()> {
+    unshare(NEWTIME)?;
+    fs::write("/proc/self/timens_offsets", offsets.lines())?;
+    Ok(setns(File::open("/proc/self/ns/time_for_children")?, NEWTIME)?)
+}
+
 /// A new time namespace for the children that this process makes. After a drop, children are born in the namespace of
-/// this process again.
+/// this process again. Until then, Linux 6.1 lets it make no thread (`copy_process`, kernel/fork.c).
 #[derive(Debug)]
 pub struct ForChildren {
     own: File,

@@ -4,7 +4,7 @@
 use super::harness::{Case, Running, can_run, installed, migckpt, run, victim};
 use super::open_files::survives;
 use checkpoint::image::stream::StreamReader;
-use linux::time_namespace::{ForChildren, Offsets};
+use linux::time_namespace::{self, Offsets};
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
@@ -35,8 +35,7 @@ fn restore_elsewhere(case: &Case, offsets: Offsets) -> Running {
     let mut command = migckpt();
     command.arg("restore").arg(case.path("img")).stdin(Stdio::null()).stdout(Stdio::null());
     command.stderr(File::create(case.path("errors")).expect("a file"));
-    // The program is in the time namespace from its exec on (Linux 6.1).
-    let enter = move || ForChildren::make(offsets).map(std::mem::forget).map_err(std::io::Error::from);
+    let enter = move || time_namespace::enter(offsets);
     // SAFETY: it only makes system calls, and allocates; the child of a fork of a program with threads
     // may do that with this C library.
     #[allow(unsafe_code)]
@@ -116,7 +115,7 @@ fn clocks_go_on() {
 fn clocks_go_on_after_a_reboot() {
     let ahead = Offsets { monotonic_ns: 5000 * SECOND + 7, boottime_ns: 9000 * SECOND };
     // A machine that is behind has just been started.
-    let uptime = linux::time_namespace::clocks_ns().0 as i64;
+    let uptime = time_namespace::clocks_ns().0 as i64;
     let behind = Offsets { monotonic_ns: SECOND - uptime, boottime_ns: 2 * SECOND - uptime };
     go_on("clocks_go_on_after_a_reboot", &[behind, ahead, Offsets::default()]);
 }
@@ -129,6 +128,10 @@ fn clocks_that_cannot_go_on() {
     if !can_run(name) || !installed(name, "setpriv") {
         return;
     }
+    // No clock can be set back to before the machine's start.
+    std::thread::sleep(
+        Duration::from_secs(101).saturating_sub(Duration::from_nanos(time_namespace::clocks_ns().0)),
+    );
     let case = Case::new();
     let mut running = case.start("setpriv", &["--bounding-set", "-sys_admin", "sleep", "1"]);
     std::thread::sleep(Duration::from_millis(100));
@@ -139,7 +142,7 @@ fn clocks_that_cannot_go_on() {
         command.arg("restore").arg(case.path("img")).stdin(Stdio::null());
         let enter = move || {
             let offsets = Offsets { monotonic_ns: ahead, boottime_ns: ahead };
-            ForChildren::make(offsets).map(std::mem::forget).map_err(std::io::Error::from)
+            time_namespace::enter(offsets)
         };
         // SAFETY: as above.
         #[allow(unsafe_code)]

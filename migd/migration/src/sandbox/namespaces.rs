@@ -2,13 +2,9 @@
 
 use super::protocol::Setup;
 use anyhow::{Context, Result};
-use linux::time_namespace::Offsets;
+use linux::time_namespace::{self, Offsets};
 use nix::sched::{CloneFlags, unshare};
-use std::fs;
 use std::os::unix::ffi::OsStrExt;
-
-/// `CLONE_NEWTIME` (`<linux/sched.h>`), which nix does not name.
-const NEWTIME: i32 = 0x80;
 
 /// Moves this process (with one thread) into namespaces of its own.
 pub fn enter() -> Result<()> {
@@ -20,14 +16,11 @@ pub fn enter() -> Result<()> {
     linux::loopback::up().context("cannot bring up the loopback device")
 }
 
-/// Gives the namespaces home's names, and makes one with home's clocks. The clocks hold for children that are made from
-/// then on (time_namespaces(7)).
+/// Gives the namespaces home's names, and enters one with home's clocks.
 pub fn settle(setup: &Setup) -> Result<()> {
-    unshare(CloneFlags::from_bits_retain(NEWTIME)).context("cannot make a time namespace")?;
-    let offsets =
-        Offsets { monotonic_ns: setup.monotonic_offset_ns, boottime_ns: setup.boottime_offset_ns }.lines();
-    fs::write("/proc/self/timens_offsets", &offsets)
-        .with_context(|| format!("cannot set the clocks' offsets {offsets:?}"))?;
+    let offsets = Offsets { monotonic_ns: setup.monotonic_offset_ns, boottime_ns: setup.boottime_offset_ns };
+    time_namespace::enter(offsets)
+        .with_context(|| format!("cannot make a time namespace with {offsets:?}"))?;
     name(&setup.hostname, &setup.domainname)
 }
 
