@@ -87,6 +87,9 @@ pub fn seize(pid: i32, tid: i32) -> Result<Seized, TraceeError> {
     loop {
         match seize_now(pid, tid) {
             Err(TraceeError::Traced { tracer, .. }) if is_ours(tracer) && Instant::now() < deadline => {}
+            // The tracer has let go just now. If it was a thread of ours, it may have ended already.
+            Err(TraceeError::Traced { tracer, .. })
+                if tracer_of(tid).ok() != Some(tracer) && Instant::now() < deadline => {}
             Err(TraceeError::Kernel { errno: Errno::EPERM, .. }) if refusals < MOST_REFUSALS => refusals += 1,
             result => return result,
         }
