@@ -70,6 +70,8 @@ pub fn main() -> ExitCode {
     let wanted = wanted.unwrap_or_else(|| Targets::new().with_default(tracing::Level::INFO));
     tracing_subscriber::registry().with(log).with(wanted).init();
     migration::priority::raise();
+    // A login has 1,024 descriptors, and a job may have more than that.
+    linux::rlimit::raise_files();
     let is_daemon = cli.command.is_none();
     let result = match cli.command {
         None | Some(Role::Shelf(_)) => crate::daemon::main(cli.settings, cli.config),

@@ -58,6 +58,8 @@ enum Verb {
 /// Runs the command line. Returns the exit status.
 pub fn main() -> ExitCode {
     let arguments = Arguments::parse();
+    // A dump has a copy of each socket.
+    linux::rlimit::raise_files();
     let result = match arguments.verb {
         Verb::Dump(arguments) => dump::run(&arguments),
         Verb::Restore(arguments) => restore::run(&arguments),

@@ -13,6 +13,7 @@ use crate::tracee::Tracee;
 use crate::tracee::fds::pass_one;
 use linux::fd::{pidfd_getfd, pidfd_open};
 use linux::pagemap_scan::Scanner;
+use linux::rlimit::Lifted;
 use linux::userfaultfd::{self, Event, FAULTS_FLAGS, Faults, USERFAULTFD_IOC_NEW};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -399,6 +400,7 @@ fn drop_registered(
 /// Makes a userfaultfd of a task, with [`FAULTS_FLAGS`]. A user's task may not call userfaultfd(2) for that, but may
 /// use the device, which is opened for it.
 fn userfaultfd_of(tracee: &mut Tracee) -> Result<OwnedFd, RestoreError> {
+    let _lifted = Lifted::of(tracee.pid(), &[libc::RLIMIT_NOFILE]);
     let flags = FAULTS_FLAGS as u64;
     let made = tracee.syscall(0, libc::SYS_userfaultfd, [flags, 0, 0, 0, 0, 0])?;
     let inside = if made == -i64::from(libc::EPERM) {
@@ -408,8 +410,10 @@ fn userfaultfd_of(tracee: &mut Tracee) -> Result<OwnedFd, RestoreError> {
         let made = tracee.must(0, "USERFAULTFD_IOC_NEW", libc::SYS_ioctl, args);
         tracee.must(0, "closing a device", libc::SYS_close, [device as u64, 0, 0, 0, 0, 0])?;
         made?
+    } else if made < 0 {
+        return Err(RestoreError::file("userfaultfd", Errno::from_raw(-made as i32)));
     } else {
-        Errno::result(made).map_err(|errno| RestoreError::file("userfaultfd", errno))?
+        made
     };
     let copy = pidfd_open(tracee.pid()).and_then(|pidfd| pidfd_getfd(pidfd.as_fd(), inside as i32));
     tracee.must(0, "closing a userfaultfd", libc::SYS_close, [inside as u64, 0, 0, 0, 0, 0])?;

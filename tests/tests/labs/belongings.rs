@@ -187,10 +187,10 @@ fn who_has_used_all_descriptors_moves() {
         });
     };
     has_said(&lab, "ready");
-    for round in 0..2 {
-        lab.migrate("many", "node2");
+    for (round, how) in ["", "--post-copy"].into_iter().enumerate() {
+        lab.migrate("many", &format!("{how} node2"));
         look(2 * round + 1);
-        lab.migrate("many", "home");
+        lab.migrate("many", &format!("{how} home"));
         look(2 * round + 2);
     }
     drop(input);
