@@ -337,7 +337,10 @@ fn a_user_has_his_rights_and_no_more() {
             .args(["--reuid=65534", "--regid=65534", "--clear-groups", "sleep", "60"])
             .spawn()
             .expect("setpriv");
-        std::thread::sleep(std::time::Duration::from_millis(200));
+        while fs::read(format!("/proc/{}/comm", deputy.id())).expect("it runs") != b"sleep\n" {
+            assert_eq!(deputy.try_wait().expect("wait"), None);
+            std::thread::sleep(std::time::Duration::from_millis(5));
+        }
         m.home.set_deputy(deputy.id() as i32).expect("deputy");
         fs::set_permissions(&secret, PermissionsExt::from_mode(0o600)).expect("chmod");
         let refused = File::open(m.path(&secret)).expect_err("root away is the job's user at home");

@@ -12,6 +12,9 @@ use std::time::Duration;
 /// page would stay.
 #[test]
 fn written_in_turns_while_others_open_it() {
+    if linux::kernel::version() < (6, 7) {
+        return skips::skip_this("before Linux 6.7 a guest goes home to map such a file");
+    }
     for join in [Join::Memory, Join::SlowWrites] {
         mounted(join, |m| {
             fs::write(m.scratch.join("script"), include_str!("../../tests/programs/mapped.py"))

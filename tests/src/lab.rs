@@ -245,7 +245,8 @@ impl Lab {
             // Whatever comes of these, the job must be as it was.
             self.sh("node1", &format!("migrate --dry-run job:{job} home; migrate --dry-run job:{job} {to}"));
         }
-        self.sh("node1", &format!("migrate job:{job} {to}")).ok()
+        let how = std::env::var("MOVE_OPTIONS").ok().filter(|_| !to.contains("--")).unwrap_or_default();
+        self.sh("node1", &format!("migrate {how} job:{job} {to}")).ok()
     }
 
     /// Moves a job by hand, and returns the number of memory bytes that were sent.

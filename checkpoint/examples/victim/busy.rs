@@ -262,6 +262,8 @@ fn adviser(meeting: &Meeting) {
         ok("madvise", unsafe { libc::madvise(at.cast(), pages * PAGE, advice) });
     };
     let guards = 102;
+    // Under tests/restless, freed pages would become zeros while a test compares them.
+    let free = if std::env::var_os("RESTLESS").is_some() { libc::MADV_COLD } else { libc::MADV_FREE };
     until_let_go(meeting, |n| {
         let (page, count) = (random.below(PAGES - 64), 1 + random.below(64));
         match n % 8 {
@@ -271,7 +273,7 @@ fn adviser(meeting: &Meeting) {
                 // SAFETY: mapped, and zero now.
                 same("a dropped page", unsafe { at(memory, HUGE + 5).read() }, 0);
             }
-            2 => advise(at(memory, page), count, libc::MADV_FREE),
+            2 => advise(at(memory, page), count, free),
             3 => advise(at(copied, page % 60), 2, libc::MADV_DONTNEED),
             4 => fill(at(copied, page % 64), PAGE, n),
             // Guard pages are installed and removed, which drops the contents. Older kernels do not know them.

@@ -1,7 +1,7 @@
 //! Finds out whether an eventfd counts down by one (`EFD_SEMAPHORE`). Before Linux 6.5, `fdinfo` does not tell that.
 //!
 //! This program reads from a copy of the descriptor while the process is frozen, and puts the count back. A read(2)
-//! takes one from a semaphore, and everything from another eventfd.
+//! takes one from a semaphore, and everything from another eventfd. An asynchronous poll of it (io_submit(2)) ends by that.
 
 use crate::image::{FileKind, FilesImage};
 use linux::fd::{pidfd_getfd, pidfd_open};

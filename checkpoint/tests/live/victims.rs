@@ -207,6 +207,9 @@ fn what_a_device_writes_where_only_proc_tells() {
 
 #[test]
 fn explicit_huge_pages() {
+    if !linux::userfaultfd::can_track() {
+        return skip("explicit_huge_pages", "before Linux 6.7 they are copied in the freeze");
+    }
     if can_track("explicit_huge_pages")
         && let Some(_pool) = Pool::reserve("explicit_huge_pages", 2048, 6)
     {

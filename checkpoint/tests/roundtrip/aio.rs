@@ -86,9 +86,18 @@ fn direct_requests_under_way() {
     survives_times("aio-busy", 3);
 }
 
+/// Whether a poll of an eventfd stays in flight through a dump.
+fn can_poll(test: &str) -> bool {
+    if linux::kernel::version() < (6, 5) {
+        skips::skip_this("before Linux 6.5 a dump wakes whoever polls an eventfd");
+        return false;
+    }
+    can_run(test)
+}
+
 #[test]
 fn requests_in_flight() {
-    if !can_run("requests_in_flight") {
+    if !can_poll("requests_in_flight") {
         return;
     }
     let case = Case::new();
@@ -132,7 +141,7 @@ fn ends(pid: i32) -> [u8; 16] {
 /// The dump is killed while it waits for requests in flight, when the ring is full of other requests.
 #[test]
 fn whoever_looks_at_contexts_is_killed() {
-    if !can_run("whoever_looks_at_contexts_is_killed") {
+    if !can_poll("whoever_looks_at_contexts_is_killed") {
         return;
     }
     let case = Case::new();

@@ -233,7 +233,7 @@ v, x = pair(l, AF_INET, "127.0.0.1", lambda c: c.bind(("127.0.0.7", 0))); v.send
 gone = listener(); y, z = pair(gone); z.send(b"no listener"); y2, z2 = pair(gone); y2.send(b"nor here"); z3, z4 = pair(gone); z3.send(b"end"); z3.close(); gone.close()
 cork, uncork = pair(); cork.setsockopt(IPPROTO_TCP, socket.TCP_CORK, 1); cork.send(b"corked")
 same1, same2 = pair(l, AF_INET, "127.0.0.1", lambda c: (c.setsockopt(SOL_SOCKET, socket.SO_REUSEADDR, 1), c.bind(("127.0.0.1", 0))))
-a.setsockopt(SOL_SOCKET, 42, 1) if number(a, SOL_SOCKET, 42) != "EOPNOTSUPP" else None
+a.setsockopt(SOL_SOCKET, 42, 1) if number(a, SOL_SOCKET, 42) != "ENOTSUP" else None
 time.sleep(0.3)
 all = dict(l=l, w=w, six=six, a=a, b=b, full1=full1, full2=full2, tight1=tight1, tight2=tight2, c=c, d=d, e=e, f=f, stuck_e=stuck_e, stuck_f=stuck_f, g=g, j=j, k=k,
            n=n, o=o, p=p, q=q, r=r, s=s, t=t, u=u, v=v, x=x, y=y, z=z, y2=y2, z2=z2, z4=z4, cork=cork, uncork=uncork, same1=same1, same2=same2)
@@ -243,7 +243,7 @@ before = look()
 pause()
 after = look()
 for name in before: check(name, after[name], before[name])
-a.setsockopt(SOL_SOCKET, 42, -1) if number(a, SOL_SOCKET, 42) != "EOPNOTSUPP" else None
+a.setsockopt(SOL_SOCKET, 42, -1) if number(a, SOL_SOCKET, 42) != "ENOTSUP" else None
 check("a and b", (got(a), got(b), got(a), got(b)), (b"to a, more", b"to b", "EAGAIN", "EAGAIN"))
 a.send(b"on"); check("goes on", b.recv(9), b"on"); b.send(b"back"); check("goes on", a.recv(9), b"back")
 check("full", patterned(full2, full), full); full1.setblocking(True); full1.send(b"on"); check("goes on", full2.recv(9), b"on")

@@ -28,7 +28,7 @@ fn a_number_in_use() {
     let case = Case::new();
     let pid = saved(&case, "sleep", &["1"]);
     let first = case.restore();
-    std::thread::sleep(Duration::from_millis(200));
+    case.await_restored(pid);
     let (code, text) = restore(&case, &[]);
     assert_eq!(code, Some(4), "{text}");
     assert!(text.contains(&format!("{pid} is in use by sleep")), "{text}");

@@ -86,7 +86,7 @@ before = stat(pid)
 pause()
 check("group, session, terminal, foreground", stat(pid), before)
 os.write(m, b"typed\r")
-check("what is printed", until(b"done"), b"typed\r\njob got typed\r\ndone 3 0 1 " + name.encode() + b"\r\n")
+check("what is printed", until(name.encode() + b"\r\n"), b"typed\r\njob got typed\r\ndone 3 0 1 " + name.encode() + b"\r\n")
 check("its end", os.waitpid(pid, 0)[1], 4 << 8)
 "#;
 
