@@ -15,6 +15,9 @@ use std::os::fd::{AsFd, OwnedFd};
 const PAGE: u64 = 4096;
 /// The usual value of `vm.mmap_min_addr`. Pages below it may or may not be mapped.
 const LOW: u64 = 0x1_0000;
+/// Old kernels choose even pages below [`LOW`], which a user cannot fill. They keep 1 MiB away from a stack, so one that
+/// begins here leaves no room for a ring (`unmapped_area_topdown`, mm/mmap.c).
+const BEHIND_GUARD: u64 = (1 << 20) + 2 * PAGE;
 /// The end of the addresses among which the kernel chooses (`DEFAULT_MAP_WINDOW`).
 const END: u64 = (1 << 47) - PAGE;
 
@@ -68,8 +71,12 @@ pub fn map_all(tracee: &mut Tracee, image: &ProcessImage) -> Result<(), RestoreE
     }
     let _lifted = Lifted::of(tracee.pid(), &[libc::RLIMIT_AS]);
     let taken = layout::all_ranges(tracee)?;
-    let all = (1..LOW / PAGE).map(|page| (page * PAGE, (page + 1) * PAGE)).chain([(LOW, END)]);
-    let gaps: Vec<(u64, u64)> = all.flat_map(|range| crate::ranges::without(range, &taken)).collect();
+    let all: Vec<(u64, u64)> = match linux::kernel::version() < (6, 5) {
+        true => vec![(BEHIND_GUARD, END)],
+        false => (1..LOW / PAGE).map(|page| (page * PAGE, (page + 1) * PAGE)).chain([(LOW, END)]).collect(),
+    };
+    let gaps: Vec<(u64, u64)> =
+        all.into_iter().flat_map(|range| crate::ranges::without(range, &taken)).collect();
     let mut calls: Vec<Call> = gaps.iter().copied().map(filling).collect();
     calls.extend(parts.iter().flat_map(|(vma, map)| [unmapping((vma.start, vma.end)), map.clone()]));
     calls.extend(gaps.iter().copied().map(unmapping));
@@ -98,6 +105,7 @@ fn mapping(vma: &Vma, image: &ProcessImage) -> Option<Call> {
 
 fn filling((start, end): (u64, u64)) -> Call {
     let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE | libc::MAP_FIXED_NOREPLACE;
+    let flags = flags | if start == BEHIND_GUARD { libc::MAP_GROWSDOWN } else { 0 };
     Call::may("filling a gap", libc::SYS_mmap, [start, end - start, 0, flags as u64, u64::MAX, 0])
 }
 
