@@ -103,7 +103,13 @@ pub fn filters(meeting: &Meeting) {
     // One thread has a filter that this one does not have.
     same("TSYNC", forbid(libc::SYS_getsid, 74, TSYNC) > 0, true);
     end(vec![own]);
-    ok("seccomp", forbid(libc::SYS_getsid, 74, TSYNC));
+    // A thread is joined a moment before it has left its process.
+    for _ in 0..1000 {
+        if ok("seccomp", forbid(libc::SYS_getsid, 74, TSYNC)) == 0 {
+            break;
+        }
+        std::thread::sleep(std::time::Duration::from_millis(5));
+    }
     same("getsid", errno_of(libc::SYS_getsid), 74);
 }
 

@@ -302,7 +302,7 @@ while ended < 3:
         if fd == l.fileno():
             s, _ = l.accept(); met[s.fileno()] = s; ep.register(s, select.EPOLLIN)
         elif fd == box.fileno():
-            mail += len(box.recv(99)) == 8
+            while (data := got(box, 99)) != "EAGAIN": mail += len(data) == 8
         else:
             data = met[fd].recv(8, socket.MSG_WAITALL)
             if data: k, n = struct.unpack("ii", data); met[fd].sendall(struct.pack("i", k * n))

@@ -155,6 +155,7 @@ fn a_tree_of_another_kernel() {
     let case = Case::new();
     let code = "import os, time\n\
         child = os.fork()\n\
+        open('ready', 'w').close()\n\
         last = time.monotonic()\n\
         while not os.path.exists('go'):\n    \
             now = time.monotonic()\n    \
@@ -165,7 +166,7 @@ fn a_tree_of_another_kernel() {
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7\n\
         print('PASS tree')\n";
     let mut running = case.start("python3", &["-c", code]);
-    std::thread::sleep(Duration::from_millis(300));
+    case.await_file("ready");
     let pid = running.pid();
     let image = case.path("img");
     let done = run(&["dump", &pid.to_string(), "--tree", "--to", image.to_str().expect("UTF-8")]);

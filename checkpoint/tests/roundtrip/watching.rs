@@ -193,6 +193,7 @@ def child(work):
 THREAD, NONBLOCK = 0o200, 0o4000
 own = os.pidfd_open(os.getpid())
 thread = libc.syscall(434, os.getpid(), THREAD)
+if thread < 0: thread = os.pidfd_open(os.getpid())  # Before Linux 6.9.
 ended = child(lambda: None)
 zombie = os.pidfd_open(ended)
 reaped = child(lambda: None)
