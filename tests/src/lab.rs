@@ -127,6 +127,9 @@ impl Lab {
         let lab = Lab { keeper: Some(Keeper::of(&name)), name };
         let mut up = moslab();
         up.args(["up", "--name", &lab.name, "-n", &nodes.to_string()]).args(options);
+        if let Some(time) = std::env::var("ROUND_TRIP").ok().filter(|_| !options.contains(&"--round-trip")) {
+            up.args(["--round-trip", &time]);
+        }
         Ran::of(&mut up).ok();
         lab
     }

@@ -56,6 +56,7 @@ pub mod standstill;
 pub mod stat_board;
 pub mod statx;
 pub mod stdio;
+pub mod tap;
 pub mod task_events;
 pub mod terminal_ioctl;
 pub mod thread_kick;

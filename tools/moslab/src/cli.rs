@@ -15,6 +15,7 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 /// A whole cluster on one machine: every node has its own network, host name, files and daemon
 #[derive(Debug, Parser)]
@@ -57,6 +58,9 @@ enum Verb {
         /// Rate of each node's link, as `tc` takes it: 1gbit, 100mbit
         #[arg(long, value_name = "RATE")]
         bandwidth: Option<String>,
+        /// Time that the links add to a round trip between two nodes: 0.2ms in a local network
+        #[arg(long, value_name = "TIME", value_parser = super::delay::round_trip)]
+        round_trip: Option<Duration>,
         /// Print the lab's state as JSON
         #[arg(long)]
         json: bool,
@@ -203,9 +207,11 @@ pub fn main() -> ExitCode {
 
 fn run(verb: Verb) -> Result<u8> {
     match verb {
-        Verb::Up { lab, nodes, cpus_per_node, mem_per_node, bandwidth, json } => {
-            up(&Place::new(&lab.name)?, &Wishes { nodes, cpus_per_node, mem_per_node, bandwidth }, json)
-        }
+        Verb::Up { lab, nodes, cpus_per_node, mem_per_node, bandwidth, round_trip, json } => up(
+            &Place::new(&lab.name)?,
+            &Wishes { nodes, cpus_per_node, mem_per_node, bandwidth, round_trip },
+            json,
+        ),
         Verb::Exec { lab, user, unlimited, node, command } => {
             exec::exec(&Place::new(&lab.name)?, &node, &user, unlimited, &command)
         }

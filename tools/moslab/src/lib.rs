@@ -21,6 +21,7 @@ pub mod cgroup;
 pub mod cli;
 pub mod control;
 pub mod daemon;
+pub mod delay;
 pub mod demo;
 pub mod exec;
 pub mod identity;

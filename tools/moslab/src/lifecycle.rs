@@ -17,6 +17,7 @@ use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::os::fd::AsFd;
 use std::process::{Child, ChildStdin, ChildStdout, Stdio};
+use std::time::Duration;
 
 /// The user's choices for a lab.
 #[derive(Debug, Clone, Default)]
@@ -29,6 +30,8 @@ pub struct Wishes {
     pub mem_per_node: Vec<String>,
     /// Rate of each node's link, as `tc` takes it.
     pub bandwidth: Option<String>,
+    /// Time that the links add to a round trip between two nodes.
+    pub round_trip: Option<Duration>,
 }
 
 /// A lab that is up. It ends with this process unless this value is released.
@@ -70,6 +73,7 @@ pub fn up(place: &Place, wishes: &Wishes, signals: Option<&SignalFd>) -> Result<
         cpus: shares(wishes)?,
         mem: memories(wishes)?,
         bandwidth: wishes.bandwidth.clone(),
+        round_trip: wishes.round_trip,
         binaries: binaries::folder()?,
         user: login::ordinary_user()?,
     };
@@ -166,7 +170,7 @@ fn await_claimed(place: &Place, mut keeper: Child) -> Result<Child> {
             // The supervisor has written the reason to its output.
             return Ok(keeper);
         }
-        std::thread::sleep(std::time::Duration::from_millis(2));
+        std::thread::sleep(Duration::from_millis(2));
     }
     bail!(advised("the lab's keeper says nothing", format!("see its log, {}", place.keeper_log().display())))
 }
@@ -256,6 +260,6 @@ fn await_end(keeper: ProcessId) {
         if !keeper.alive() {
             return;
         }
-        std::thread::sleep(std::time::Duration::from_millis(5));
+        std::thread::sleep(Duration::from_millis(5));
     }
 }

@@ -1,9 +1,10 @@
-//! The lab's network: one bridge in the supervisor's own network namespace, and one veth pair for each node.
+//! The lab's network: one bridge in the supervisor's own network namespace, and one link for each node.
 //!
 //! There is no route out, neither to the machine nor to the world. A partition moves the ports of its nodes to a bridge
 //! of their own (an island). Frames to the other nodes then vanish without any error, as on a cut wire. Nodes that are
 //! cut off together still see each other.
 
+use super::delay::DelayLine;
 use anyhow::{Result, bail};
 use api::advice::advised;
 use std::net::Ipv4Addr;
@@ -32,10 +33,21 @@ pub fn make_bridge(island: u32) -> Result<()> {
 }
 
 /// Links the node whose PID 1 is `init` to an island.
-pub fn attach(node: &str, init: i32, island: u32, bandwidth: Option<&str>) -> Result<()> {
+pub fn attach(
+    node: &str,
+    init: i32,
+    island: u32,
+    bandwidth: Option<&str>,
+    delay: Option<&DelayLine>,
+) -> Result<()> {
     let port = port(node);
     let init = init.to_string();
-    run("ip", &["link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &init])?;
+    match delay {
+        Some(line) => {
+            line.add("eth0", &port).and_then(|()| run("ip", &["link", "set", "eth0", "netns", &init]))?
+        }
+        None => run("ip", &["link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &init])?,
+    }
     run("ip", &["link", "set", &port, "master", &bridge(island), "up"])?;
     limit(&port, bandwidth)
 }

@@ -8,6 +8,7 @@ use super::binaries::own_program;
 use super::cgroup::{self, CpuController};
 use super::control::{self, Answer, Order};
 use super::daemon;
+use super::delay::DelayLine;
 use super::identity::ProcessId;
 use super::node::NodeConfig;
 use super::place::{PORT, Place, node_name};
@@ -44,6 +45,8 @@ pub struct Options {
     pub mem: Vec<String>,
     /// Rate of each node's link.
     pub bandwidth: Option<String>,
+    /// Time that the links add to a round trip between two nodes.
+    pub round_trip: Option<Duration>,
     /// Folder in which the commands are built.
     pub binaries: PathBuf,
     /// The nodes' ordinary user.
@@ -64,6 +67,7 @@ struct Keeper {
     cpu: Option<CpuController>,
     running: Vec<Option<Running>>,
     islands: u32,
+    delay: Option<DelayLine>,
     /// The lab has not been released: it ends with the command that started it.
     tied: bool,
 }
@@ -125,12 +129,13 @@ impl Keeper {
             nodes: nodes.collect(),
         };
         let running = state.nodes.iter().map(|_| None).collect();
-        Ok(Keeper { place, options, state, cpu: None, running, islands: 0, tied: true })
+        Ok(Keeper { place, options, state, cpu: None, running, islands: 0, delay: None, tied: true })
     }
 
     fn bring_up(&mut self) -> Result<UnixListener> {
         unshare(CloneFlags::CLONE_NEWNET).context("no network namespace for the lab's bridge")?;
         net::make_bridge(0)?;
+        self.delay = self.options.round_trip.map(DelayLine::start).transpose()?;
         self.make_cgroups();
         self.make_files()?;
         self.state.save(&self.place)?;
@@ -250,7 +255,8 @@ impl Keeper {
         self.state.save(&self.place)?;
         writeln!(orders, "mount")?;
         expect(said, "mounted")?;
-        net::attach(&config.name, init, self.state.nodes[index].island, config.bandwidth.as_deref())?;
+        let island = self.state.nodes[index].island;
+        net::attach(&config.name, init, island, config.bandwidth.as_deref(), self.delay.as_ref())?;
         writeln!(orders, "network")?;
         expect(said, "ready")?;
         Ok(())

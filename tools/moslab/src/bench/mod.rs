@@ -40,6 +40,7 @@ use nix::sys::signalfd::SignalFd;
 use plan::{Plan, Topic};
 use results::{Missing, Results};
 use std::cell::RefCell;
+use std::time::Duration;
 
 /// Options of `moslab bench`.
 #[derive(Debug, clap::Args)]
@@ -68,6 +69,9 @@ pub struct BenchArgs {
     /// Rate of the other links, as `tc` takes it [default: as fast as the machine]
     #[arg(long, value_name = "RATE")]
     network: Option<String>,
+    /// Time that the links add to a round trip between two nodes: 0.2ms in a local network
+    #[arg(long, value_name = "TIME", value_parser = super::delay::round_trip)]
+    round_trip: Option<Duration>,
     /// Rate of the slow link, as `tc` takes it
     #[arg(long, value_name = "RATE", default_value = "100mbit")]
     bandwidth: String,
@@ -90,7 +94,11 @@ pub fn main(arguments: &BenchArgs) -> Result<u8> {
     let (more, fast): (Vec<Topic>, Vec<Topic>) = fast.into_iter().partition(|topic| topic.nodes() > 2);
     let (limited, more): (Vec<Topic>, Vec<Topic>) = more.into_iter().partition(|topic| topic.has_own_cpus());
     let mut results = Results { short: plan.short, repeat: plan.repeat, ..Results::default() };
-    let mut labs = Labs { place: &place, signals: Some(lifecycle::catch_ending_signals()?) };
+    let mut labs = Labs {
+        place: &place,
+        round_trip: arguments.round_trip,
+        signals: Some(lifecycle::catch_ending_signals()?),
+    };
     labs.run(&plan, &fast, arguments.network.as_deref(), &mut results)?;
     labs.run(&plan, &slow, Some(&arguments.bandwidth), &mut results)?;
     labs.run(&plan, &more, arguments.network.as_deref(), &mut results)?;
@@ -106,6 +114,7 @@ pub fn main(arguments: &BenchArgs) -> Result<u8> {
 /// The labs of a benchmark, one after the other at the same place.
 struct Labs<'a> {
     place: &'a Place,
+    round_trip: Option<Duration>,
     /// The signals that end the program, until a thread waits for them.
     signals: Option<SignalFd>,
 }
@@ -126,6 +135,7 @@ impl Labs<'_> {
             nodes: topics.iter().map(|topic| topic.nodes()).max().unwrap_or(2),
             cpus_per_node: vec![if topics[0].has_own_cpus() { plan::cpus_of_a_node() } else { 0.0 }],
             bandwidth: bandwidth.map(str::to_string),
+            round_trip: self.round_trip,
             ..Wishes::default()
         };
         let lab = lifecycle::up(self.place, &wishes, self.signals.as_ref())?;
