@@ -221,3 +221,36 @@ fn a_directory_is_read_from_where_it_was() {
         assert_eq!(names.len(), 1500, "some came twice");
     });
 }
+
+/// A freeze seizes all threads before it interrupts the first. A stat(2) in between must not get away with the mount's number.
+#[test]
+fn a_stat_at_the_beginning_of_a_freeze_tells_the_device_of_home() {
+    use linux::ptrace;
+    use std::io::{BufRead, BufReader, Write};
+    use std::process::{Command, Stdio};
+    struct Holds;
+    impl homefs::HostHooks for Holds {
+        fn may_hold(&self, _tid: i32) -> homefs::Hold {
+            homefs::Hold::Yes
+        }
+    }
+    homefs_support::mounted_with(Join::Memory, std::sync::Arc::new(Holds), |m| {
+        let mut perl = Command::new("perl");
+        perl.args(["-le", "$| = 1; print +(stat $ARGV[0])[0] while <STDIN>"]).arg(m.path(&m.scratch));
+        let mut perl = perl.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("perl");
+        let mut said = BufReader::new(perl.stdout.take().expect("piped")).lines();
+        let (tid, device) = (perl.id() as i32, nix::sys::stat::stat(&m.scratch).expect("there").st_dev);
+        ptrace::seize(tid, 0).expect("seized");
+        writeln!(perl.stdin.as_ref().expect("piped")).expect("asked");
+        std::thread::sleep(std::time::Duration::from_millis(300));
+        let mut regs = ptrace::interrupt(tid)
+            .and_then(|()| ptrace::wait(tid, true))
+            .and_then(|_| ptrace::regs(tid))
+            .expect("stands");
+        checkpoint::tracee::restart::repeat_stat(&mut regs);
+        ptrace::set_regs(tid, &regs).and_then(|()| ptrace::detach(tid, 0)).expect("let go");
+        let told = said.next().expect("a line").expect("read");
+        perl.wait().expect("ended");
+        assert_eq!(told, device.to_string());
+    });
+}

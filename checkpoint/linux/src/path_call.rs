@@ -60,9 +60,9 @@ impl PathCall {
         form(number).is_some()
     }
 
-    /// The call in which a thread waits. `None`: the thread is in a call of another kind, or is gone.
+    /// The call in which a thread waits for the caller. `None`: the thread is in a call of another kind, or is gone.
     pub fn of(tid: i32) -> Option<PathCall> {
-        let (number, arguments) = proc::call_of(tid)?;
+        let (number, arguments) = proc::call_of_asker(tid)?;
         let (folder, path, purpose) = form(number)?;
         let by_flags = || {
             let mut flags = arguments[path + 1].to_ne_bytes();

@@ -19,9 +19,11 @@ def look(path, how=os.lstat):
     except OSError as error:
         return error.errno
     return found[:7], found.st_mtime_ns, found.st_ctime_ns, found.st_blocks, found.st_blksize, found.st_rdev
-def walk(top="rest"):
+def looks(top="rest"):
     names = sorted(os.path.join(at, name) for at, folders, files in os.walk(top) for name in folders + files)
-    return hashlib.md5(repr([(look(name), look(name, os.stat)) for name in names]).encode()).hexdigest()
+    return [(name, look(name), look(name, os.stat)) for name in names]
+def walk():
+    return hashlib.md5(repr(looks()).encode()).hexdigest()
 def waits():
     return int(next(line for line in open("/proc/self/status") if line.startswith("voluntary")).split()[1])
 def by_number(path, call=ctypes.CDLL(None).syscall):
@@ -36,7 +38,7 @@ def has_board():
     return "mos-stat-board" in open("/proc/self/maps").read()
 def walk_on(wanted, wrong=[]):
     def go():
-        while True: wrong.extend({walk()} - {wanted})
+        while True: wrong.extend(sorted(set(looks()) ^ wanted, key=str)[:4])
     for _ in range(2): threading.Thread(target=go, daemon=True).start()
     return wrong
 for line in sys.stdin:
@@ -105,6 +107,9 @@ fn lookers(options: &str) -> (Lab, Looker, Looker) {
 #[test]
 fn the_board_tells_what_home_would_and_each_change_at_once() {
     require_labs!();
+    if linux::kernel::version() < (6, 6) {
+        return skips::skip_this("FUSE knows times of birth from Linux 6.6 on");
+    }
     let (lab, mut home, mut away) = lookers("");
     away.await_board("rest/other/5");
     for _ in 0..3 {
@@ -172,7 +177,7 @@ fn a_guest_leaves_the_board_behind_and_gets_the_next_one() {
         assert_eq!(away.ask(&question), home.ask(&question), "on {to}");
     }
     // Threads are in the middle of the board's code when they are frozen.
-    away.ask("(wrong := walk_on(walk()))");
+    away.ask("(wrong := walk_on(set(looks())))");
     for to in ["node2", "node3", "home", "node3"].into_iter().cycle().take(12) {
         lab.migrate("looker", to);
         if to != "home" {

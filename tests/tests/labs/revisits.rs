@@ -4,6 +4,7 @@ use std::time::Duration;
 use systest::lab::{Lab, Running, wait_for};
 use systest::{require_labs, worker};
 
+const NO_TRACKING: &str = "memory is retained from Linux 6.7 on";
 const MIB: u32 = 64;
 /// Size of the worker's whole memory, bytes.
 const ALL: u64 = (MIB as u64) << 20;
@@ -31,6 +32,9 @@ fn has_shepherds(lab: &Lab, node: &str) -> bool {
 #[test]
 fn who_comes_again_brings_only_what_has_changed() {
     require_labs!();
+    if linux::kernel::version() < (6, 7) {
+        return skips::skip_this(NO_TRACKING);
+    }
     const STEPS: u32 = 600;
     let lab = lab();
     let (running, pid) = start(&lab, STEPS);
@@ -53,6 +57,9 @@ fn who_comes_again_brings_only_what_has_changed() {
 #[test]
 fn who_keeps_memory_dies() {
     require_labs!();
+    if linux::kernel::version() < (6, 7) {
+        return skips::skip_this(NO_TRACKING);
+    }
     const STEPS: u32 = 2000;
     let lab = lab();
     let (mut running, pid) = start(&lab, STEPS);

@@ -147,11 +147,21 @@ pub fn waits_in(tid: i32, calls: &[libc::c_long]) -> bool {
 /// The system call in which a thread waits: its number and arguments. A thread that is only about to wait is waited for,
 /// but not for long; `None`: it runs, or is gone.
 pub fn call_of(tid: i32) -> Option<(libc::c_long, [u64; 6])> {
-    /// Looks at a thread that runs: the first ones come at once, the others after a pause.
-    const LOOKS: usize = 2000;
+    call_within(tid, Duration::from_millis(300))
+}
+
+/// The system call of a thread that cannot go on without the caller's answer. The thread may have lost its CPU before it came
+/// to rest, and on a busy machine it waits seconds for the next turn.
+pub fn call_of_asker(tid: i32) -> Option<(libc::c_long, [u64; 6])> {
+    call_within(tid, Duration::from_secs(60))
+}
+
+fn call_within(tid: i32, limit: Duration) -> Option<(libc::c_long, [u64; 6])> {
+    /// Looks at a thread that runs: the first ones come at once. The pauses then grow, as the thread may need this very CPU.
     const AT_ONCE: usize = 50;
     const PAUSE: Duration = Duration::from_micros(100);
-    for look in 0..LOOKS {
+    let mut waited = Duration::ZERO;
+    for look in 0.. {
         let text = call_text(tid)?;
         if !text.starts_with("running") {
             let mut words = text.split_ascii_whitespace();
@@ -164,7 +174,12 @@ pub fn call_of(tid: i32) -> Option<(libc::c_long, [u64; 6])> {
         }
         match look < AT_ONCE {
             true => std::thread::yield_now(),
-            false => std::thread::sleep(PAUSE),
+            false if waited >= limit => break,
+            false => {
+                let pause = PAUSE + waited / 8;
+                std::thread::sleep(pause);
+                waited += pause;
+            }
         }
     }
     None

@@ -30,7 +30,7 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use checkpoint::tracee::restart;
 use linux::proc::status::Status;
@@ -44,6 +44,10 @@ use crate::home_stat::HomeStat;
 
 /// Interval at which a thread is looked at whose process is being frozen.
 const LOOK_AGAIN: Duration = Duration::from_micros(50);
+/// Longest wait for the interrupt of a thread that this process has seized.
+const INTERRUPTED_WITHIN: Duration = Duration::from_secs(5);
+/// Attempts to hold a thread, after which it counts as a debugger's.
+const REFUSALS: u32 = 3;
 
 /// A stat(2) that waits for home's answer.
 #[derive(Debug, Default)]
@@ -128,6 +132,11 @@ pub fn tracer_of(tid: i32) -> Option<u64> {
     Status::read(tid).ok()?.decimal("TracerPid")
 }
 
+/// Whether a thread of this process is the tracer.
+fn is_traced_here(tid: i32) -> bool {
+    tracer_of(tid).is_some_and(|tracer| std::path::Path::new(&format!("/proc/self/task/{tracer}")).exists())
+}
+
 /// Makes a thread that waits for an answer stop at the end of its call. `false`: the thread cannot be traced.
 pub fn hold(tid: i32) -> bool {
     let held = tid > 0 && ptrace::seize(tid, 0).is_ok();
@@ -206,12 +215,14 @@ impl HostView {
         // The kernel asks the same for itself in other calls. In getdents(2) a further request follows, for which no
         // reader may be free. In execve(2) the thread cannot be seized before it has the answer (`cred_guard_mutex`,
         // fs/exec.c).
-        if !self.hooks.may_remember() || !linux::proc::waits_in(tid, &restart::STATS) {
+        let is_stat =
+            || linux::proc::call_of_asker(tid).is_some_and(|(number, _)| restart::STATS.contains(&number));
+        if !self.hooks.may_remember() {
             return self.let_have(stat);
         }
         // On its way out, the thread may make further requests.
         let behind = self.beside_readers(|is_served| {
-            let is_held = is_served && self.hold_for(tid, stat);
+            let is_held = is_served && is_stat() && self.hold_for(tid, stat);
             self.let_have(stat);
             is_held.then(|| stat.complete(tid))?
         });
@@ -231,12 +242,19 @@ impl HostView {
 
     /// Makes the thread stop at the end of its call. `false`: it will be stopped by others, or cannot be.
     pub(super) fn hold_for(&self, tid: i32, stat: &Stat) -> bool {
-        let mut is_refused = false;
+        let (begun, mut refusals) = (Instant::now(), 0);
         while !self.stopping.load(Ordering::SeqCst) {
             match self.hooks.may_hold(tid) {
                 Hold::Yes if hold(tid) => return true,
-                // A freeze that has just begun may have seized the thread.
-                Hold::Yes if !is_refused => is_refused = true,
+                // Copying memory takes short freezes, of which the hooks know nothing.
+                Hold::Yes if is_traced_here(tid) && begun.elapsed() < INTERRUPTED_WITHIN => {
+                    match stat.is_interrupted() {
+                        true => return false,
+                        false => thread::sleep(LOOK_AGAIN),
+                    }
+                }
+                // The tracer may just have gone.
+                Hold::Yes if refusals < REFUSALS => refusals += 1,
                 Hold::Later if !stat.is_stopped_by_others(tid) => thread::sleep(LOOK_AGAIN),
                 Hold::Yes | Hold::Later | Hold::No => return false,
             }
