@@ -240,6 +240,7 @@ fn whatever_dies_the_lab_can_be_cleared() {
     wait_for("the end of the nodes after their keeper's", || {
         traces(lab.name()).iter().all(|trace| !trace.starts_with("process")).then_some(())
     });
+    wait_for("the end of the keeper", || (lab.verb("status", &[]).status != 0).then_some(()));
     assert_ne!(lab.sh("node1", "true").status, 0);
     // `up` of the same name removes the old lab, and works.
     assert!(moslab().args(["up", "-n", "2", "--name", lab.name()]).status().expect("runs").success());
@@ -302,4 +303,16 @@ fn names_and_numbers_are_checked() {
     let nobody = Lab::named("nobody-here").verb("status", &[]);
     assert_eq!(nobody.status, 1);
     assert!(nobody.stderr.contains("\n  next: start it with `moslab up --name nobody-here`"), "{nobody:?}");
+}
+
+#[test]
+fn links_with_a_round_trip_take_that_long_and_outlast_faults() {
+    require_labs!();
+    const CONNECT: &str = "python3 -c \"import socket, time; begun = time.monotonic()
+socket.create_connection(('node2', 7700), 20); print(time.monotonic() - begun >= 0.02)\"";
+    let lab = Lab::up_with(2, &["--round-trip", "20ms"]);
+    for (verb, arguments) in [("restart", &["node2"][..]), ("partition", &["node2"]), ("heal", &[])] {
+        lab.verb(verb, arguments).ok();
+    }
+    assert_eq!(lab.sh("node1", CONNECT).ok().trim(), "True");
 }

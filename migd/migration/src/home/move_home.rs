@@ -90,8 +90,11 @@ impl Home {
                 host.kill_guest(None);
                 host.link.close();
                 self.place = Place::Gone;
+                let was_frozen = course.is_frozen();
                 Err(match course.why {
                     Some(MoveError::Ended) | None => MoveError::Ended,
+                    // The job has ended by itself, or with its host: `in_truth` tells which.
+                    Some(why) if !was_frozen => why,
                     Some(why) => MoveError::Destroyed(why.to_string()),
                 })
             }
