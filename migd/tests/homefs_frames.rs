@@ -70,7 +70,7 @@ fn alive(home: &HomeView, connection: u64, answers: &Receiver<Vec<u8>>) {
     loop {
         let frame = answers.recv_timeout(Duration::from_secs(20)).expect("an answer");
         let (header, _) = OutHeader::parse(&frame).expect("well formed");
-        assert!(header.error <= 0 && header.error > -512);
+        assert!(header.unique == 0 || header.error <= 0 && header.error > -512);
         if header.unique == u64::MAX {
             assert_eq!(header.error, 0);
             return;
@@ -102,7 +102,7 @@ fn home_survives_anything() {
     ];
     let body = proptest::collection::vec(word, 0..14).prop_map(|w| w.concat());
     let frame = prop_oneof![
-        8 => (0u32..56, any::<u64>(), 0u64..9, body).prop_map(|(o, u, n, b)| request(o, u, n, &b)),
+        8 => (prop_oneof![9 => 0u32..56, 1 => Just(op::FORESEE)], any::<u64>(), 0u64..9, body).prop_map(|(o, u, n, b)| request(o, u, n, &b)),
         1 => proptest::collection::vec(any::<u8>(), 0..200),
     ];
     let mut runner = proptest::test_runner::TestRunner::new(ProptestConfig {

@@ -73,6 +73,7 @@ fn test(m: &Mounted) {
         fs::create_dir_all(folder.join("sub")).expect("made");
         fs::write(folder.join("file"), b"text").expect("written");
         symlink("file", folder.join("link")).expect("made");
+        m.arrive();
         // The folders above have just changed, and would be asked for.
         let opened = File::open(m.path(&folder)).expect("opened");
         let there = PathBuf::from(format!("/proc/self/fd/{}", opened.as_raw_fd()));

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use homefs::abi::{self, op};
-use homefs_support::{Join, Mounted, SENT, mounted, native, text};
+use homefs_support::{Join, Mounted, SENT, dice, mounted, native, text};
 
 /// Number of requests that hosts have sent since the last call, by opcode.
 fn sent() -> impl Fn(u32) -> u64 {
@@ -106,13 +106,6 @@ fn changes_of_others_are_seen(m: &Mounted) {
         assert!(made.is_none_or(|made| made.is_ok()), "after {what}");
         m.arrive();
         assert_eq!(seen(&there), seen(&here), "after more in the folder, after {what}");
-    }
-}
-
-fn dice(mut seed: u64) -> impl FnMut(usize) -> usize {
-    move |sides| {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (seed >> 33) as usize % sides
     }
 }
 

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use homefs::abi::op;
-use homefs_support::{Join, Mounted, SENT, mounted};
+use homefs_support::{Join, Mounted, SENT, mounted, tells_at_once};
 use linux::in_person::Person;
 use nix::mount::{MsFlags, mount};
 
@@ -40,18 +40,12 @@ fn look(m: &Mounted, file: &Path) {
     assert_eq!(seen(&m.path(file)), seen(file), "{file:?}");
 }
 
-/// Whether the times of new files show every change here, so that home sends their contents ahead.
-fn tells_at_once(m: &Mounted) -> bool {
-    let kind = nix::sys::statfs::statfs(&m.scratch).expect("a file system").filesystem_type().0;
-    linux::kernel::version() >= (6, 13) && [0xef53, 0x5846_5342, 0x9123_683e].contains(&kind)
-}
-
 fn a_walk_asks_seldom(m: &Mounted) {
     let files: Vec<PathBuf> =
         (0..FOLDERS).flat_map(|n| fill(&m.scratch.join(format!("walked{n}")))).collect();
     sent(&[]);
     files.iter().for_each(|file| look(m, file));
-    let of_names = [op::LOOKUP, op::STATX, op::WITH_NEIGHBOURS];
+    let of_names = [op::LOOKUP, op::STATX, op::FORESEE];
     let of_contents = if tells_at_once(m) { &[op::OPEN, op::READ, op::RELEASE][..] } else { &[] };
     let asked = sent(&[&of_names, of_contents].concat());
     assert!(asked < files.len() / 2, "{asked} requests for {} files", files.len());

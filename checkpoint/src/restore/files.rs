@@ -39,10 +39,7 @@ pub fn open_inside(tracee: &mut Tracee, path: &[u8], writable: bool) -> Result<i
 
 /// Opens mapped files by their paths inside the task, each with whether it is to be writable. Gives their numbers
 /// there.
-pub(super) fn open_by_path(
-    tracee: &mut Tracee,
-    files: &[(&MappedFile, bool)],
-) -> Result<Vec<i32>, RestoreError> {
+pub fn open_by_path(tracee: &mut Tracee, files: &[(&MappedFile, bool)]) -> Result<Vec<i32>, RestoreError> {
     let paths: Vec<(&[u8], bool)> =
         files.iter().map(|(file, writable)| (file.path.as_slice(), *writable)).collect();
     open_all_inside(tracee, &paths)

@@ -9,6 +9,9 @@ use nix::errno::Errno;
 /// Result of an operation whose failure is told to the caller as an errno.
 pub type Answer<T> = Result<T, Errno>;
 
+/// The first version of the shepherds' protocol that has [`op::FORESEE`] and [`op::SETXATTR_AHEAD`].
+pub const WITH_FORESIGHT: u32 = 30;
+
 /// Largest WRITE (and READ) this file system negotiates, bytes.
 pub const MAX_WRITE: u32 = 1 << 20;
 /// Pages in one request: `MAX_WRITE` in 4 KiB pages; the kernel's default upper limit.
@@ -98,6 +101,8 @@ pub mod op {
     pub const WRITE_AHEAD: u32 = AHEAD | WRITE;
     /// A SETATTR that is marked in this way.
     pub const SETATTR_AHEAD: u32 = AHEAD | SETATTR;
+    /// A SETXATTR that is marked in this way.
+    pub const SETXATTR_AHEAD: u32 = AHEAD | SETXATTR;
     /// An UNLINK that is marked in this way.
     pub const UNLINK_AHEAD: u32 = AHEAD | UNLINK;
     /// Private to migd: a thread of a guest works in the directory `nodeid`, or in one that is not home's (0). The
@@ -112,9 +117,10 @@ pub mod op {
     pub const OPEN_HANDLES: u32 = 0x4d49_0000;
     /// Private to migd: handles that the host has opened with the answers to [`OPEN_HANDLES`]. There is no answer.
     pub const OPENED_HANDLES: u32 = 0x4d4a_0000;
-    /// Private to migd: a LOOKUP or an OPEN of a guest that walks through a folder. Before the answer, home tells of the next
-    /// files there ([`super::NOTIFY_NEIGHBOURS`]). The body has the position in the folder (u64), the number of files (u32),
-    /// and the guest's whole request.
+    /// Private to migd: a wish for answers that guests will need (`foresight.rs`).
+    pub const FORESEE: u32 = 0x4d4d_0000;
+    /// Private to migd: the wish of a host before [`super::WITH_FORESIGHT`]. Home passes over its 12 bytes, and answers the
+    /// request that follows.
     pub const WITH_NEIGHBOURS: u32 = 0x4d4b_0000;
     /// Private to migd: closes files and folders whose close cannot fail (u64 each). There is no answer.
     pub const CLOSE_ALL: u32 = 0x4d4c_0000;
@@ -178,8 +184,10 @@ pub const NOTIFY_LISTED: i32 = 0x4d4a;
 /// Private to migd: others have changed names in these folders (their nodes, u64 each), or the rights to look them up. This
 /// has the meaning of [`NOTIFY_CHANGED`] too.
 pub const NOTIFY_NAMES: i32 = 0x4d4b;
-/// Private to migd: the answers that a guest would get about further files of a folder (`home/neighbours.rs`).
-pub const NOTIFY_NEIGHBOURS: i32 = 0x4d4c;
+/// Private to migd: the answers that a guest would get about the files of a folder (`foresight.rs`).
+pub const NOTIFY_FORESEEN: i32 = 0x4d4f;
+/// Private to migd: home has told of all folders that were wished for. The body has the number of those that are left (u64).
+pub const NOTIFY_WALKED: i32 = 0x4d50;
 /// Private to migd: the pipe with this handle (u64) has lost its last reader, so its [`PIPE_ROOM`] counts no more.
 pub const NOTIFY_NO_READER: i32 = 0x4d4d;
 /// Private to migd: the delegations of these files, and of names in these folders, are over (their nodes, u64 each; 0: all).
@@ -203,7 +211,7 @@ pub const WHOLE: u64 = 1 << 58;
 /// Bit in the number of a reply to a GETATTR or a LOOKUP: the attributes are right until home's next word. For a LOOKUP, they
 /// are those of a folder or a regular file whose inode number has 48 bits at most.
 pub const FRESH: u64 = 1 << 57;
-/// Bit in the number of a reply to a CREATE: the caller owns the file, and only a full or broken disk can hinder changes of
+/// Bit in the number of a reply to a CREATE or MKDIR: the caller owns the file, and only a full or broken disk can hinder changes of
 /// it. The host may answer them before home has made them. In a reply to an UNLINK, the same holds for the caller's next
 /// removals in the folder. In a reply to a LOOKUP, the name leads to a delegated file until [`NOTIFY_RECALL`].
 pub const OWNED: u64 = 1 << 56;
@@ -248,6 +256,11 @@ impl InHeader {
             op::COPY_FILE_RANGE => Reader(body.get(16..)?).u64().ok(),
             _ => None,
         }
+    }
+
+    /// Whether the guest has had its answer already ([`op::AHEAD`]).
+    pub fn is_ahead(&self) -> bool {
+        matches!(self.opcode, op::WRITE_AHEAD | op::SETATTR_AHEAD | op::SETXATTR_AHEAD | op::UNLINK_AHEAD)
     }
 
     /// Splits a whole request into header and body; `None` if the frame is not one.
@@ -379,6 +392,46 @@ impl<'a> Reader<'a> {
     }
 }
 
+/// `struct fuse_dirent`.
+#[derive(Debug, Clone, Copy)]
+pub struct Dirent<'a> {
+    /// The file's inode number.
+    pub inode: u64,
+    /// The position of the next entry.
+    pub next: u64,
+    /// The file's type (`DT_REG` and its like).
+    pub kind: u8,
+    /// The file's name.
+    pub name: &'a [u8],
+}
+
+impl<'a> Dirent<'a> {
+    /// The entries in the answer to a READDIR.
+    pub fn all(list: &'a [u8]) -> impl Iterator<Item = Dirent<'a>> {
+        let mut r = Reader(list);
+        std::iter::from_fn(move || {
+            let (inode, next, length, kind) =
+                (r.u64().ok()?, r.u64().ok()?, r.u32().ok()? as usize, r.u32().ok()? as u8);
+            Some(Dirent { inode, next, kind, name: &r.bytes(length.next_multiple_of(8)).ok()?[..length] })
+        })
+    }
+
+    /// The bytes that the entry takes.
+    pub fn size(&self) -> usize {
+        24 + self.name.len().next_multiple_of(8)
+    }
+
+    /// Adds the entry to a list.
+    pub fn put(&self, out: &mut Reply) {
+        out.u64(self.inode);
+        out.u64(self.next);
+        out.u32(self.name.len() as u32);
+        out.u32(self.kind.into());
+        out.bytes(self.name);
+        out.bytes(&[0; 7][..self.name.len().next_multiple_of(8) - self.name.len()]);
+    }
+}
+
 /// A reply under construction. The buffer is kept from one reply to the next, so that a large READ
 /// costs no fresh memory.
 #[derive(Debug, Default)]
@@ -388,6 +441,11 @@ pub struct Reply {
 }
 
 impl Reply {
+    /// A reply without a body.
+    pub fn empty() -> Reply {
+        Reply { buffer: vec![0; OUT_HEADER], len: OUT_HEADER }
+    }
+
     /// Empties the reply.
     pub fn clear(&mut self) {
         self.len = OUT_HEADER;
@@ -504,8 +562,7 @@ mod tests {
 
     #[test]
     fn a_reply_has_its_length_and_errors_have_no_body() {
-        let mut reply = Reply::default();
-        reply.clear();
+        let mut reply = Reply::empty();
         reply.u64(7);
         assert_eq!(reply.finish(5, 0).len(), 24);
         let (header, body) = OutHeader::parse(reply.finish(5, -2)).expect("well formed");

@@ -64,8 +64,7 @@ mod tests {
     #[test]
     fn what_is_added_comes_off_again() {
         let told = HomeStat { device: (8, 1), inode: u64::MAX - 1, mode: 0o10600, stands_for: (4, 64) };
-        let mut reply = Reply::default();
-        reply.clear();
+        let mut reply = Reply::empty();
         reply.u64(7);
         told.put(&mut reply);
         assert_eq!(HomeStat::split_off(reply.body()), Ok((&7u64.to_le_bytes()[..], told)));

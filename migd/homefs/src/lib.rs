@@ -39,6 +39,7 @@
 
 pub mod abi;
 mod digests;
+mod foresight;
 pub mod home;
 mod home_stat;
 pub mod host;
@@ -80,5 +81,10 @@ pub trait Wire: Send + Sync {
     /// Sends a frame for which nobody waits. It may stay here for a moment, to go with the next ones.
     fn send_soon(&self, frame: &[u8]) -> io::Result<()> {
         self.send(frame)
+    }
+
+    /// The newest version of the shepherds' protocol that both sides speak.
+    fn version(&self) -> u32 {
+        u32::MAX
     }
 }

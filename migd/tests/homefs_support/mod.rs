@@ -370,3 +370,17 @@ pub fn second(m: &Mounted, test: impl FnOnce(&Mounted)) {
     let _guard = Unmount(&other);
     test(&other);
 }
+
+/// Numbers below a limit, which are the same for each seed.
+pub fn dice(mut seed: u64) -> impl FnMut(usize) -> usize {
+    move |sides| {
+        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (seed >> 33) as usize % sides
+    }
+}
+
+/// Whether the times of new files show every change here, so that home sends their contents ahead.
+pub fn tells_at_once(m: &Mounted) -> bool {
+    let kind = nix::sys::statfs::statfs(&m.scratch).expect("a file system").filesystem_type().0;
+    linux::kernel::version() >= (6, 13) && [0xef53, 0x5846_5342, 0x9123_683e].contains(&kind)
+}

@@ -400,3 +400,22 @@ for turn in range(6):
     assert_eq!(run("mosrun -J inside", ["node2", "", "node3", "home", "node2", "node3"]), at_home);
     assert_eq!(run("mosrun -J inside", ["node2", "home", "", "node2", "", "home"]), at_home);
 }
+
+#[test]
+fn files_that_come_ahead_leave_descriptors_for_those_that_are_opened() {
+    require_labs!();
+    const TREE: &str =
+        "perl -e 'for $d (1..150) { mkdir $d; for (1..20) { open F, qq(>$d/$_); print F qq($_\\n) } }'";
+    let lab = Lab::up_with(2, &["--cpus-per-node", "0"]);
+    lab.sh("node1", "mosctl policy set balance=off && prlimit --nofile=1024:1024 --pid $(pgrep -ox migd)")
+        .ok();
+    lab.sh("node1", &format!("mkdir /srv/tree && cd /srv/tree && {TREE}")).ok();
+    let running = lab.start(
+        "node1",
+        "cd /srv && mosrun -J few sh -c 'until [ -e go ]; do sleep 0.1; done; grep -r . tree | wc -l'",
+    );
+    lab.await_job("node1", "few");
+    lab.migrate("few", "node2");
+    lab.sh("node1", "touch /srv/go").ok();
+    assert_eq!(running.end().ok(), "3000\n");
+}

@@ -206,21 +206,19 @@ pub(super) fn setxattr(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     xattr::set(&path(&node)?, &name, value, flags as i32).map_err(errno)
 }
 
-pub(super) fn getxattr(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
-    let node = call.shared.nodes.get(call.header.nodeid)?;
+pub(super) fn getxattr(call: &mut Call<'_>, node: &Node, mut r: Reader<'_>) -> Answer<()> {
     let size = r.u32()? as usize;
     r.u32()?;
     let name = CString::new(r.string()?).map_err(|_| Errno::EINVAL)?;
     call.assume();
-    let path = path(&node)?;
+    let path = path(node)?;
     answer_sized(call, size, |out| xattr::get(&path, &name, out).map_err(errno))
 }
 
-pub(super) fn listxattr(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
-    let node = call.shared.nodes.get(call.header.nodeid)?;
+pub(super) fn listxattr(call: &mut Call<'_>, node: &Node, mut r: Reader<'_>) -> Answer<()> {
     let size = r.u32()? as usize;
     call.assume();
-    let path = path(&node)?;
+    let path = path(node)?;
     answer_sized(call, size, |out| xattr::list(&path, out).map_err(errno))
 }
 

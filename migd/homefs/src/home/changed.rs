@@ -65,8 +65,7 @@ impl Looks {
         nodes.dedup();
         shared.leases.have_changed(shared, &nodes);
         for node in nodes {
-            let mut notice = Reply::default();
-            notice.clear();
+            let mut notice = Reply::empty();
             // From the beginning, to the end.
             [node, 0, 0].into_iter().for_each(|word| notice.u64(word));
             shared.tell_hosts(notice.finish_notification(NOTIFY_INVAL_INODE));

@@ -2,8 +2,8 @@
 //!
 //! A build or a script reads what it has just written. A lease (`leases.rs`) ends with any change, but a delegation outlasts
 //! the guests' own writes: fanotify(7) names the thread behind each event, and home knows on which file each of its threads
-//! works. Any other event recalls the delegation: a stranger's open or write, and everybody's change of names or rights. The
-//! host hears of that before any later word of home's.
+//! works. Any other event recalls the delegation: a stranger's open or write, and a change of names or rights that the host
+//! has not answered itself. The host hears of that before any later word of home's.
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -46,8 +46,8 @@ pub struct Delegations {
     handles: HashMap<u64, FileHandle>,
     /// Watches in the kernel, with those that could not be removed.
     watches: usize,
-    /// The node that each thread opens or changes for a guest.
-    at_work: HashMap<i32, u64>,
+    /// The node that each thread opens or changes for a guest, and the events that the host expects of that.
+    at_work: HashMap<i32, (u64, MaskFlags)>,
     recalls: u64,
 }
 
@@ -115,7 +115,8 @@ impl Delegations {
     /// Notes that a thread begins a request.
     pub fn begin(&mut self, thread: i32, header: &InHeader, body: &[u8]) {
         let opened = (header.opcode == op::OPEN).then_some(header.nodeid);
-        self.at_work.extend(opened.or(header.changed_file(body)).map(|node| (thread, node)));
+        let events = if header.opcode == op::SETATTR_AHEAD { USES | MaskFlags::FAN_ATTRIB } else { USES };
+        self.at_work.extend(opened.or(header.changed_file(body)).map(|node| (thread, (node, events))));
     }
 
     /// Notes that the events of a thread's request have been taken. Returns whether its grant still holds.
@@ -130,7 +131,11 @@ impl Delegations {
         for event in self.events().map(FileEvents::take).unwrap_or_default() {
             let Some(file) = event.file else { return self.recall_all(shared) };
             let Some(&node) = self.nodes.get(&file) else { continue };
-            if !USES.contains(event.mask) || self.at_work.get(&event.thread) != Some(&node) {
+            if self
+                .at_work
+                .get(&event.thread)
+                .is_none_or(|(on, events)| *on != node || !events.contains(event.mask))
+            {
                 self.nodes.remove(&file);
                 self.handles.remove(&node);
                 self.watches -= usize::from(self.remove_watch(shared, node).is_some());
@@ -160,8 +165,7 @@ impl Delegations {
 
     fn recall(&mut self, shared: &Shared, nodes: &[u64]) {
         self.recalls += 1;
-        let mut notice = Reply::default();
-        notice.clear();
+        let mut notice = Reply::empty();
         nodes.iter().for_each(|&node| notice.u64(node));
         // Most recalls come from a guest's own request, and go with its answer.
         shared.tell_hosts_soon(notice.finish_notification(NOTIFY_RECALL));

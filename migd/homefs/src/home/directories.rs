@@ -4,7 +4,7 @@
 use std::ffi::CString;
 use std::os::fd::AsFd;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use linux::dirents;
 use nix::errno::Errno;
@@ -16,14 +16,12 @@ use super::names::enter_name;
 use super::nodes::{Body, Node};
 use super::places::Goal;
 use super::{Call, places};
-use crate::abi::{Answer, ENTRY, MAX_WRITE, Reader, WHOLE};
+use crate::abi::{Answer, Dirent, ENTRY, MAX_WRITE, Reader, WHOLE};
 
 /// Length of `struct linux_dirent64` before the name.
 const LINUX_DIRENT: usize = 19;
 /// Length of the longest one with its name. A batch that leaves room for it is most likely the last.
 const LONGEST_DIRENT: usize = 280;
-/// Length of `struct fuse_dirent` before the name.
-const FUSE_DIRENT: usize = 24;
 /// Most bytes of entries that home's kernel is asked for at once.
 const BATCH: usize = 32 << 10;
 
@@ -41,20 +39,8 @@ pub(super) fn open(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     let handle = match handed_over {
         Some(handle) => call.shared.handles.open(call.connection.id, handle)?,
         None => {
-            let wanted = OFlag::from_bits_truncate(flags as i32) & (OFlag::O_NOATIME | OFlag::O_NONBLOCK);
-            call.assume();
-            let file = call.shared.reopen(node.fd()?, wanted | OFlag::O_RDONLY | OFlag::O_DIRECTORY)?;
             call.is_opened = true;
-            call.shared.handles.add(Some(call.connection.id), |id| Handle {
-                id,
-                file,
-                kind: Kind::Directory(Mutex::new(Some(0))),
-                open_flags: 0,
-                handed_over: false,
-                append: AtomicBool::new(false),
-                append_seen: AtomicBool::new(false),
-                last_change: Default::default(),
-            })?
+            open_anew(call, &node, flags)?
         }
     };
     call.shared.moves.open(call.shared, handle.id, node.id);
@@ -62,6 +48,23 @@ pub(super) fn open(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     call.thread.reply.u32(0);
     call.thread.reply.u32(0);
     Ok(())
+}
+
+/// Opens a folder with the guest's rights.
+pub(super) fn open_anew(call: &mut Call<'_>, node: &Node, flags: u32) -> Answer<Arc<Handle>> {
+    let wanted = OFlag::from_bits_truncate(flags as i32) & (OFlag::O_NOATIME | OFlag::O_NONBLOCK);
+    call.assume();
+    let file = call.shared.reopen(node.fd()?, wanted | OFlag::O_RDONLY | OFlag::O_DIRECTORY)?;
+    call.shared.handles.add(Some(call.connection.id), |id| Handle {
+        id,
+        file,
+        kind: Kind::Directory(Mutex::new(Some(0))),
+        open_flags: 0,
+        handed_over: false,
+        append: AtomicBool::new(false),
+        append_seen: AtomicBool::new(false),
+        last_change: Default::default(),
+    })
 }
 
 /// READDIR, and READDIRPLUS (`plus`), which looks every entry up as well.
@@ -123,33 +126,27 @@ fn put_batch(
     plus: bool,
 ) -> (i64, bool) {
     let mut rest = Reader(batch);
-    while let Some((ino, next, kind, name)) = entry(&mut rest) {
-        let size = FUSE_DIRENT + name.len().next_multiple_of(8) + if plus { ENTRY } else { 0 };
+    while let Some(entry) = entry(&mut rest) {
+        let size = entry.size() + if plus { ENTRY } else { 0 };
         if call.thread.reply.body_len() + size > limit {
             return (position, true);
         }
         if plus {
-            put_looked_up(call, node, name);
+            put_looked_up(call, node, entry.name);
         }
-        let out = &mut call.thread.reply;
-        out.u64(ino);
-        out.u64(next as u64);
-        out.u32(name.len() as u32);
-        out.u32(u32::from(kind));
-        out.bytes(name);
-        out.bytes(&[0; 7][..name.len().next_multiple_of(8) - name.len()]);
-        position = next;
+        entry.put(&mut call.thread.reply);
+        position = entry.next as i64;
     }
     (position, false)
 }
 
-/// The next record: inode, position after it, type, name.
-pub(super) fn entry<'a>(r: &mut Reader<'a>) -> Option<(u64, i64, u8, &'a [u8])> {
-    let (ino, next, length) = (r.u64().ok()?, r.u64().ok()?, r.u16().ok()?);
+/// The next record of getdents64(2).
+pub(super) fn entry<'a>(r: &mut Reader<'a>) -> Option<Dirent<'a>> {
+    let (inode, next, length) = (r.u64().ok()?, r.u64().ok()?, r.u16().ok()?);
     let rest = r.bytes(usize::from(length).checked_sub(LINUX_DIRENT - 1)?).ok()?;
     let (kind, name) = rest.split_first()?;
     let end = name.iter().position(|b| *b == 0)?;
-    Some((ino, next as i64, *kind, &name[..end]))
+    Some(Dirent { inode, next, kind: *kind, name: &name[..end] })
 }
 
 /// A `fuse_entry_out` for the name, or an empty one where the kernel must ask by itself.

@@ -7,11 +7,11 @@ use std::sync::{Arc, PoisonError};
 use nix::errno::Errno;
 
 use super::leases::Ticket;
-use super::neighbours::{self, Wish};
 use super::thread::{Thread, Wait};
 use super::{Brings, Call, Connection, Done, Shared, attributes, directories, files, names, places, streams};
-use super::{journal, sockets};
+use super::{foresight, journal, sockets, tree_walk};
 use crate::abi::{Answer, IN_HEADER, InHeader, Reader, SAME, bare_reply, op};
+use crate::foresight::Wish;
 
 /// A request that has been taken in, and has yet to be done. That may take long.
 #[must_use = "a guest waits for the answer"]
@@ -21,7 +21,7 @@ pub struct Work {
     header: InHeader,
     frame: Vec<u8>,
     wait: Option<Arc<Wait>>,
-    /// The neighbours that are to come with the answer.
+    /// The answers that are to come before this one.
     wish: Option<Wish>,
 }
 
@@ -43,16 +43,20 @@ impl Work {
         Work { shared: Arc::clone(shared), connection, header, frame: frame.to_vec(), wait, wish: None }
     }
 
-    /// Takes in the request that is wrapped in an [`op::WITH_NEIGHBOURS`].
-    pub(super) fn wrapped(
+    /// Takes in a wish, with the request that is wrapped in it.
+    pub(super) fn wished(
         shared: &Arc<Shared>,
         connection: Arc<Connection>,
-        folder: u64,
-        mut r: Reader<'_>,
+        header: InHeader,
+        frame: &[u8],
     ) -> Answer<Work> {
-        let wish = Wish { folder, position: r.offset()?, count: r.u32()? as usize };
-        let (header, _) = InHeader::parse(r.0).ok_or(Errno::EINVAL)?;
-        Ok(Work { wish: Some(wish), ..Work::new(shared, connection, header, r.0) })
+        let mut r = Reader(&frame[IN_HEADER..]);
+        let wish = match header.opcode {
+            op::FORESEE => Some(Wish::read(&mut r)?),
+            _ => r.bytes(12).map(|_| None)?,
+        };
+        let (header, frame) = InHeader::parse(r.0).map_or((header, frame), |(inner, _)| (inner, r.0));
+        Ok(Work { wish, ..Work::new(shared, connection, header, frame) })
     }
 
     /// Gives the request to a worker. If too many requests wait already, this call waits too.
@@ -84,13 +88,23 @@ impl Work {
     fn run(self, thread: &mut Thread) {
         let Work { shared, connection, header, frame, wait, wish } = self;
         let (shared, connection) = (&shared, &connection);
-        if let Some(wish) = wish {
+        let mut held = None;
+        if let Some(wish) = wish.filter(|_| !places::is_led(shared, connection, &header)) {
             let brings = Brings::default();
             let mut call = Call { shared, connection, thread, header, wait: None, is_opened: false, brings };
-            // Without its neighbours, the host asks for each file by itself.
-            let _ = neighbours::tell(&mut call, wish, &frame[IN_HEADER..]);
+            match Reader(&frame[IN_HEADER..]).name() {
+                _ if !wish.paths.is_empty() => foresight::of_paths(&mut call, &wish),
+                // The host asks by itself for what does not come.
+                Ok(name) if header.opcode == op::LOOKUP && wish.count == 0 => {
+                    held = foresight::of_name(&mut call, &wish, name).unwrap_or(None)
+                }
+                _ => tree_walk::tell(&mut call, &wish),
+            }
         }
-        answer(shared, connection, header, frame, wait, thread);
+        if header.opcode != op::FORESEE {
+            answer(shared, connection, header, frame, wait, thread);
+        }
+        held.into_iter().for_each(|node| shared.nodes.forget(connection.id, node, 1));
     }
 }
 
@@ -121,7 +135,9 @@ fn answer(
     }
     call.thread.reply.clear();
     let done = run_as_let_in(&mut call, Body { frame, at: IN_HEADER });
-    let ticket = ticket.filter(|_| !matches!(header.opcode, op::OPEN | op::OPENDIR) || call.is_opened);
+    let ticket = ticket.filter(|_| {
+        !matches!(header.opcode, op::OPEN | op::OPENDIR) || call.is_opened && shared.has_descriptors()
+    });
     let brings = call.brings;
     match done {
         Ok(Done::Later) => {}
@@ -236,9 +252,9 @@ fn dispatch(call: &mut Call<'_>, body: Body) -> Answer<Done> {
         op::STATX => attributes::statx(call, r),
         op::STATFS => attributes::statfs(call),
         op::ACCESS => attributes::access(call, r),
-        op::SETXATTR => attributes::setxattr(call, r),
-        op::GETXATTR => attributes::getxattr(call, r),
-        op::LISTXATTR => attributes::listxattr(call, r),
+        op::SETXATTR | op::SETXATTR_AHEAD => attributes::setxattr(call, r),
+        op::GETXATTR => attributes::getxattr(call, &*call.shared.nodes.get(call.header.nodeid)?, r),
+        op::LISTXATTR => attributes::listxattr(call, &*call.shared.nodes.get(call.header.nodeid)?, r),
         op::REMOVEXATTR => attributes::removexattr(call, r),
         op::READLINK => names::readlink(call),
         op::SYMLINK => names::symlink(call, r),

@@ -19,10 +19,10 @@ use super::exec::Body as Request;
 use super::handles::{Handle, HandleKind, Kind, Position, STREAM_FLAGS};
 use super::nodes::{Body, Node};
 use super::unchanged::will_tell;
-use super::{Brings, Call, Done, Shared, attributes, delegations, mapped, names, streams};
+use super::{Brings, Call, Connection, Done, Shared, attributes, delegations, mapped, names, streams};
 use crate::abi::{
     Answer, MAX_WRITE, NOTIFY_NAME, OWNED, READ_LOCKOWNER, Reader, Reply, WHOLE, WITH_FILE, WRITE_CACHE,
-    fopen, op,
+    fopen,
 };
 use crate::digests::Version;
 
@@ -174,18 +174,14 @@ pub(super) fn open(call: &mut Call<'_>, body: Request) -> Answer<Done> {
 }
 
 /// [`fopen::STAYS`], if there are descriptors to spare.
-pub(super) fn stays(shared: &Shared) -> u32 {
+fn stays(shared: &Shared) -> u32 {
     if shared.handles.len() < shared.spare_descriptors { fopen::STAYS } else { 0 }
 }
 
 /// Opens and reads a small file that the guest has not asked for yet, if any change of it would show. The host's pages of
-/// the file are not judged here ([`still_holds`]), as its kernel may never hear of this open.
-pub(super) fn open_ahead(
-    call: &mut Call<'_>,
-    node: &Node,
-    found: &Found,
-    flags: u32,
-) -> Option<(Arc<Handle>, Vec<u8>)> {
+/// the file are not judged here ([`still_holds`]), as its kernel may never hear of this open. Writes the answer and the
+/// contents, and returns the handle.
+pub(super) fn open_ahead(call: &mut Call<'_>, node: &Node, found: &Found, flags: u32) -> Option<u64> {
     let (wanted, size) = (wanted(flags), found.st.stx_size as usize);
     let only_reads = !wanted.intersects(OFlag::O_ACCMODE | OFlag::O_TRUNC) && flags & FMODE_EXEC == 0;
     if !only_reads || node.kind != libc::S_IFREG || size > SMALL || !found.device.tells_changes {
@@ -206,8 +202,28 @@ pub(super) fn open_ahead(
     let handle = call
         .shared
         .handles
-        .add(Some(call.connection.id), |id| new_handle(id, file, true, wanted, node.device));
-    Some((handle.ok()?, contents))
+        .add(Some(call.connection.id), |id| new_handle(id, file, true, wanted, node.device))
+        .ok()?;
+    put_open_with(call, &handle, handle.open_flags | stays(call.shared));
+    call.thread.reply.bytes(&contents);
+    Some(handle.id)
+}
+
+/// Opens a file that a new guest is about to map, if any change of it would show. Writes the answer, and returns the handle.
+pub(super) fn open_to_map(call: &mut Call<'_>, node: &Node, found: &Found, flags: u32) -> Option<u64> {
+    if node.kind != libc::S_IFREG || wanted(flags) != OFlag::O_RDONLY {
+        return None;
+    }
+    let file = call.shared.reopen(node.fd().ok()?, OFlag::O_RDONLY).ok()?;
+    if !will_tell(file.as_fd(), found) || call.shared.is_mapped(file.as_fd()) {
+        return None;
+    }
+    let keep = if still_holds(call, node, file.as_fd()) { fopen::KEEP_CACHE } else { 0 };
+    let make = |id| new_handle(id, file, true, OFlag::O_RDONLY, node.device);
+    let handle = call.shared.handles.add(Some(call.connection.id), make).ok()?;
+    name_to_host(call, &handle);
+    put_open_with(call, &handle, handle.open_flags | keep | stays(call.shared));
+    Some(handle.id)
 }
 
 /// Writes what the guest asks for next: the file's attributes, and its contents if it is small and the host `lacks` them.
@@ -240,8 +256,7 @@ fn name_to_host(call: &mut Call<'_>, handle: &Handle) {
     }
     let number = handle.file.as_raw_fd().to_string();
     if let Ok(path) = readlinkat(&call.shared.descriptors, number.as_str()) {
-        let mut notice = Reply::default();
-        notice.clear();
+        let mut notice = Reply::empty();
         notice.u64(handle.id);
         notice.u64(size as u64);
         let digest = Version::of(handle.file.as_fd()).and_then(|version| {
@@ -253,7 +268,7 @@ fn name_to_host(call: &mut Call<'_>, handle: &Handle) {
         // A file that its owner keeps from others is not to outlast the job on another node's disk.
         notice.u32(u32::from(mode & libc::S_IROTH != 0));
         notice.bytes(path.as_bytes());
-        call.connection.send(notice.finish_notification(NOTIFY_NAME));
+        call.connection.send_by(|wire| wire.send_soon(notice.finish_notification(NOTIFY_NAME)));
     }
 }
 
@@ -326,6 +341,17 @@ fn finish_create(
 }
 
 impl Shared {
+    /// Whether files may be open that no guest has open. An eighth of the descriptors stays free for those that guests do open.
+    pub(super) fn has_descriptors(&self) -> bool {
+        self.handles.len() < self.spare_descriptors * 3 / 2
+    }
+
+    /// Ends one open of a file or folder.
+    pub(super) fn close(&self, connection: &Connection, handle: u64) {
+        self.moves.close(handle);
+        self.handles.release(connection.id, handle);
+    }
+
     /// Makes a handle of an open file of the deputy; see [`super::HomeView::add_handle`].
     pub(super) fn hand_over(&self, file: OwnedFd, kind: HandleKind) -> io::Result<u64> {
         let found = self.devices.find(file.as_fd())?;
@@ -562,11 +588,7 @@ fn write_at(shared: &Shared, handle: &Handle, data: &[u8], offset: i64) -> Answe
 }
 
 pub(super) fn release(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
-    let handle = r.u64()?;
-    if call.header.opcode == op::RELEASEDIR {
-        call.shared.moves.close(handle);
-    }
-    call.shared.handles.release(call.connection.id, handle);
+    call.shared.close(call.connection, r.u64()?);
     Ok(())
 }
 

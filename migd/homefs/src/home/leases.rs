@@ -36,7 +36,9 @@ use crate::home_stat;
 
 /// Place of the flags in `struct fuse_open_out`.
 const FLAGS_AT: usize = 8;
-/// How long a folder is left alone in which something has changed.
+/// How long a folder is left alone after a change: a tree that was unpacked is read next.
+const FIRST_REST: Duration = Duration::from_millis(100);
+/// The rest after a further change within this time.
 const AT_REST: Duration = Duration::from_secs(10);
 /// Least time between two ends of the oldest watches.
 const OLDEST_END_EVERY: Duration = Duration::from_secs(10);
@@ -69,7 +71,7 @@ struct State {
     oldest_ended: Option<Instant>,
     /// Watched folders in which not everybody may look names up.
     guarded: HashSet<u64>,
-    /// Folders in which something has changed, and when.
+    /// Folders in which something has changed, and until when they are left alone.
     changed: HashMap<u64, Instant>,
     /// The folder in which a file or folder was found, and the folder's watch then. With another watch, the file may have
     /// been moved meanwhile.
@@ -89,7 +91,9 @@ impl State {
         if self.changed.len() >= MOST_FILES {
             self.changed.clear();
         }
-        self.changed.insert(folder, Instant::now());
+        let now = Instant::now();
+        let is_busy = self.changed.get(&folder).is_some_and(|until| now < *until + AT_REST);
+        self.changed.insert(folder, now + if is_busy { AT_REST } else { FIRST_REST });
     }
 
     /// Notes the folder in which a file or folder was found.
@@ -141,14 +145,20 @@ pub struct FolderLease<'a> {
 }
 
 impl FolderLease<'_> {
+    /// Whether the folder is as it was when the ticket was made.
+    pub fn holds(&self) -> bool {
+        self.holds_for(self.ticket.folder)
+    }
+
+    fn holds_for(&self, folder: u64) -> bool {
+        self.state.watches.contains_key(&folder) && self.state.is_right(&Ticket { folder, ..self.ticket })
+    }
+
     /// Has a file in the folder share the lease. `false`: either has changed since the ticket was made.
-    pub fn extend_to(&mut self, child: u64) -> bool {
-        let FolderLease { state, ticket, .. } = self;
-        let holds =
-            |folder| state.watches.contains_key(&folder) && state.is_right(&Ticket { folder, ..*ticket });
-        let is_right = holds(ticket.folder) && holds(child);
+    pub fn extend_to(&mut self, child: u64, is_link: bool) -> bool {
+        let is_right = self.holds() && (is_link || self.holds_for(child));
         if is_right {
-            state.found_in(child, ticket.folder);
+            self.state.found_in(child, self.ticket.folder);
         }
         is_right
     }
@@ -385,8 +395,7 @@ impl Leases {
         if is_watched {
             return state.is_right(&Ticket { folder: file.id, ..*ticket });
         }
-        let mut now = Reply::default();
-        now.clear();
+        let mut now = Reply::empty();
         let found = file.fd().and_then(|fd| shared.devices.find(fd.as_fd()));
         found.is_ok_and(|found| {
             put_attr(&mut now, &found, Shown::Plain);
@@ -547,7 +556,7 @@ fn watch(events: &OwnedFd, state: &mut State, folder: &Node) -> bool {
         return true;
     }
     let is_plain = matches!(folder.body, Body::File(_)) && folder.view == 0 && folder.id != TOKEN_DIR_ID;
-    let is_at_rest = state.changed.get(&folder.id).is_none_or(|at| at.elapsed() >= AT_REST);
+    let is_at_rest = state.changed.get(&folder.id).is_none_or(|until| Instant::now() >= *until);
     if !is_plain || !is_at_rest || state.watches.len() >= state.limit.most() {
         return false;
     }
@@ -566,7 +575,6 @@ fn watch(events: &OwnedFd, state: &mut State, folder: &Node) -> bool {
     };
     state.folders.entry(watch).or_default().push(folder.id);
     state.watches.insert(folder.id, watch);
-    state.changed.remove(&folder.id);
     if folder.kind == libc::S_IFDIR {
         match folder.fd().is_ok_and(|fd| lets_everybody_in(fd.as_fd())) {
             true => state.guarded.remove(&folder.id),
@@ -586,8 +594,7 @@ pub(super) fn lets_everybody_in(folder: BorrowedFd<'_>) -> bool {
 
 /// Tells all hosts that answers about these folders are out of date; 0: all answers.
 fn notify(shared: &Shared, folders: impl Iterator<Item = u64>) {
-    let mut notice = Reply::default();
-    notice.clear();
+    let mut notice = Reply::empty();
     folders.for_each(|folder| notice.u64(folder));
     shared.tell_hosts(notice.finish_notification(NOTIFY_CHANGED));
 }

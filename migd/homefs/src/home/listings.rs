@@ -142,14 +142,13 @@ impl Listings {
         }
     }
 
-    /// Sends the names of a folder in which a guest has just made `name`, or of the new folder `name` in it, unless the
-    /// host knows them.
+    /// Sends the names of a folder that a guest has just made or changed, unless the host knows them.
     pub fn list(
         &self,
         shared: &Arc<Shared>,
         connection: &Connection,
         folder: &Node,
-        (above, name): (&Node, &CStr),
+        folds_case: impl FnOnce() -> Answer<bool>,
     ) {
         let mut state = self.lock();
         if state.folders.contains_key(&folder.id) || !state.may_list(folder) {
@@ -161,7 +160,7 @@ impl Listings {
             let older = state.number - MOST as u64 / 2;
             state.end_where(shared, events, |listed| listed.number <= older);
         }
-        let names = match folds_case(above, name) {
+        let names = match folds_case() {
             Ok(false) => state.watch(connection, events, folder).and_then(|()| {
                 let longest = if state.large.contains(&folder.id) { LONGEST } else { SHORT };
                 names_in(shared, folder, longest)
@@ -388,8 +387,7 @@ pub(super) fn follow(shared: &Arc<Shared>, events: BorrowedFd<'_>) -> std::io::R
 /// The notice with all names in a folder; `E2BIG` if the list is longer than that.
 fn names_in(shared: &Shared, folder: &Node, longest: usize) -> Answer<Reply> {
     let file = shared.reopen(folder.fd()?, OFlag::O_RDONLY | OFlag::O_DIRECTORY)?;
-    let mut notice = Reply::default();
-    notice.clear();
+    let mut notice = Reply::empty();
     notice.u64(folder.id);
     let (mut batch, mut length) = (vec![0; SHORT], 0);
     loop {
@@ -403,8 +401,8 @@ fn names_in(shared: &Shared, folder: &Node, longest: usize) -> Answer<Reply> {
             return Err(Errno::E2BIG);
         }
         let mut rest = Reader(&batch[..got]);
-        while let Some((_, _, _, name)) = entry(&mut rest) {
-            notice.bytes(name);
+        while let Some(entry) = entry(&mut rest) {
+            notice.bytes(entry.name);
             notice.bytes(&[0]);
         }
     }
@@ -412,7 +410,7 @@ fn names_in(shared: &Shared, folder: &Node, longest: usize) -> Answer<Reply> {
 
 /// Whether the folder `above`, in which there is something called `name`, takes capital and small letters for the same. If
 /// the name has no letters, nobody knows.
-fn folds_case(above: &Node, name: &CStr) -> Answer<bool> {
+pub(super) fn folds_case(above: &Node, name: &CStr) -> Answer<bool> {
     let swap = |byte: &u8| {
         if byte.is_ascii_lowercase() { byte.to_ascii_uppercase() } else { byte.to_ascii_lowercase() }
     };
@@ -431,8 +429,7 @@ fn folds_case(above: &Node, name: &CStr) -> Answer<bool> {
 
 /// Tells all hosts that names in these folders have changed.
 fn tell_of(shared: &Shared, folders: impl Iterator<Item = u64>) {
-    let mut notice = Reply::default();
-    notice.clear();
+    let mut notice = Reply::empty();
     folders.for_each(|folder| notice.u64(folder));
     shared.tell_hosts(notice.finish_notification(NOTIFY_NAMES));
 }

@@ -60,8 +60,7 @@ pub(super) fn written(call: &Call<'_>, handle: &Handle, offset: u64, length: u64
     let (start, end) = (offset.next_multiple_of(PAGE), (offset + length) / PAGE * PAGE);
     if start < end && handle.open_flags & fopen::DIRECT_IO == 0 && call.shared.is_mapped(handle.file.as_fd())
     {
-        let mut notice = Reply::default();
-        notice.clear();
+        let mut notice = Reply::empty();
         [call.header.nodeid, start, end - start].into_iter().for_each(|word| notice.u64(word));
         call.connection.send(notice.finish_notification(NOTIFY_INVAL_INODE));
     }

@@ -12,7 +12,7 @@
 //! | `unchanged` | whether a host's cached pages of a file are still valid |
 //! | `leases` | answers that a host may use again |
 //! | `delegations` | files that only the guests change |
-//! | `neighbours` | answers that a host gets before it asks |
+//! | `foresight`, `tree_walk` | answers that a host gets before it asks |
 //! | `listings` | folders of which a host knows all names |
 //! | `pipe_room` | writes to pipes that a host answers before they are made |
 //! | `journal` | changes since a checkpoint, which can be taken back |
@@ -31,6 +31,7 @@ mod directories;
 mod exec;
 mod fd_cache;
 mod files;
+mod foresight;
 mod handles;
 mod identity;
 mod journal;
@@ -39,7 +40,6 @@ mod listings;
 mod mapped;
 mod moved;
 mod names;
-mod neighbours;
 mod nodes;
 mod pipe_room;
 mod places;
@@ -48,6 +48,7 @@ mod sockets;
 mod streams;
 mod terminal;
 mod thread;
+mod tree_walk;
 mod unchanged;
 mod watch_limit;
 
@@ -155,12 +156,7 @@ impl Connection {
 
     /// Sends the answer to a request.
     fn answer(&self, header: &InHeader, frame: &[u8]) {
-        match header.opcode {
-            op::WRITE_AHEAD | op::SETATTR_AHEAD | op::UNLINK_AHEAD => {
-                self.send_by(|wire| wire.send_soon(frame))
-            }
-            _ => self.send(frame),
-        }
+        self.send_by(|wire| if header.is_ahead() { wire.send_soon(frame) } else { wire.send(frame) });
     }
 
     fn send_by(&self, send: impl FnOnce(&dyn Wire) -> io::Result<()>) {
@@ -207,6 +203,7 @@ struct Shared {
     moves: Moves,
     leases: leases::Leases,
     listings: listings::Listings,
+    tree_walk: Mutex<tree_walk::TreeWalk>,
     pipe_room: pipe_room::PipeRoom,
     /// Number of words to hosts by which guests could learn of a change.
     said: AtomicU64,
@@ -282,6 +279,7 @@ impl HomeView {
             leases: leases::Leases::default(),
             listings: listings::Listings::default(),
             pipe_room: pipe_room::PipeRoom::default(),
+            tree_walk: Mutex::default(),
             said: AtomicU64::new(0),
             mapped: Mutex::default(),
             stand_ins: OnceLock::new(),
@@ -346,19 +344,15 @@ impl HomeView {
             op::LOOKED => self.shared.moves.looked(),
             op::OPENED_HANDLES => self.shared.count_opens(&connection, body),
             // The guest has its answer already, so everything that comes later has to wait for the change.
-            op::WRITE_AHEAD | op::SETATTR_AHEAD | op::UNLINK_AHEAD => work(connection).do_here(),
+            _ if header.is_ahead() => work(connection).do_here(),
             // This takes less time than to wake a worker.
             op::RELEASE | op::RELEASEDIR if self.shared.closes_at_once(body) => work(connection).do_here(),
             op::CLOSE_ALL => {
                 let handles = body.as_chunks().0.iter().map(|handle| u64::from_le_bytes(*handle));
-                for handle in handles {
-                    self.shared.moves.close(handle);
-                    self.shared.handles.release(connection.id, handle);
-                }
+                handles.for_each(|handle| self.shared.close(&connection, handle));
             }
-            // A frame without a request in it gets no answer.
-            op::WITH_NEIGHBOURS => {
-                return Work::wrapped(&self.shared, connection, header.nodeid, Reader(body)).ok();
+            op::FORESEE | op::WITH_NEIGHBOURS => {
+                return Work::wished(&self.shared, connection, header, frame).ok();
             }
             _ => return Some(work(connection)),
         }

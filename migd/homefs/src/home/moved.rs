@@ -91,6 +91,13 @@ impl Moves {
         }
     }
 
+    /// Adds a directory that a guest may open without a word. Such directories leave room for the others.
+    pub fn open_ahead(&self, shared: &Arc<Shared>, handle: u64, node: u64) {
+        if self.held().open.len() < OPEN / 2 {
+            self.open(shared, handle, node);
+        }
+    }
+
     /// Removes a directory that a guest has closed.
     pub fn close(&self, handle: u64) {
         self.held().open.remove(&handle);
@@ -314,8 +321,7 @@ fn look_at(
     };
     // The host's kernel must not find the old name in its memory.
     shared.leases.tell(shared);
-    let mut notice = Reply::default();
-    notice.clear();
+    let mut notice = Reply::empty();
     notice.bytes(&path);
     Ok(shared.tell_hosts(notice.finish_notification(NOTIFY_LOOK)))
 }

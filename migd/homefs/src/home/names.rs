@@ -18,6 +18,7 @@ use nix::unistd::UnlinkatFlags;
 use super::devices::{Found, Shown, decode_dev, put_attr};
 use super::handles::{Handle, HandleKind, Kind};
 use super::leases::VALID_AT;
+use super::listings::folds_case;
 use super::nodes::{Body, Key, Node, NodeFd};
 use super::places::{Goal, Known};
 use super::unchanged::Seen;
@@ -387,7 +388,7 @@ pub(super) fn make<T>(
 ) -> Answer<T> {
     let (fd, change) = (folder.fd()?, [(libc::IN_CREATE, folder, name.as_c_str())]);
     let made = call.shared.listings.change(call.shared, call.connection, &change, || make(&fd))?;
-    call.shared.listings.list(call.shared, call.connection, folder, (folder, name));
+    call.shared.listings.list(call.shared, call.connection, folder, || folds_case(folder, name));
     Ok(made)
 }
 
@@ -408,9 +409,13 @@ pub(super) fn mkdir(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     call.thread.umask(umask);
     let mode = Mode::from_bits_truncate(mode & 0o7777);
     make(call, &parent, &name, |folder| nix::sys::stat::mkdirat(folder, name.as_c_str(), mode))?;
-    enter_name(call, &parent, &name)?;
+    let found = enter_name(call, &parent, &name)?;
+    let (owner, _) = call.shared.identity.squash(call.header.uid, call.header.gid);
+    if found.st.stx_uid == owner && found.device.takes_writes() {
+        call.brings.marks |= OWNED;
+    }
     let folder = Reader(call.thread.reply.body()).u64().and_then(|folder| call.shared.nodes.get(folder))?;
-    call.shared.listings.list(call.shared, call.connection, &folder, (&parent, &name));
+    call.shared.listings.list(call.shared, call.connection, &folder, || folds_case(&parent, &name));
     Ok(())
 }
 
@@ -469,15 +474,16 @@ pub(super) fn unlink(call: &mut Call<'_>, mut r: Reader<'_>, directory: bool) ->
     let name = c_name(&mut r)?;
     call.assume();
     let flag = if directory { UnlinkatFlags::RemoveDir } else { UnlinkatFlags::NoRemoveDir };
+    // Only a name that is still there can tell.
+    let is_new = call.brings.knows.is_none() && !call.header.is_ahead();
+    let folds = if is_new { folds_case(&parent, &name) } else { Err(Errno::EAGAIN) };
     let (folder, change) = (parent.fd()?, [(libc::IN_DELETE, &*parent, name.as_c_str())]);
     call.shared.listings.change(call.shared, call.connection, &change, || {
         nix::unistd::unlinkat(&folder, name.as_c_str(), flag)
     })?;
-    if call.header.opcode == op::UNLINK {
-        call.shared.listings.list(call.shared, call.connection, &parent, (&parent, &name));
-        if may_remove_ahead(call, &parent, folder.as_fd()) {
-            call.brings.marks |= OWNED;
-        }
+    call.shared.listings.list(call.shared, call.connection, &parent, || folds);
+    if call.header.opcode == op::UNLINK && may_remove_ahead(call, &parent, folder.as_fd()) {
+        call.brings.marks |= OWNED;
     }
     Ok(())
 }

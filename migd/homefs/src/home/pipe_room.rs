@@ -58,8 +58,7 @@ impl PipeRoom {
             if !events(&handle, PollFlags::empty(), PollTimeout::ZERO).contains(PollFlags::POLLERR) {
                 return true;
             }
-            let mut notice = Reply::default();
-            notice.clear();
+            let mut notice = Reply::empty();
             notice.u64(handle.id);
             let frame = notice.finish_notification(NOTIFY_NO_READER);
             let connections = shared.connections.read().unwrap_or_else(PoisonError::into_inner);

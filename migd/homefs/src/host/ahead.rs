@@ -129,6 +129,11 @@ impl Ahead {
         self.lock().allowed.insert(handle);
     }
 
+    /// Whether writes to a file are answered early.
+    pub fn allows(&self, handle: u64) -> bool {
+        self.lock().allowed.contains(&handle)
+    }
+
     /// Whether home has not made all changes of a file yet: what it has told of the file before is out of date.
     pub fn is_behind(&self, node: u64) -> bool {
         self.under_way.load(Ordering::SeqCst) > 0 && self.lock().written.contains_key(&node)

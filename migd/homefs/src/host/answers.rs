@@ -4,6 +4,7 @@
 //! example. Home is asked only once.
 
 use foldhash::{HashMap, HashSet};
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use std::{io, thread};
@@ -14,11 +15,15 @@ use linux::stat_board::{Board, Notice};
 use super::ahead::Ahead;
 use super::board;
 use super::closed::CONFIRMED;
-use crate::abi::{ATTR, InHeader, OUT_HEADER, Reader, STATX, op, put_header};
+use super::remembered::VALID_AT;
+use crate::abi::{ATTR, Dirent, ENTRY, InHeader, NAME_SECONDS, OUT_HEADER, Reader, STATX, op, put_header};
+use crate::foresight::{EXACT, FOR_ALL};
 use crate::home_stat;
 
 /// Most answers that are kept. Beyond them, all are dropped.
 const MOST: usize = 1 << 18;
+/// Most lists of names that are kept. The kernel keeps those that it has read.
+const MOST_LISTS: usize = 512;
 
 /// Body of a question by which the kernel asks for a file's attributes for itself.
 const KERNELS: [u8; 1] = [1];
@@ -49,14 +54,9 @@ impl Question {
         Some(Question { opcode, nodeid, uid, gid, body: body.to_vec() })
     }
 
-    /// Makes this user's question for a name in a folder.
-    pub fn of_name(&self, folder: u64, name: &[u8]) -> Question {
-        Question { opcode: op::LOOKUP, nodeid: folder, body: [name, b"\0"].concat(), ..*self }
-    }
-
-    /// Repeats the question for another file.
-    pub fn of_node(&self, nodeid: u64) -> Question {
-        Question { nodeid, ..self.clone() }
+    /// A question that home has answered unasked.
+    pub fn new(opcode: u32, nodeid: u64, (uid, gid): (u32, u32), body: &[u8]) -> Question {
+        Question { opcode, nodeid, uid, gid, body: body.to_vec() }
     }
 
     /// The name that a LOOKUP asks for.
@@ -138,7 +138,7 @@ struct Known {
     folder: u64,
     /// The time at which the answer ends in any case.
     until: Option<Instant>,
-    /// Home has counted a look-up of the node that the kernel has not made yet.
+    /// No guest has asked yet. Home has counted a look-up of the node all the same.
     is_unasked: bool,
     /// The form in which a board shows the answer.
     notice: Option<Notice>,
@@ -154,6 +154,8 @@ struct State {
     found: HashMap<u64, u64>,
     /// Nodes of which home is to forget one look-up, as their answers came unasked and were never used.
     unused: Vec<u64>,
+    /// The questions for whole lists of names, the oldest first.
+    lists: VecDeque<Question>,
     /// Some guest asks for times of birth (statx(2)).
     wants_births: bool,
     /// The board on which guests find attributes. Each notice there is that of a known answer.
@@ -182,27 +184,46 @@ impl Answers {
         state.keep(question, folder, error, &[body], false);
     }
 
-    /// Keeps the answer to a LOOKUP that no guest has made.
-    pub fn keep_unasked(&self, question: Question, entry: &[u8]) {
-        let folder = question.nodeid;
-        self.lock().keep(question, folder, 0, &[entry], true);
+    /// Keeps the answer to a question that no guest has asked.
+    pub fn keep_unasked(&self, question: Question, watched: u64, error: i32, body: &[u8]) {
+        let mut state = self.lock();
+        if question.is(op::READDIR) {
+            state.lists.push_back(question.clone());
+            if state.lists.len() > MOST_LISTS
+                && let Some(oldest) = state.lists.pop_front()
+            {
+                state.discard(&oldest);
+            }
+        }
+        state.keep(question, watched, error, &[body], true);
     }
 
-    /// Keeps attributes that have come with the answer to another question, until the file changes (`put_stat` in
+    /// Calls `read` with the list of the folder that a request is about, if that is known.
+    pub fn with_list<T>(&self, header: &InHeader, read: impl FnOnce(&[u8]) -> Option<T>) -> Option<T> {
+        read(self.lock().list(header.nodeid, (header.uid, header.gid))?.1)
+    }
+
+    /// Keeps attributes that have come with the answer to another question, until `watched` changes (`put_stat` in
     /// `home/attributes.rs`). `judge_pages`: the kernel may judge its pages of the file by them.
-    pub fn keep_stat(&self, asked: &Question, node: u64, told: &[u8], judge_pages: bool) {
+    pub fn keep_stat(&self, asked: &Question, (node, watched): (u64, u64), told: &[u8], judge_pages: bool) {
         let Some((both, numbers)) = told.split_at_checked(ATTR + STATX) else { return };
         let (attributes, extended) = both.split_at(ATTR);
         let question = |opcode, body: &[u8]| Question { opcode, nodeid: node, body: body.to_vec(), ..*asked };
         let mut state = self.lock();
         // Each reply begins with its time-outs.
-        state.keep(question(op::GETATTR, &[]), node, 0, &[&[0; 16], attributes, numbers], false);
+        state.keep(question(op::GETATTR, &[]), watched, 0, &[&[0; 16], attributes, numbers], false);
         if state.wants_births {
-            state.keep(question(op::STATX, &[]), node, 0, &[&[0; 32], extended, numbers], false);
+            state.keep(question(op::STATX, &[]), watched, 0, &[&[0; 32], extended, numbers], false);
         }
         if judge_pages {
             state.keep(question(op::GETATTR, &KERNELS), node, 0, &[&[0; 16], attributes], false);
         }
+    }
+
+    /// Keeps the attributes that have come with an open file, for the kernel to judge its pages by.
+    pub fn keep_for_pages(&self, asked: &Question, attributes: &[u8; ATTR]) {
+        let question = Question { opcode: op::GETATTR, body: KERNELS.to_vec(), ..*asked };
+        self.lock().keep(question, asked.nodeid, 0, &[&[0; 16], attributes], false);
     }
 
     /// Renews the answer by which the kernel judges its pages of the file that a question is about.
@@ -241,13 +262,13 @@ impl Answers {
         about_it.filter_map(|question| state.known.get(question)).for_each(|known| state.hide(known));
     }
 
-    /// A watched folder in which a regular file was found.
+    /// A watched folder in which a file was found.
     pub fn folder_of(&self, file: u64) -> Option<u64> {
         self.lock()
             .of_node
             .get(&file)?
             .iter()
-            .find(|question| question.is(op::LOOKUP))
+            .find(|question| question.is(op::LOOKUP) && question.nodeid != file)
             .map(|question| question.nodeid)
     }
 
@@ -265,8 +286,15 @@ impl Answers {
         may: impl FnOnce() -> bool,
     ) -> Option<(Vec<u8>, bool)> {
         let mut state = self.lock();
-        let State { known, found, .. } = &mut *state;
-        let is_right = |known: &&mut Known| known.until.is_none_or(|until| Instant::now() < until);
+        if question.is(op::LOOKUP) && !state.known.contains_key(question) {
+            state.learn_if_missing(question)?;
+        }
+        let State { known, found, ahead, .. } = &mut *state;
+        // The answer to a LOOKUP has the file's length.
+        let is_right = |known: &&mut Known| {
+            known.until.is_none_or(|until| Instant::now() < until)
+                && !known.found.is_some_and(|node| ahead.is_behind(node))
+        };
         let answer = known.get_mut(question).filter(is_right).filter(|_| may())?;
         let was_unasked = std::mem::take(&mut answer.is_unasked);
         if let Some(node) = answer.found.filter(|_| !was_unasked) {
@@ -318,6 +346,28 @@ impl Answers {
 }
 
 impl State {
+    /// The flags and the names of a folder.
+    fn list(&self, folder: u64, user: (u32, u32)) -> Option<(u64, &[u8])> {
+        let mut r =
+            Reader(&self.known.get(&Question::new(op::READDIR, folder, user, &[]))?.reply[OUT_HEADER..]);
+        Some((r.u64().ok()?, r.0))
+    }
+
+    /// Keeps the answer to a LOOKUP, if the folder's list shows that the name is missing.
+    fn learn_if_missing(&mut self, question: &Question) -> Option<()> {
+        let name = Reader(&question.body).name().ok().filter(|name| name.is_ascii())?;
+        let (flags, list) = self.list(question.nodeid, (question.uid, question.gid))?;
+        if flags & EXACT == 0 || Dirent::all(list).any(|entry| entry.name == name) {
+            return None;
+        }
+        let mut nothing = [0; ENTRY];
+        if flags & FOR_ALL != 0 {
+            nothing[VALID_AT..][..8].copy_from_slice(&NAME_SECONDS.to_le_bytes());
+        }
+        self.keep(question.clone(), question.nodeid, 0, &[&nothing], false);
+        Some(())
+    }
+
     fn keep(&mut self, question: Question, folder: u64, error: i32, body: &[&[u8]], is_unasked: bool) {
         if self.known.len() >= MOST {
             self.forget_all();

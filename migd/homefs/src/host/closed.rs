@@ -18,8 +18,11 @@ use crate::abi::{self, OUT_HEADER, Reader, fopen};
 
 /// How long home's word counts that the pages of a file are right: a change through memory is seen that much later.
 pub const CONFIRMED: Duration = Duration::from_secs(1);
-/// Most files that are kept, and the time for which they are: those that home does not look at, and those that it does.
-const LIMITS: [(usize, Duration); 2] = [(512, CONFIRMED), (16_384, Duration::from_secs(30))];
+/// How long a file that has come unasked waits for its guest, if it cannot change unseen.
+pub const UNASKED: Duration = Duration::from_secs(5);
+/// Most files that are kept, and the time for which they are: those that home does not look at, those that it does, and those
+/// that have come unasked.
+const LIMITS: [(usize, Duration); 3] = [(768, CONFIRMED), (16_384, Duration::from_secs(30)), (768, UNASKED)];
 /// Files that are closed together when there are too many.
 const AT_ONCE: usize = 64;
 
@@ -44,7 +47,8 @@ impl Opened {
 
     /// The file's place in [`LIMITS`].
     fn class(&self) -> usize {
-        usize::from(self.stays())
+        let is_sure = self.flags & (fopen::STAYS | fopen::CACHE_DIR) != 0;
+        if is_sure && self.contents.is_some() { 2 } else { usize::from(self.stays()) }
     }
 
     fn is_of_use(&self) -> bool {
@@ -114,10 +118,26 @@ impl Closed {
         }
     }
 
-    /// Keeps a file that home has opened and read unasked, until the file `node` changes.
-    pub fn opened_ahead(&self, question: Question, node: u64, (handle, flags): (u64, u32), contents: &[u8]) {
-        let (since, contents) = (Instant::now(), Some(contents.to_vec()));
+    /// Keeps a file that home has opened unasked, until the file `node` changes.
+    pub fn opened_ahead(
+        &self,
+        question: Question,
+        node: u64,
+        (handle, flags): (u64, u32),
+        contents: Option<&[u8]>,
+    ) {
+        let (since, contents) = (Instant::now(), contents.map(<[u8]>::to_vec));
         self.lock().keep(Opened { question, handle, flags, folder: node, since, contents });
+    }
+
+    /// Whether a guest has opened this handle, and its file has not changed since.
+    pub fn is_open(&self, handle: u64) -> bool {
+        self.lock().open.contains_key(&handle)
+    }
+
+    /// Whether the contents of an open file have come unasked.
+    pub fn has_contents(&self, handle: u64) -> bool {
+        self.lock().open.get(&handle).is_some_and(|opened| opened.contents.is_some() && opened.is_of_use())
     }
 
     /// Answers a READ (`struct fuse_read_in`) of a file whose contents have come unasked.
@@ -136,13 +156,12 @@ impl Closed {
             |close: &u64| state.closed.iter().any(|all| all.get(close).is_some_and(Opened::is_of_use));
         let close = state.by_question.get(question)?.iter().copied().rfind(is_of_use)?;
         let opened = state.take(close)?;
-        // Nobody has judged the kernel's pages of a file that was opened unasked.
         let was_unasked = opened.contents.is_some();
-        let flags = opened.flags | if was_unasked { 0 } else { fopen::KEEP_CACHE };
         let mut reply =
-            [&[0; OUT_HEADER][..], &opened.handle.to_le_bytes(), &u64::from(flags).to_le_bytes()].concat();
+            [&[0; OUT_HEADER][..], &opened.handle.to_le_bytes(), &u64::from(opened.flags).to_le_bytes()]
+                .concat();
         abi::put_header(&mut reply, unique, 0);
-        let is_confirmed = opened.stays();
+        let is_confirmed = opened.flags & fopen::STAYS != 0;
         state.open.insert(opened.handle, opened);
         Some(Reopened { reply, was_unasked, is_confirmed })
     }
@@ -152,6 +171,8 @@ impl Closed {
         let mut state = self.lock();
         let Some(mut opened) = state.open.remove(&handle) else { return false };
         opened.contents = None;
+        // The kernel's pages have been judged by this open.
+        opened.flags |= fopen::KEEP_CACHE;
         if opened.stays() {
             opened.since = Instant::now();
         }
@@ -234,7 +255,7 @@ mod tests {
             [(fopen::STAYS, true, true), (fopen::STAYS, false, false), (0, true, false)]
         {
             let closed = Closed::default();
-            for file in 1..=1000 {
+            for file in 1..=2000 {
                 closed.opened(question(file), file, &answer(file, flags));
                 closed.close(file, may_stay);
             }

@@ -144,6 +144,18 @@ impl Delegated {
         }
     }
 
+    /// Follows a change of rights, owner or times that is about to get this early answer (`struct fuse_attr_out`).
+    pub fn was_set(&self, node: u64, answer: &[u8]) {
+        let mut state = self.lock();
+        let now = state.tick();
+        let Some(file) = state.files.get_mut(&node) else { return state.others_changed = now };
+        (file.changed, file.is_exact) = (now, false);
+        if let Some(attributes) = &mut file.attributes {
+            // Mode, number of names, user and group.
+            attributes[MODE_AT..][..16].copy_from_slice(&answer[16 + MODE_AT..][..16]);
+        }
+    }
+
     /// Takes the delegation that has come with an open file. Returns the moment for which that answer counts: answers to
     /// other questions that are on their way may be older than the delegation.
     pub fn grant(&self, node: u64, handle: u64, asked: Moment, is_new: bool) -> Moment {

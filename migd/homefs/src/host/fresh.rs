@@ -81,8 +81,7 @@ impl Fresh {
         let (Ok(node), Ok((shown, mode))) = (Reader(entry).u64(), inode_and_mode(attributes)) else { return };
         let index = shown >> INODE_BITS;
         let Some(device) = self.devices().get(&index).copied() else { return };
-        let mut numbers = Reply::default();
-        numbers.clear();
+        let mut numbers = Reply::empty();
         HomeStat { device, inode: shown ^ index << INODE_BITS, mode, stands_for: (0, 0) }.put(&mut numbers);
         self.insert(node, attributes, numbers.body().to_vec(), None);
     }
@@ -201,8 +200,7 @@ mod tests {
             fresh.answer(&header, &[0; 16]).map(|reply| HomeStat::split_off(&reply).expect("numbers").1)
         };
         assert_eq!(found(), None);
-        let mut told = Reply::default();
-        told.clear();
+        let mut told = Reply::empty();
         told.bytes(&attributes(9));
         home(9).put(&mut told);
         fresh.note(6, told.body(), false);

@@ -1,10 +1,12 @@
 //! Folders of which all names are known here (`home/listings.rs`): any other name is missing, and home need not be asked.
+//! Nor is it asked twice for a folder in them, which a kernel before Linux 6.2 looks up for each path.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::abi::{InHeader, Reader, op};
+use super::remembered::is_to_be;
+use crate::abi::{self, ATTR, ENTRY, InHeader, MODE_AT, OUT_HEADER, Reader, op};
 
 /// Longest name on the file systems of which home sends lists.
 const LONGEST: usize = 255;
@@ -15,7 +17,15 @@ const MOST: usize = 1 << 18;
 struct State {
     folders: HashMap<u64, HashSet<Vec<u8>>>,
     names: usize,
+    /// Home's answers about the folders in each of these (`struct fuse_entry_out`), and the place of each answer by its node.
+    entries: HashMap<u64, HashMap<Vec<u8>, [u8; ENTRY]>>,
+    places: HashMap<u64, (u64, Vec<u8>)>,
+    renames: Renames,
 }
+
+/// The number of renames and removals of folders that home has answered.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Renames(u64);
 
 /// The names that may be there, by folder.
 #[derive(Default)]
@@ -44,7 +54,7 @@ impl Listings {
         names.extend(being_made(folder));
         state.forget(folder);
         if state.names + names.len() > MOST {
-            *state = State::default();
+            *state = State { renames: state.renames, ..State::default() };
         }
         state.names += names.len();
         state.folders.insert(folder, names);
@@ -79,6 +89,52 @@ impl Listings {
         name.len() <= LONGEST && names.is_some_and(|names| !names.contains(name))
     }
 
+    /// To be called before a request about a name is sent.
+    pub fn renames(&self) -> Renames {
+        self.lock().renames
+    }
+
+    /// Keeps home's answer about a name, if it is a folder's that every guest may use. A rename since the question may have
+    /// overtaken the answer.
+    pub fn found(&self, folder: u64, name: &[u8], entry: &[u8], asked: Renames) -> Option<()> {
+        let entry = entry.first_chunk::<ENTRY>().filter(|entry| is_to_be(*entry))?;
+        let (node, mode) = (Reader(entry).u64().ok()?, Reader(&entry[ENTRY - ATTR + MODE_AT..]).u32().ok()?);
+        let mut state = self.lock();
+        if mode & libc::S_IFMT == libc::S_IFDIR
+            && state.renames == asked
+            && state.folders.contains_key(&folder)
+        {
+            state.forget_entry(node);
+            state.places.insert(node, (folder, name.to_vec()));
+            state.entries.entry(folder).or_default().insert(name.to_vec(), *entry);
+        }
+        Some(())
+    }
+
+    /// Notes that home has answered a rename of these names, or the removal of a folder.
+    pub fn renamed(&self, names: &[(u64, Vec<u8>)]) {
+        let mut state = self.lock();
+        state.renames.0 += 1;
+        for (folder, name) in names {
+            state.entries.get_mut(folder).and_then(|entries| entries.remove(name));
+        }
+    }
+
+    /// Answers the LOOKUP of a folder. `found` gets the node and the entry, before either can be forgotten.
+    pub fn answer(
+        &self,
+        header: &InHeader,
+        name: &[u8],
+        found: impl FnOnce(u64, &mut [u8]),
+    ) -> Option<Vec<u8>> {
+        let state = self.lock();
+        let entry = state.entries.get(&header.nodeid)?.get(name)?;
+        let mut reply = [&[0; OUT_HEADER][..], entry].concat();
+        found(Reader(entry).u64().ok()?, &mut reply[OUT_HEADER..]);
+        abi::put_header(&mut reply, header.unique, 0);
+        Some(reply)
+    }
+
     /// Whether home tells when others change this name, which may be there.
     pub fn has(&self, folder: u64, name: &[u8]) -> bool {
         self.lock().folders.get(&folder).is_some_and(|names| names.contains(name))
@@ -95,7 +151,9 @@ impl Listings {
     /// Forgets a folder that the kernel has forgotten.
     pub fn forget(&self, folder: u64) {
         if self.is_used.load(Ordering::Acquire) {
-            self.lock().forget(folder);
+            let mut state = self.lock();
+            state.forget(folder);
+            state.forget_entry(folder);
         }
     }
 }
@@ -103,6 +161,13 @@ impl Listings {
 impl State {
     fn forget(&mut self, folder: u64) {
         self.names -= self.folders.remove(&folder).map_or(0, |names| names.len());
+        self.entries.remove(&folder);
+    }
+
+    fn forget_entry(&mut self, node: u64) {
+        if let Some((folder, name)) = self.places.remove(&node) {
+            self.entries.get_mut(&folder).and_then(|entries| entries.remove(&name));
+        }
     }
 }
 

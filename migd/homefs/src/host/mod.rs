@@ -13,15 +13,18 @@ mod board;
 mod closed;
 mod delegated;
 mod disk_cache;
+mod foresight;
 mod fresh;
 mod gates;
 mod init;
+mod libraries;
 mod listings;
 mod local_copies;
 mod mapped;
 mod names;
 mod openings;
 mod owned;
+mod picks;
 mod places;
 mod readers;
 mod remembered;
@@ -31,6 +34,7 @@ mod requests;
 mod seat;
 mod stale_pages;
 mod stat;
+mod tree_walk;
 mod walks;
 mod writes;
 
@@ -177,7 +181,7 @@ struct Request {
     user: (u32, u32),
     /// The file handle, where the request begins with one; else 0.
     handle: u64,
-    /// The position of a READ.
+    /// The position of a READ, or that in the target of a COPY_FILE_RANGE.
     offset: u64,
     /// The local copy of the bytes that are to be read.
     own: Option<Own>,
@@ -194,6 +198,7 @@ struct Request {
     /// The file that the request may change, and when the request was made.
     changes: Option<u64>,
     moment: Moment,
+    renames: listings::Renames,
 }
 
 #[derive(Default)]
@@ -244,6 +249,9 @@ pub struct HostView {
     /// See [`HostView::without_disk`].
     spares_disk: AtomicBool,
     walks: walks::Walks,
+    tree_walk: Mutex<tree_walk::TreeWalk>,
+    libraries: Mutex<Option<libraries::Libraries>>,
+    picks: Mutex<picks::Picks>,
     attention: attention::Attention,
     /// Every request is refused.
     refusing: AtomicBool,
@@ -311,6 +319,9 @@ impl HostView {
             writes_at_close: AtomicBool::new(false),
             spares_disk: AtomicBool::new(false),
             walks: Default::default(),
+            tree_walk: Mutex::default(),
+            libraries: Mutex::default(),
+            picks: Mutex::default(),
             attention: Default::default(),
             refusing: AtomicBool::new(false),
             stopping: AtomicBool::new(false),

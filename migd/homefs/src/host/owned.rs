@@ -1,4 +1,4 @@
-//! Files that a guest has just made: changes of their attributes are answered before home has made them.
+//! Files and folders that a guest has just made: changes of their attributes are answered before home has made them.
 //!
 //! A program that unpacks or copies a file makes it, writes it, and sets its times, owner and rights. Nothing can hinder
 //! the owner in that, so only the first of these calls waits for home. Programs that ask for attributes are told home's,
@@ -9,6 +9,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::abi::{self, ATTR, InHeader, MODE_AT, Reader, fattr};
+use crate::home_stat::INODE_BITS;
 
 /// Most files of which something is known. Beyond them, all are forgotten.
 const MOST: usize = 1024;
@@ -33,13 +34,17 @@ const UID_AT: usize = 68;
 const GID_AT: usize = 72;
 
 struct File {
-    handle: u64,
+    handle: Option<u64>,
     /// `struct fuse_attr`, in which the times are those of the file's making: no program sees them.
     attributes: [u8; ATTR],
     closed: Option<Instant>,
 }
 
 impl File {
+    fn is_new(&self) -> bool {
+        self.closed.is_none_or(|at| at.elapsed() < LASTS)
+    }
+
     fn word(&self, at: usize) -> u32 {
         Reader(&self.attributes[at..]).u32().unwrap_or(0)
     }
@@ -54,6 +59,9 @@ struct State {
     files: HashMap<u64, File>,
     /// Owners and groups that home has let the superuser give to files.
     given: HashSet<(u32, u32)>,
+    /// File systems that have taken an access control list, and the request that is trying one.
+    with_lists: HashSet<u64>,
+    trial: Option<(u64, u64)>,
 }
 
 /// The files that guests have just made, by their nodes.
@@ -65,20 +73,44 @@ impl Owned {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes home's answer to a CREATE (`struct fuse_entry_out`, `struct fuse_open_out`), and gives the new file's handle.
+    /// Notes home's answer to a CREATE or a MKDIR, and gives a new file's handle.
     pub fn made(&self, body: &[u8]) -> Option<u64> {
-        let (mut entry, mut open) = (Reader(body), Reader(body.get(abi::ENTRY..)?));
-        let (node, handle) = (entry.u64().ok()?, open.u64().ok()?);
+        let (node, handle) = (Reader(body).u64().ok()?, Reader(body.get(abi::ENTRY..)?).u64().ok());
         let attributes = body.get(abi::ENTRY - ATTR..abi::ENTRY)?.try_into().ok()?;
         let mut state = self.lock();
         if state.files.len() >= MOST {
-            state.files.retain(|_, file| file.closed.is_none_or(|at| at.elapsed() < LASTS));
+            state.files.retain(|_, file| file.is_new());
         }
         if state.files.len() >= MOST {
             state.files.clear();
         }
-        state.files.insert(node, File { handle, attributes, closed: None });
-        Some(handle)
+        state.files.insert(node, File { handle, attributes, closed: handle.is_none().then(Instant::now) });
+        handle
+    }
+
+    /// Has a folder count as new for longer, as something is made in it.
+    pub fn is_filled(&self, folder: u64) {
+        if let Some(folder) = self.lock().files.get_mut(&folder).filter(|folder| folder.is_new()) {
+            folder.closed = Some(Instant::now());
+        }
+    }
+
+    /// Whether a SETXATTR (`struct fuse_setxattr_in`) is sure to succeed: `cp -p` sets plain rights by an access control list.
+    pub fn sets_rights(&self, header: &InHeader, body: &[u8]) -> bool {
+        let mut state = self.lock();
+        let file = state.files.remove(&header.nodeid).filter(|file| {
+            file.is_new() && file.handle.is_some() && [0, file.word(UID_AT)].contains(&header.uid)
+        });
+        let Some(file) = file.filter(|_| is_plain_list(body)) else { return false };
+        let device = Reader(&file.attributes).u64().unwrap_or(0) >> INODE_BITS;
+        state.trial = Some((header.unique, device));
+        state.with_lists.contains(&device)
+    }
+
+    /// Notes that a SETXATTR has succeeded.
+    pub fn has_set(&self, unique: u64) {
+        let State { with_lists, trial, .. } = &mut *self.lock();
+        with_lists.extend(trial.take_if(|(request, _)| *request == unique).map(|(_, device)| device));
     }
 
     /// Whether a guest has just made the file.
@@ -102,11 +134,13 @@ impl Owned {
         let mut owner = Reader(body.get(76..)?);
         let (uid, gid) = (owner.u32().ok()?, owner.u32().ok()?);
         let mut state = self.lock();
-        let State { files, given } = &mut *state;
+        let State { files, given, .. } = &mut *state;
         let file = files.get_mut(&header.nodeid)?;
-        let is_new = file.closed.is_none_or(|at| at.elapsed() < LASTS);
+        // Names in a folder are used without a word to home, which has to take them back first.
+        let shuts =
+            file.handle.is_none() && valid & fattr::MODE != 0 && file.word(MODE_AT) & 0o777 & !mode != 0;
         let is_plain = file.word(MODE_AT) & SPECIAL == 0 && (valid & fattr::MODE == 0 || mode & SPECIAL == 0);
-        if !is_new || !is_plain || valid & !HARMLESS != 0 {
+        if !file.is_new() || shuts || !is_plain || valid & !HARMLESS != 0 {
             return None;
         }
         let (own_uid, own_gid) = (file.word(UID_AT), file.word(GID_AT));
@@ -131,7 +165,7 @@ impl Owned {
     pub fn was_set(&self, node: u64, body: &[u8]) {
         let Some(attributes) = body.get(16..).and_then(|rest| rest.first_chunk::<ATTR>()) else { return };
         let mut state = self.lock();
-        let State { files, given } = &mut *state;
+        let State { files, given, .. } = &mut *state;
         if let Some(file) = files.get_mut(&node) {
             file.attributes = *attributes;
             given.insert((file.word(UID_AT), file.word(GID_AT)));
@@ -140,7 +174,7 @@ impl Owned {
 
     /// Notes that a file is closed.
     pub fn close(&self, node: u64, handle: u64) {
-        if let Some(file) = self.lock().files.get_mut(&node).filter(|file| file.handle == handle) {
+        if let Some(file) = self.lock().files.get_mut(&node).filter(|file| file.handle == Some(handle)) {
             file.closed = Some(Instant::now());
         }
     }
@@ -149,4 +183,13 @@ impl Owned {
     pub fn forget(&self, node: u64) {
         self.lock().files.remove(&node);
     }
+}
+
+/// Whether a SETXATTR sets a list with the three entries of a mode (include/uapi/linux/posix_acl_xattr.h).
+fn is_plain_list(body: &[u8]) -> bool {
+    // Length, flags, name, and the version of the list.
+    let entries =
+        body.strip_prefix(b"\x1c\0\0\0\0\0\0\0system.posix_acl_access\0\x02\0\0\0").unwrap_or_default();
+    // Owner, group and others, each with rights.
+    matches!(entries.as_chunks::<8>().0, [[1, 0, 0..8, 0, ..], [4, 0, 0..8, 0, ..], [0x20, 0, 0..8, 0, ..]])
 }

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use linux::proc::call_of;
+use linux::proc::call_of_asker;
 
 use super::HostView;
 use super::board::{Boards, Closure};
@@ -300,7 +300,7 @@ impl Remembered {
 }
 
 /// Whether the kernel may remember the name by this `struct fuse_entry_out`.
-fn is_to_be(entry: &[u8]) -> bool {
+pub fn is_to_be(entry: &[u8]) -> bool {
     entry.get(VALID_AT..VALID_AT + 8) == Some(&NAME_SECONDS.to_le_bytes())
 }
 
@@ -313,8 +313,7 @@ pub fn take_back(entry: &mut [u8]) {
 
 /// Tells the kernel to ask again for a name (`struct fuse_notify_inval_entry_out`).
 fn ask_again(view: &HostView, folder: u64, name: &[u8]) {
-    let mut notice = Reply::default();
-    notice.clear();
+    let mut notice = Reply::empty();
     notice.u64(folder);
     notice.u32(name.len() as u32);
     notice.u32(EXPIRE_ONLY);
@@ -333,7 +332,7 @@ fn ends_a_path(header: &InHeader) -> bool {
     ) {
         return false;
     }
-    let Some((number, arguments)) = call_of(header.pid as i32) else { return false };
+    let Some((number, arguments)) = call_of_asker(header.pid as i32) else { return false };
     let names_path = |flags: usize| arguments[flags] & libc::AT_EMPTY_PATH as u64 == 0;
     match (header.opcode, number) {
         (op::OPEN | op::OPENDIR, libc::SYS_open | libc::SYS_openat | libc::SYS_openat2 | libc::SYS_creat) => {

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use linux::proc::call_of;
 
-use crate::abi::{InHeader, Reader, Reply, op};
+use crate::abi::{Dirent, InHeader, Reader, Reply, op};
 
 /// Most names that are known. Beyond them, all are forgotten.
 const MOST: usize = 1 << 17;
@@ -58,21 +58,18 @@ impl Removals {
 
     /// Notes the names in home's answer to a READDIR (`struct fuse_dirent`).
     pub fn read(&self, folder: u64, body: &[u8]) {
-        let (mut state, mut r) = (self.lock(), Reader(body));
+        let mut state = self.lock();
         if state.names >= MOST {
             state.folders.clear();
             state.names = 0;
         }
         let files = &mut state.folders.entry(folder).or_default().files;
         let before = files.len();
-        while let (Ok(inode), Ok(_), Ok(length), Ok(kind)) = (r.u64(), r.u64(), r.u32(), r.u32()) {
-            let Ok(name) = r.bytes(length as usize) else { break };
-            // The names are padded, but for the last one perhaps.
-            let _ = r.bytes((length as usize).next_multiple_of(8) - length as usize);
-            if kind == u32::from(libc::DT_REG) {
-                files.insert(name.to_vec(), inode);
-            }
-        }
+        files.extend(
+            Dirent::all(body)
+                .filter(|entry| entry.kind == libc::DT_REG)
+                .map(|entry| (entry.name.to_vec(), entry.inode)),
+        );
         let more = files.len() - before;
         state.names += more;
     }
@@ -99,8 +96,7 @@ impl Removals {
         }
         let mut state = self.lock();
         state.unasked += 1;
-        let mut reply = Reply::default();
-        reply.clear();
+        let mut reply = Reply::empty();
         reply.u64(UNASKED | state.unasked);
         reply.bytes(&[0; 32]); // generation and time-outs
         reply.u64(inode);

@@ -69,7 +69,12 @@ impl HostView {
                     self.ahead.has_no_reader(Reader(body).u64()?);
                     Ok(())
                 }
-                abi::NOTIFY_NEIGHBOURS => self.take_neighbours(body),
+                abi::NOTIFY_FORESEEN => Ok(self.take_foreseen(body)?),
+                abi::NOTIFY_WALKED => {
+                    self.tree_walk().has_walked(Reader(body).u64()?);
+                    self.give_back_soon(self.closed.surplus());
+                    Ok(())
+                }
                 abi::NOTIFY_NAME => self.twins.named(body).map_err(io::Error::from),
                 code => Err(io::Error::new(
                     io::ErrorKind::InvalidData,
@@ -131,7 +136,7 @@ impl HostView {
             }
         }
         match (request.opcode, request.ahead) {
-            (op::SETATTR, Some(size)) => {
+            (op::SETATTR | op::SETXATTR, Some(size)) => {
                 if header.error != 0 {
                     let error = header.error;
                     tracing::warn!(
@@ -162,7 +167,14 @@ impl HostView {
                 self.twins.keep(request.handle, request.offset, body)
             }
             (op::SETATTR, None) if header.error == 0 => self.owned.was_set(request.node, body),
-            (op::CREATE | op::TMPFILE, _) if is_owned && header.error == 0 => {
+            (op::SETXATTR, None) if header.error == 0 => self.owned.has_set(header.unique),
+            (op::COPY_FILE_RANGE, _) => {
+                if let (Some(target), Ok(copied @ 1..)) = (request.changes, Reader(body).u32()) {
+                    self.owned.written(target, request.offset.saturating_add(copied.into()));
+                }
+            }
+            (op::RMDIR | op::RENAME | op::RENAME2, _) => self.listings.renamed(&request.names),
+            (op::CREATE | op::TMPFILE | op::MKDIR, _) if is_owned && header.error == 0 => {
                 self.owned.made(body).into_iter().for_each(|handle| self.ahead.allow(handle));
             }
             _ => {}
@@ -184,11 +196,14 @@ impl HostView {
                 _ => Reader(body).u64().unwrap_or(0),
             };
             match request.question.as_ref().filter(|question| question.is(op::LOOKUP)) {
-                Some(asked) => self.answers.keep_stat(asked, node, file, false),
+                Some(asked) => self.answers.keep_stat(asked, (node, node), file, false),
                 None => self.fresh.note(node, file, is_whole),
             }
         }
         if let (Ok(folder), Some(question)) = (Reader(folder).u64(), request.question.take()) {
+            if let Some(attributes) = file.first_chunk().filter(|_| question.is(op::OPEN)) {
+                self.answers.keep_for_pages(&question, attributes);
+            }
             match question.opens() {
                 true => self.closed.opened(question, folder, body),
                 false => self.answers.keep(question, folder, header.error, body),
@@ -201,7 +216,11 @@ impl HostView {
                 self.gates.keep(name, &mut frame.to_mut()[abi::OUT_HEADER..]);
             }
             (op::LOOKUP | op::MKDIR, [(folder, name)]) => {
+                if leased {
+                    self.picks().looked_up(*folder, name, body);
+                }
                 if header.error == 0 {
+                    self.listings.found(*folder, name, body, request.renames);
                     self.remembered.note(self, *folder, name, &mut frame.to_mut()[abi::OUT_HEADER..]);
                 }
                 if header.error != 0 || Reader(body).u64() == Ok(0) {

@@ -38,9 +38,6 @@ impl HostView {
         let mut r = Reader(body);
         let is_of_list = matches!(header.opcode, op::READDIR | op::RELEASEDIR);
         let end = is_of_list.then(|| self.walks.take_end(r.u64().ok()?)).flatten();
-        if header.opcode == op::OPENDIR {
-            self.walks.begin_anew(header.nodeid);
-        }
         let sent = match header.opcode {
             op::READDIR if end.is_some() && end == r.u64().ok() => {
                 self.write(&abi::bare_reply(header.unique, 0))
@@ -177,11 +174,14 @@ impl HostView {
 
     /// Whether a request may be answered from what is known here.
     fn may_know(&self, header: &InHeader) -> bool {
-        self.hooks.may_remember() && !AsksHome::does(header.pid as i32)
+        match self.hooks.may_remember() {
+            true => !AsksHome::does(header.pid as i32),
+            false => self.is_for_library(header),
+        }
     }
 
     /// An answer that home has given before.
-    pub(super) fn known(&self, question: &Question, header: &InHeader) -> Option<Vec<u8>> {
+    pub(super) fn known(&self, question: &Question, header: &InHeader, body: &[u8]) -> Option<Vec<u8>> {
         let may = || self.may_know(header);
         let (mut answer, was_unasked) = match question.opens() {
             true => {
@@ -193,8 +193,10 @@ impl HostView {
             }
             false => self.answers.find(question, header.unique, may)?,
         };
-        if was_unasked {
-            self.walks.used(header.opcode);
+        if was_unasked && self.hooks.may_remember() {
+            self.use_foreseen(header, body);
+        } else if header.opcode == op::OPENDIR {
+            self.walks.begin_anew(header.nodeid);
         }
         if let (Some(name), Some(entry)) = (question.name(), answer.get_mut(abi::OUT_HEADER..)) {
             self.remembered.note(self, header.nodeid, name, entry);
@@ -207,6 +209,22 @@ impl HostView {
             }
         }
         Some(answer)
+    }
+
+    /// The answer to a LOOKUP of a folder, in one whose names only the guests change.
+    fn listed_folder(&self, header: &InHeader, name: &[u8]) -> Option<Vec<u8>> {
+        self.may_know(header).then_some(())?;
+        self.listings.answer(header, name, |node, entry| {
+            self.answers.count_found(node);
+            self.remembered.note(self, header.nodeid, name, entry);
+        })
+    }
+
+    /// Whether a COPY_FILE_RANGE is quicker as a read and a write, as neither waits for home.
+    fn copies_here(&self, body: &[u8]) -> bool {
+        // `struct fuse_copy_file_range_in`: the source's handle and position, the target's node and handle.
+        let handle = |at: usize| Reader(body.get(at..).unwrap_or_default()).u64().unwrap_or(0);
+        self.closed.has_contents(handle(0)) && self.ahead.allows(handle(24))
     }
 
     pub(super) fn forward(&self, header: &InHeader, frame: &[u8], body: &[u8]) -> io::Result<()> {
@@ -255,7 +273,19 @@ impl HostView {
                     return self.write(answer.finish(header.unique, 0));
                 }
             }
-            op::OPEN | op::FALLOCATE | op::COPY_FILE_RANGE | op::SETXATTR => self.owned.forget(header.nodeid),
+            op::SETXATTR
+                if self.wire.version() >= abi::WITH_FORESIGHT
+                    && self.ahead.has_room()
+                    && self.owned.sets_rights(header, body) =>
+            {
+                return self.send_ahead(header, frame, (0, self.ahead.change(header.nodeid)), &[]);
+            }
+            // The kernel then copies by itself (`fuse_copy_file_range`).
+            op::COPY_FILE_RANGE if self.copies_here(body) => {
+                return self.write(&abi::bare_reply(header.unique, -libc::EOPNOTSUPP));
+            }
+            op::CREATE | op::MKDIR => self.owned.is_filled(header.nodeid),
+            op::OPEN | op::FALLOCATE | op::SETXATTR => self.owned.forget(header.nodeid),
             op::RELEASE => {
                 self.owned.close(header.nodeid, handle);
                 self.delegated.close(header.nodeid, handle);
@@ -281,8 +311,13 @@ impl HostView {
         let known = match is_behind {
             _ if delegated.is_some() => delegated,
             true => None,
+            false if header.opcode == op::READDIR => {
+                self.may_know(header).then(|| self.read_list(header, body)).flatten()
+            }
             false if header.opcode == op::READ => fresh.or_else(|| self.closed.read(header.unique, body)),
-            false => fresh.or_else(|| self.known(asked.as_ref()?, header)),
+            false => fresh
+                .or_else(|| self.known(asked.as_ref()?, header, body))
+                .or_else(|| self.listed_folder(header, asked.as_ref()?.name()?)),
         };
         if let (Some(answer), None, false) = (&known, &stat, self.refusing.load(Ordering::SeqCst)) {
             return self.write(answer);
@@ -299,7 +334,7 @@ impl HostView {
         }
         let question = own.as_ref().map(|own| question(frame, &own.hash()));
         let may_walk = known.is_none() && self.may_know(header);
-        let question = question.or_else(|| may_walk.then(|| self.with_neighbours(header, frame))?);
+        let question = question.or_else(|| may_walk.then(|| self.with_wish(header, frame))?);
         let (opcode, node) = (header.opcode, header.nodeid);
         let question_of = asked.filter(|_| known.is_none());
         let names = if known.is_none() { names_of(header, body).unwrap_or_default() } else { Vec::new() };
@@ -314,7 +349,11 @@ impl HostView {
             node,
             user: (header.uid, header.gid),
             handle,
-            offset: Reader(body.get(8..).unwrap_or_default()).u64().unwrap_or(0),
+            offset: Reader(
+                body.get(if opcode == op::COPY_FILE_RANGE { 32 } else { 8 }..).unwrap_or_default(),
+            )
+            .u64()
+            .unwrap_or(0),
             own,
             stat: stat_of,
             question: question_of,
@@ -322,6 +361,7 @@ impl HostView {
             sent: false,
             ahead: None,
             changes: header.changed_file(body),
+            renames: self.listings.renames(),
             moment: self.delegated.asks(header.changed_file(body)),
         };
         let mut table = self.table();
@@ -389,7 +429,8 @@ impl HostView {
         if is_awaited { self.wire.send(&frame) } else { self.wire.send_soon(&frame) }?;
         match opcode {
             op::WRITE => self.delegated.written(node, &frame[abi::IN_HEADER..]),
-            op::SETATTR => self.delegated.forget(node),
+            op::SETATTR => self.delegated.was_set(node, answer),
+            op::SETXATTR => self.delegated.forget(node),
             // Any file may have the name that is removed.
             _ => self.delegated.recall(0),
         }

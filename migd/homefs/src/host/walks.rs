@@ -1,25 +1,21 @@
 //! Guests that walk through folders: `find`, `git status`, `grep -r`, `tar`.
 //!
 //! Such a guest would wait for home once or twice for each file. So one request asks for the next files of the folder as
-//! well (`home/neighbours.rs`). A compiler that picks a few headers out of hundreds would lose by that. The host therefore
+//! well (`foresight.rs`). A compiler that picks a few headers out of hundreds would lose by that. The host therefore
 //! tries it now and then, and goes on as long as the guests use a third of what has come.
 
 use std::collections::HashMap;
-use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::HostView;
-use super::answers::Question;
 use super::closed::CONFIRMED;
-use crate::abi::{ATTR, Answer, ENTRY, IN_HEADER, InHeader, Reader, STATX, op};
-use crate::home_stat::HomeStat;
+use crate::abi::{Dirent, op};
 
 /// Files that are asked for at once: in a trial, and for guests that use them.
 const FEW: u32 = 32;
-const MANY: u32 = 128;
+pub const MANY: u32 = 128;
 /// Requests that go home before the first trial, and most requests between two trials.
-const FIRST_TRIAL: u32 = 48;
+const FIRST_TRIAL: u32 = 24;
 const SELDOM: u32 = 512;
 /// Requests about one folder before a trial is made there.
 const IN_ONE_FOLDER: u32 = 4;
@@ -50,9 +46,7 @@ struct Walk {
 impl Walk {
     /// Notes a request that goes home. Returns the position and the number of the files that are to come with it.
     fn ask(&mut self, folder: u64) -> Option<(u64, u32)> {
-        if self.folders.len() >= MOST {
-            self.folders.clear();
-        }
+        self.make_room();
         let new = || Folder { next: Some(0), asked: 0, since: Instant::now() };
         let folder = self.folders.entry(folder).or_insert_with(new);
         if folder.since.elapsed() > LASTS {
@@ -67,6 +61,10 @@ impl Walk {
         let position = folder.next.take_if(|_| pays || is_due || catches_up)?;
         let weight = if pays { 0.875 } else { 0.25 };
         (self.came, self.used, folder.since) = (self.came * weight + 1.0, self.used * weight, Instant::now());
+        if position == 0 {
+            // The files that the guest has asked for already come too.
+            self.used += folder.asked.min(IN_ONE_FOLDER) as f32 - 1.0;
+        }
         if pays || is_due {
             (self.asked, self.trials) = (0, if pays { 0 } else { self.trials + 1 });
         }
@@ -76,8 +74,17 @@ impl Walk {
 
     fn have_come(&mut self, folder: u64, next: u64, count: u32) {
         self.came += count as f32;
-        if let Some(folder) = self.folders.get_mut(&folder) {
-            folder.next = Some(next).filter(|&next| next != 0);
+        self.make_room();
+        let asked = self.folders.get(&folder).map_or(0, |folder| folder.asked);
+        self.folders.insert(
+            folder,
+            Folder { next: Some(next).filter(|&next| next != 0), asked, since: Instant::now() },
+        );
+    }
+
+    fn make_room(&mut self) {
+        if self.folders.len() >= MOST {
+            self.folders.clear();
         }
     }
 }
@@ -107,69 +114,30 @@ impl Walks {
 
     /// Notes that a guest has used an answer that came unasked.
     pub fn used(&self, opcode: u32) {
-        self.of(opcode).used += 1.0;
+        let mut walk = self.of(opcode);
+        // Files that have come for other reasons must not pay for long.
+        walk.used = (walk.used + 1.0).min(walk.came + FEW as f32);
+    }
+
+    /// Notes a request that goes home. Returns the position and the number of the files that are to come with it.
+    pub fn ask(&self, opcode: u32, folder: u64) -> Option<(u64, u32)> {
+        self.of(opcode).ask(folder)
+    }
+
+    /// Notes that answers of this kind have come up to the position `next`, `count` of them for [`Walks::ask`].
+    pub fn have_come(&self, opcode: u32, folder: u64, next: u64, count: u32) {
+        self.of(opcode).have_come(folder, next, count);
     }
 
     /// Notes the last part of a list of names (`struct fuse_dirent`).
     pub fn ends_with(&self, handle: u64, entries: &[u8]) {
-        let (mut r, mut end) = (Reader(entries), None);
-        while let (Ok(_inode), Ok(next), Ok(length), Ok(_kind)) = (r.u64(), r.u64(), r.u32(), r.u32()) {
-            end = r.bytes((length as usize).next_multiple_of(8)).ok().map(|_| (handle, next));
-        }
+        let end = Dirent::all(entries).last().map(|entry| (handle, entry.next));
         self.ends.lock().unwrap_or_else(PoisonError::into_inner).extend(end);
     }
 
     /// Takes the position at which home has just found the end of a list.
     pub fn take_end(&self, handle: u64) -> Option<u64> {
         self.ends.lock().unwrap_or_else(PoisonError::into_inner).remove(&handle)
-    }
-}
-
-impl HostView {
-    /// Wraps a request that goes home, if its neighbours are to come with the answer.
-    pub(super) fn with_neighbours(&self, header: &InHeader, frame: &[u8]) -> Option<Vec<u8>> {
-        let folder = match header.opcode {
-            op::LOOKUP => header.nodeid,
-            op::OPEN => self.answers.folder_of(header.nodeid)?,
-            _ => return None,
-        };
-        let (position, count) = self.walks.of(header.opcode).ask(folder)?;
-        let len = (IN_HEADER + 12 + frame.len()) as u32;
-        let wrapper = InHeader { len, opcode: op::WITH_NEIGHBOURS, nodeid: folder, ..*header };
-        Some([&wrapper.to_bytes()[..], &position.to_le_bytes(), &count.to_le_bytes(), frame].concat())
-    }
-
-    /// Keeps the answers in a [`crate::abi::NOTIFY_NEIGHBOURS`].
-    pub(super) fn take_neighbours(&self, body: &[u8]) -> io::Result<()> {
-        let mut r = Reader(body);
-        let (unique, folder, next) = (r.u64()?, r.u64()?, r.u64()?);
-        let request = self
-            .table()
-            .requests
-            .get(&unique)
-            .and_then(|request| Some((request.opcode, request.question.clone()?)));
-        let Some((opcode, asked)) = request else { return Ok(()) };
-        let mut count = 0;
-        while !r.0.is_empty() {
-            count += u32::from(self.take_neighbour(&asked, folder, &mut r)? || opcode == op::LOOKUP);
-        }
-        self.walks.of(opcode).have_come(folder, next, count);
-        self.give_back_soon(self.closed.surplus());
-        Ok(())
-    }
-
-    /// Keeps the answers about one file. Returns whether it was opened.
-    fn take_neighbour(&self, asked: &Question, folder: u64, r: &mut Reader<'_>) -> Answer<bool> {
-        let (name, entry) = (r.name()?, r.bytes(ENTRY)?);
-        let (node, stat) = (Reader(entry).u64()?, r.bytes(ATTR + STATX + HomeStat::LEN)?);
-        self.answers.keep_unasked(asked.of_name(folder, name), entry);
-        let handle = r.u64()?;
-        self.answers.keep_stat(asked, node, stat, handle != 0);
-        if handle != 0 {
-            let (flags, length) = (r.u32()?, r.u32()?);
-            self.closed.opened_ahead(asked.of_node(node), node, (handle, flags), r.bytes(length as usize)?);
-        }
-        Ok(handle != 0)
     }
 }
 

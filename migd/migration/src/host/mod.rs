@@ -9,6 +9,7 @@
 mod appearances;
 mod checkpoints;
 mod cpu_time;
+mod file_sources;
 mod files;
 mod groups;
 mod handles;

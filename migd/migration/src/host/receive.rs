@@ -1,5 +1,6 @@
 //! The target's side of a move: makes a place, builds processes in it, and releases them at the commit.
 
+use super::file_sources::{ByPath, InHouse};
 use super::files::{Program, enter_directory, note_directory};
 use super::natives::Staff;
 use super::objects::{self, Known};
@@ -26,9 +27,9 @@ use checkpoint::inspect;
 use checkpoint::inspect::mapped_files::named_and_written;
 use checkpoint::live::in_use;
 use checkpoint::restore::memory_holder::Keeper;
-use checkpoint::restore::objects::{Objects, Source};
+use checkpoint::restore::objects::Objects;
 use checkpoint::restore::prefill::{self, Prefill};
-use checkpoint::restore::{self, FileSource, NativeVdso, RebuildOptions, RestoreError};
+use checkpoint::restore::{NativeVdso, RebuildOptions};
 use checkpoint::tracee::{Alongside, Tracee, TraceeError};
 use homefs::host::DiskCache;
 use homefs::{self, HostView};
@@ -232,7 +233,8 @@ impl Host {
         let token = welcome.setup.token;
         // No thread that is made here gets so high a number.
         let keeper_pid = welcome.setup.pid_max.min(preflight::pid_max()) - 1;
-        let mut coming = Coming::new(self.wiring.lanes.inbound(epoch), (link, epoch), late, welcome);
+        let files = ByPath(self.wiring.view.get().context("no place was made")?.clone());
+        let mut coming = Coming::new(self.wiring.lanes.inbound(epoch), (link, epoch), late, welcome, files);
         coming.lacks_sockets = self.wiring.lacks_sockets.load(Ordering::Acquire);
         let reader = coming.receive(house, &arrivals, self.kept.take(), keeper_pid)?;
         self.keeper = coming.keeper.take();
@@ -263,7 +265,7 @@ impl Host {
             objects.files().map(|(image, file)| (image.key, file.as_fd())).collect();
         let numbers = house.give(&given).context("handing on what they share")?;
         let numbers = objects.files().map(|(_, file)| file.as_raw_fd()).zip(numbers).collect();
-        let mut files = InHouse { objects: &objects, numbers };
+        let mut files = InHouse { by_path: coming.tasks.files.clone(), objects: &objects, numbers };
         // Some tasks make children, which must not inherit the memory that was placed in their parents.
         let is_new = |image: &ProcessImage| !coming.tasks.pids.contains_key(&image.pid);
         let inherits = images.iter().any(|image| is_new(image) || !image.zombies.is_empty());
@@ -416,8 +418,8 @@ pub(super) struct Coming {
 }
 
 /// Tasks of the house that are to become guests.
-#[derive(Default)]
 pub(super) struct NewTasks {
+    files: ByPath,
     /// PIDs on this node of the tasks that are there, by their PIDs at home.
     pub pids: BTreeMap<i32, i32>,
     /// The tasks that stand in their stubs, by their PIDs at home.
@@ -446,15 +448,15 @@ impl Tasks for NewTasks {
                 place.insert(adopt(outside, vmas).map_err(MoveError::failed)?)
             }
         };
-        act(tracee, &mut ByPath).map_err(MoveError::failed)
+        act(tracee, &mut self.files).map_err(MoveError::failed)
     }
 }
 
 impl Coming {
-    fn new(inbound: Arc<Inbound>, link: (Link, u64), late: Late, welcome: &Welcome) -> Coming {
+    fn new(inbound: Arc<Inbound>, link: (Link, u64), late: Late, welcome: &Welcome, files: ByPath) -> Coming {
         Coming {
             memory: Ahead::new(inbound, welcome.keeps_memory),
-            tasks: NewTasks::default(),
+            tasks: NewTasks { files, pids: BTreeMap::new(), tracees: BTreeMap::new() },
             link,
             late,
             keeper: None,
@@ -588,11 +590,6 @@ fn adopt(outside: i32, vmas: &[Vma]) -> anyhow::Result<Tracee> {
     Ok(tracee)
 }
 
-/// Opens files inside the guest, whose root is home's file system.
-struct ByPath;
-
-impl FileSource for ByPath {}
-
 /// Clears the task's parent-death signal: until this call it would die with its parent.
 pub(super) fn outlive_parent(tracee: &mut Tracee) -> anyhow::Result<()> {
     let args = [libc::PR_SET_PDEATHSIG as u64, 0, 0, 0, 0, 0];
@@ -643,24 +640,4 @@ fn fill(
     checkpoint::deputy::copy_locks(rebuild.tracee(), &image.files).context("taking its locks")?;
     rebuild.finish().context("rebuilding its state")?;
     Ok((listener, next))
-}
-
-/// The files that guests map. Files are opened inside the guest, whose root is home's file system. Objects
-/// belong to the house.
-struct InHouse<'a> {
-    objects: &'a Objects,
-    /// Descriptors of the house's PID 1, by those of this shepherd.
-    numbers: HashMap<i32, i32>,
-}
-
-impl FileSource for InHouse<'_> {
-    fn object(&mut self, key: ObjectKey) -> Result<Source, RestoreError> {
-        self.objects.source(key)
-    }
-
-    fn take_in(&mut self, tracee: &mut Tracee, ours: i32) -> Result<i32, RestoreError> {
-        let lost = || RestoreError::Unfit("an object that the house does not have".into());
-        let path = format!("/proc/1/fd/{}", self.numbers.get(&ours).ok_or_else(lost)?);
-        restore::open_inside(tracee, path.as_bytes(), true)
-    }
 }

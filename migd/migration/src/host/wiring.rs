@@ -197,6 +197,10 @@ impl Wire for Wiring {
     fn send_soon(&self, frame: &[u8]) -> io::Result<()> {
         self.link_home()?.send_soon(Channel::Home, frame.to_vec())
     }
+
+    fn version(&self) -> u32 {
+        self.link.get().map_or(0, Link::version)
+    }
 }
 
 impl HostHooks for Wiring {

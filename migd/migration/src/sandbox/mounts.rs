@@ -149,12 +149,14 @@ fn fill_dev(dev: &Path) -> Result<()> {
 /// Puts into `/dev` what comes from home: the terminal, and the directory of shared memory.
 fn bind_from_home(stage: &Stage, setup: &Setup) -> Result<()> {
     let (dev, shm) = (&stage.dev, stage.root.join("dev/shm"));
-    if shm.is_dir() {
+    // Each stat(2) would be one more way home.
+    if linux::file_identity::of(&shm).is_ok_and(|found| found.is(libc::S_IFDIR)) {
         fs::create_dir(dev.join("shm")).context("cannot make /dev/shm")?;
         bind(&shm, &dev.join("shm"))?;
     }
     // A pseudo-terminal is made at home, where the first request to it takes the guest. In containers, the name is a link.
-    let is_there = |path: &PathBuf| fs::symlink_metadata(path).is_ok_and(|found| !found.is_symlink());
+    let is_there =
+        |path: &PathBuf| fs::read_link(path).is_err_and(|error| error.kind() == ErrorKind::InvalidInput);
     if let Some(ptmx) =
         ["dev/ptmx", "dev/pts/ptmx"].map(|name| stage.root.join(name)).into_iter().find(is_there)
     {

@@ -146,7 +146,7 @@ fn change_of(call: &Call<'_>, mut r: Reader<'_>) -> Answer<Option<Change>> {
             let (handle, offset, length) = (call.shared.handles.get(r.u64()?)?, r.u64()?, r.u64()?);
             open(handle, (offset, offset.saturating_add(length)))
         }
-        op::SETXATTR | op::REMOVEXATTR => Some(Change::ExtendedAttributes(node(here)?)),
+        op::SETXATTR | op::SETXATTR_AHEAD | op::REMOVEXATTR => Some(Change::ExtendedAttributes(node(here)?)),
         op::CREATE => {
             let (flags, _) = (r.u32()?, r.bytes(12)?);
             make(name_in(here, &mut r), true, truncates(flags))?

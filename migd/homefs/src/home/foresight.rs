@@ -1,0 +1,323 @@
+//! Answers that a host gets before its guests ask (`host/foresight.rs`).
+//!
+//! Each answer is the one that the guest's own request would get, with the guest's rights, and is sent only under a lease
+//! (`leases.rs`). Small files are opened and read too if the guest opens files. Their times of last access do not change.
+
+use std::collections::BTreeMap;
+use std::ffi::CString;
+use std::os::fd::AsFd;
+use std::sync::Arc;
+
+use linux::dirents;
+use nix::errno::Errno;
+use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2, readlinkat};
+use nix::unistd::{Whence, lseek};
+
+use super::devices::Found;
+use super::leases::Ticket;
+use super::nodes::Node;
+use super::{Call, attributes, directories, files, listings, names};
+use crate::abi::{Answer, COVERED, Dirent, NAME_SECONDS, NOTIFY_FORESEEN, ROOT_ID, Reader, Reply, fopen, op};
+use crate::foresight::{EXACT, FOR_ALL, MOST_PATHS, Part, Record, Wish};
+
+/// Most files in one notice.
+pub const MOST: u32 = 128;
+/// Contents that a notice has for each file that was asked for, on average, bytes.
+pub const BYTES_FOR_A_FILE: usize = 4 << 10;
+/// Longest list of names that is sent, bytes.
+const LONGEST_LIST: usize = 32 << 10;
+/// Longest list where a position counts entries, and so means another one after a change. It fits into one READDIR.
+const SHORT_LIST: usize = 4 << 10;
+/// Longest extended attribute that is sent, bytes.
+const LONGEST_ATTRIBUTE: usize = 256;
+
+/// Records about one file or folder, and the handle that they give to the host.
+struct Answers {
+    records: Reply,
+    handle: Option<u64>,
+}
+
+/// A file that has been looked up for the host.
+struct Neighbour {
+    /// The body of its LOOKUP. `None`: the guest makes that by itself.
+    name: Option<Vec<u8>>,
+    node: u64,
+    found: Found,
+    answers: Answers,
+}
+
+/// A notice in the making.
+struct Notice {
+    folder: Arc<Node>,
+    ticket: Ticket,
+    part: Part,
+    /// The whole list of names, and its flags.
+    list: Option<(Reply, u64)>,
+    own: Answers,
+    neighbours: Vec<Neighbour>,
+}
+
+/// The outcome of a notice.
+pub struct Told {
+    /// The folders among the names, in their order.
+    pub folders: Vec<u64>,
+    pub names: usize,
+    pub bytes: usize,
+    /// The folder has no further files.
+    pub is_whole: bool,
+}
+
+/// Tells of the files in a folder. `cause`: see [`Part`].
+pub(super) fn of_folder(call: &mut Call<'_>, wish: &Wish, cause: u32) -> Answer<Told> {
+    let mut notice = Notice::begin(call, wish.folder, cause)?;
+    let opens = wish.asks(op::OPENDIR).filter(|_| wish.position == 0);
+    let longest = if opens.is_some() { LONGEST_LIST } else { SHORT_LIST };
+    let (list, is_whole) = read_list(call, &notice.folder, wish.position, longest)?;
+    let (count, mut bytes) = (wish.count.min(MOST) as usize, 0);
+    let wants_files = wish.questions.iter().any(|(opcode, _)| *opcode != op::OPENDIR);
+    let mut entries = Dirent::all(list.body()).filter(|entry| !matches!(entry.name, b"." | b".."));
+    while notice.neighbours.len() < count
+        && bytes < count * BYTES_FOR_A_FILE
+        && let Some(entry) = entries.next()
+    {
+        let is_wanted =
+            entry.kind == libc::DT_DIR || matches!(entry.kind, libc::DT_REG | libc::DT_LNK) && wants_files;
+        if is_wanted && let Ok(one) = look_at(call, &notice.folder, entry.name, wish) {
+            bytes += one.answers.records.body_len();
+            notice.neighbours.push(one);
+        }
+        notice.part.files += u32::from(entry.kind == libc::DT_REG);
+        notice.part.next = entry.next;
+    }
+    if entries.count() == 0 && is_whole {
+        notice.part.next = 0;
+    }
+    if let Some(question) = opens {
+        if is_whole {
+            notice.add_list(call, list);
+        }
+        if cause == Part::FURTHER {
+            notice.add_open(call, question);
+        }
+    }
+    Ok(notice.send(call))
+}
+
+/// Tells of the file that a guest is about to look up, or of the folder's names if it is missing. Returns the file's node, of
+/// which one look-up is to be forgotten after the guest's.
+pub(super) fn of_name(call: &mut Call<'_>, wish: &Wish, name: &[u8]) -> Answer<Option<u64>> {
+    let mut notice = Notice::begin(call, wish.folder, Part::SINGLE)?;
+    match look_at(call, &notice.folder, name, wish) {
+        Ok(one) => notice.neighbours.push(Neighbour { name: None, ..one }),
+        Err(Errno::ENOENT) if wish.asks(op::READDIR).is_some() => {
+            // A folder's size is about that of its list.
+            let is_small = nix::sys::stat::fstat(notice.folder.fd()?)?.st_size <= LONGEST_LIST as i64 / 2;
+            if is_small && let (list, true) = read_list(call, &notice.folder, 0, LONGEST_LIST)? {
+                notice.add_list(call, list);
+            }
+        }
+        Err(errno) => return Err(errno),
+    }
+    let node = notice.neighbours.first().map(|one| one.node);
+    notice.send(call);
+    Ok(node)
+}
+
+/// Tells of the files with the wish's paths, and of the folders on the way.
+pub(super) fn of_paths(call: &mut Call<'_>, wish: &Wish) {
+    let paths = wish.paths.split(|&byte| byte == 0).filter_map(|path| path.strip_prefix(b"/"));
+    let mut left = vec![(ROOT_ID, paths.take(MOST_PATHS).collect::<Vec<_>>())];
+    while let Some((folder, paths)) = left.pop() {
+        let Ok(mut notice) = Notice::begin(call, folder, Part::PATHS) else { continue };
+        let mut names = BTreeMap::<&[u8], Vec<&[u8]>>::new();
+        for mut parts in paths.iter().map(|path| path.splitn(2, |&byte| byte == b'/')) {
+            names.entry(parts.next().unwrap_or_default()).or_default().extend(parts.next());
+        }
+        for (name, below) in names {
+            let is_special = matches!(name, b"." | b"..") || folder == ROOT_ID && COVERED.contains(&name);
+            if !is_special && let Ok(one) = look_at(call, &notice.folder, name, wish) {
+                left.extend((!below.is_empty()).then_some((one.node, below)));
+                notice.neighbours.push(one);
+            }
+        }
+        notice.send(call);
+    }
+}
+
+/// Reads names from a position on, until they take more than `longest` bytes. Returns too whether they are the last ones.
+fn read_list(call: &mut Call<'_>, folder: &Node, position: u64, longest: usize) -> Answer<(Reply, bool)> {
+    call.assume();
+    let file = call.shared.reopen(folder.fd()?, OFlag::O_RDONLY | OFlag::O_DIRECTORY)?;
+    lseek(&file, position as i64, Whence::SeekSet)?;
+    let (mut list, mut batch) = (Reply::empty(), [0; 8 << 10]);
+    while list.body_len() <= longest {
+        let got = dirents::read(file.as_fd(), &mut batch).map_err(|_| Errno::EIO)?;
+        if got == 0 {
+            return Ok((list, true));
+        }
+        let mut rest = Reader(&batch[..got]);
+        std::iter::from_fn(|| directories::entry(&mut rest)).for_each(|entry| entry.put(&mut list));
+    }
+    Ok((list, false))
+}
+
+/// Looks a name up, and answers the wish's questions about its file.
+fn look_at(call: &mut Call<'_>, folder: &Node, name: &[u8], wish: &Wish) -> Answer<Neighbour> {
+    let (shared, connection) = (call.shared, call.connection);
+    call.assume();
+    // Another file system may hang, and a walker has not asked for it.
+    let within = if wish.paths.is_empty() { ResolveFlag::RESOLVE_NO_XDEV } else { ResolveFlag::empty() };
+    let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC);
+    let file = openat2(folder.fd()?, name, how.resolve(within))?;
+    let first = shared.devices.find(file.as_fd())?;
+    let node = shared.nodes.get(names::enter(shared, connection, file, 0, &first)?)?;
+    if node.kind == libc::S_IFDIR {
+        node.place.learn(folder.id, name);
+    }
+    // Attributes count only if they were read after the watch began.
+    let (watched, found) = match node.kind {
+        // Another name of a link may be in a folder that is not watched.
+        libc::S_IFLNK if first.st.stx_nlink == 1 => (folder.id, Ok(first)),
+        _ => (
+            node.id,
+            shared
+                .leases
+                .ticket(shared, &node)
+                .ok_or(Errno::EBUSY)
+                .and_then(|_| shared.devices.find(node.fd()?.as_fd())),
+        ),
+    };
+    let found = found.inspect_err(|_| shared.nodes.forget(connection.id, node.id, 1))?;
+    let mut answers = Answers { records: Reply::empty(), handle: None };
+    for (opcode, question) in &wish.questions {
+        call.thread.reply.clear();
+        let done = match *opcode {
+            op::GETXATTR => attributes::getxattr(call, &node, Reader(question)),
+            op::LISTXATTR => attributes::listxattr(call, &node, Reader(question)),
+            op::OPEN
+                if node.id != call.header.nodeid && answers.handle.is_none() && shared.has_descriptors() =>
+            {
+                let flags = Reader(question).u32().ok();
+                let open = if wish.paths.is_empty() { files::open_ahead } else { files::open_to_map };
+                answers.handle = flags.and_then(|flags| open(call, &node, &found, flags));
+                answers.handle.map(drop).ok_or(Errno::EBUSY)
+            }
+            _ => continue,
+        };
+        let record = Record { watched, ..Record::of(*opcode, node.id, question, call.thread.reply.body()) };
+        match done {
+            Ok(()) if *opcode == op::OPEN || record.answer.len() <= LONGEST_ATTRIBUTE => {
+                record.put(&mut answers.records)
+            }
+            Err(Errno::ENODATA) => Record { error: -libc::ENODATA, ..record }.put(&mut answers.records),
+            _ => {}
+        }
+    }
+    call.thread.reply.clear();
+    attributes::put_stat(&mut call.thread.reply, &found);
+    let is_opened = if answers.handle.is_some() { &[1][..] } else { &[] };
+    Record { watched, ..Record::of(op::GETATTR, node.id, is_opened, call.thread.reply.body()) }
+        .put(&mut answers.records);
+    if node.kind == libc::S_IFLNK
+        && wish.paths.is_empty()
+        && let Ok(target) = node.fd().and_then(|link| readlinkat(link, ""))
+    {
+        Record { watched, ..Record::of(op::READLINK, node.id, &[], target.as_encoded_bytes()) }
+            .put(&mut answers.records);
+    }
+    Ok(Neighbour { name: Some([name, b"\0"].concat()), node: node.id, found, answers })
+}
+
+impl Notice {
+    fn begin(call: &Call<'_>, folder: u64, cause: u32) -> Answer<Notice> {
+        // Some names in the root mean something else on a host.
+        let node = call
+            .shared
+            .nodes
+            .get(folder)
+            .ok()
+            .filter(|_| folder != ROOT_ID || cause == Part::PATHS)
+            .ok_or(Errno::EPERM)?;
+        // A look at a folder's new name would pass for the host's.
+        call.shared.moves.settle();
+        Ok(Notice {
+            ticket: call.shared.leases.ticket(call.shared, &node).ok_or(Errno::EBUSY)?,
+            folder: node,
+            part: Part { user: (call.header.uid, call.header.gid), folder, next: 0, files: 0, cause },
+            list: None,
+            own: Answers { records: Reply::empty(), handle: None },
+            neighbours: Vec::new(),
+        })
+    }
+
+    fn add_list(&mut self, call: &mut Call<'_>, list: Reply) {
+        if list.body_len() > SHORT_LIST && !self.folder.device.is_some_and(|device| device.tells_changes) {
+            return;
+        }
+        // This look also shows that the user may look names up.
+        call.assume();
+        let lettered = Dirent::all(list.body()).find(|entry| entry.name.iter().any(u8::is_ascii_alphabetic));
+        let name = CString::new(lettered.map_or(&b"a"[..], |entry| entry.name));
+        let is_exact = name.is_ok_and(|name| listings::folds_case(&self.folder, &name) == Ok(false));
+        self.list = Some((list, if is_exact { EXACT } else { 0 }));
+    }
+
+    fn add_open(&mut self, call: &mut Call<'_>, question: &[u8]) {
+        if let Ok(handle) =
+            Reader(question).u32().and_then(|flags| directories::open_anew(call, &self.folder, flags))
+        {
+            call.shared.moves.open_ahead(call.shared, handle.id, self.folder.id);
+            let answer = [handle.id, fopen::CACHE_DIR.into()].map(u64::to_le_bytes);
+            Record::of(op::OPENDIR, self.folder.id, question, answer.as_flattened())
+                .put(&mut self.own.records);
+            self.own.handle = Some(handle.id);
+        }
+    }
+
+    /// Sends what has not changed meanwhile, and gives the rest up.
+    fn send(self, call: &mut Call<'_>) -> Told {
+        let (shared, connection, folder) = (call.shared, call.connection, self.folder.id);
+        let mut notice = self.part.notice();
+        shared.moves.settle();
+        let mut lease = shared.leases.of_folder(shared, self.ticket);
+        let holds = lease.holds();
+        let (right, changed): (Vec<_>, Vec<_>) = self
+            .neighbours
+            .into_iter()
+            .partition(|one| lease.extend_to(one.node, one.found.kind() == libc::S_IFLNK));
+        // A guest may use each record as soon as the host has read it, so those that it needs first come last.
+        for one in &right {
+            notice.bytes(one.answers.records.body());
+            if let Some(name) = &one.name {
+                let entry = &mut call.thread.reply;
+                entry.clear();
+                names::put_plain_entry(
+                    entry,
+                    one.node,
+                    &one.found,
+                    if lease.lets_in { NAME_SECONDS } else { 0 },
+                );
+                Record::of(op::LOOKUP, folder, name, entry.body()).put(&mut notice);
+            }
+        }
+        if let Some((list, flags)) = self.list.filter(|_| holds) {
+            let flags = flags | if lease.lets_in { FOR_ALL } else { 0 };
+            Record::of(op::READDIR, folder, &[], &[&flags.to_le_bytes(), list.body()].concat())
+                .put(&mut notice);
+        }
+        if holds {
+            notice.bytes(self.own.records.body());
+        }
+        connection.send_by(|wire| wire.send_soon(notice.finish_notification(NOTIFY_FORESEEN)));
+        drop(lease);
+        let handles = changed.iter().filter_map(|one| one.answers.handle);
+        handles.chain(self.own.handle.filter(|_| !holds)).for_each(|handle| shared.close(connection, handle));
+        changed
+            .iter()
+            .filter(|one| one.name.is_some())
+            .for_each(|one| shared.nodes.forget(connection.id, one.node, 1));
+        let folders =
+            right.iter().filter(|one| one.found.kind() == libc::S_IFDIR).map(|one| one.node).collect();
+        Told { folders, names: right.len(), bytes: notice.body_len(), is_whole: self.part.next == 0 }
+    }
+}

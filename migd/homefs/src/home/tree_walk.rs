@@ -1,0 +1,109 @@
+//! Home's walk through a tree, ahead of a guest's (`host/tree_walk.rs`).
+//!
+//! Home goes depth first, in the order of the lists, as fts(3) does. A guest that sorts names, or leaves folders out, asks for
+//! another folder than the next one. Home then goes on from there.
+
+use std::sync::PoisonError;
+use std::time::{Duration, Instant};
+
+use foldhash::HashMap;
+
+use super::Call;
+use super::foresight::{self, BYTES_FOR_A_FILE, MOST, Told};
+use crate::abi::{NOTIFY_WALKED, Reply, op};
+use crate::foresight::{Asked, Part, Wish};
+
+/// Names and time after which a wish gets no further folder. A guest may be waiting, and the disk may be slow.
+const MOST_NAMES: usize = 192;
+const LONGEST: Duration = Duration::from_millis(50);
+/// Time for which a host keeps all that it was told.
+const LASTS: Duration = Duration::from_secs(1);
+/// Most folders that are left for later.
+const MOST_LEFT: usize = 4096;
+
+/// The state of the walk.
+#[derive(Default)]
+pub struct TreeWalk {
+    /// Folders that are left, each with the one above it. The next one is the last.
+    left: Vec<(u64, u64)>,
+    /// Folders of which the host was told lately, and the questions that were answered there.
+    told: HashMap<u64, (Instant, Vec<Asked>)>,
+}
+
+/// Tells of the folder that a wish names, and of the further ones.
+pub(super) fn tell(call: &mut Call<'_>, wish: &Wish) {
+    let shared = call.shared;
+    let mut walk = shared.tree_walk.lock().unwrap_or_else(PoisonError::into_inner);
+    walk.begin(wish);
+    walk.turn_to(wish.folder);
+    if wish.folder == 0 {
+        walk.go_on(call, wish);
+    } else if let Some(wish_left) = walk.left_of(wish) {
+        // Guests that work side by side are not to wait for each other.
+        drop(walk);
+        let Ok(told) = foresight::of_folder(call, &wish_left, call.header.opcode) else { return };
+        walk = shared.tree_walk.lock().unwrap_or_else(PoisonError::into_inner);
+        walk.note(wish_left, &told);
+        walk.go_on(call, wish);
+    }
+    let mut notice = Reply::empty();
+    notice.u64(walk.left.len() as u64);
+    let notice = notice.finish_notification(NOTIFY_WALKED);
+    let is_last = call.header.opcode == op::FORESEE;
+    call.connection.send_by(|wire| if is_last { wire.send(notice) } else { wire.send_soon(notice) });
+}
+
+impl TreeWalk {
+    fn begin(&mut self, wish: &Wish) {
+        let now = Instant::now();
+        self.told.retain(|_, (at, _)| now - *at < LASTS);
+        if wish.is_first {
+            *self = TreeWalk::default();
+        }
+    }
+
+    /// The part of a wish that has not been fulfilled lately. The request of a guest that catches up crosses the notice.
+    fn left_of(&self, wish: &Wish) -> Option<Wish> {
+        let mut left = wish.clone();
+        if let Some((_, answered)) = self.told.get(&wish.folder) {
+            left.questions.retain(|question| !answered.contains(question));
+        }
+        (!left.questions.is_empty()).then_some(left)
+    }
+
+    /// Gives up the tree that the guest has passed over to get to this folder.
+    fn turn_to(&mut self, folder: u64) {
+        if let Some(at) = self.left.iter().rposition(|(other, _)| *other == folder) {
+            let passed = self.left.split_off(at);
+            self.left.extend(passed[1..].iter().filter(|(_, above)| *above == passed[0].1));
+        }
+    }
+
+    fn note(&mut self, Wish { folder, questions, descends, position, .. }: Wish, told: &Told) {
+        if told.is_whole && position == 0 {
+            self.told.entry(folder).or_insert((Instant::now(), Vec::new())).1.extend(questions);
+        }
+        self.left.extend(told.folders.iter().rev().filter(|_| descends).map(|&below| (below, folder)));
+        self.left.drain(..self.left.len().saturating_sub(MOST_LEFT));
+    }
+
+    fn go_on(&mut self, call: &mut Call<'_>, wish: &Wish) {
+        let (begun, mut names, mut next) =
+            (Instant::now(), 0, Wish { position: 0, count: MOST, descends: true, ..wish.clone() });
+        while next.further > 0
+            && names < MOST_NAMES
+            && begun.elapsed() < LONGEST
+            && call.shared.has_descriptors()
+            && let Some((folder, _)) = self.left.pop()
+        {
+            next.folder = folder;
+            if let Some(left) = self.left_of(&next)
+                && let Ok(told) = foresight::of_folder(call, &left, Part::FURTHER)
+            {
+                self.note(left, &told);
+                names += 1 + told.names.max(told.bytes / BYTES_FOR_A_FILE);
+                next.further -= 1;
+            }
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! Asks home for answers before guests need them, and keeps those that come (`home/foresight.rs`).
+//!
+//! | a guest that | gets ahead | as decided in |
+//! |---|---|---|
+//! | picks single files | the open file with its look-up, and the names of folders that it searches | `picks.rs` |
+//! | wants most files of a folder | the next files there | `walks.rs` |
+//! | walks through a tree | the next folders | `tree_walk.rs` |
+//! | arrives | the files that it maps | `libraries.rs` |
+
+use std::sync::{MutexGuard, PoisonError};
+
+use nix::errno::Errno;
+
+use super::HostView;
+use super::answers::Question;
+use super::picks::Picks;
+use super::tree_walk::TreeWalk;
+use super::walks::MANY;
+use crate::abi::{self, Answer, Dirent, IN_HEADER, InHeader, OUT_HEADER, Reader, WITH_FORESIGHT, op};
+use crate::foresight::{Part, Record, Wish};
+
+impl HostView {
+    pub(super) fn tree_walk(&self) -> MutexGuard<'_, TreeWalk> {
+        self.tree_walk.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn picks(&self) -> MutexGuard<'_, Picks> {
+        self.picks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes a request that only home could answer, now or ahead. Returns its folder, and its body as a question about any file.
+    fn note_need<'a>(&self, header: &InHeader, body: &'a [u8]) -> Option<(u64, &'a [u8])> {
+        let (folder, body) = match header.opcode {
+            op::LOOKUP => (header.nodeid, &[][..]),
+            op::OPENDIR => (header.nodeid, body),
+            op::OPEN | op::GETXATTR | op::LISTXATTR => (self.answers.folder_of(header.nodeid)?, body),
+            _ => return None,
+        };
+        self.tree_walk().note(header.pid, folder, header.opcode, body);
+        Some((folder, body))
+    }
+
+    /// Notes the first use of an answer that came unasked, and has home go on if few are left.
+    pub(super) fn use_foreseen(&self, header: &InHeader, body: &[u8]) {
+        if header.opcode == op::LOOKUP
+            || header.opcode == op::OPEN && !self.picks().opens(header.nodeid, body)
+        {
+            self.walks.used(header.opcode);
+        }
+        self.note_need(header, body);
+        let wish = self.tree_walk().top_up();
+        // The guest learns of a lost link with its next request.
+        let _ = wish.map(|wish| self.wire.send(&wish.frame(&InHeader { unique: 0, ..*header }, &[])));
+    }
+
+    /// Wraps a request that goes home, if other answers are to come with it.
+    pub(super) fn with_wish(&self, header: &InHeader, frame: &[u8]) -> Option<Vec<u8>> {
+        if self.wire.version() < WITH_FORESIGHT {
+            return None;
+        }
+        if !self.hooks.may_remember() {
+            return Some(self.wish_for_libraries()?.frame(header, frame));
+        }
+        let body = &frame[IN_HEADER..];
+        let (folder, question) = self.note_need(header, body)?;
+        let mut wish = Wish { folder, count: MANY, ..Wish::default() };
+        if header.opcode == op::OPEN {
+            self.picks().opens(header.nodeid, body);
+        }
+        match header.opcode {
+            op::OPENDIR => self.walks.begin_anew(folder),
+            op::LOOKUP | op::OPEN => match self.walks.ask(header.opcode, folder) {
+                Some(part) => {
+                    (wish.position, wish.count) = part;
+                    wish.questions.push((header.opcode, question.to_vec()));
+                }
+                None if header.opcode == op::LOOKUP => {
+                    let questions = self.picks().questions(folder, Reader(body).name().ok()?);
+                    return (!questions.is_empty())
+                        .then(|| Wish { count: 0, questions, ..wish }.frame(header, frame));
+                }
+                None => return None,
+            },
+            opcode if self.tree_walk().asks_again(folder, opcode, body) => {}
+            _ => return None,
+        }
+        self.tree_walk().complete(&mut wish, header.opcode == op::OPENDIR);
+        Some(wish.frame(header, frame))
+    }
+
+    /// Keeps the answers in a [`abi::NOTIFY_FORESEEN`].
+    pub(super) fn take_foreseen(&self, body: &[u8]) -> Answer<()> {
+        let mut r = Reader(body);
+        let part = Part::read(&mut r)?;
+        let is_of_walk = !matches!(part.cause, Part::SINGLE | Part::PATHS);
+        if is_of_walk {
+            self.tree_walk().has_come(&part);
+        }
+        let (mut names, mut opens) = (0, 0);
+        while !r.0.is_empty() {
+            let record = Record::read(&mut r)?;
+            self.take_record(&part, &record)?;
+            names += u32::from(record.opcode == op::LOOKUP);
+            opens += u32::from(record.opcode == op::OPEN);
+        }
+        tracing::trace!(?part, names, opens, bytes = body.len(), "answers have come ahead");
+        for (opcode, count, are_all) in
+            [(op::LOOKUP, names, names >= part.files), (op::OPEN, opens, opens > 0)]
+        {
+            if part.cause == opcode || are_all && is_of_walk {
+                self.walks.have_come(
+                    opcode,
+                    part.folder,
+                    part.next,
+                    if part.cause == opcode { count } else { 0 },
+                );
+            }
+        }
+        Ok(())
+    }
+
+    fn take_record(&self, part: &Part, record: &Record<'_>) -> Answer<()> {
+        let question = Question::new(record.opcode, record.node, part.user, record.question);
+        match (record.opcode, -record.error) {
+            (op::GETATTR, 0) => self.answers.keep_stat(
+                &question,
+                (record.node, record.watched),
+                record.answer,
+                !record.question.is_empty(),
+            ),
+            (op::OPEN | op::OPENDIR, 0) => {
+                let mut r = Reader(record.answer);
+                let (handle, flags) = (r.u64()?, r.u64()? as u32);
+                self.twins.lease(handle, record.node);
+                self.closed.opened_ahead(
+                    question,
+                    record.node,
+                    (handle, flags),
+                    (part.cause != Part::PATHS).then_some(r.0),
+                );
+            }
+            (op::LOOKUP | op::READDIR | op::READLINK, 0)
+            | (op::GETXATTR | op::LISTXATTR, 0 | libc::ENODATA) => {
+                self.answers.keep_unasked(question, record.watched, record.error, record.answer);
+            }
+            _ => return Err(Errno::EINVAL),
+        }
+        Ok(())
+    }
+
+    /// Answers a READDIR (`struct fuse_read_in`) from a list that has come ahead.
+    pub(super) fn read_list(&self, header: &InHeader, body: &[u8]) -> Option<Vec<u8>> {
+        let mut r = Reader(body);
+        let (handle, position, size) = (r.u64().ok()?, r.u64().ok()?, r.u32().ok()?);
+        // A folder that has come with the job may share its position with a process at home.
+        self.closed.is_open(handle).then_some(())?;
+        let (mut reply, is_last) = self.answers.with_list(header, |list| {
+            let (part, is_last) = part_of(list, position, size as usize)?;
+            Some(([&[0; OUT_HEADER], part].concat(), is_last))
+        })?;
+        self.removals.read(header.nodeid, &reply[OUT_HEADER..]);
+        if is_last {
+            self.walks.ends_with(handle, &reply[OUT_HEADER..]);
+        }
+        abi::put_header(&mut reply, header.unique, 0);
+        Some(reply)
+    }
+}
+
+/// The entries from a position on that fit into `size` bytes, and whether they are the last ones.
+fn part_of(list: &[u8], position: u64, size: usize) -> Option<(&[u8], bool)> {
+    let mut ends = Dirent::all(list).scan(0, |end, entry| {
+        *end += entry.size();
+        Some((*end, entry.next))
+    });
+    let start = if position == 0 { 0 } else { ends.find(|(_, next)| *next == position)?.0 };
+    let end = ends.map(|(end, _)| end).take_while(|end| end - start <= size).last().unwrap_or(start);
+    Some((&list[start..end], end == list.len()))
+}

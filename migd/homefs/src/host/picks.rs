@@ -1,0 +1,74 @@
+//! Guests that pick single files out of folders, as compilers and interpreters do.
+//!
+//! Such a guest looks a name up, and mostly opens the file next. If it has done so with other files of the same ending, the open
+//! file comes with the look-up. It also tries many folders in vain, so the second miss in a folder brings the folder's names.
+
+use std::collections::VecDeque;
+
+use foldhash::{HashMap, HashSet};
+
+use crate::abi::{ATTR, ENTRY, MODE_AT, Reader, op};
+use crate::foresight::Asked;
+
+/// Files whose open is waited for.
+const RECENT: usize = 16;
+/// Number of files in a row that are opened in vain, at most.
+const PATIENCE: u8 = 3;
+/// Most endings, and most folders, of which something is known.
+const MOST: usize = 1024;
+
+/// The guests' recent look-ups at home.
+#[derive(Default)]
+pub struct Picks {
+    /// The last OPEN of a file with each ending, and the number of files for which it is still expected.
+    opens: HashMap<Vec<u8>, (Vec<u8>, u8)>,
+    /// The last files that were found, with their endings.
+    found: VecDeque<(u64, Vec<u8>)>,
+    /// Folders in which a name was missing.
+    missed: HashSet<u64>,
+}
+
+fn ending(name: &[u8]) -> &[u8] {
+    name.iter().rposition(|&byte| byte == b'.').map_or(&[], |dot| &name[dot..])
+}
+
+impl Picks {
+    /// The questions that are to go home with a look-up.
+    pub fn questions(&self, folder: u64, name: &[u8]) -> Vec<Asked> {
+        let open = self
+            .opens
+            .get(ending(name))
+            .filter(|(_, left)| *left > 0)
+            .map(|(body, _)| (op::OPEN, body.clone()));
+        open.into_iter().chain(self.missed.contains(&folder).then(|| (op::READDIR, Vec::new()))).collect()
+    }
+
+    /// Notes home's answer to a look-up.
+    pub fn looked_up(&mut self, folder: u64, name: &[u8], entry: &[u8]) {
+        if self.opens.len().max(self.missed.len()) >= MOST {
+            *self = Picks::default();
+        }
+        let mode = Reader(entry.get(ENTRY - ATTR + MODE_AT..).unwrap_or_default()).u32().unwrap_or(0);
+        match Reader(entry).u64().unwrap_or(0) {
+            0 => _ = self.missed.insert(folder),
+            node if mode & libc::S_IFMT == libc::S_IFREG => {
+                self.opens
+                    .get_mut(ending(name))
+                    .into_iter()
+                    .for_each(|(_, left)| *left = left.saturating_sub(1));
+                self.found.truncate(RECENT - 1);
+                self.found.push_front((node, ending(name).to_vec()));
+            }
+            _ => {}
+        }
+    }
+
+    /// Notes an OPEN. Returns whether its file was looked up by itself.
+    pub fn opens(&mut self, node: u64, body: &[u8]) -> bool {
+        let at = self.found.iter().position(|(found, _)| *found == node);
+        let Some((_, ending)) = at.and_then(|at| self.found.remove(at)) else { return false };
+        let (last, left) = self.opens.entry(ending).or_default();
+        (*last, *left) = (body.to_vec(), PATIENCE.min(*left + 2));
+        true
+    }
+}
