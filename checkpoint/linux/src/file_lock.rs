@@ -3,7 +3,7 @@
 use crate::file_owner::F_SETSIG;
 use nix::errno::Errno;
 use nix::sys::statfs::{NFS_SUPER_MAGIC, fstatfs};
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 /// Length of `struct flock`.
 pub const RANGE_BYTES: usize = size_of::<libc::flock>();
@@ -44,15 +44,48 @@ pub fn others_have(file: BorrowedFd<'_>) -> bool {
 }
 
 fn try_lease(file: BorrowedFd<'_>, kind: i32) -> Result<(), Errno> {
-    let set = |command: i32, value: i32| {
-        // SAFETY: plain numbers.
-        Errno::result(unsafe { libc::fcntl(file.as_raw_fd(), command, value) })
-    };
-    // An open for writing in between waits until the lease is given back, and the kernel sends a signal, which is ignored
-    // by default.
-    set(F_SETSIG, libc::SIGWINCH)?;
-    let leased = set(libc::F_SETLEASE, kind).and_then(|_| set(libc::F_SETLEASE, libc::F_UNLCK));
-    set(F_SETSIG, 0).and(leased).map(drop)
+    let leased = take_lease(file, kind).and_then(|_| set(file, libc::F_SETLEASE, libc::F_UNLCK));
+    set(file, F_SETSIG, 0).and(leased).map(drop)
+}
+
+/// An open for writing waits until the lease is given back, and the kernel sends a signal, which is ignored by default.
+fn take_lease(file: BorrowedFd<'_>, kind: i32) -> Result<i32, Errno> {
+    set(file, F_SETSIG, libc::SIGWINCH).and_then(|_| set(file, libc::F_SETLEASE, kind))
+}
+
+fn set(file: BorrowedFd<'_>, command: i32, value: i32) -> Result<i32, Errno> {
+    // SAFETY: plain numbers.
+    Errno::result(unsafe { libc::fcntl(file.as_raw_fd(), command, value) })
+}
+
+/// A file whose bytes stay as they are. Whoever opens it for writing or truncates it waits until this is dropped, or for
+/// `fs.lease-break-time`. With `O_NONBLOCK`, such an open fails. The file may be renamed and removed.
+#[derive(Debug)]
+pub struct ReadLease(OwnedFd);
+
+impl ReadLease {
+    /// Takes the lease of a file that is open for reading only. `EAGAIN`: somebody has the file open for writing.
+    pub fn take(file: OwnedFd) -> Result<ReadLease, Errno> {
+        take_lease(file.as_fd(), libc::F_RDLCK).map(|_| ReadLease(file))
+    }
+
+    /// Whether somebody has tried to write the file.
+    pub fn is_wanted(&self) -> bool {
+        set(self.as_fd(), libc::F_GETLEASE, 0) != Ok(libc::F_RDLCK)
+    }
+}
+
+impl AsFd for ReadLease {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+}
+
+impl Drop for ReadLease {
+    fn drop(&mut self) {
+        // Others may share the open file. This fails if the kernel has ended the lease.
+        let _ = set(self.as_fd(), libc::F_SETLEASE, libc::F_UNLCK);
+    }
 }
 
 fn control(file: BorrowedFd<'_>, command: i32, range: &mut [u8; RANGE_BYTES]) -> Result<(), Errno> {
@@ -65,7 +98,6 @@ mod tests {
     use super::*;
     use crate::{kernel, statx};
     use std::fs::File;
-    use std::os::fd::AsFd;
     use std::os::unix::fs::FileExt;
 
     /// The host's cache of pages relies on this: a change after a look at the times shows in them, however soon it

@@ -1,6 +1,6 @@
-//! A private ioctl of the home file system, for any file under its mount.
+//! The ioctls of the home file system: one of `/dev/fuse`, and a private one for any file under the mount.
 //!
-//! The host answers it without a round trip to home (see `homefs`). FUSE passes "restricted" ioctls, whose size and
+//! The host answers the latter without a round trip to home (see `homefs`). FUSE passes "restricted" ioctls, whose size and
 //! direction are in the command word, to the server with their data (`fs/fuse/ioctl.c`, `fuse_do_ioctl`). `_IOR`
 //! returns eight bytes.
 
@@ -9,6 +9,8 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 mod raw {
     nix::ioctl_read!(handle_of, b'm', 1, u64);
+    // `struct fuse_backing_map`: a descriptor, flags and padding.
+    nix::ioctl_write_ptr!(backing_open, 229, 1, [i32; 4]);
 }
 
 /// The command word, as it appears in a FUSE_IOCTL request.
@@ -21,4 +23,11 @@ pub fn handle_of(fd: BorrowedFd<'_>) -> io::Result<u64> {
     // pointer, which is to a live u64 of our own; the descriptor is open for the call's length.
     unsafe { raw::handle_of(fd.as_raw_fd(), &mut handle) }?;
     Ok(handle)
+}
+
+/// Lets answers to OPEN name `file` as the one that the kernel reads and maps, by the number that is returned
+/// (`FUSE_DEV_IOC_BACKING_OPEN`, Linux 6.9). `EPERM`: the caller is not the machine's root, or INIT has not asked for this.
+pub fn add_backing_file(device: BorrowedFd<'_>, file: BorrowedFd<'_>) -> nix::Result<i32> {
+    // SAFETY: the kernel reads 16 bytes, which the array has.
+    unsafe { raw::backing_open(device.as_raw_fd(), &[file.as_raw_fd(), 0, 0, 0]) }
 }

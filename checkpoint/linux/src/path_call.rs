@@ -45,6 +45,7 @@ fn form(number: libc::c_long) -> Option<(Option<usize>, usize, Option<Purpose>)>
         libc::SYS_faccessat | libc::SYS_faccessat2 => (Some(0), 1, Some(Look)),
         libc::SYS_chdir | libc::SYS_statfs => (None, 0, Some(Read)),
         libc::SYS_unlink | libc::SYS_rmdir | libc::SYS_chmod | libc::SYS_chown => (None, 0, Some(Change)),
+        libc::SYS_truncate => (None, 0, Some(Change)),
         libc::SYS_unlinkat | libc::SYS_fchmodat | libc::SYS_fchownat => (Some(0), 1, Some(Change)),
         libc::SYS_creat | libc::SYS_mkdir | libc::SYS_mknod => (None, 0, Some(Make)),
         libc::SYS_mkdirat | libc::SYS_mknodat => (Some(0), 1, Some(Make)),

@@ -11,6 +11,8 @@ pub type Answer<T> = Result<T, Errno>;
 
 /// The first version of the shepherds' protocol that has [`op::FORESEE`] and [`op::SETXATTR_AHEAD`].
 pub const WITH_FORESIGHT: u32 = 30;
+/// The first version that has [`NOTIFY_LENT`].
+pub const WITH_LOANS: u32 = 31;
 
 /// Largest WRITE (and READ) this file system negotiates, bytes.
 pub const MAX_WRITE: u32 = 1 << 20;
@@ -124,6 +126,9 @@ pub mod op {
     pub const WITH_NEIGHBOURS: u32 = 0x4d4b_0000;
     /// Private to migd: closes files and folders whose close cannot fail (u64 each). There is no answer.
     pub const CLOSE_ALL: u32 = 0x4d4c_0000;
+    /// Private to migd: the host has no use for the loan of the file `nodeid` ([`super::NOTIFY_LENT`]); 0: for any loan. There is
+    /// no answer.
+    pub const DECLINED: u32 = 0x4d4e_0000;
 }
 
 /// Bits of `fuse_open_out.open_flags`.
@@ -136,6 +141,7 @@ pub mod fopen {
     pub const STREAM: u32 = 1 << 4;
     pub const NOFLUSH: u32 = 1 << 5;
     pub const PARALLEL_DIRECT_WRITES: u32 = 1 << 6;
+    pub const PASSTHROUGH: u32 = 1 << 7;
     /// A flag of ours, which the kernel ignores: home looks at the times of this file as long as it is open, and has
     /// room to keep it so.
     pub const STAYS: u32 = 1 << 30;
@@ -192,6 +198,11 @@ pub const NOTIFY_WALKED: i32 = 0x4d50;
 pub const NOTIFY_NO_READER: i32 = 0x4d4d;
 /// Private to migd: the delegations of these files, and of names in these folders, are over (their nodes, u64 each; 0: all).
 pub const NOTIFY_RECALL: i32 = 0x4d4e;
+/// Private to migd: a file will not change as long as the host is connected. The body has its node (u64), its size (u64), its hash
+/// (32 bytes) and its path.
+pub const NOTIFY_LENT: i32 = 0x4d51;
+/// Private to migd: somebody waits to write the lent file with this node (u64).
+pub const NOTIFY_WANTED: i32 = 0x4d52;
 /// Bit of ours in the mask of an ACCESS: a program only asks, and does not enter the folder.
 pub const ONLY_ASKS: u8 = 1 << 7;
 /// Bit in the padding of `struct fuse_write_out`: the other bits are the bytes that fit into the pipe after this write.

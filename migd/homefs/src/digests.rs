@@ -50,6 +50,11 @@ impl Version {
         })
     }
 
+    /// The state of such a file, if only root may write it.
+    pub fn of_protected(file: BorrowedFd<'_>) -> Option<Version> {
+        Version::of(file).filter(|_| fstat(file).is_ok_and(|found| found.st_mode & 0o022 == 0))
+    }
+
     /// The hash of `file` in this state, if it has been made. Otherwise it will be.
     pub fn digest(&self, file: BorrowedFd<'_>) -> Option<Hash> {
         let folder = FOLDER.get()?;

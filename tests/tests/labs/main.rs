@@ -24,6 +24,7 @@ mod file_suites;
 mod group_signals;
 mod guest_view;
 mod home_sockets;
+mod installed_files;
 mod ipc;
 mod job_control;
 mod jobs;

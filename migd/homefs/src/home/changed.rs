@@ -55,6 +55,7 @@ impl Looks {
             return;
         }
         self.last = Some(Instant::now());
+        super::loans::attend(shared);
         // A file that a guest closes meanwhile must not stay open: its locks end with it.
         let mut changed: Vec<Weak<Handle>> = shared.handles.regular().iter().map(Arc::downgrade).collect();
         changed.retain(|handle| handle.upgrade().is_some_and(|it| it.last_change.renew(it.file.as_fd())));

@@ -19,7 +19,7 @@ use super::exec::Body as Request;
 use super::handles::{Handle, HandleKind, Kind, Position, STREAM_FLAGS};
 use super::nodes::{Body, Node};
 use super::unchanged::will_tell;
-use super::{Brings, Call, Connection, Done, Shared, attributes, delegations, mapped, names, streams};
+use super::{Brings, Call, Connection, Done, Shared, attributes, delegations, loans, mapped, names, streams};
 use crate::abi::{
     Answer, MAX_WRITE, NOTIFY_NAME, OWNED, READ_LOCKOWNER, Reader, Reply, WHOLE, WITH_FILE, WRITE_CACHE,
     fopen,
@@ -50,7 +50,13 @@ fn wanted(flags: u32) -> OFlag {
 }
 
 /// A handle for a regular file the guest has opened.
-fn new_handle(id: u64, file: OwnedFd, cached: bool, flags: OFlag, device: Option<Device>) -> Handle {
+pub(super) fn new_handle(
+    id: u64,
+    file: OwnedFd,
+    cached: bool,
+    flags: OFlag,
+    device: Option<Device>,
+) -> Handle {
     let noflush = noflush(flags, device);
     Handle {
         id,
@@ -152,7 +158,7 @@ pub(super) fn open(call: &mut Call<'_>, body: Request) -> Answer<Done> {
         .handles
         .add(Some(call.connection.id), |id| new_handle(id, file, cached, wanted(flags), node.device))?;
     if cached && wanted(flags) & OFlag::O_ACCMODE == OFlag::O_RDONLY {
-        name_to_host(call, &handle);
+        name_to_host(call, node.id, &handle);
     }
     let stays = match flags & FMODE_EXEC {
         0 => stays(call.shared),
@@ -221,7 +227,7 @@ pub(super) fn open_to_map(call: &mut Call<'_>, node: &Node, found: &Found, flags
     let keep = if still_holds(call, node, file.as_fd()) { fopen::KEEP_CACHE } else { 0 };
     let make = |id| new_handle(id, file, true, OFlag::O_RDONLY, node.device);
     let handle = call.shared.handles.add(Some(call.connection.id), make).ok()?;
-    name_to_host(call, &handle);
+    name_to_host(call, node.id, &handle);
     put_open_with(call, &handle, handle.open_flags | keep | stays(call.shared));
     Some(handle.id)
 }
@@ -247,7 +253,7 @@ fn put_file(call: &mut Call<'_>, handle: &Handle, lacks: bool) {
 
 /// Tells the host which file is opened, since the host may have the same file ([`crate::host`]). The notice goes out
 /// before the answer, and so before anything is read.
-fn name_to_host(call: &mut Call<'_>, handle: &Handle) {
+fn name_to_host(call: &mut Call<'_>, node: u64, handle: &Handle) {
     let Ok(libc::stat { st_size: size, st_mode: mode, .. }) = nix::sys::stat::fstat(&handle.file) else {
         return;
     };
@@ -264,6 +270,9 @@ fn name_to_host(call: &mut Call<'_>, handle: &Handle) {
             nix::unistd::geteuid().is_root().then(|| call.thread.assume_self())?;
             version.digest(handle.file.as_fd())
         });
+        if digest.is_some() {
+            loans::offer(call, node, handle.file.as_fd(), path.as_ref());
+        }
         notice.bytes(&digest.map_or([0; 32], Into::into));
         // A file that its owner keeps from others is not to outlast the job on another node's disk.
         notice.u32(u32::from(mode & libc::S_IROTH != 0));

@@ -249,12 +249,12 @@ impl Handles {
 
     /// Ends all handles.
     pub fn clear(&self) {
-        self.clear_but(None);
+        self.clear_but(&[]);
     }
 
-    /// Ends all handles but one.
-    pub fn clear_but(&self, kept: Option<u64>) {
-        let gone: Vec<(u64, Entry)> = self.lock().handles.extract_if(|id, _| Some(*id) != kept).collect();
+    /// Ends all handles but these.
+    pub fn clear_but(&self, kept: &[u64]) {
+        let gone: Vec<(u64, Entry)> = self.lock().handles.extract_if(|id, _| !kept.contains(id)).collect();
         drop(gone);
     }
 

@@ -176,6 +176,11 @@ impl Leases {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Whether a thread looks at the open files once a second.
+    pub fn has_thread(&self) -> bool {
+        matches!(self.events.get(), Some(Some(_)))
+    }
+
     /// Acts on the delegations. No answer is sent meanwhile.
     pub fn with_delegations<T>(&self, act: impl FnOnce(&mut Delegations) -> T) -> T {
         act(&mut self.lock().delegations)

@@ -7,11 +7,12 @@
 //! | `attributes` | getattr, setattr, statx, statfs, access, extended attributes |
 //! | `files`, `directories`, `streams` | open files of the three kinds |
 //! | `mapped`, `sockets` | files that guests write through memory, and files of their sockets |
-//! | `places`, `moved` | paths of directories that guests hold, and their renames |
+//! | `paths`, `places`, `moved` | paths of files and directories that guests hold, and their renames |
 //! | `nodes`, `fd_cache`, `handles`, `devices` | the tables |
 //! | `unchanged` | whether a host's cached pages of a file are still valid |
 //! | `leases` | answers that a host may use again |
 //! | `delegations` | files that only the guests change |
+//! | `loans` | installed files that a host reads from its own disk |
 //! | `foresight`, `tree_walk` | answers that a host gets before it asks |
 //! | `listings` | folders of which a host knows all names |
 //! | `pipe_room` | writes to pipes that a host answers before they are made |
@@ -37,10 +38,12 @@ mod identity;
 mod journal;
 mod leases;
 mod listings;
+mod loans;
 mod mapped;
 mod moved;
 mod names;
 mod nodes;
+mod paths;
 mod pipe_room;
 mod places;
 mod poller;
@@ -53,7 +56,6 @@ mod unchanged;
 mod watch_limit;
 
 use std::collections::HashMap;
-use std::fmt::Write as _;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
@@ -72,6 +74,7 @@ use self::handles::{Handles, Kind, Position};
 use self::identity::Identity;
 use self::moved::Moves;
 use self::nodes::Nodes;
+pub use self::paths::{directory_path, inode_path, named_path, removed_path, token_path};
 use self::poller::Poller;
 pub use self::sockets::{StandIns, socket_root};
 use self::thread::{Pool, Thread, Wait};
@@ -93,60 +96,12 @@ pub const OF_NODE: u64 = 1 << 63;
 /// Most threads whose working directories are remembered.
 const MAX_DIRECTORIES: usize = 1 << 16;
 
-/// The path, in the guest's file system, by which a task enters the working directory of the thread with this number at
-/// home.
-pub fn directory_path(token: &[u8; 16], thread: i32) -> PathBuf {
-    let mut path = PathBuf::from("/");
-    path.push(token_name(token));
-    path.push(format!("{}{thread}", places::DIRECTORY_OF));
-    path
-}
-
-/// The path, in the guest's file system, of the name that the directory with this number had until it was removed.
-pub fn removed_path(token: &[u8; 16], node: u64, name: &[u8]) -> Vec<u8> {
-    let above = places::Goal::Above(node).name(0);
-    [b"/", token_name(token).as_bytes(), b"/", above.as_bytes(), b"/", name].concat()
-}
-
-/// The path that a thread looks up (nothing is there) before it opens a file by the name that the file has at home. The
-/// open then gives this handle, if the handle is of the same file. So `/proc/PID/fd` shows the file's name, which the
-/// path of a handle is not.
-pub fn named_path(token: &[u8; 16], handle: u64) -> PathBuf {
-    PathBuf::from("/").join(token_name(token)).join(format!("{}{handle}", names::BY_NAME))
-}
-
-/// The path, in the guest's file system, of the handle `handle` of the view with this token.
-pub fn token_path(token: &[u8; 16], handle: u64) -> PathBuf {
-    let mut path = PathBuf::from("/");
-    path.push(token_name(token));
-    path.push(match handle & OF_NODE {
-        0 => handle.to_string(),
-        _ => places::Goal::Node(handle & !OF_NODE).name(0),
-    });
-    path
-}
-
-/// The path, in the guest's file system, of any handle that there is of the regular file with this inode number, as
-/// hosts are told it. It serves a mapping, which has its file open but no descriptor of it.
-pub fn inode_path(token: &[u8; 16], inode: u64) -> PathBuf {
-    let mut path = PathBuf::from("/");
-    path.push(token_name(token));
-    path.push(format!("{}{inode}", names::BY_INODE));
-    path
-}
-
-fn token_name(token: &[u8; 16]) -> String {
-    token.iter().fold(String::from(".migd-"), |mut name, byte| {
-        let _ = write!(name, "{byte:02x}");
-        name
-    })
-}
-
 /// A host's connection.
 struct Connection {
     id: u64,
     wire: Arc<dyn Wire>,
     alive: AtomicBool,
+    loans: loans::Loans,
 }
 
 impl Connection {
@@ -255,7 +210,7 @@ impl HomeView {
         let shared = Arc::new(Shared {
             descriptors,
             token,
-            token_name: token_name(&token),
+            token_name: paths::token_name(&token),
             nodes: Nodes::new(root, &found, Keeper::new(descriptors_allowed)),
             devices,
             handles: Handles::default(),
@@ -315,7 +270,8 @@ impl HomeView {
     /// Adds a host, whose frames come by [`HomeView::deliver`] with the number returned.
     pub fn connect(&self, wire: Arc<dyn Wire>) -> u64 {
         let id = self.shared.next_connection.fetch_add(1, Ordering::SeqCst);
-        let connection = Arc::new(Connection { id, wire, alive: AtomicBool::new(true) });
+        let connection =
+            Arc::new(Connection { id, wire, alive: AtomicBool::new(true), loans: loans::Loans::new() });
         self.shared.connections.write().unwrap_or_else(PoisonError::into_inner).insert(id, connection);
         id
     }
@@ -341,6 +297,7 @@ impl HomeView {
             }
             op::INTERRUPT => streams::interrupt(&self.shared, &connection, body),
             op::DIRECTORY => self.shared.learn_directory(&header),
+            op::DECLINED => loans::declined(&self.shared, &connection, header.nodeid),
             op::LOOKED => self.shared.moves.looked(),
             op::OPENED_HANDLES => self.shared.count_opens(&connection, body),
             // The guest has its answer already, so everything that comes later has to wait for the change.
@@ -368,6 +325,7 @@ impl HomeView {
         };
         let Some(removed) = removed else { return };
         removed.alive.store(false, Ordering::SeqCst);
+        removed.loans.end();
         self.shared.listings.end_of(&self.shared, connection);
         self.shared.cancel_waits(|c| c == connection);
         let mut named = self.shared.named.lock().unwrap_or_else(PoisonError::into_inner);
@@ -530,10 +488,10 @@ impl HomeView {
         self.shared.handles.clear();
     }
 
-    /// Ends all handles at once, except for one that stays open on a host.
+    /// Ends all handles at once, except for one that stays open on a host, and those of lent files.
     pub fn release_but(&self, kept: Option<u64>) {
         self.shared.cancel_waits(|_| true);
-        self.shared.handles.clear_but(kept);
+        self.shared.handles.clear_but(&[kept.as_slice(), &loans::handles(&self.shared)].concat());
         self.shared.leases.with_delegations(|all| all.recall_all(&self.shared));
     }
 

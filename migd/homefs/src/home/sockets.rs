@@ -14,7 +14,8 @@ use std::path::{Component, Path, PathBuf};
 
 use nix::errno::Errno;
 
-use super::{Call, names, token_name};
+use super::paths::token_name;
+use super::{Call, names};
 use crate::abi::{Answer, ROOT_ID, op};
 
 /// Bit of the node of a made-up folder. Below it are the number of the socket's file, and 8 bits of depth that is left.

@@ -15,13 +15,12 @@ use linux::path_call::PathCall;
 
 use super::HostView;
 use super::remembered::VALID_AT;
+use super::retreat::RETREAT_AGAIN;
 use super::stat::{Stat, tracer_of};
 use crate::abi::{self, COVERED, ENTRY, InHeader, OUT_HEADER, ROOT_ID, op};
 
 /// Interval at which a waiting thread is looked at.
 const LOOK_EVERY: Duration = Duration::from_millis(1);
-/// Time after which a retreat that did not happen is asked for again.
-const RETREAT_AGAIN: Duration = Duration::from_secs(5);
 /// Longest wait of a thread that is traced and not interrupted. Its tracer may be waiting for this very call.
 const TRACED_WAITS: Duration = Duration::from_secs(2);
 

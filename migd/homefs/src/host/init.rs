@@ -30,12 +30,13 @@ const WANTED: u64 = (1 << 0)   // ASYNC_READ
     | (1 << 23)                // CACHE_SYMLINKS: another target is another link
     | (1 << 28)                // HANDLE_KILLPRIV_V2
     | INIT_EXT
-    | (1 << 36); // DIRECT_IO_ALLOW_MMAP
+    | (1 << 36)                // DIRECT_IO_ALLOW_MMAP
+    | (1 << 37); // PASSTHROUGH
 const INIT_EXT: u64 = 1 << 30;
 
 /// The reply to INIT. Not asked for, and why: POSIX_LOCKS and FLOCK_LOCKS (locking calls are made at
 /// home), WRITEBACK_CACHE (an append at home would be lost to the guest), READDIRPLUS (attributes
-/// that it brings are never used), POSIX_ACL (home checks), PASSTHROUGH.
+/// that it brings are never used), POSIX_ACL (home checks).
 pub fn reply(header: &InHeader, body: &[u8], out: &mut Reply) -> Answer<()> {
     let mut r = Reader(body);
     let major = r.u32()?;
@@ -56,7 +57,9 @@ pub fn reply(header: &InHeader, body: &[u8], out: &mut Reply) -> Answer<()> {
     out.u32(1); // time granularity, ns
     out.u32(u32::from(MAX_PAGES)); // and map_alignment 0
     out.u32((granted >> 32) as u32);
-    out.bytes(&[0; 28]);
+    // `max_stack_depth`. No file of an overlay is passed through, as its mappings might show the host's name for it.
+    out.u32(1);
+    out.bytes(&[0; 24]);
     Ok(())
 }
 

@@ -116,7 +116,8 @@ impl Twins {
         Ok(())
     }
 
-    fn soon(&self, task: Task) {
+    /// Has the thread for the host's disk do something.
+    pub fn soon(&self, task: Task) {
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
         let tasks = tasks.get_or_insert_with(|| {
             let (give, take) = channel::<Task>();
@@ -254,7 +255,7 @@ impl Own {
 }
 
 /// Opens the file of this name and size, if anybody may read it: home gets to know a hash of its contents.
-fn open_alike(path: &Path, size: u64) -> Option<File> {
+pub fn open_alike(path: &Path, size: u64) -> Option<File> {
     let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK | libc::O_NOCTTY;
     let is_alike = |found: &std::fs::Metadata| {
         found.is_file() && found.size() == size && found.mode() & libc::S_IROTH != 0

@@ -24,6 +24,7 @@ mod mapped;
 mod names;
 mod openings;
 mod owned;
+mod passthrough;
 mod picks;
 mod places;
 mod readers;
@@ -31,6 +32,7 @@ mod remembered;
 mod removals;
 mod replies;
 mod requests;
+mod retreat;
 mod seat;
 mod stale_pages;
 mod stat;
@@ -239,6 +241,9 @@ pub struct HostView {
     fresh: Fresh,
     gates: gates::Gates,
     mapped: mapped::Mapped,
+    passthrough: passthrough::Passthrough,
+    /// When the way home was last asked for.
+    retreated: Mutex<Option<Instant>>,
     stale_pages: stale_pages::StalePages,
     ahead: Arc<Ahead>,
     owned: Owned,
@@ -311,6 +316,8 @@ impl HostView {
             fresh: Fresh::default(),
             gates: Default::default(),
             mapped: Default::default(),
+            passthrough: Default::default(),
+            retreated: Mutex::default(),
             stale_pages: Default::default(),
             ahead,
             owned: Owned::default(),
@@ -481,8 +488,9 @@ impl HostView {
     /// Writes one whole frame to the device.
     fn write(&self, frame: &[u8]) -> io::Result<()> {
         let Some(device) = self.device() else { return Ok(()) };
+        let passed = self.passthrough.answered(frame);
         // The device takes a frame whole or not at all (fuse_dev_do_write): there is no rest to write.
-        match (&*device).write_all(frame) {
+        match (&*device).write_all(passed.as_deref().unwrap_or(frame)) {
             Ok(()) => Ok(()),
             Err(error) => match error.raw_os_error() {
                 // The request was aborted, the poller has gone, or the mount has.

@@ -75,6 +75,11 @@ impl HostView {
                     self.give_back_soon(self.closed.surplus());
                     Ok(())
                 }
+                abi::NOTIFY_LENT => Ok(self.consider_loan(body)?),
+                abi::NOTIFY_WANTED => {
+                    self.passthrough.want(Reader(body).u64()?);
+                    Ok(())
+                }
                 abi::NOTIFY_NAME => self.twins.named(body).map_err(io::Error::from),
                 code => Err(io::Error::new(
                     io::ErrorKind::InvalidData,

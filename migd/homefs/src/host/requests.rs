@@ -26,6 +26,7 @@ const ALWAYS_READY: i16 = libc::POLLIN | libc::POLLOUT | libc::POLLRDNORM | libc
 
 impl HostView {
     pub(super) fn request(&self, header: InHeader, frame: &[u8], body: &[u8], reply: &mut Reply) {
+        self.passthrough.asked(&header, body);
         let own = self.stale_pages.answer(&header, body).map(|answer| self.write(&answer));
         let gate = || self.gates.answer(&header, body).map(|answer| self.pass_gate(&header, &answer));
         if let Some(answered) = own.or_else(gate) {
@@ -79,6 +80,7 @@ impl HostView {
             _ if self.hooks.may_remember() && self.remembered.is_out_of_date(&header) => {
                 self.write(&abi::bare_reply(header.unique, -libc::ESTALE))
             }
+            _ if self.passthrough.hinders(&header, body) => self.write_at_home(&header),
             op::ACCESS if only_asks(&header, body) => {
                 let mut frame = frame.to_vec();
                 frame[abi::IN_HEADER] |= abi::ONLY_ASKS;

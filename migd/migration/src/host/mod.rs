@@ -371,8 +371,8 @@ impl Host {
                 return Ok("the guests have ended".into());
             }
             self.tell_stat();
-            if self.kept.is_some() && self.room.is_gone() {
-                return Ok("the memory of a guest that has gone home is wanted here".into());
+            if let Some(why) = self.ends_keeping() {
+                return Ok(why);
             }
             if !self.released && self.kept.is_none() && started.elapsed() > STEP_LIMIT {
                 return Ok("home began no move".into());

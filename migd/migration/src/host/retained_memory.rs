@@ -73,6 +73,15 @@ impl Host {
         Ok(())
     }
 
+    /// The reason why retained memory has to go now, if it has to.
+    pub(super) fn ends_keeping(&mut self) -> Option<String> {
+        self.kept.as_ref()?;
+        match self.room.is_gone() {
+            true => Some("the memory of a guest that has gone home is wanted here".into()),
+            false => self.wiring.view.get()?.is_in_the_way(),
+        }
+    }
+
     /// Waits until PID 1 has reported the end of the guest. Its PID is free then, and its end cannot be
     /// mistaken for that of the next guest.
     fn await_gone(&mut self, inside: i32) -> anyhow::Result<()> {

@@ -74,7 +74,10 @@ impl Host {
             self.tell_appearances();
             self.tell_cpu_time();
             self.cpu_time.enforce_limits();
-            self.wiring.view.get().inspect(|view| view.give_up_unused());
+            if let Some(view) = self.wiring.view.get() {
+                view.give_up_unused();
+                view.is_in_the_way().inspect(|reason| view.retreat_now_and_then(reason));
+            }
             if let Some(own) = self.wiring.addresses_to_release() {
                 own.release_closed(|question| self.ask_without_waiting(question));
             }

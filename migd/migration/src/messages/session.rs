@@ -27,7 +27,7 @@ use std::collections::BTreeSet;
 
 /// Version of these messages. Two shepherds speak the newest that both know ([`crate::transport::link::Link::version`]).
 /// So a new version adds messages at the ends of the lists, and changes none.
-pub const VERSION: u32 = 30;
+pub const VERSION: u32 = 31;
 /// The first version whose guests use POSIX message queues.
 pub const WITH_QUEUES: u32 = 29;
 /// The first version whose hosts know of sockets that stay at home.

@@ -29,11 +29,17 @@ impl Case {
     }
 }
 
-const PREPARE: &str = "head -c MIBM /dev/urandom >large && tar cf tree.tar --exclude .git tree && head -n 100 program.c >small.c && sync -f .";
-const CASES: [Case; 17] = [
+/// Hosts keep no copy of a file that only its owner may read, so each first read of `large` crosses the link.
+const PREPARE: &str = "head -c MIBM /dev/urandom >large && chmod 600 large && tar cf tree.tar --exclude .git tree && head -n 100 program.c >small.c && sync -f .";
+const CASES: [Case; 18] = [
     Case::again("computing", "perl -e '$x = ($x * 31 + $_) % 65521 for 1..COUNT * 1000'", 1.01),
     Case::first("read a large file", "cat large", None),
     Case::again("read it again", "cat large", 1.05),
+    Case::again(
+        "read a file that the host has too",
+        "yes /usr/bin/perl | head -n $((COUNT / 50)) | xargs cat",
+        1.05,
+    ),
     Case::first("write a large file", "dd if=/dev/zero of=out bs=1M count=MIB status=none", None),
     Case::again(
         "stat, open and read small files",

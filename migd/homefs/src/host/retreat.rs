@@ -1,0 +1,51 @@
+//! Calls on files that can only be made at home. The thread repeats its call until a freeze takes it there.
+
+use std::io;
+use std::sync::{Arc, PoisonError};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::HostView;
+use super::stat::Stat;
+use crate::abi::{self, InHeader};
+
+/// Pause before a call is repeated. It cannot just wait for the freeze: a write holds the file's lock, and a thread that
+/// waits for that lock cannot be stopped.
+const PAUSE: Duration = Duration::from_millis(20);
+/// Most pauses of a thread that somebody else traces. Its call fails then.
+const MOST_PAUSES: usize = 250;
+/// Time after which a retreat that did not happen is asked for again.
+pub const RETREAT_AGAIN: Duration = Duration::from_secs(5);
+
+impl HostView {
+    /// Asks for the way home, unless that was done a moment ago.
+    pub fn retreat_now_and_then(&self, reason: &str) {
+        let mut asked = self.retreated.lock().unwrap_or_else(PoisonError::into_inner);
+        if asked.is_none_or(|asked| asked.elapsed() >= RETREAT_AGAIN) {
+            *asked = Some(Instant::now());
+            drop(asked);
+            self.hooks.retreat(reason);
+        }
+    }
+
+    /// Has the thread repeat its call after a pause (`restart::hide_interrupt`).
+    pub(super) fn repeat_call(&self, header: &InHeader) -> io::Result<()> {
+        let (tid, waiting) = (header.pid as i32, Arc::<Stat>::default());
+        self.table().stats.insert(header.unique, Arc::clone(&waiting));
+        self.attention.call_back();
+        let refused = self.beside_readers(|_| {
+            let is_held = (0..MOST_PAUSES).find_map(|_| {
+                thread::sleep(PAUSE);
+                let is_held = self.hold_for(tid, &waiting);
+                (is_held || waiting.is_stopped_by_others(tid)).then_some(is_held)
+            });
+            let refused = self.write(&abi::bare_reply(header.unique, -libc::ENOMEM));
+            if is_held == Some(true) {
+                waiting.complete(tid);
+            }
+            refused
+        });
+        self.table().stats.remove(&header.unique);
+        refused
+    }
+}
