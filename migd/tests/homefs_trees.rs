@@ -191,6 +191,21 @@ fn the_libraries_of_a_new_guest_come_at_once(m: &Mounted) {
     }
 }
 
+fn a_library_and_its_link_are_asked_for_once(m: &Mounted) {
+    const COUNT: usize = 60;
+    let each = |script: &str| format!("for n in $(seq {COUNT}); do {script}; done");
+    let make = "mkdir $n; seq $n 30000 >$n/lib.so.$n.0; ln -s lib.so.$n.0 $n/lib.so.$n";
+    text(native(&m.scratch, &each(make)));
+    // One more for each folder.
+    let asked = compare(m, &m.scratch, &each(": <$n/lib.so.$n"));
+    assert!(asked < 3 * COUNT || !tells_at_once(m), "{asked} requests");
+    // These are opened in vain, and change before they are read.
+    text(native(&m.scratch, &each(&make.replace("$n/", "x$n/").replace("mkdir $n", "mkdir x$n"))));
+    compare(m, &m.scratch, &each("readlink x$n/lib.so.$n"));
+    text(native(&m.scratch, &each("echo other 1<>x$n/lib.so.$n; chmod 600 x$n/*")));
+    compare(m, &m.scratch, "setpriv --reuid 65534 --regid 65534 --clear-groups cksum x*/* 2>&1; cksum */*");
+}
+
 /// One test, as the requests of all mounts are counted together.
 #[test]
 fn trees() {
@@ -207,6 +222,7 @@ fn trees() {
         changes_ahead_of_a_walk_are_seen,
         a_search_path_is_asked_for_once,
         a_copy_waits_once_a_file,
+        a_library_and_its_link_are_asked_for_once,
     ] {
         mounted(Join::Tcp, move |m| {
             fs::set_permissions(&m.scratch, Permissions::from_mode(0o755)).expect("set");

@@ -29,11 +29,13 @@ struct Load {
 
 impl Load {
     fn new() -> Load {
-        Load { buffer: vec![0; RUN], ranges: Vec::new(), filled: 0 }
+        Load { buffer: Vec::new(), ranges: Vec::new(), filled: 0 }
     }
 
     fn read(&mut self, memory: &Memory) -> Result<(), DumpError> {
         let Load { buffer, ranges, filled } = self;
+        // Most processes have few pages left to read in the freeze of a move, and to clear a whole buffer would take longer.
+        buffer.resize(buffer.len().max(*filled), 0);
         if process_vm::read_ranges(memory.pid(), ranges, &mut buffer[..*filled]).is_ok() {
             return Ok(());
         }

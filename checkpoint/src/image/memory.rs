@@ -23,6 +23,7 @@ pub struct MmImage {
     /// `PR_GET_THP_DISABLE`.
     pub thp_disable: bool,
     /// Contents of the vDSO. Empty: unknown, or equal to the first process' vDSO.
+    #[serde(with = "serde_bytes")]
     pub vdso: Vec<u8>,
     /// Protection keys that the process has allocated, one bit each; 0: the kernel has no protection keys.
     pub pkeys: u16,

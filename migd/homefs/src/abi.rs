@@ -11,7 +11,7 @@ pub type Answer<T> = Result<T, Errno>;
 
 /// The first version of the shepherds' protocol that has [`op::FORESEE`] and [`op::SETXATTR_AHEAD`].
 pub const WITH_FORESIGHT: u32 = 30;
-/// The first version that has [`NOTIFY_LENT`].
+/// The first version that has [`NOTIFY_LENT`] and [`fopen::UNREAD`].
 pub const WITH_LOANS: u32 = 31;
 
 /// Largest WRITE (and READ) this file system negotiates, bytes.
@@ -148,6 +148,8 @@ pub mod fopen {
     /// Another flag of ours: only this host's guests change the file until [`NOTIFY_RECALL`](super::NOTIFY_RECALL), and their
     /// writes after the first may be answered early. After a CREATE, the name leads to the file for that long.
     pub const DELEGATED: u32 = 1 << 29;
+    /// Another flag of ours: the file is opened ahead, and is too large for its contents to follow.
+    pub const UNREAD: u32 = 1 << 28;
 }
 
 /// Bits of `fuse_setattr_in.valid`.

@@ -83,6 +83,11 @@ pub trait Wire: Send + Sync {
         self.send(frame)
     }
 
+    /// Appends bytes to the last frame, if that is still here and `prepare` has changed it to suit them.
+    fn append(&self, _more: &[u8], _prepare: &dyn Fn(&mut [u8]) -> bool) -> bool {
+        false
+    }
+
     /// The newest version of the shepherds' protocol that both sides speak.
     fn version(&self) -> u32 {
         u32::MAX

@@ -78,3 +78,35 @@ fn a_full_disk_has_every_byte_that_a_write_has_reported() {
     assert_eq!(said(&lab).last(), Some(&format!("ENOSPC {}", length_of_right_log(&lab))));
     assert_eq!(length_of_right_log(&lab), 9 << 20);
 }
+
+/// Writes lines to its output, to a log by two descriptors, and to places of a third file, in runs of random lengths.
+const LINES: &str = r#"
+import os, random, sys
+sys.stdin.read(); random.seed(1)
+files = [1, *(os.open("log", os.O_WRONLY | os.O_CREAT | os.O_APPEND) for _ in "ab"), os.open("places", os.O_WRONLY | os.O_CREAT)]
+for run in range(300):
+    file = random.choice(files)
+    os.lseek(files[3], random.randrange(50000), 0)
+    for line in range(random.choice([1, 2, 100])):
+        os.write(file, b"job %d %s\n" % (run, b"x" * line))
+"#;
+
+#[test]
+fn small_writes_keep_their_places_and_stay_whole_beside_another_writer() {
+    require_labs!();
+    let lab = lab();
+    fs::write(lab.srv("node1", "lines.py"), LINES).expect("written");
+    let run = |start: &str| {
+        let both = format!("({start} & for n in $(seq 9999); do echo other; done; wait)");
+        lab.start("node1", &format!("cd /srv/disk && {both} | grep -vx other >out && cksum * && rm *"))
+    };
+    let wanted = run("python3 /srv/lines.py </dev/null").end().ok();
+    lab.sh("node1", "mkfifo /srv/go").ok();
+    let job = run(
+        "cat /srv/go | mosrun -J lines python3 /srv/lines.py & until [ -s log ]; do sleep 0.01; done; true",
+    );
+    lab.await_job("node1", "lines");
+    lab.migrate("lines", "node2");
+    lab.sh("node1", "echo >/srv/go").ok();
+    assert_eq!(job.end().ok(), wanted);
+}

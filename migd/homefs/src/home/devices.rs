@@ -188,9 +188,10 @@ impl Devices {
             return Ok(*known);
         }
         // Outside of the lock: a network file system may take its time to answer.
-        let refused = is_own_mount(st.stx_dev_major, st.stx_dev_minor);
+        let (name, options) = mounted_as(st.stx_dev_major, st.stx_dev_minor).unwrap_or_default();
+        let refused = name == b"fuse.migd";
         let kind = if refused { Kind::default() } else { classify(fd)? };
-        let limits_users = limits_users(st.stx_dev_major, st.stx_dev_minor);
+        let limits_users = limits_users(&options);
         let mut state = self.lock();
         if state.mounts.len() >= MAX_MOUNTS {
             state.mounts.clear();
@@ -240,30 +241,23 @@ fn classify(fd: BorrowedFd<'_>) -> Answer<Kind> {
     }))
 }
 
-/// Whether the mounts visible here know the device as one of migd's.
-fn is_own_mount(major: u32, minor: u32) -> bool {
-    is_mounted(major, minor, |kind, _| kind == b"fuse.migd")
-}
-
 /// Whether a file system is mounted with limits for users. Names of options such as `usrquota`, `prjquota` and
 /// `usrjquota=FILE` have the word in them; `noquota` says that there are none.
-fn limits_users(major: u32, minor: u32) -> bool {
+fn limits_users(options: &[u8]) -> bool {
     let is_limit = |option: &[u8]| option != b"noquota" && option.windows(5).any(|part| part == b"quota");
-    is_mounted(major, minor, |_, options| options.split(|b| *b == b',').any(is_limit))
+    options.split(|b| *b == b',').any(is_limit)
 }
 
-/// Whether a mount of the device has this type and these options.
-fn is_mounted(major: u32, minor: u32, is_it: impl Fn(&[u8], &[u8]) -> bool) -> bool {
+/// The type and the options of a device's file system, if it has a mount that is visible here.
+fn mounted_as(major: u32, minor: u32) -> Option<(Vec<u8>, Vec<u8>)> {
     let wanted = format!("{major}:{minor}");
-    let Ok(file) = std::fs::File::open("/proc/self/mountinfo") else { return false };
-    std::io::BufReader::new(file).split(b'\n').map_while(Result::ok).any(|line| {
+    let file = std::fs::File::open("/proc/self/mountinfo").ok()?;
+    std::io::BufReader::new(file).split(b'\n').map_while(Result::ok).find_map(|line| {
         let mut words = line.split(|b| *b == b' ');
+        words.nth(2).filter(|device| *device == wanted.as_bytes())?;
         // Behind the dash: type, source and options of the file system.
-        words.nth(2) == Some(wanted.as_bytes()) && {
-            let mut rest = words.skip_while(|w| *w != b"-").skip(1);
-            let kind = rest.next().unwrap_or_default();
-            is_it(kind, rest.nth(1).unwrap_or_default())
-        }
+        let mut rest = words.skip_while(|w| *w != b"-").skip(1);
+        Some((rest.next()?.to_vec(), rest.nth(1).unwrap_or_default().to_vec()))
     })
 }
 

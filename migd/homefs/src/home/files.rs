@@ -21,8 +21,8 @@ use super::nodes::{Body, Node};
 use super::unchanged::will_tell;
 use super::{Brings, Call, Connection, Done, Shared, attributes, delegations, loans, mapped, names, streams};
 use crate::abi::{
-    Answer, MAX_WRITE, NOTIFY_NAME, OWNED, READ_LOCKOWNER, Reader, Reply, WHOLE, WITH_FILE, WRITE_CACHE,
-    fopen,
+    Answer, MAX_WRITE, NOTIFY_NAME, OWNED, READ_LOCKOWNER, Reader, Reply, WHOLE, WITH_FILE, WITH_LOANS,
+    WRITE_CACHE, fopen,
 };
 use crate::digests::Version;
 
@@ -215,12 +215,19 @@ pub(super) fn open_ahead(call: &mut Call<'_>, node: &Node, found: &Found, flags:
     Some(handle.id)
 }
 
-/// Opens a file that a new guest is about to map, if any change of it would show. Writes the answer, and returns the handle.
+/// Opens a file that a guest has just picked, and of which the host has no pages. A small one is read too.
+pub(super) fn open_picked(call: &mut Call<'_>, node: &Node, found: &Found, flags: u32) -> Option<u64> {
+    let is_large = found.st.stx_size > SMALL as u64 && call.connection.wire.version() >= WITH_LOANS;
+    if is_large { open_to_map(call, node, found, flags) } else { open_ahead(call, node, found, flags) }
+}
+
+/// Opens a file that a guest is about to map, if any change of it would show. Writes the answer, and returns the handle.
 pub(super) fn open_to_map(call: &mut Call<'_>, node: &Node, found: &Found, flags: u32) -> Option<u64> {
-    if node.kind != libc::S_IFREG || wanted(flags) != OFlag::O_RDONLY {
+    if node.kind != libc::S_IFREG || wanted(flags) != OFlag::O_RDONLY || flags & FMODE_EXEC != 0 {
         return None;
     }
-    let file = call.shared.reopen(node.fd().ok()?, OFlag::O_RDONLY).ok()?;
+    let file = call.shared.reopen(node.fd().ok()?, OFlag::O_RDONLY | OFlag::O_NONBLOCK).ok()?;
+    fcntl(&file, FcntlArg::F_SETFL(OFlag::empty())).ok()?;
     if !will_tell(file.as_fd(), found) || call.shared.is_mapped(file.as_fd()) {
         return None;
     }
@@ -228,7 +235,7 @@ pub(super) fn open_to_map(call: &mut Call<'_>, node: &Node, found: &Found, flags
     let make = |id| new_handle(id, file, true, OFlag::O_RDONLY, node.device);
     let handle = call.shared.handles.add(Some(call.connection.id), make).ok()?;
     name_to_host(call, node.id, &handle);
-    put_open_with(call, &handle, handle.open_flags | keep | stays(call.shared));
+    put_open_with(call, &handle, handle.open_flags | keep | fopen::UNREAD | stays(call.shared));
     Some(handle.id)
 }
 

@@ -15,7 +15,7 @@ use nix::unistd::{Whence, lseek};
 
 use super::devices::Found;
 use super::leases::Ticket;
-use super::nodes::Node;
+use super::nodes::{Key, Node};
 use super::{Call, attributes, directories, files, listings, names};
 use crate::abi::{Answer, COVERED, Dirent, NAME_SECONDS, NOTIFY_FORESEEN, ROOT_ID, Reader, Reply, fopen, op};
 use crate::foresight::{EXACT, FOR_ALL, MOST_PATHS, Part, Record, Wish};
@@ -108,7 +108,12 @@ pub(super) fn of_folder(call: &mut Call<'_>, wish: &Wish, cause: u32) -> Answer<
 pub(super) fn of_name(call: &mut Call<'_>, wish: &Wish, name: &[u8]) -> Answer<Option<u64>> {
     let mut notice = Notice::begin(call, wish.folder, Part::SINGLE)?;
     match look_at(call, &notice.folder, name, wish) {
-        Ok(one) => notice.neighbours.push(Neighbour { name: None, ..one }),
+        Ok(one) => {
+            let target =
+                target_beside(call, &one).and_then(|name| look_at(call, &notice.folder, &name, wish).ok());
+            notice.neighbours.push(Neighbour { name: None, ..one });
+            notice.neighbours.extend(target);
+        }
         Err(Errno::ENOENT) if wish.asks(op::READDIR).is_some() => {
             // A folder's size is about that of its list.
             let is_small = nix::sys::stat::fstat(notice.folder.fd()?)?.st_size <= LONGEST_LIST as i64 / 2;
@@ -121,6 +126,13 @@ pub(super) fn of_name(call: &mut Call<'_>, wish: &Wish, name: &[u8]) -> Answer<O
     let node = notice.neighbours.first().map(|one| one.node);
     notice.send(call);
     Ok(node)
+}
+
+/// The name to which a link leads, if that is in the link's own folder.
+fn target_beside(call: &Call<'_>, link: &Neighbour) -> Option<Vec<u8>> {
+    let link = call.shared.nodes.get(link.node).ok().filter(|node| node.kind == libc::S_IFLNK)?;
+    let target = readlinkat(link.fd().ok()?, "").ok()?.into_encoded_bytes();
+    (!target.contains(&b'/') && !matches!(&target[..], b"." | b"..")).then_some(target)
 }
 
 /// Tells of the files with the wish's paths, and of the folders on the way.
@@ -170,6 +182,12 @@ fn look_at(call: &mut Call<'_>, folder: &Node, name: &[u8], wish: &Wish) -> Answ
     let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC);
     let file = openat2(folder.fd()?, name, how.resolve(within))?;
     let first = shared.devices.find(file.as_fd())?;
+    let key = Key { view: 0, mount: first.mount(), dev: first.dev(), ino: first.st.stx_ino };
+    let open = match wish.paths.is_empty() {
+        true if wish.count == 0 && shared.nodes.number(&key).is_none() => files::open_picked,
+        true => files::open_ahead,
+        false => files::open_to_map,
+    };
     let node = shared.nodes.get(names::enter(shared, connection, file, 0, &first)?)?;
     if node.kind == libc::S_IFDIR {
         node.place.learn(folder.id, name);
@@ -198,7 +216,6 @@ fn look_at(call: &mut Call<'_>, folder: &Node, name: &[u8], wish: &Wish) -> Answ
                 if node.id != call.header.nodeid && answers.handle.is_none() && shared.has_descriptors() =>
             {
                 let flags = Reader(question).u32().ok();
-                let open = if wish.paths.is_empty() { files::open_ahead } else { files::open_to_map };
                 answers.handle = flags.and_then(|flags| open(call, &node, &found, flags));
                 answers.handle.map(drop).ok_or(Errno::EBUSY)
             }

@@ -67,20 +67,23 @@ impl HostView {
         if header.opcode == op::OPEN {
             self.picks().opens(header.nodeid, body);
         }
+        let is_picked = header.opcode == op::LOOKUP && self.picks().is_loaded(Reader(body).name().ok()?);
         match header.opcode {
             op::OPENDIR => self.walks.begin_anew(folder),
-            op::LOOKUP | op::OPEN => match self.walks.ask(header.opcode, folder) {
-                Some(part) => {
-                    (wish.position, wish.count) = part;
-                    wish.questions.push((header.opcode, question.to_vec()));
+            op::LOOKUP | op::OPEN => {
+                match (!is_picked).then(|| self.walks.ask(header.opcode, folder)).flatten() {
+                    Some(part) => {
+                        (wish.position, wish.count) = part;
+                        wish.questions.push((header.opcode, question.to_vec()));
+                    }
+                    None if header.opcode == op::LOOKUP => {
+                        let questions = self.picks().questions(folder, Reader(body).name().ok()?);
+                        return (!questions.is_empty())
+                            .then(|| Wish { count: 0, questions, ..wish }.frame(header, frame));
+                    }
+                    None => return None,
                 }
-                None if header.opcode == op::LOOKUP => {
-                    let questions = self.picks().questions(folder, Reader(body).name().ok()?);
-                    return (!questions.is_empty())
-                        .then(|| Wish { count: 0, questions, ..wish }.frame(header, frame));
-                }
-                None => return None,
-            },
+            }
             opcode if self.tree_walk().asks_again(folder, opcode, body) => {}
             _ => return None,
         }
@@ -136,7 +139,7 @@ impl HostView {
                     question,
                     record.node,
                     (handle, flags),
-                    (part.cause != Part::PATHS).then_some(r.0),
+                    (part.cause != Part::PATHS && flags & abi::fopen::UNREAD == 0).then_some(r.0),
                 );
             }
             (op::LOOKUP | op::READDIR | op::READLINK, 0)

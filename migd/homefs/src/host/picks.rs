@@ -2,6 +2,7 @@
 //!
 //! Such a guest looks a name up, and mostly opens the file next. If it has done so with other files of the same ending, the open
 //! file comes with the look-up. It also tries many folders in vain, so the second miss in a folder brings the folder's names.
+//! A library's name is mostly a link to a file beside it, which comes along.
 
 use std::collections::VecDeque;
 
@@ -28,7 +29,13 @@ pub struct Picks {
     missed: HashSet<u64>,
 }
 
+/// The ending of libraries, behind which their names have a version.
+const LIBRARY: &[u8] = b".so";
+
 fn ending(name: &[u8]) -> &[u8] {
+    if name.windows(4).any(|part| part == b".so.") {
+        return LIBRARY;
+    }
     name.iter().rposition(|&byte| byte == b'.').map_or(&[], |dot| &name[dot..])
 }
 
@@ -41,6 +48,11 @@ impl Picks {
             .filter(|(_, left)| *left > 0)
             .map(|(body, _)| (op::OPEN, body.clone()));
         open.into_iter().chain(self.missed.contains(&folder).then(|| (op::READDIR, Vec::new()))).collect()
+    }
+
+    /// Whether guests are loading libraries, and this is one. A program has few of the thousands in their folder.
+    pub fn is_loaded(&self, name: &[u8]) -> bool {
+        ending(name) == LIBRARY && self.opens.get(LIBRARY).is_some_and(|(_, left)| *left > 0)
     }
 
     /// Notes home's answer to a look-up.

@@ -199,6 +199,8 @@ impl HostView {
             self.use_foreseen(header, body);
         } else if header.opcode == op::OPENDIR {
             self.walks.begin_anew(header.nodeid);
+        } else if header.opcode == op::OPEN {
+            self.picks().opens(header.nodeid, body);
         }
         if let (Some(name), Some(entry)) = (question.name(), answer.get_mut(abi::OUT_HEADER..)) {
             self.remembered.note(self, header.nodeid, name, entry);
@@ -426,9 +428,14 @@ impl HostView {
         let request = Request { opcode, node, handle, ahead: Some(size), ..Request::default() };
         self.fresh.clear();
         self.answers.hide(node);
-        self.table().requests.insert(header.unique, request);
-        // The guest's next request is sent later, and so comes later.
-        if is_awaited { self.wire.send(&frame) } else { self.wire.send_soon(&frame) }?;
+        if !is_awaited && self.join_write(header, &frame[abi::IN_HEADER..]) {
+            // Its bytes count for the other write now.
+            self.ahead.made(node, 0);
+        } else {
+            self.table().requests.insert(header.unique, request);
+            // The guest's next request is sent later, and so comes later.
+            if is_awaited { self.wire.send(&frame) } else { self.wire.send_soon(&frame) }?;
+        }
         match opcode {
             op::WRITE => self.delegated.written(node, &frame[abi::IN_HEADER..]),
             op::SETATTR => self.delegated.was_set(node, answer),

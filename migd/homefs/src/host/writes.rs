@@ -1,11 +1,17 @@
-//! Requests of a write(2) that the host looks into: the question for capabilities, and writes of a lone number.
+//! Requests of a write(2) that the host looks into: the question for capabilities, writes of a lone number, and small writes
+//! that go home as one.
 //!
 //! Before each write, the kernel asks whether the file has capabilities, which a write takes away. Home's kernel takes them away
 //! by itself, as the write is made there. So here the answer is that there are none.
 
 use linux::proc::call_of;
 
-use crate::abi::{InHeader, Reader};
+use super::HostView;
+use crate::abi::{IN_HEADER, InHeader, Reader, op};
+
+/// Length of `struct fuse_write_in`, and the place of its size, which follows handle and position.
+const WRITE_IN: usize = 40;
+const SIZE_AT: usize = 16;
 
 /// Calls that write or truncate a file.
 const WRITES: [libc::c_long; 13] = [
@@ -37,8 +43,63 @@ pub fn asks_for_rights(header: &InHeader, body: &[u8], is_new: impl FnOnce() -> 
 
 /// The number that a WRITE (`struct fuse_write_in`) has, if it has only blanks beside it.
 pub fn lone_number(body: &[u8]) -> Option<i32> {
-    const WRITE_IN: usize = 40;
     const LONGEST: usize = 16;
     let bytes = body.get(WRITE_IN..).filter(|bytes| bytes.len() <= LONGEST)?;
     str::from_utf8(bytes.trim_ascii()).ok()?.parse().ok()
+}
+
+/// Whether one write has the effect of these two (`struct fuse_write_in` each). A pipe keeps up to `PIPE_BUF` bytes together, and
+/// with `O_DIRECT` it keeps writes apart.
+fn go_together(first: &[u8], second: &[u8], is_stream: bool) -> bool {
+    let parts = |body| {
+        let mut r = Reader(body);
+        let (handle, position, size) = (r.u64().ok()?, r.u64().ok()?, u64::from(r.u32().ok()?));
+        Some(((handle, r.bytes(12).ok()?, r.u32().ok()? as i32), position, size))
+    };
+    let (Some((file, position, size)), Some((other, next, more))) = (parts(first), parts(second)) else {
+        return false;
+    };
+    file == other
+        && file.2 & libc::O_DIRECT == 0
+        && size + more <= libc::PIPE_BUF as u64
+        && (is_stream || position.checked_add(size) == Some(next))
+}
+
+impl HostView {
+    /// Makes an early write a part of the one before it, if nothing was sent since. A line of a log would cost home ten times as
+    /// much as the write itself.
+    pub(super) fn join_write(&self, header: &InHeader, body: &[u8]) -> bool {
+        let Some(bytes) = body.get(WRITE_IN..).filter(|_| header.opcode == op::WRITE) else { return false };
+        let lengthen = |frame: &mut [u8]| {
+            let (first, before) = InHeader::parse(frame)?;
+            (first == InHeader { opcode: op::WRITE_AHEAD, len: first.len, unique: first.unique, ..*header })
+                .then_some(())?;
+            let mut table = self.table();
+            go_together(before, body, table.streams.contains_key(&Reader(body).u64().ok()?)).then_some(())?;
+            let size = table.requests.get_mut(&first.unique)?.ahead.as_mut()?;
+            *size += bytes.len() as u32;
+            frame[..4].copy_from_slice(&(first.len + bytes.len() as u32).to_le_bytes());
+            frame[IN_HEADER + SIZE_AT..][..4].copy_from_slice(&size.to_le_bytes());
+            Some(())
+        };
+        self.wire.append(bytes, &|frame| lengthen(frame).is_some())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn writes_go_together_only_if_nobody_can_tell() {
+        let write = |handle, position, size, flags: i32| {
+            [handle, position, size, 0, flags as u64].map(u64::to_le_bytes).concat()
+        };
+        let follows = |second: Vec<u8>, is_stream| go_together(&write(1, 10, 96, 0), &second, is_stream);
+        assert!(follows(write(1, 106, 4000, 0), false) && follows(write(1, 10, 1, 0), true));
+        assert!(!follows(write(1, 106, 4001, 0), true) && !follows(write(1, 105, 1, 0), false));
+        assert!(!follows(write(2, 106, 1, 0), false) && !follows(write(1, 106, 1, libc::O_APPEND), false));
+        let packet = write(1, 0, 1, libc::O_DIRECT);
+        assert!(!go_together(&packet, &packet, true));
+    }
 }

@@ -198,6 +198,10 @@ impl Wire for Wiring {
         self.link_home()?.send_soon(Channel::Home, frame.to_vec())
     }
 
+    fn append(&self, more: &[u8], prepare: &dyn Fn(&mut [u8]) -> bool) -> bool {
+        self.link_home().is_ok_and(|link| link.append(Channel::Home, more, prepare))
+    }
+
     fn version(&self) -> u32 {
         self.link.get().map_or(0, Link::version)
     }

@@ -57,7 +57,8 @@ impl Holder {
 
 /// Reads `fdinfo` of a descriptor of a process.
 pub fn info_of(pid: i32, fd: i32) -> Option<FdInfo> {
-    FdInfo::parse(&proc::read(proc::face(pid), &format!("fdinfo/{fd}")).ok()?)
+    let read = |tid| proc::read(tid, &format!("fdinfo/{fd}"));
+    FdInfo::parse(&read(pid).or_else(|_| read(proc::face(pid))).ok()?)
 }
 
 /// A call that home has granted, and that the kernel here may not have made yet.

@@ -40,15 +40,14 @@ pub fn needs_home(call: &Call) -> Option<&'static str> {
 pub fn runs_here(call: &Call) -> bool {
     let look = || {
         let path = path_of(call)?;
-        let caller = Status::read(call.tid).ok()?;
         let program =
             find(call.tid, &path, OFlag::empty(), ResolveFlag::from_bits_retain(libc::RESOLVE_CACHED))
                 .ok()?;
         let found = statx::statx_fd(program.as_fd(), libc::AT_STATX_DONT_SYNC).ok()?;
         // If home had given the program other rights since, the kernel would not remember the name.
         let gives = u32::from(found.stx_mode) & (libc::S_ISUID | libc::S_ISGID) != 0;
-        let is_root = caller.numbers("Uid").get(1) == Some(&0);
-        Some(!gives && (is_root || known_capabilities(&found) == Some(false)))
+        let is_root = || super::person_of(call.tid).0 == 0;
+        Some(!gives && (known_capabilities(&found) == Some(false) || is_root()))
     };
     look().unwrap_or(false)
 }

@@ -4,7 +4,7 @@
 //! meanwhile, are left to the link's own thread. So are frames that were held back, if no other one follows them in time.
 
 use super::cable::Cable;
-use super::{Channel, header_of};
+use super::{Channel, HEADER, header_of};
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -39,6 +39,8 @@ struct State {
     /// Frames with their headers that are held back, and since when. They come before those of the queue.
     held: Vec<u8>,
     held_since: Option<Instant>,
+    /// The channel of the last of them, and its place.
+    last_held: Option<(Channel, usize)>,
     /// The socket did not take all encrypted bytes at once.
     has_rest: bool,
     /// The link's own thread is writing, so everything else has to wait.
@@ -59,8 +61,12 @@ impl State {
         !self.queue.is_empty() || self.has_rest
     }
 
+    fn may_hold(&self, bytes: &[u8]) -> bool {
+        !self.is_closed && self.queue.is_empty() && self.held.len() + bytes.len() <= MOST_HELD
+    }
+
     fn take_held(&mut self) -> Vec<u8> {
-        self.held_since = None;
+        (self.held_since, self.last_held) = (None, None);
         std::mem::take(&mut self.held)
     }
 
@@ -124,9 +130,10 @@ impl Outgoing {
     /// Holds a frame back. `false`: it has to be sent.
     pub fn hold(&self, channel: Channel, body: &[u8]) -> bool {
         let mut state = self.lock();
-        if state.is_closed || !state.queue.is_empty() || state.held.len() + body.len() > MOST_HELD {
+        if !state.may_hold(body) {
             return false;
         }
+        state.last_held = Some((channel, state.held.len()));
         state.held.extend(header_of(channel, body));
         state.held.extend(body);
         state.held_since.get_or_insert_with(Instant::now);
@@ -134,6 +141,19 @@ impl Outgoing {
         if std::mem::take(&mut state.sleeps_long) {
             self.changed.notify_all();
         }
+        true
+    }
+
+    /// See [`super::Link::append`].
+    pub fn append(&self, channel: Channel, more: &[u8], prepare: &dyn Fn(&mut [u8]) -> bool) -> bool {
+        let mut state = self.lock();
+        let Some((of, at)) = state.last_held else { return false };
+        if of != channel || !state.may_hold(more) || !prepare(&mut state.held[at + HEADER..]) {
+            return false;
+        }
+        state.held.extend(more);
+        let (header, body) = state.held[at..].split_at_mut(HEADER);
+        header.copy_from_slice(&header_of(channel, body));
         true
     }
 
