@@ -19,6 +19,12 @@ fn lab() -> Option<Lab> {
         skips::skip_this("the kernel lacks FUSE passthrough, or times that show each change of a new file");
         return None;
     }
+    let is_machines_root =
+        std::fs::read_to_string("/proc/self/uid_map").is_ok_and(|ids| ids.contains("4294967295"));
+    if !is_machines_root || !std::path::Path::new("/usr/bin/fincore").exists() {
+        skips::skip_this("this is a user namespace, or there is no fincore");
+        return None;
+    }
     let lab = Lab::up_with(2, &["--cpus-per-node", "0"]);
     if !["ext2/ext3", "xfs", "btrfs"].contains(&lab.sh("node1", "stat -f -c %T /srv").ok().trim()) {
         skips::skip_this("no file of this file system is hashed");
