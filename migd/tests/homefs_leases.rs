@@ -3,18 +3,20 @@
 mod homefs_support;
 
 use std::fs::{self, File};
-use std::os::fd::AsRawFd;
+use std::io::Write;
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use homefs_support::{Join, LOOKED_UP, Mounted, mounted};
+use homefs::abi::op;
+use homefs_support::{Join, LOOKED_UP, Mounted, SENT, mounted, native, text};
 use nix::unistd::{AccessFlags, access};
 
 /// A change at home, in a folder of its own.
 type Change = fn(&Path);
 
-const CHANGES: [(&str, Change); 10] = [
+const CHANGES: [(&str, Change); 11] = [
     ("a new file", |folder| fs::write(folder.join("missing"), b"new").expect("written")),
     ("a removed file", |folder| fs::remove_file(folder.join("file")).expect("removed")),
     ("a file with another name", |folder| {
@@ -32,6 +34,7 @@ const CHANGES: [(&str, Change); 10] = [
         fs::remove_file(folder.join("link")).expect("removed");
         symlink("sub", folder.join("link")).expect("made");
     }),
+    ("another time of a link", |folder| _ = text(native(folder, "touch -h -m -d @1.5 link"))),
     ("a second name elsewhere", |folder| {
         fs::hard_link(folder.join("file"), folder.with_extension("second")).expect("linked");
     }),
@@ -73,12 +76,16 @@ fn test(m: &Mounted) {
         fs::create_dir_all(folder.join("sub")).expect("made");
         fs::write(folder.join("file"), b"text").expect("written");
         symlink("file", folder.join("link")).expect("made");
+        let mut log = File::create(folder.join("log")).expect("made");
         m.arrive();
         // The folders above have just changed, and would be asked for.
         let opened = File::open(m.path(&folder)).expect("opened");
         let there = PathBuf::from(format!("/proc/self/fd/{}", opened.as_raw_fd()));
         // The first answers come before the folders are watched.
         let is_remembered = (0..1000).any(|_| {
+            // A log that grows is no change of its folder.
+            log.write_all(b"line\n").expect("written");
+            m.arrive();
             let before = LOOKED_UP.load(Ordering::SeqCst);
             assert_eq!(seen(&there), seen(&folder), "before {what}");
             LOOKED_UP.load(Ordering::SeqCst) == before
@@ -89,6 +96,56 @@ fn test(m: &Mounted) {
         drop(File::open(m.path(m.scratch.join("elsewhere"))).expect("opened"));
         assert_eq!(seen(&there), seen(&folder), "after {what}");
     }
+}
+
+/// The length and the rights that the kernel takes from a look-up alone, as it does for mmap(2) and execve(2).
+fn looked_up(path: &Path) -> Option<(u64, u16)> {
+    let file = nix::fcntl::open(path, nix::fcntl::OFlag::O_PATH, nix::sys::stat::Mode::empty()).ok()?;
+    let found = linux::statx::statx_fd(file.as_fd(), libc::AT_STATX_DONT_SYNC).expect("known");
+    Some((found.stx_size, found.stx_mode))
+}
+
+/// A script reads its inputs in the folder in which it makes its outputs.
+fn inputs_beside_outputs(m: &Mounted) {
+    let sent = |opcode| SENT.lock().expect("no panic holds it").get(&opcode).copied().unwrap_or(0);
+    for (n, ((what, change), is_guests)) in CHANGES.iter().flat_map(|it| [(it, false), (it, true)]).enumerate() {
+        let here = m.scratch.join(format!("work{n}"));
+        text(native(&m.scratch, &format!("mkdir -p work{n}/sub && cd work{n} && echo text >file && ln -s file link")));
+        m.arrive();
+        let opened = File::open(m.path(&here)).expect("opened");
+        let there = PathBuf::from(format!("/proc/self/fd/{}", opened.as_raw_fd()));
+        let is_known = (0..100).any(|output| {
+            fs::write(there.join(format!("output{output}")), "").expect("written");
+            let before = sent(op::LOOKUP);
+            assert_eq!(looked_up(&there.join("file")), looked_up(&here.join("file")));
+            sent(op::LOOKUP) == before
+        });
+        assert!(is_known, "home is asked again and again");
+        match is_guests {
+            true => change(&m.path(&here)),
+            false => {
+                change(&here);
+                m.arrive();
+            }
+        }
+        let away = (looked_up(&there.join("file")), seen(&there));
+        m.arrive();
+        assert_eq!(away, (looked_up(&here.join("file")), seen(&here)), "after {what}; the guest's: {is_guests}");
+    }
+}
+
+fn a_file_with_three_names(m: &Mounted) {
+    text(native(&m.scratch, "mkdir a b c && echo text >a/file && ln a/file b && ln a/file c"));
+    let all = |folder: &Path| ["a/file", "b/file"].map(|name| looked_up(&folder.join(name)));
+    (0..3).for_each(|_| assert_eq!(all(&m.path(&m.scratch)), all(&m.scratch)));
+    text(native(&m.scratch, "echo more >>c/file && chmod 4755 c/file"));
+    m.arrive();
+    // The kernel is told by another thread.
+    let is_seen = |_| {
+        std::thread::sleep(std::time::Duration::from_millis(10));
+        looked_up(&m.path(m.scratch.join("a/file"))) == all(&m.scratch)[0]
+    };
+    assert!((0..1000).any(is_seen));
 }
 
 /// Ends the threads that look names up, also when the test fails.
@@ -168,6 +225,8 @@ fn results(m: &Mounted) {
 #[test]
 fn changes_at_home_are_seen_behind_its_next_word() {
     mounted(Join::Tcp, test);
+    mounted(Join::Tcp, inputs_beside_outputs);
+    mounted(Join::Tcp, a_file_with_three_names);
     mounted(Join::Tcp, results);
     mounted(Join::Tcp, hammer);
 }

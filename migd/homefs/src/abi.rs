@@ -219,7 +219,8 @@ pub const LEASED: u64 = 1 << 61;
 /// followed by what `put_stat` in `home/attributes.rs` writes.
 pub const WITH_FILE: u64 = 1 << 59;
 /// Bit in the number of a reply [`WITH_FILE`]: the whole contents of the file follow. Of a READDIR: the list ends here. Of an
-/// UNLINK or RMDIR: the folder's list of names ([`NOTIFY_LISTED`]) is whole without this one.
+/// UNLINK or RMDIR: the folder's list of names ([`NOTIFY_LISTED`]) is whole without this one. Of a LOOKUP: the name leads to this
+/// regular file as long as that list holds, or until a guest changes it.
 pub const WHOLE: u64 = 1 << 58;
 /// Bit in the number of a reply to a GETATTR or a LOOKUP: the attributes are right until home's next word. For a LOOKUP, they
 /// are those of a folder or a regular file whose inode number has 48 bits at most.

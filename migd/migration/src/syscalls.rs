@@ -58,6 +58,7 @@ mod urings;
 mod vfork;
 mod watches;
 
+pub use device::IS_TERMINAL;
 pub use errands::{AT_HOME_ONLY, Errand, NO_DEPUTY};
 pub use freezing::{freeze, is_told, pause};
 pub use home_sockets::SocketRequest;

@@ -22,7 +22,8 @@ const XATTR_MAX: usize = 65536;
 
 pub(super) fn getattr(call: &mut Call<'_>, r: Reader<'_>) -> Answer<()> {
     let node = call.shared.nodes.get(call.header.nodeid)?;
-    if node.kind == libc::S_IFREG && !node.is_stream() {
+    let is_folder = node.kind == libc::S_IFDIR && node.device.is_some_and(|device| device.changes_only_here);
+    if is_folder || node.kind == libc::S_IFREG && !node.is_stream() {
         call.brings = Brings { marks: FRESH, said: call.shared.said.load(Ordering::SeqCst), ..call.brings };
     }
     let home = put_attributes(call, &node)?;

@@ -5,12 +5,13 @@
 //! it before any later word of home's: everything that a guest can learn through home comes behind it on the link.
 //!
 //! A file is watched itself, since a folder's watch tells nothing of what is done to the file by another name elsewhere. A
-//! folder or file that has changed is left alone for a while, so a folder in which a job works costs nothing.
+//! folder or file that has changed is left alone for a while, so a folder in which a job works costs nothing. A log that grows
+//! is no change of its folder.
 //! Times of the last access are as old as the answer, and so are times of the last change of a file that is written
 //! through memory.
 
 use std::collections::{HashMap, HashSet};
-use std::ffi::CString;
+use std::ffi::{CStr, CString};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -18,7 +19,9 @@ use std::time::{Duration, Instant};
 
 use linux::{inotify, xattr};
 use nix::errno::Errno;
+use nix::fcntl::AtFlags;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::{stat::fstatat, statfs::fstatfs};
 
 use super::attributes::put_stat;
 use super::changed::Looks;
@@ -46,6 +49,10 @@ const OLDEST_END_EVERY: Duration = Duration::from_secs(10);
 const MOST_FILES: usize = 65_536;
 /// How often the thread looks whether the view is still there, ms.
 const LOOK_EVERY_MS: u16 = 1000;
+/// Pause of that thread after events that have ended nothing. Each write to a file in a watched folder is one.
+const PAUSE: Duration = Duration::from_millis(10);
+/// The file systems of pipes, sockets and pseudo-terminals (linux/magic.h).
+const OF_STREAMS: [i64; 3] = [0x5049_5045, 0x534f_434b, 0x1cd1];
 /// Everything by which an answer about a folder, or about a file in it, can become wrong.
 const CHANGES: u32 = libc::IN_ATTRIB
     | libc::IN_CREATE
@@ -76,11 +83,15 @@ struct State {
     /// The folder in which a file or folder was found, and the folder's watch then. With another watch, the file may have
     /// been moved meanwhile.
     above: HashMap<u64, (u64, i32)>,
+    /// Further folders in which a watched file was found, by other names.
+    also_above: HashMap<u64, HashSet<u64>>,
     /// Number of the last change, and of the last one of each folder.
     last: u64,
     last_of: HashMap<u64, u64>,
     /// Changes up to this one may concern any folder.
     last_anywhere: u64,
+    /// An event has ended nothing.
+    has_passed_over: bool,
     /// These share the lock under which answers are sent, so that no recall overtakes its grant.
     delegations: Delegations,
 }
@@ -101,8 +112,12 @@ impl State {
         if self.above.len() >= MOST_FILES {
             self.above.retain(|child, _| self.watches.contains_key(child));
         }
-        if let Some(watch) = self.watches.get(&folder) {
-            self.above.insert(child, (folder, *watch));
+        if let Some(watch) = self.watches.get(&folder)
+            && let Some((other, _)) = self.above.insert(child, (folder, *watch))
+            && other != folder
+            && self.watches.contains_key(&child)
+        {
+            self.also_above.entry(child).or_default().insert(other);
         }
     }
 
@@ -211,6 +226,8 @@ impl Leases {
         let folder = match (node.kind, above) {
             // A file is watched itself, as another name of it may be elsewhere.
             (libc::S_IFDIR | libc::S_IFREG, _) => node,
+            // A C library asks for the attributes of standard output before its first write.
+            _ if node.is_stream() && home_stat::is_asked(header.opcode, body) => node,
             (_, Some((above, _))) => shared.nodes.get(*above).ok()?,
             _ => return None,
         };
@@ -289,7 +306,11 @@ impl Leases {
                 while let Some(shared) = all.upgrade() {
                     shared.leases.tell(&shared);
                     open_files.attend(&shared);
+                    let is_idle = std::mem::take(&mut shared.leases.lock().has_passed_over);
                     drop(shared);
+                    if is_idle {
+                        std::thread::sleep(PAUSE);
+                    }
                     let mut asked = vec![PollFd::new(copy.as_fd(), PollFlags::POLLIN)];
                     asked.extend(mounts.as_ref().map(|file| PollFd::new(file.as_fd(), PollFlags::POLLPRI)));
                     let _ = poll(&mut asked, PollTimeout::from(LOOK_EVERY_MS));
@@ -330,10 +351,10 @@ impl Leases {
             unique |= put_grant(&mut thread.reply, header.opcode);
         }
         if error == 0 && brings.knows.is_some_and(|knows| shared.listings.holds(shared, knows)) {
-            if matches!(header.opcode, op::UNLINK | op::RMDIR) {
-                unique |= WHOLE;
-            } else if is_plain_folder(shared, thread.reply.body()) {
-                thread.reply.put_u64_at(VALID_AT, NAME_SECONDS);
+            match (header.opcode, plain_kind(shared, thread.reply.body())) {
+                (op::UNLINK | op::RMDIR, _) | (op::LOOKUP, Some(libc::S_IFREG)) => unique |= WHOLE,
+                (_, Some(libc::S_IFDIR)) => thread.reply.put_u64_at(VALID_AT, NAME_SECONDS),
+                _ => {}
             }
         }
         let ticket = ticket
@@ -362,7 +383,9 @@ impl Leases {
             // The host's kernel keeps the list of names that it reads now.
             thread.reply.put_u64_at(FLAGS_AT, u64::from(fopen::CACHE_DIR));
         }
-        let has_found = ticket.is_some() && header.opcode == op::LOOKUP && error == 0;
+        // A delegated file is about to change.
+        let is_listed = unique & (WHOLE | OWNED) == WHOLE;
+        let has_found = (ticket.is_some() || is_listed) && header.opcode == op::LOOKUP && error == 0;
         let ticket = ticket.filter(|ticket| {
             self.may_mark((shared, connection), &mut state, header, error, thread.reply.body(), ticket)
         });
@@ -393,13 +416,10 @@ impl Leases {
     /// Watches a file that was looked up, and says whether it is still as the answer has it.
     fn follow(&self, shared: &Shared, state: &mut State, file: &Node, ticket: &Ticket, body: &[u8]) -> bool {
         let Some(Some(events)) = self.events.get() else { return false };
-        let is_watched = state.watches.contains_key(&file.id);
-        if !watch(events, state, file) {
+        if !watch(events, state, file) || !state.is_right(&Ticket { folder: file.id, ..*ticket }) {
             return false;
         }
-        if is_watched {
-            return state.is_right(&Ticket { folder: file.id, ..*ticket });
-        }
+        // The watch may be younger than the answer.
         let mut now = Reply::empty();
         let found = file.fd().and_then(|fd| shared.devices.find(fd.as_fd()));
         found.is_ok_and(|found| {
@@ -463,20 +483,34 @@ impl Leases {
         state.delegations.tell(shared);
         let Some(Some(events)) = self.events.get() else { return };
         let (mut buffer, mut changed, mut all) = ([0; 8192], HashSet::new(), false);
-        while let Ok(got @ 1..) = nix::unistd::read(events, &mut buffer) {
+        let mut touched = HashSet::new();
+        // Writers may make events as fast as these are read. A read that leaves room has emptied the queue.
+        let mut has_more = true;
+        while has_more && let Ok(got @ 1..) = nix::unistd::read(events, &mut buffer) {
+            has_more = got > buffer.len() / 2;
             let mut rest = &buffer[..got];
             // `struct inotify_event`: watch descriptor, mask, cookie, length of the name that follows.
             while let Some((event, names)) = rest.split_first_chunk::<16>() {
                 let word =
                     |at: usize| u32::from_ne_bytes([event[at], event[at + 1], event[at + 2], event[at + 3]]);
                 all |= word(4) & libc::IN_Q_OVERFLOW != 0;
-                changed.extend(state.folders.get(&(word(0) as i32)).into_iter().flatten());
-                rest = names.get(word(12) as usize..).unwrap_or_default();
+                let (name, others) = names.split_at(names.len().min(word(12) as usize));
+                let folders = state.folders.get(&(word(0) as i32)).into_iter().flatten();
+                match (word(4), CStr::from_bytes_until_nul(name)) {
+                    (libc::IN_MODIFY | libc::IN_ATTRIB, Ok(name)) => {
+                        touched.extend(folders.map(|folder| (*folder, name.to_owned())));
+                    }
+                    _ => changed.extend(folders),
+                }
+                rest = others;
             }
         }
         if all {
             return self.forget_all(shared, state);
         }
+        state.has_passed_over |= !touched.is_empty();
+        touched.retain(|(folder, name)| !is_regular(shared, *folder, name));
+        changed.extend(touched.into_iter().map(|(folder, _)| folder));
         changed.iter().for_each(|folder| state.leave_alone(*folder));
         self.end(shared, state, changed);
     }
@@ -497,6 +531,7 @@ impl Leases {
             }
             // Answers about names in the folder above have the folder's own times.
             changed.extend(state.above.get(&folder).map(|(above, _)| above));
+            changed.extend(state.also_above.remove(&folder).unwrap_or_default());
         }
         if state.last_of.len() >= MOST_FILES {
             state.all_changed();
@@ -547,12 +582,16 @@ fn tell_others(shared: &Shared) {
     shared.listings.tell(shared);
 }
 
-/// Whether a `struct fuse_entry_out` is of a folder in its own place.
-fn is_plain_folder(shared: &Shared, entry: &[u8]) -> bool {
-    let mode = Reader(entry.get(MODE_AT..).unwrap_or_default()).u32().unwrap_or(0);
-    let node = || Reader(entry).u64().and_then(|node| shared.nodes.get(node));
-    mode & libc::S_IFMT == libc::S_IFDIR
-        && node().is_ok_and(|node| matches!(node.body, Body::File(_)) && node.view == 0)
+/// The type of the file in a `struct fuse_entry_out`, if it is in its own place.
+fn plain_kind(shared: &Shared, entry: &[u8]) -> Option<u32> {
+    let node = shared.nodes.get(Reader(entry).u64().ok()?).ok()?;
+    (matches!(node.body, Body::File(_)) && node.view == 0).then_some(node.kind)
+}
+
+/// Whether a name is that of a regular file. Each answer that has such a file's attributes rests on the file's own watch.
+fn is_regular(shared: &Shared, folder: u64, name: &CStr) -> bool {
+    let found = shared.nodes.get(folder).and_then(|it| fstatat(it.fd()?, name, AtFlags::AT_SYMLINK_NOFOLLOW));
+    found.is_ok_and(|found| found.st_mode & libc::S_IFMT == libc::S_IFREG)
 }
 
 /// Watches a folder, or a file like a folder, unless it is to be left alone.
@@ -560,18 +599,21 @@ fn watch(events: &OwnedFd, state: &mut State, folder: &Node) -> bool {
     if state.watches.contains_key(&folder.id) {
         return true;
     }
-    let is_plain = matches!(folder.body, Body::File(_)) && folder.view == 0 && folder.id != TOKEN_DIR_ID;
+    let is_plain = folder.is_stream()
+        || matches!(folder.body, Body::File(_)) && folder.view == 0 && folder.id != TOKEN_DIR_ID;
     let is_at_rest = state.changed.get(&folder.id).is_none_or(|until| Instant::now() >= *until);
     if !is_plain || !is_at_rest || state.watches.len() >= state.limit.most() {
         return false;
     }
     let added = folder.fd().and_then(|fd| {
-        if !folder.device.is_some_and(|device| device.changes_only_here) {
-            return Err(Errno::EOPNOTSUPP);
-        }
+        let changes = match folder.is_stream() {
+            true if OF_STREAMS.contains(&fstatfs(&fd)?.filesystem_type().0) => CHANGES & !libc::IN_MODIFY,
+            false if folder.device.is_some_and(|device| device.changes_only_here) => CHANGES,
+            _ => return Err(Errno::EOPNOTSUPP),
+        };
         let path =
             CString::new(format!("/proc/self/fd/{}", fd.as_fd().as_raw_fd())).map_err(|_| Errno::EINVAL)?;
-        inotify::add(events.as_fd(), &path, CHANGES)
+        inotify::add(events.as_fd(), &path, changes)
     });
     // An error is a limit of the machine's, or another kind of file system.
     let Ok(watch) = added else {

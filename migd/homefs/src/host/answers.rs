@@ -18,7 +18,7 @@ use super::closed::CONFIRMED;
 use super::remembered::VALID_AT;
 use crate::abi::{ATTR, Dirent, ENTRY, InHeader, NAME_SECONDS, OUT_HEADER, Reader, STATX, op, put_header};
 use crate::foresight::{EXACT, FOR_ALL};
-use crate::home_stat;
+use crate::home_stat::{self, HomeStat};
 
 /// Most answers that are kept. Beyond them, all are dropped.
 const MOST: usize = 1 << 18;
@@ -305,6 +305,12 @@ impl Answers {
         Some((reply, was_unasked))
     }
 
+    /// The attributes of a watched file (`struct fuse_attr`), if this user has got them.
+    pub fn attributes(&self, node: u64, user: (u32, u32)) -> Option<[u8; ATTR]> {
+        let question = Question::new(op::GETATTR, node, user, &[]);
+        self.lock().known.get(&question)?.reply.get(OUT_HEADER + 16..)?.first_chunk().copied()
+    }
+
     /// Counts a look-up of a node that home has not heard of.
     pub fn count_found(&self, node: u64) {
         *self.lock().found.entry(node).or_default() += 1;
@@ -382,9 +388,14 @@ impl State {
             self.of_node.entry(node).or_default().insert(question.clone());
         }
         self.in_folder.entry(folder).or_default().insert(question.clone());
-        let until = question.lasts().map(|lasts| Instant::now() + lasts);
         let notice =
             question.is_stat().then(|| board::notice_of(question.opcode, &reply[OUT_HEADER..])).flatten();
+        // Nothing tells of new times of a pipe or a terminal.
+        let is_stream = |(_, home): (_, HomeStat)| {
+            matches!(home.mode & libc::S_IFMT, libc::S_IFIFO | libc::S_IFCHR | libc::S_IFSOCK)
+        };
+        let ages = question.is_stat() && HomeStat::split_off(&reply).is_ok_and(is_stream);
+        let until = question.lasts().or(ages.then_some(CONFIRMED)).map(|lasts| Instant::now() + lasts);
         let known = Known { reply, error, found, folder, until, is_unasked, notice };
         self.show(&question, &known);
         self.known.insert(question, known);

@@ -103,6 +103,15 @@ impl Fresh {
         files.insert(node, file);
     }
 
+    fn is_right(&self, file: &File) -> bool {
+        file.heard == self.heard.load(Ordering::SeqCst) && file.told.elapsed() < self.lasts
+    }
+
+    /// The attributes of a file (`struct fuse_attr`).
+    pub fn attributes(&self, node: u64) -> Option<[u8; ATTR]> {
+        self.lock().get(&node).filter(|file| self.is_right(file))?.attributes.first_chunk().copied()
+    }
+
     /// Answers a request from what is known, or forgets everything if the request changes something.
     pub fn answer(&self, header: &InHeader, body: &[u8]) -> Option<Vec<u8>> {
         match header.opcode {
@@ -117,10 +126,7 @@ impl Fresh {
             }
         }
         let files = self.lock();
-        let is_right = |file: &&File| {
-            file.heard == self.heard.load(Ordering::SeqCst) && file.told.elapsed() < self.lasts
-        };
-        let file = files.get(&header.nodeid).filter(is_right)?;
+        let file = files.get(&header.nodeid).filter(|file| self.is_right(file))?;
         let mut reply = vec![0; OUT_HEADER];
         if header.opcode == op::GETATTR {
             reply.extend_from_slice(&[0; 16]); // the time-out, and padding

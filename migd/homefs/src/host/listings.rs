@@ -1,5 +1,6 @@
 //! Folders of which all names are known here (`home/listings.rs`): any other name is missing, and home need not be asked.
-//! Nor is it asked twice for a folder in them, which a kernel before Linux 6.2 looks up for each path.
+//! Nor is it asked twice for a folder in them, which a kernel before Linux 6.2 looks up for each path, or for a file whose
+//! attributes are known.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,13 +18,13 @@ const MOST: usize = 1 << 18;
 struct State {
     folders: HashMap<u64, HashSet<Vec<u8>>>,
     names: usize,
-    /// Home's answers about the folders in each of these (`struct fuse_entry_out`), and the place of each answer by its node.
+    /// Home's answers about the folders and regular files in each of these (`struct fuse_entry_out`), and the place of each answer by its node.
     entries: HashMap<u64, HashMap<Vec<u8>, [u8; ENTRY]>>,
     places: HashMap<u64, (u64, Vec<u8>)>,
     renames: Renames,
 }
 
-/// The number of renames and removals of folders that home has answered.
+/// The number of renames and removals that have been answered.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Renames(u64);
 
@@ -94,14 +95,13 @@ impl Listings {
         self.lock().renames
     }
 
-    /// Keeps home's answer about a name, if it is a folder's that every guest may use. A rename since the question may have
-    /// overtaken the answer.
-    pub fn found(&self, folder: u64, name: &[u8], entry: &[u8], asked: Renames) -> Option<()> {
-        let entry = entry.first_chunk::<ENTRY>().filter(|entry| is_to_be(*entry))?;
-        let (node, mode) = (Reader(entry).u64().ok()?, Reader(&entry[ENTRY - ATTR + MODE_AT..]).u32().ok()?);
+    /// Keeps home's answer about a name, if every guest may use it: that of a folder says so itself, and that of a regular
+    /// file `is_listed`. A rename since the question may have overtaken the answer.
+    pub fn found(&self, folder: u64, name: &[u8], entry: &[u8], is_listed: bool, asked: Renames) -> Option<()> {
+        let entry = entry.first_chunk::<ENTRY>().filter(|entry| is_listed || is_folder(entry) && is_to_be(*entry))?;
+        let node = Reader(entry).u64().ok()?;
         let mut state = self.lock();
-        if mode & libc::S_IFMT == libc::S_IFDIR
-            && state.renames == asked
+        if state.renames == asked
             && state.folders.contains_key(&folder)
         {
             state.forget_entry(node);
@@ -111,7 +111,7 @@ impl Listings {
         Some(())
     }
 
-    /// Notes that home has answered a rename of these names, or the removal of a folder.
+    /// Notes that a rename of these names, or a removal, is about to be answered.
     pub fn renamed(&self, names: &[(u64, Vec<u8>)]) {
         let mut state = self.lock();
         state.renames.0 += 1;
@@ -120,17 +120,24 @@ impl Listings {
         }
     }
 
-    /// Answers the LOOKUP of a folder. `found` gets the node and the entry, before either can be forgotten.
+    /// Answers a LOOKUP. A regular file needs its present `attributes`. `found` gets the node and the entry, before either can
+    /// be forgotten.
     pub fn answer(
         &self,
         header: &InHeader,
         name: &[u8],
+        attributes: impl FnOnce(u64) -> Option<[u8; ATTR]>,
         found: impl FnOnce(u64, &mut [u8]),
     ) -> Option<Vec<u8>> {
         let state = self.lock();
         let entry = state.entries.get(&header.nodeid)?.get(name)?;
-        let mut reply = [&[0; OUT_HEADER][..], entry].concat();
-        found(Reader(entry).u64().ok()?, &mut reply[OUT_HEADER..]);
+        let node = Reader(entry).u64().ok()?;
+        let mut reply = match is_folder(entry) {
+            true => [&[0; OUT_HEADER][..], entry].concat(),
+            // Without time-outs: the kernel takes the file's length and rights from each look-up.
+            false => [&[0; OUT_HEADER][..], &entry[..8], &[0; ENTRY - ATTR - 8], &attributes(node)?].concat(),
+        };
+        found(node, &mut reply[OUT_HEADER..]);
         abi::put_header(&mut reply, header.unique, 0);
         Some(reply)
     }
@@ -148,7 +155,7 @@ impl Listings {
         }
     }
 
-    /// Forgets a folder that the kernel has forgotten.
+    /// Forgets a folder or a file that the kernel has forgotten.
     pub fn forget(&self, folder: u64) {
         if self.is_used.load(Ordering::Acquire) {
             let mut state = self.lock();
@@ -156,6 +163,10 @@ impl Listings {
             state.forget_entry(folder);
         }
     }
+}
+
+fn is_folder(entry: &[u8; ENTRY]) -> bool {
+    Reader(&entry[ENTRY - ATTR + MODE_AT..]).u32().is_ok_and(|mode| mode & libc::S_IFMT == libc::S_IFDIR)
 }
 
 impl State {

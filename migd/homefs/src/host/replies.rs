@@ -140,6 +140,9 @@ impl HostView {
                 return Ok(());
             }
         }
+        if matches!(request.opcode, op::UNLINK | op::RMDIR | op::RENAME | op::RENAME2) {
+            self.listings.renamed(&request.names);
+        }
         match (request.opcode, request.ahead) {
             (op::SETATTR | op::SETXATTR, Some(size)) => {
                 if header.error != 0 {
@@ -178,8 +181,7 @@ impl HostView {
                     self.owned.written(target, request.offset.saturating_add(copied.into()));
                 }
             }
-            (op::RMDIR | op::RENAME | op::RENAME2, _) => self.listings.renamed(&request.names),
-            (op::CREATE | op::TMPFILE | op::MKDIR, _) if is_owned && header.error == 0 => {
+                        (op::CREATE | op::TMPFILE | op::MKDIR, _) if is_owned && header.error == 0 => {
                 self.owned.made(body).into_iter().for_each(|handle| self.ahead.allow(handle));
             }
             _ => {}
@@ -225,7 +227,7 @@ impl HostView {
                     self.picks().looked_up(*folder, name, body);
                 }
                 if header.error == 0 {
-                    self.listings.found(*folder, name, body, request.renames);
+                    self.listings.found(*folder, name, body, is_whole, request.renames);
                     self.remembered.note(self, *folder, name, &mut frame.to_mut()[abi::OUT_HEADER..]);
                 }
                 if header.error != 0 || Reader(body).u64() == Ok(0) {

@@ -215,10 +215,14 @@ impl HostView {
         Some(answer)
     }
 
-    /// The answer to a LOOKUP of a folder, in one whose names only the guests change.
-    fn listed_folder(&self, header: &InHeader, name: &[u8]) -> Option<Vec<u8>> {
+    /// The answer to a LOOKUP in a folder whose names only the guests change.
+    fn listed(&self, header: &InHeader, name: &[u8]) -> Option<Vec<u8>> {
         self.may_know(header).then_some(())?;
-        self.listings.answer(header, name, |node, entry| {
+        let attributes = |node| {
+            (!self.ahead.is_behind(node)).then_some(())?;
+            self.fresh.attributes(node).or_else(|| self.answers.attributes(node, (header.uid, header.gid)))
+        };
+        self.listings.answer(header, name, attributes, |node, entry| {
             self.answers.count_found(node);
             self.remembered.note(self, header.nodeid, name, entry);
         })
@@ -321,7 +325,7 @@ impl HostView {
             false if header.opcode == op::READ => fresh.or_else(|| self.closed.read(header.unique, body)),
             false => fresh
                 .or_else(|| self.known(asked.as_ref()?, header, body))
-                .or_else(|| self.listed_folder(header, asked.as_ref()?.name()?)),
+                .or_else(|| self.listed(header, asked.as_ref()?.name()?)),
         };
         if let (Some(answer), None, false) = (&known, &stat, self.refusing.load(Ordering::SeqCst)) {
             return self.write(answer);
@@ -440,8 +444,11 @@ impl HostView {
             op::WRITE => self.delegated.written(node, &frame[abi::IN_HEADER..]),
             op::SETATTR => self.delegated.was_set(node, answer),
             op::SETXATTR => self.delegated.forget(node),
-            // Any file may have the name that is removed.
-            _ => self.delegated.recall(0),
+            _ => {
+                self.listings.renamed(&names_of(header, &frame[abi::IN_HEADER..]).unwrap_or_default());
+                // Any file may have the name that is removed.
+                self.delegated.recall(0);
+            }
         }
         let mut reply = vec![0; abi::OUT_HEADER];
         reply.extend_from_slice(answer);

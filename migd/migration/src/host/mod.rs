@@ -265,6 +265,7 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
         has_mapped: AtomicBool::new(false),
         leaving: AtomicBool::new(false),
         questions: Mutex::default(),
+        no_terminals: Mutex::default(),
         own_locks: Arc::default(),
         own_addresses: Default::default(),
         shortage: Mutex::default(),

@@ -4,7 +4,7 @@ use super::{Host, Wiring, lock};
 use crate::messages::session::{IdentityQuestion, OLDEST, Question, Reply, ToHome};
 use crate::preflight::Usage;
 use crate::sandbox::HouseEvent;
-use crate::syscalls::{LockRequest, OwnAddresses, OwnLocks, SupervisorHooks};
+use crate::syscalls::{IS_TERMINAL, LockRequest, OwnAddresses, OwnLocks, SupervisorHooks};
 use checkpoint::deputy::{self, SigInfo};
 use checkpoint::tracee::{Tracee, TraceeError};
 use homefs::HostHooks;
@@ -16,6 +16,8 @@ use std::time::{Duration, Instant};
 
 /// How long home may take to answer a question.
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
+/// Most streams of which it is remembered that they are no terminals.
+const MOST_NO_TERMINALS: usize = 16;
 /// How often home hears how the guest is doing.
 const STAT_EVERY: Duration = Duration::from_secs(1);
 
@@ -156,6 +158,7 @@ impl SupervisorHooks for Hooks {
         }
         questions.waiting.insert(id, (sender, question.needs_deputy()));
         drop(questions);
+        tracing::trace!(?question, "home is asked");
         let asked = self.wiring.tell(&ToHome::Ask { pid: self.asker(), id, question });
         let reply = asked.and_then(|()| self.await_answer(&receiver));
         lock(&self.wiring.questions).waiting.remove(&id);
@@ -167,13 +170,18 @@ impl SupervisorHooks for Hooks {
     }
 
     fn terminal(&self, tid: i32, handle: u64, request: u64, value: u64, bytes: &[u8]) -> io::Result<Reply> {
-        self.ask(Question::Terminal {
-            handle,
-            request,
-            value,
-            bytes: bytes.to_vec(),
-            caller: self.place_at_home(tid),
-        })
+        let tests = IS_TERMINAL.contains(&request);
+        if tests && lock(&self.wiring.no_terminals).contains(&handle) {
+            return Ok(Reply::refused(nix::errno::Errno::ENOTTY));
+        }
+        let caller = self.place_at_home(tid);
+        let reply = self.ask(Question::Terminal { handle, request, value, bytes: bytes.to_vec(), caller })?;
+        if tests && reply.result == -i64::from(libc::ENOTTY) {
+            let mut known = lock(&self.wiring.no_terminals);
+            known.insert(0, handle);
+            known.truncate(MOST_NO_TERMINALS);
+        }
+        Ok(reply)
     }
 
     fn lock(&self, handle: u64, request: &LockRequest) -> io::Result<Reply> {

@@ -48,6 +48,8 @@ pub(super) struct Wiring {
     pub lacks_sockets: AtomicBool,
     /// Threads that wait for an answer of home's.
     pub questions: Mutex<Questions>,
+    /// Handles of streams that are no terminals. Each program of a script asks that again.
+    pub no_terminals: Mutex<Vec<u64>>,
     /// The POSIX locks that deputies hold for the guests.
     pub own_locks: Arc<OwnLocks>,
     pub own_addresses: OwnAddresses,

@@ -15,7 +15,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 /// Type of terminal requests (bits 8 to 15).
 const TERMINAL: u32 = 0x5400;
 /// The requests by which C libraries find out whether a file is a terminal.
-const IS_TERMINAL: [libc::Ioctl; 3] = [libc::TCGETS, libc::TCGETS2, libc::TIOCGWINSZ];
+pub const IS_TERMINAL: [libc::Ioctl; 3] = [libc::TCGETS, libc::TCGETS2, libc::TIOCGWINSZ];
 
 /// Decides what becomes of the request. `waits` tells whether the call still waits: only then can memory be
 /// trusted that was read before.
