@@ -105,12 +105,20 @@ fn looked_up(path: &Path) -> Option<(u64, u16)> {
     Some((found.stx_size, found.stx_mode))
 }
 
+fn sent(opcode: u32) -> u64 {
+    SENT.lock().expect("no panic holds it").get(&opcode).copied().unwrap_or(0)
+}
+
 /// A script reads its inputs in the folder in which it makes its outputs.
 fn inputs_beside_outputs(m: &Mounted) {
-    let sent = |opcode| SENT.lock().expect("no panic holds it").get(&opcode).copied().unwrap_or(0);
-    for (n, ((what, change), is_guests)) in CHANGES.iter().flat_map(|it| [(it, false), (it, true)]).enumerate() {
+    for (n, ((what, change), is_guests)) in
+        CHANGES.iter().flat_map(|it| [(it, false), (it, true)]).enumerate()
+    {
         let here = m.scratch.join(format!("work{n}"));
-        text(native(&m.scratch, &format!("mkdir -p work{n}/sub && cd work{n} && echo text >file && ln -s file link")));
+        text(native(
+            &m.scratch,
+            &format!("mkdir -p work{n}/sub && cd work{n} && echo text >file && ln -s file link"),
+        ));
         m.arrive();
         let opened = File::open(m.path(&here)).expect("opened");
         let there = PathBuf::from(format!("/proc/self/fd/{}", opened.as_raw_fd()));
@@ -130,7 +138,43 @@ fn inputs_beside_outputs(m: &Mounted) {
         }
         let away = (looked_up(&there.join("file")), seen(&there));
         m.arrive();
-        assert_eq!(away, (looked_up(&here.join("file")), seen(&here)), "after {what}; the guest's: {is_guests}");
+        assert_eq!(
+            away,
+            (looked_up(&here.join("file")), seen(&here)),
+            "after {what}; the guest's: {is_guests}"
+        );
+    }
+}
+
+/// Checks that a second look at the attributes of an open file mostly needs no word to home, although home has spoken since.
+fn assert_known(m: &Mounted, file: &File, change: impl Fn(usize)) {
+    let is_known = |turn| {
+        change(turn);
+        file.metadata().expect("known");
+        m.arrive();
+        let before = sent(op::GETATTR) + sent(op::STATX);
+        file.metadata().expect("known");
+        sent(op::GETATTR) + sent(op::STATX) == before
+    };
+    assert!((0..100).filter(|turn| is_known(*turn)).count() > 50, "home is asked again and again");
+}
+
+fn a_busy_folder_and_a_pipe(m: &Mounted) {
+    let state =
+        |file: &File| file.metadata().map(|it| (it.mode(), it.nlink(), it.ctime_nsec())).expect("known");
+    let folder = [m.path(&m.scratch), m.scratch.clone()].map(|path| File::open(path).expect("opened"));
+    assert_known(m, &folder[0], |n| {
+        fs::create_dir(m.path(m.scratch.join(format!("sub{n}")))).expect("made");
+        assert_eq!(state(&folder[0]), state(&folder[1]));
+    });
+    let (reader, writer) = nix::unistd::pipe().expect("a pipe");
+    let handle = m.home.add_handle(reader, homefs::HandleKind::Stream).expect("handed over");
+    let pipe = [File::open(m.path(m.home.handle_path(handle))).expect("opened"), writer.into()];
+    assert_known(m, &pipe[0], drop);
+    for [away, at_home] in [folder, pipe] {
+        at_home.set_permissions(PermissionsExt::from_mode(0o751)).expect("chmod");
+        m.arrive();
+        assert_eq!(state(&away).0 & 0o777, 0o751);
     }
 }
 
@@ -227,6 +271,7 @@ fn changes_at_home_are_seen_behind_its_next_word() {
     mounted(Join::Tcp, test);
     mounted(Join::Tcp, inputs_beside_outputs);
     mounted(Join::Tcp, a_file_with_three_names);
+    mounted(Join::Tcp, a_busy_folder_and_a_pipe);
     mounted(Join::Tcp, results);
     mounted(Join::Tcp, hammer);
 }

@@ -350,7 +350,6 @@ const WAITING: &[(&str, &str)] = &[
     ("migckpt", "a pipe to another process"),
     // This child was born after the look at the family.
     ("migrate", "only a process without children moves"),
-    ("migrate", "lock"),
     ("migrate", "pseudo-terminal"),
     ("migrate", "socket"),
     ("migrate", "TCP"),

@@ -24,7 +24,7 @@ pub use appearance::Appearance;
 pub use home_coming::{
     drain_pending, drop_thread_signals, reap_ended_children, reconcile_threads, take_slot,
 };
-pub use locks::{Locks, copy_locks, locks_of_description, set_locks_of_description};
+pub use locks::{Locks, copy_locks, locks_of_description, set_locks_of_description, whole_file};
 pub use taken::not_taken;
 pub use witness::{WITNESS_NAME, Witness, is_pending};
 

@@ -57,6 +57,7 @@ mod unix_sockets;
 mod urings;
 mod vfork;
 mod watches;
+mod wide_locks;
 
 pub use device::IS_TERMINAL;
 pub use errands::{AT_HOME_ONLY, Errand, NO_DEPUTY};
@@ -350,6 +351,7 @@ impl Shared {
             What::CopyBytes if descriptors::copies_plain_files(&call, self.hooks.closes_quietly()) => {
                 self.settle(call, Outcome::NATIVE)
             }
+            What::Lock if locks::make_if_covered(self, &call) => {}
             What::Map
             | What::CopyBytes
             | What::Splice

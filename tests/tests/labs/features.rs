@@ -77,6 +77,7 @@ const FILES: &str = "checkpoint/src/inspect/files.rs";
 const CPU_TIME: &str = "tests/tests/labs/cpu_time.rs";
 const GROUP_SIGNALS: &str = "tests/tests/labs/group_signals.rs";
 const NATIVES: &str = "tests/tests/labs/natives.rs";
+const INSTALLED: &str = "tests/tests/labs/installed_files.rs";
 const POSIX_LOCKS: &str = "tests/tests/labs/posix_locks.rs";
 const HOME_SOCKETS: &str = "tests/tests/labs/home_sockets.rs";
 const IPC: &str = "tests/tests/labs/ipc.rs";

@@ -43,8 +43,13 @@ fn lab() -> Lab {
 /// Checks that the log is a beginning of what the writer writes, and returns its length.
 fn length_of_right_log(lab: &Lab) -> usize {
     let log = lab.sh("node1", "cat /srv/disk/log").ok().into_bytes();
-    let records = (0u32..).flat_map(|number| format!("{number:8}").repeat(1 << (number % 18)).into_bytes());
-    assert_eq!(log.iter().zip(records).position(|(found, wanted)| *found != wanted), None, "a wrong byte");
+    let (mut rest, mut number) = (&log[..], 0);
+    while !rest.is_empty() {
+        let record = format!("{number:8}").repeat(1 << (number % 18));
+        let (found, behind) = rest.split_at(record.len().min(rest.len()));
+        assert!(record.as_bytes().starts_with(found), "a wrong byte in record {number}");
+        (rest, number) = (behind, number + 1);
+    }
     log.len()
 }
 

@@ -124,7 +124,7 @@ fn answer(
 ) {
     let ticket = match places::is_led(shared, connection, &header) {
         true => None,
-        false => shared.leases.begin(shared, &header, frame.get(IN_HEADER..).unwrap_or_default()),
+        false => shared.leases.begin(shared, connection, &header, frame.get(IN_HEADER..).unwrap_or_default()),
     };
     shared.leases.with_delegations(|all| all.begin(thread.tid(), &header, &frame[IN_HEADER..]));
     let mut call =

@@ -10,19 +10,19 @@
 //! Times of the last access are as old as the answer, and so are times of the last change of a file that is written
 //! through memory.
 
+mod watches;
+
 use std::collections::{HashMap, HashSet};
-use std::ffi::{CStr, CString};
+use std::ffi::CString;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use linux::{inotify, xattr};
-use nix::errno::Errno;
-use nix::fcntl::AtFlags;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::{stat::fstatat, statfs::fstatfs};
 
+use self::watches::{watch, watch_as};
 use super::attributes::put_stat;
 use super::changed::Looks;
 use super::delegations::Delegations;
@@ -32,8 +32,8 @@ use super::thread::Thread;
 use super::watch_limit::{WatchLimit, new_inotify};
 use super::{Brings, Connection, Shared};
 use crate::abi::{
-    ATTR, ENTRY, InHeader, NAME_SECONDS, NOTIFY_CHANGED, OPENED, OWNED, Reader, Reply, TOKEN_DIR_ID, WHOLE,
-    WITH_FILE, fopen, op, opened_len,
+    ATTR, ENTRY, InHeader, NAME_SECONDS, NOTIFY_CHANGED, OPENED, OWNED, Reader, Reply, WHOLE, WITH_FILE,
+    fopen, op, opened_len,
 };
 use crate::home_stat;
 
@@ -41,27 +41,18 @@ use crate::home_stat;
 const FLAGS_AT: usize = 8;
 /// How long a folder is left alone after a change: a tree that was unpacked is read next.
 const FIRST_REST: Duration = Duration::from_millis(100);
-/// The rest after a further change within this time.
+/// The longest rest. Each further change within this time makes the rest four times as long.
 const AT_REST: Duration = Duration::from_secs(10);
 /// Least time between two ends of the oldest watches.
 const OLDEST_END_EVERY: Duration = Duration::from_secs(10);
+/// Bit in the number of a watch on which only a folder's own attributes rest. Its end costs the host no names, so it needs no rest.
+const ITSELF: u64 = 1 << 55;
 /// Most files whose folder is known.
 const MOST_FILES: usize = 65_536;
 /// How often the thread looks whether the view is still there, ms.
 const LOOK_EVERY_MS: u16 = 1000;
 /// Pause of that thread after events that have ended nothing. Each write to a file in a watched folder is one.
 const PAUSE: Duration = Duration::from_millis(10);
-/// The file systems of pipes, sockets and pseudo-terminals (linux/magic.h).
-const OF_STREAMS: [i64; 3] = [0x5049_5045, 0x534f_434b, 0x1cd1];
-/// Everything by which an answer about a folder, or about a file in it, can become wrong.
-const CHANGES: u32 = libc::IN_ATTRIB
-    | libc::IN_CREATE
-    | libc::IN_DELETE
-    | libc::IN_DELETE_SELF
-    | libc::IN_MODIFY
-    | libc::IN_MOVE
-    | libc::IN_MOVE_SELF;
-
 /// Places of the name's time-out, the mode and the number of links in `struct fuse_entry_out`.
 pub(super) const VALID_AT: usize = 16;
 const MODE_AT: usize = 40 + 60;
@@ -78,8 +69,8 @@ struct State {
     oldest_ended: Option<Instant>,
     /// Watched folders in which not everybody may look names up.
     guarded: HashSet<u64>,
-    /// Folders in which something has changed, and until when they are left alone.
-    changed: HashMap<u64, Instant>,
+    /// Folders in which something has changed, with the beginning and the length of their rest.
+    changed: HashMap<u64, (Instant, Duration)>,
     /// The folder in which a file or folder was found, and the folder's watch then. With another watch, the file may have
     /// been moved meanwhile.
     above: HashMap<u64, (u64, i32)>,
@@ -102,9 +93,9 @@ impl State {
         if self.changed.len() >= MOST_FILES {
             self.changed.clear();
         }
-        let now = Instant::now();
-        let is_busy = self.changed.get(&folder).is_some_and(|until| now < *until + AT_REST);
-        self.changed.insert(folder, now + if is_busy { AT_REST } else { FIRST_REST });
+        let last = self.changed.get(&folder).filter(|(since, rest)| since.elapsed() < *rest + AT_REST);
+        let rest = last.map_or(FIRST_REST, |(_, rest)| AT_REST.min(*rest * 4));
+        self.changed.insert(folder, (Instant::now(), rest));
     }
 
     /// Notes the folder in which a file or folder was found.
@@ -202,7 +193,13 @@ impl Leases {
     }
 
     /// To be called before a request is done. `None`: its answer is not to be used again.
-    pub fn begin(&self, shared: &Arc<Shared>, header: &InHeader, body: &[u8]) -> Option<Ticket> {
+    pub fn begin(
+        &self,
+        shared: &Arc<Shared>,
+        connection: &Connection,
+        header: &InHeader,
+        body: &[u8],
+    ) -> Option<Ticket> {
         let first = Reader(body).u32().unwrap_or(0);
         let may = match header.opcode {
             op::LOOKUP | op::GETATTR | op::STATX | op::READLINK | op::OPENDIR => true,
@@ -233,7 +230,18 @@ impl Leases {
         };
         let ticket = Ticket { folder: folder.id, last: state.last, is_about_pages };
         self.make_room(shared, &mut state);
-        watch(self.events(shared)?, &mut state, &folder).then_some(ticket)
+        let events = self.events(shared)?;
+        if watch(events, &mut state, &folder) {
+            return Some(ticket);
+        }
+        // Each shell looks at the folder in which the job works, and so does each import of Python.
+        let is_of_folder =
+            folder.id == header.nodeid && matches!(header.opcode, op::GETATTR | op::STATX | op::ACCESS);
+        let number = folder.id | ITSELF;
+        (is_of_folder
+            && shared.listings.begin(connection, folder.id).is_some()
+            && watch_as(number, events, &mut state, &folder))
+        .then_some(Ticket { folder: number, ..ticket })
     }
 
     /// Watches a folder or a regular file, before answers about it are made. `None`: they are not to be used again.
@@ -479,42 +487,6 @@ impl Leases {
         self.take_changes(shared, &mut self.lock());
     }
 
-    fn take_changes(&self, shared: &Shared, state: &mut State) {
-        state.delegations.tell(shared);
-        let Some(Some(events)) = self.events.get() else { return };
-        let (mut buffer, mut changed, mut all) = ([0; 8192], HashSet::new(), false);
-        let mut touched = HashSet::new();
-        // Writers may make events as fast as these are read. A read that leaves room has emptied the queue.
-        let mut has_more = true;
-        while has_more && let Ok(got @ 1..) = nix::unistd::read(events, &mut buffer) {
-            has_more = got > buffer.len() / 2;
-            let mut rest = &buffer[..got];
-            // `struct inotify_event`: watch descriptor, mask, cookie, length of the name that follows.
-            while let Some((event, names)) = rest.split_first_chunk::<16>() {
-                let word =
-                    |at: usize| u32::from_ne_bytes([event[at], event[at + 1], event[at + 2], event[at + 3]]);
-                all |= word(4) & libc::IN_Q_OVERFLOW != 0;
-                let (name, others) = names.split_at(names.len().min(word(12) as usize));
-                let folders = state.folders.get(&(word(0) as i32)).into_iter().flatten();
-                match (word(4), CStr::from_bytes_until_nul(name)) {
-                    (libc::IN_MODIFY | libc::IN_ATTRIB, Ok(name)) => {
-                        touched.extend(folders.map(|folder| (*folder, name.to_owned())));
-                    }
-                    _ => changed.extend(folders),
-                }
-                rest = others;
-            }
-        }
-        if all {
-            return self.forget_all(shared, state);
-        }
-        state.has_passed_over |= !touched.is_empty();
-        touched.retain(|(folder, name)| !is_regular(shared, *folder, name));
-        changed.extend(touched.into_iter().map(|(folder, _)| folder));
-        changed.iter().for_each(|folder| state.leave_alone(*folder));
-        self.end(shared, state, changed);
-    }
-
     /// Ends the watches of these folders and files, and all answers that rest on them.
     fn end(&self, shared: &Shared, state: &mut State, mut changed: HashSet<u64>) {
         let (Some(Some(events)), false) = (self.events.get(), changed.is_empty()) else { return };
@@ -586,49 +558,6 @@ fn tell_others(shared: &Shared) {
 fn plain_kind(shared: &Shared, entry: &[u8]) -> Option<u32> {
     let node = shared.nodes.get(Reader(entry).u64().ok()?).ok()?;
     (matches!(node.body, Body::File(_)) && node.view == 0).then_some(node.kind)
-}
-
-/// Whether a name is that of a regular file. Each answer that has such a file's attributes rests on the file's own watch.
-fn is_regular(shared: &Shared, folder: u64, name: &CStr) -> bool {
-    let found = shared.nodes.get(folder).and_then(|it| fstatat(it.fd()?, name, AtFlags::AT_SYMLINK_NOFOLLOW));
-    found.is_ok_and(|found| found.st_mode & libc::S_IFMT == libc::S_IFREG)
-}
-
-/// Watches a folder, or a file like a folder, unless it is to be left alone.
-fn watch(events: &OwnedFd, state: &mut State, folder: &Node) -> bool {
-    if state.watches.contains_key(&folder.id) {
-        return true;
-    }
-    let is_plain = folder.is_stream()
-        || matches!(folder.body, Body::File(_)) && folder.view == 0 && folder.id != TOKEN_DIR_ID;
-    let is_at_rest = state.changed.get(&folder.id).is_none_or(|until| Instant::now() >= *until);
-    if !is_plain || !is_at_rest || state.watches.len() >= state.limit.most() {
-        return false;
-    }
-    let added = folder.fd().and_then(|fd| {
-        let changes = match folder.is_stream() {
-            true if OF_STREAMS.contains(&fstatfs(&fd)?.filesystem_type().0) => CHANGES & !libc::IN_MODIFY,
-            false if folder.device.is_some_and(|device| device.changes_only_here) => CHANGES,
-            _ => return Err(Errno::EOPNOTSUPP),
-        };
-        let path =
-            CString::new(format!("/proc/self/fd/{}", fd.as_fd().as_raw_fd())).map_err(|_| Errno::EINVAL)?;
-        inotify::add(events.as_fd(), &path, changes)
-    });
-    // An error is a limit of the machine's, or another kind of file system.
-    let Ok(watch) = added else {
-        state.leave_alone(folder.id);
-        return false;
-    };
-    state.folders.entry(watch).or_default().push(folder.id);
-    state.watches.insert(folder.id, watch);
-    if folder.kind == libc::S_IFDIR {
-        match folder.fd().is_ok_and(|fd| lets_everybody_in(fd.as_fd())) {
-            true => state.guarded.remove(&folder.id),
-            false => state.guarded.insert(folder.id),
-        };
-    }
-    true
 }
 
 /// Whether everybody may look names up in a folder.

@@ -97,13 +97,19 @@ impl Listings {
 
     /// Keeps home's answer about a name, if every guest may use it: that of a folder says so itself, and that of a regular
     /// file `is_listed`. A rename since the question may have overtaken the answer.
-    pub fn found(&self, folder: u64, name: &[u8], entry: &[u8], is_listed: bool, asked: Renames) -> Option<()> {
-        let entry = entry.first_chunk::<ENTRY>().filter(|entry| is_listed || is_folder(entry) && is_to_be(*entry))?;
+    pub fn found(
+        &self,
+        folder: u64,
+        name: &[u8],
+        entry: &[u8],
+        is_listed: bool,
+        asked: Renames,
+    ) -> Option<()> {
+        let entry =
+            entry.first_chunk::<ENTRY>().filter(|entry| is_listed || is_folder(entry) && is_to_be(*entry))?;
         let node = Reader(entry).u64().ok()?;
         let mut state = self.lock();
-        if state.renames == asked
-            && state.folders.contains_key(&folder)
-        {
+        if state.renames == asked && state.folders.contains_key(&folder) {
             state.forget_entry(node);
             state.places.insert(node, (folder, name.to_vec()));
             state.entries.entry(folder).or_default().insert(name.to_vec(), *entry);

@@ -406,6 +406,13 @@ impl HostView {
         let _ = self.close_at_home(self.closed.changed(&0u64.to_le_bytes()));
     }
 
+    /// Gives up those of these files that are the file behind a descriptor of the process `here`.
+    pub fn give_up_closed_like(&self, here: i32, fd: i32) {
+        if let Ok(Some(node)) = node_of(here, &format!("fd/{fd}")) {
+            let _ = self.close_at_home(self.closed.changed(&node.to_le_bytes()));
+        }
+    }
+
     /// Gives up those of these files that nobody has opened for long. To be called now and then.
     pub fn give_up_unused(&self) {
         let _ = self.close_at_home(self.closed.surplus());

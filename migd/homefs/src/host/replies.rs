@@ -181,7 +181,7 @@ impl HostView {
                     self.owned.written(target, request.offset.saturating_add(copied.into()));
                 }
             }
-                        (op::CREATE | op::TMPFILE | op::MKDIR, _) if is_owned && header.error == 0 => {
+            (op::CREATE | op::TMPFILE | op::MKDIR, _) if is_owned && header.error == 0 => {
                 self.owned.made(body).into_iter().for_each(|handle| self.ahead.allow(handle));
             }
             _ => {}

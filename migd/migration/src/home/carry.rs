@@ -2,7 +2,7 @@
 
 use super::{Home, MoveError};
 use checkpoint::dump::objects::Object;
-use checkpoint::image::{Backing, FdImage, FileKind, FilesImage, OpenFile, ProcessImage};
+use checkpoint::image::{Backing, FdImage, FileKind, FilesImage, LockKind, OpenFile, ProcessImage};
 use checkpoint::inspect;
 use checkpoint::inspect::family::{Family, is_ours};
 use checkpoint::inspect::mapped_files::named_and_written;
@@ -167,6 +167,21 @@ pub(super) fn choose_pipes(images: &mut [ProcessImage]) {
 /// written through memory.
 type Mapped = BTreeMap<(u64, u64, bool), Vec<u8>>;
 
+/// The open file through which a process has POSIX locks on a mapped one, as SQLite has on its index. A further open file
+/// would keep the guest from a wide lock (`wide_locks.rs`).
+fn locked_as(view: &HomeView, files: &FilesImage, mapped: &Path) -> Option<OwnedFd> {
+    let suits = |file: &&OpenFile| {
+        !file.locks.is_empty()
+            && file.locks.iter().all(|lock| lock.kind == LockKind::Posix)
+            && file.flags as i32 & (libc::O_ACCMODE | libc::O_APPEND | libc::O_DIRECT) == libc::O_RDWR
+            && linux::file_identity::of(mapped).is_ok_and(|it| (it.dev, it.ino) == (file.stat.0, file.stat.1))
+    };
+    match files.files.iter().find(suits)?.kind {
+        FileKind::Foreign { handle } => view.handle_file(handle),
+        _ => None,
+    }
+}
+
 /// Has a mapped file opened by a handle if its name is gone, or if it is written through memory: such writes
 /// must reach this very file, whatever becomes of its name meanwhile.
 fn carry_mapped(
@@ -189,16 +204,19 @@ fn carry_mapped(
             None => {
                 let link = format!("/proc/{pid}/map_files/{start:x}-{end:x}");
                 let options = fs::OpenOptions::new().read(true).write(writes).clone();
-                let opened = in_person::open(Path::new(&link), &options).map_err(|error| {
-                    let name = String::from_utf8_lossy(&file.path);
-                    MoveError::Failed(format!(
-                        "the mapped file {name} cannot be opened for the guest: {error}"
-                    ))
-                })?;
+                let open = || in_person::open(Path::new(&link), &options).map(OwnedFd::from);
+                let opened = locked_as(view, &image.files, Path::new(&link)).map_or_else(open, Ok).map_err(
+                    |error| {
+                        let name = String::from_utf8_lossy(&file.path);
+                        MoveError::Failed(format!(
+                            "the mapped file {name} cannot be opened for the guest: {error}"
+                        ))
+                    },
+                )?;
                 if writes && let Err(error) = home.guard_mapped(view, opened.as_fd()) {
                     tracing::warn!(pid, %error, "others can open a mapped file unseen while the job is away");
                 }
-                let path = view.add_mapped(OwnedFd::from(opened)).map_err(MoveError::failed)?;
+                let path = view.add_mapped(opened).map_err(MoveError::failed)?;
                 let path = path.into_os_string().into_vec();
                 known.insert(key, path.clone());
                 path

@@ -3,8 +3,11 @@
 //! The job's pages are in its host's memory, so it would not see what others write, and would overwrite it. A program that
 //! opens such a file for writing therefore waits until the job is home (fanotify(7), `FAN_OPEN_PERM`). Readers do not wait.
 //! If the shepherd dies, the kernel lets everybody in.
+//!
+//! In the same way, any open of a file with a wide lock waits until that is narrow (`wide_locks.rs`).
 
 use super::serve::RETREAT_LIMIT;
+use super::wide_locks::WideLocks;
 use super::{Event, Home, Place};
 use crate::inbox::Sender;
 use checkpoint::inspect::family::Family;
@@ -26,6 +29,8 @@ use std::time::{Duration, Instant};
 const RETREAT_AGAIN: Duration = Duration::from_secs(5);
 /// How often writers that wait are looked at, ms.
 const LOOK_EVERY_MS: u16 = 250;
+/// Longest wait until a lock is narrow. The link may be cut, or the deputy stopped.
+const NARROW_WITHIN: Duration = Duration::from_secs(3);
 
 /// The guard of a job's mapped files, from the first such file on. Dropping it lets everybody in.
 #[derive(Default)]
@@ -36,7 +41,7 @@ impl Home {
     pub(super) fn guard_mapped(&self, view: &Arc<HomeView>, file: BorrowedFd<'_>) -> io::Result<()> {
         let mut guard = self.mapped_files.0.borrow_mut();
         if guard.is_none() {
-            *guard = Some(Guard::start(Arc::downgrade(view), self.sender.clone())?);
+            *guard = Some(Guard::start(Arc::downgrade(view), self.wide_locks.clone(), self.sender.clone())?);
         }
         let opens = guard.as_ref().and_then(|(opens, _)| opens.upgrade()).ok_or(Errno::EIO)?;
         Ok(opens.mark(
@@ -79,11 +84,18 @@ struct Guard {
     /// Writers that wait, and since when.
     waiting: Vec<(FanotifyEvent, Instant)>,
     asked: Option<Instant>,
+    wide_locks: WideLocks,
+    /// Opens that wait for a narrow lock, and since when.
+    early: Vec<(FanotifyEvent, Instant)>,
 }
 
 impl Guard {
     /// Starts the thread, which ends when the pipe is closed.
-    fn start(view: Weak<HomeView>, home: Sender<Event>) -> io::Result<(Weak<Fanotify>, PipeWriter)> {
+    fn start(
+        view: Weak<HomeView>,
+        wide_locks: WideLocks,
+        home: Sender<Event>,
+    ) -> io::Result<(Weak<Fanotify>, PipeWriter)> {
         let flags = InitFlags::FAN_CLASS_CONTENT
             | InitFlags::FAN_CLOEXEC
             | InitFlags::FAN_NONBLOCK
@@ -93,7 +105,8 @@ impl Guard {
         let opens = Arc::new(Fanotify::init(flags, EventFFlags::O_RDONLY | EventFFlags::O_CLOEXEC)?);
         let (ended, end) = io::pipe()?;
         let ours = Arc::downgrade(&opens);
-        let guard = Guard { opens, view, home, waiting: Vec::new(), asked: None };
+        let guard =
+            Guard { opens, view, home, waiting: Vec::new(), asked: None, wide_locks, early: Vec::new() };
         std::thread::Builder::new().name("mapped-files".into()).spawn(move || guard.run(&ended))?;
         Ok((ours, end))
     }
@@ -102,16 +115,31 @@ impl Guard {
         loop {
             let mut ready = [ended.as_fd(), self.opens.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
             let limit = if self.waiting.is_empty() { PollTimeout::NONE } else { LOOK_EVERY_MS.into() };
+            let limit = if self.early.is_empty() { limit } else { PollTimeout::from(1u8) };
             if poll(&mut ready, limit).is_ok() && ready[0].any() == Some(true) {
                 return;
             }
             for open in self.opens.read_events().unwrap_or_default() {
-                match is_other_writer(open.pid()) {
-                    true => self.waiting.push((open, Instant::now())),
-                    false => self.answer(&open, Response::FAN_ALLOW),
+                let is_wide = open.fd().and_then(|file| self.wide_locks.recall(file)).is_some();
+                match is_wide && !is_own(open.pid()) {
+                    true => self.early.push((open, Instant::now())),
+                    false => self.admit(open),
+                }
+            }
+            for (open, since) in std::mem::take(&mut self.early) {
+                match open.fd().is_some_and(|file| self.wide_locks.are_on(file)) {
+                    true if since.elapsed() < NARROW_WITHIN => self.early.push((open, since)),
+                    _ => self.admit(open),
                 }
             }
             self.attend_waiting();
+        }
+    }
+
+    fn admit(&mut self, open: FanotifyEvent) {
+        match is_other_writer(open.pid()) {
+            true => self.waiting.push((open, Instant::now())),
+            false => self.answer(&open, Response::FAN_ALLOW),
         }
     }
 
@@ -141,11 +169,16 @@ impl Guard {
     }
 }
 
+/// Whether a thread belongs to this shepherd, or to one of its deputies.
+fn is_own(tid: i32) -> bool {
+    let ours = Some(std::process::id().into());
+    Status::read(tid).is_ok_and(|status| ["Tgid", "TracerPid"].iter().any(|key| status.decimal(key) == ours))
+}
+
 /// Whether a thread that opens a file may write it, and belongs neither to this shepherd nor to one of its deputies. A
 /// thread outside of the node's PID namespace is unknown here, as it is to the search for blockers.
 fn is_other_writer(tid: i32) -> bool {
-    let Ok(status) = Status::read(tid) else { return false };
-    if ["Tgid", "TracerPid"].iter().any(|key| status.decimal(key) == Some(std::process::id().into())) {
+    if tid == 0 || is_own(tid) {
         return false;
     }
     let writes = |flags: u64| flags as i32 & (libc::O_ACCMODE | libc::O_TRUNC) != libc::O_RDONLY;

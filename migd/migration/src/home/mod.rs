@@ -39,6 +39,7 @@ mod serve;
 mod sockets;
 mod visited;
 mod watches;
+mod wide_locks;
 
 use super::commit::lease;
 use super::inbox::{Inbox, Sender};
@@ -252,6 +253,7 @@ pub(super) struct Home {
     /// Addresses that the job uses while it is away.
     addresses: Arc<Addresses>,
     mapped_files: mapped_files::MappedFiles,
+    wide_locks: wide_locks::WideLocks,
     witnesses: groups::Witnesses,
     new_pids: new_pids::NewPids,
     /// How long guests wait for a silent home.
@@ -321,6 +323,7 @@ pub fn main(args: HomeArgs) -> anyhow::Result<()> {
         parent: None,
         addresses: Arc::default(),
         mapped_files: Default::default(),
+        wide_locks: Default::default(),
         witnesses: Default::default(),
         patience: super::host::SILENCE_LIMIT,
         new_pids: new_pids::NewPids::new(linux::next_pid::LAST.as_ref()),
@@ -365,6 +368,7 @@ impl Home {
             self.attend_surroundings();
             self.attend_silence();
             self.attend_addresses();
+            self.attend_wide_locks();
             self.attend_kept();
             if self.attend_visited() {
                 self.forget_visited();
@@ -484,6 +488,7 @@ impl Home {
         self.addresses.clear();
         self.checkpoints.let_files_go();
         self.mapped_files = Default::default();
+        self.wide_locks = Default::default();
     }
 
     fn gone(&mut self, how: Fate, detail: &str) {

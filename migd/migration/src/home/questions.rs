@@ -15,6 +15,11 @@ use std::os::fd::AsFd;
 impl Home {
     /// Answers a guest's question. Guests that are being frozen get no answer: they make their calls again.
     pub(super) fn answer(&mut self, connection: u64, pid: i32, id: u64, question: Question) {
+        // This comes in the freeze of a way home too, which may still fail.
+        if let Question::Narrow { owner, fd, locks } = question {
+            return self.narrow(owner, fd, locks);
+        }
+        self.attend_wide_locks();
         let Place::Away(away) = &self.place else { return };
         let (host, is_known) = (away.host.clone(), away.family.contains(&pid));
         if host.number == connection {
@@ -73,7 +78,8 @@ impl Home {
             },
             Question::Lock { handle, request } => locks::answer(file(handle)?.as_fd(), &request),
             Question::Errand { owner, errand } => self.run_errand(pid, owner, &errand)?,
-            Question::Flush(_) => return Err(Errno::EBADF),
+            Question::Widen { handle, owner, fd } => self.widen(handle, owner, fd)?,
+            Question::Flush(_) | Question::Narrow { .. } => return Err(Errno::EBADF),
             Question::Socket { handle, request } => sockets::answer(&view, file(handle)?.as_fd(), request)?,
             Question::Queue { request, person } => {
                 self.on_queue(pid, in_the_name_of(pid, person)?, request)?

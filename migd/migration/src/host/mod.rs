@@ -434,8 +434,8 @@ impl Host {
             Event::Message(ToHost::Restarts) => self.restarts = true,
             Event::Message(ToHost::KeepsSockets) => self.wiring.lacks_sockets.store(true, Ordering::Release),
             Event::Message(ToHost::Closes { handles }) => self.confirm_closes(handles),
-            // The link's sink has taken the answer.
-            Event::Message(ToHost::Answer { .. }) => {}
+            // The link's sink has taken these.
+            Event::Message(ToHost::Answer { .. } | ToHost::Narrow) => {}
             Event::Order(HostOrder::GiveBack) if self.kept.is_some() => {
                 return Ok(Next::End("there is no guest here any more".into()));
             }
@@ -552,7 +552,7 @@ impl Host {
                 Some(event @ (HouseEvent::Stopped { pid, .. } | HouseEvent::Continued { pid })) => {
                     if let Some(guest) = self.guests.iter_mut().find(|guest| guest.inside == pid) {
                         guest.stopped = matches!(event, HouseEvent::Stopped { .. });
-                        self.tell(&ToHome::Event(event));
+                        self.wiring.tell_stop(event);
                     }
                 }
                 Some(HouseEvent::Gone) => {

@@ -56,6 +56,7 @@ impl Host {
 
     /// Has home end the locks that frozen guests have just lost. Their next host would not know of these.
     pub(super) fn tell_unlocks(&self) {
+        self.wiring.own_locks.narrow_all();
         self.wiring.own_locks.unlocks().into_iter().for_each(|question| self.ask_without_waiting(question));
     }
 
@@ -100,8 +101,7 @@ impl Host {
                 true if !guest.stopped => HouseEvent::Continued { pid },
                 _ => continue,
             };
-            // A lost link is reported by the link itself.
-            let _ = self.wiring.tell(&ToHome::Event(event));
+            self.wiring.tell_stop(event);
         }
     }
 }
@@ -158,11 +158,19 @@ impl SupervisorHooks for Hooks {
         }
         questions.waiting.insert(id, (sender, question.needs_deputy()));
         drop(questions);
-        tracing::trace!(?question, "home is asked");
         let asked = self.wiring.tell(&ToHome::Ask { pid: self.asker(), id, question });
         let reply = asked.and_then(|()| self.await_answer(&receiver));
         lock(&self.wiring.questions).waiting.remove(&id);
         reply
+    }
+
+    fn tell(&self, question: Question) {
+        // A lost link is reported by the link itself.
+        let _ = self.wiring.tell(&ToHome::Ask { pid: self.asker(), id: 0, question });
+    }
+
+    fn give_up_closed(&self, tid: i32, fd: i32) {
+        self.wiring.view.get().inspect(|view| view.give_up_closed_like(tid, fd));
     }
 
     fn identity(&self, question: IdentityQuestion) -> io::Result<i64> {
@@ -170,13 +178,18 @@ impl SupervisorHooks for Hooks {
     }
 
     fn terminal(&self, tid: i32, handle: u64, request: u64, value: u64, bytes: &[u8]) -> io::Result<Reply> {
-        let tests = IS_TERMINAL.contains(&request);
+        // bash asks for the foreground at each fork.
+        let tests = IS_TERMINAL.contains(&request) || request == libc::TIOCGPGRP;
         if tests && lock(&self.wiring.no_terminals).contains(&handle) {
             return Ok(Reply::refused(nix::errno::Errno::ENOTTY));
         }
         let caller = self.place_at_home(tid);
         let reply = self.ask(Question::Terminal { handle, request, value, bytes: bytes.to_vec(), caller })?;
-        if tests && reply.result == -i64::from(libc::ENOTTY) {
+        let is_none = reply.result == -i64::from(libc::ENOTTY);
+        if is_none && request == libc::TIOCGPGRP {
+            // The terminal of another session answers so too.
+            self.terminal(tid, handle, libc::TCGETS, 0, &[])?;
+        } else if is_none && tests {
             let mut known = lock(&self.wiring.no_terminals);
             known.insert(0, handle);
             known.truncate(MOST_NO_TERMINALS);

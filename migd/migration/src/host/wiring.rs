@@ -4,6 +4,7 @@ use super::shortage::Shortage;
 use super::{Event, interrupts, lock, machine_files, natives};
 use crate::inbox::Sender;
 use crate::messages::session::{Reply, Step, StepKind, ToHome, ToHost, WITH_RELEASE};
+use crate::sandbox::HouseEvent;
 use crate::syscalls::{OwnAddresses, OwnLocks};
 use crate::transport::link::{Channel, Credits, ImageQueue, Link, LinkSink};
 use crate::transport::page_streams::arrivals::Lanes;
@@ -113,6 +114,8 @@ impl Sink {
                     let _ = waiter.send(reply);
                 }
             }
+            // This has to act before the answer to an open, which follows.
+            ToHost::Narrow => self.0.own_locks.recall(),
             message => {
                 if let ToHost::Move(Step { kind, .. }) = &message {
                     lock(&self.0.questions).follow(kind);
@@ -157,6 +160,13 @@ impl Wiring {
         let body = codec::encode(message)
             .inspect_err(|error| tracing::error!(%error, "a message could not be encoded"));
         self.link_home()?.send(Channel::Control, body.map_err(io::Error::other)?)
+    }
+
+    /// Tells home that a guest has stopped, or goes on. A stopped deputy cannot narrow a lock.
+    pub(super) fn tell_stop(&self, event: HouseEvent) {
+        self.own_locks.narrow_all();
+        // A lost link is reported by the link itself.
+        let _ = self.tell(&ToHome::Event(event));
     }
 
     /// The link, for a word about the guests. It is closed first if they are lost for lack of memory.

@@ -21,13 +21,13 @@ use super::control::PulledFigures;
 use crate::sandbox::{HouseEvent, Kin, Setup};
 use crate::syscalls::{AddressRequest, Errand, LockRequest, QueueRequest, SocketRequest, WatchRequest};
 use api::move_options::Manner;
-use checkpoint::image::{Backing, FileKind, ProcessImage};
+use checkpoint::image::{Backing, FileKind, LockImage, ProcessImage};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// Version of these messages. Two shepherds speak the newest that both know ([`crate::transport::link::Link::version`]).
 /// So a new version adds messages at the ends of the lists, and changes none.
-pub const VERSION: u32 = 31;
+pub const VERSION: u32 = 32;
 /// The first version whose guests use POSIX message queues.
 pub const WITH_QUEUES: u32 = 29;
 /// The first version whose hosts know of sockets that stay at home.
@@ -124,6 +124,8 @@ pub enum ToHost {
     Restarts,
     /// Sockets of the job stay at home. This comes before the first step of a move.
     KeepsSockets,
+    /// Somebody opens a file that has a wide lock. The answer is a [`Question::Narrow`] for each such lock.
+    Narrow,
 }
 
 /// The processes that come, and what their place must look like.
@@ -462,12 +464,31 @@ pub enum Question {
         /// The guest's user and group.
         person: (u32, u32),
     },
+    /// Has a deputy lock a whole file, if nobody else has that open.
+    Widen {
+        /// Handle in the home view.
+        handle: u64,
+        /// The process' PID at home.
+        owner: i32,
+        /// Its descriptor.
+        fd: i32,
+    },
+    /// Ends a wide lock. This has no answer.
+    Narrow {
+        /// The process' PID at home.
+        owner: i32,
+        /// Its descriptor.
+        fd: i32,
+        /// The locks that are to stay.
+        locks: Vec<LockImage>,
+    },
 }
 
 impl Question {
     /// The first version of the protocol that has the question.
     pub fn first_version(&self) -> u32 {
         match self {
+            Question::Widen { .. } | Question::Narrow { .. } => 32,
             Question::Queue { .. } => WITH_QUEUES,
             Question::Flush(_)
             | Question::Socket { .. }
@@ -484,6 +505,7 @@ impl Question {
             self,
             Question::Lock { request: LockRequest::Own(..), .. }
                 | Question::Unlock { .. }
+                | Question::Widen { .. }
                 | Question::Address(AddressRequest::Release(_))
                 | Question::Errand { .. }
                 | Question::Queue { .. }

@@ -33,6 +33,10 @@ pub trait SupervisorHooks: Send + Sync {
     fn ask(&self, _question: Question) -> io::Result<Reply> {
         Err(io::ErrorKind::Unsupported.into())
     }
+    /// Sends home a question whose answer nobody waits for.
+    fn tell(&self, _question: Question) {}
+    /// Has home close what it keeps open for the next open of the file behind a thread's descriptor.
+    fn give_up_closed(&self, _tid: i32, _fd: i32) {}
     /// A guest maps a file of home's, whose pages are to be written back from here on.
     fn has_mapped(&self) {}
     /// The version of the session protocol that home speaks.

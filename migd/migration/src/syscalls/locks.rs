@@ -77,21 +77,39 @@ fn is_of_a_memfd(call: &Call) -> bool {
     link.is_ok_and(|link| link.starts_with(b"/memfd:"))
 }
 
+/// Lets the kernel here make a call that a wide lock covers. `false`: there is none.
+pub(super) fn make_if_covered(shared: &Shared, call: &Call) -> bool {
+    let make = || shared.settle(*call, Outcome::NATIVE);
+    shared.hooks.own_locks().is_some_and(|locks| locks.make_if_covered(call, make))
+}
+
 /// Asks home once. `Ok(None)`: the call waits no more.
 fn ask(shared: &Shared, call: &Call, handle: u64, request: &LockRequest) -> std::io::Result<Option<Reply>> {
     let hooks = &shared.hooks;
-    let (Some(locks), &LockRequest::Own(owner, fd, command, _)) = (hooks.own_locks(), request) else {
+    let Some(locks) = hooks.own_locks().filter(|_| !matches!(request, LockRequest::Whole(_))) else {
         return hooks.lock(handle, request).map(Some);
     };
-    let pid = process_of(call.tid);
-    let Some(turn) = locks.turn(call.tid, pid, &**hooks) else {
-        return Ok(Some(Reply::refused(Errno::EINTR)));
+    let (pid, later) = (process_of(call.tid), Ok(Some(Reply::refused(Errno::EINTR))));
+    let Some(turn) = locks.turn(call.tid, pid, &**hooks) else { return later };
+    let &LockRequest::Own(owner, fd, command, _) = request else {
+        return if locks.narrow_for(call) { hooks.lock(handle, request).map(Some) } else { later };
     };
+    // Another thread may have had the lock made wide meanwhile.
+    if make_if_covered(shared, call) {
+        return Ok(None);
+    }
+    if !locks.narrow_for(call) {
+        return later;
+    }
     let Some(pinned) = shared.pin(call) else { return Ok(None) };
     let file = info_of(pid, fd).and_then(|info| info.number("ino", 10));
+    let holder = file.map(|file| Holder { owner, pid, file, fds: [fd].into() });
+    if holder.as_ref().is_some_and(|holder| locks.widen(call, handle, holder, hooks).is_some()) {
+        drop(pinned);
+        return if make_if_covered(shared, call) { Ok(None) } else { later };
+    }
     let reply = hooks.lock(handle, request)?;
-    let (libc::F_SETLK, 0, Some(file)) = (command, reply.result, file) else { return Ok(Some(reply)) };
-    let holder = Holder { owner, pid, file, fds: [fd].into() };
+    let (libc::F_SETLK, 0, Some(holder)) = (command, reply.result, holder) else { return Ok(Some(reply)) };
     turn.granted(call.tid, holder, reply.bytes == [1], || pinned.answer(Answer::Continue));
     locks.watch(Arc::clone(hooks));
     Ok(None)

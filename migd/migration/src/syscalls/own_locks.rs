@@ -6,10 +6,12 @@
 //! compared with those of the deputies before each request for a lock, and at short intervals.
 
 use super::SupervisorHooks;
+use super::wide_locks::WideLocks;
 use crate::messages::session::Question;
-use checkpoint::image::{FileKind, LockKind, ProcessImage};
+use checkpoint::image::{FileKind, LockImage, LockKind, ProcessImage};
+use checkpoint::inspect::locks::parse_all;
 use linux::proc::{self, fdinfo::FdInfo, status::Status};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -35,14 +37,11 @@ pub struct Holder {
 }
 
 impl Holder {
-    /// The process' locks on the file as the kernel here has them, in the words of `fdinfo`.
-    fn locks_here(&self) -> Vec<String> {
+    /// The process' locks on the file as the kernel here has them.
+    pub(super) fn locks_here(&self) -> Vec<LockImage> {
         let infos = self.fds.iter().filter_map(|&fd| info_of(self.pid, fd));
         let of_file = infos.filter(|info| info.number("ino", 10) == Some(self.file));
-        let lines = |info: FdInfo| {
-            info.locks().filter(|line| line.contains("POSIX")).map(String::from).collect::<Vec<_>>()
-        };
-        of_file.flat_map(lines).collect()
+        of_file.flat_map(|info| parse_all(info.locks())).filter(|lock| lock.kind == LockKind::Posix).collect()
     }
 
     fn is_like(&self, other: &Holder) -> bool {
@@ -65,15 +64,32 @@ pub fn info_of(pid: i32, fd: i32) -> Option<FdInfo> {
 struct Granted {
     tid: i32,
     holder: Holder,
-    before: Vec<String>,
+    before: Vec<LockImage>,
     used_ns: u64,
 }
 
 impl Granted {
     fn is_made(&self) -> bool {
-        let runs = Status::read(self.tid).is_ok_and(|status| matches!(status.state(), 'R' | 'D'));
-        !runs || used_ns(self.tid) > self.used_ns + CALL_NS || self.holder.locks_here() != self.before
+        has_left_call(self.tid, self.used_ns) || self.holder.locks_here() != self.before
     }
+}
+
+/// Whether a thread has left a call for a lock that it was let make when it had used so much CPU time.
+fn has_left_call(tid: i32, before_ns: u64) -> bool {
+    let runs = Status::read(tid).is_ok_and(|status| matches!(status.state(), 'R' | 'D'));
+    !runs || used_ns(tid) > before_ns + CALL_NS
+}
+
+/// Waits until the `callers` have left the calls that they were let make. `false`: that takes too long.
+pub(super) fn await_calls(callers: impl Fn() -> Vec<i32>) -> bool {
+    let begun = Instant::now();
+    let mut left: BTreeMap<i32, u64> = callers().into_iter().map(|tid| (tid, used_ns(tid))).collect();
+    while !left.is_empty() && begun.elapsed() < CALL_LIMIT {
+        thread::sleep(Duration::from_micros(100));
+        let callers = callers();
+        left.retain(|tid, used_ns| callers.contains(tid) && !has_left_call(*tid, *used_ns));
+    }
+    left.is_empty()
 }
 
 /// The time that a thread has been on a CPU (Documentation/scheduler/sched-stats.rst), ns.
@@ -87,7 +103,9 @@ fn used_ns(tid: i32) -> u64 {
 pub struct OwnLocks {
     /// The last call. Whoever has locked this may ask home.
     last: Mutex<Option<Granted>>,
+    /// The holder of a wide lock is not among these.
     holders: Mutex<Holders>,
+    pub(super) wide: WideLocks,
 }
 
 #[derive(Default)]
@@ -125,7 +143,7 @@ impl OwnLocks {
         for holder in self.ended() {
             // A stopped deputy makes no calls.
             match hooks.ask(holder.unlock()).is_ok_and(|reply| reply.result != -i64::from(libc::EINTR)) {
-                true => self.holders().all.retain(|other| !other.is_like(&holder)),
+                true => self.forget(&holder),
                 false => is_clear &= holder.pid != pid,
             }
         }
@@ -174,6 +192,22 @@ impl OwnLocks {
         });
         // Without the thread, locks end with the next request, or with their open files.
         holders.are_watched = started.is_ok();
+    }
+
+    /// Whether all locks of guests on a file were taken by this process, through this descriptor.
+    pub(super) fn is_only(&self, holder: &Holder) -> bool {
+        self.holders().all.iter().all(|other| other.file != holder.file || other == holder)
+    }
+
+    /// Stops looking at a process' locks on a file.
+    pub(super) fn forget(&self, holder: &Holder) {
+        self.holders().all.retain(|other| !other.is_like(holder));
+    }
+
+    /// Looks at a process' locks on a file from here on.
+    pub(super) fn follow(self: &Arc<Self>, holder: Holder, hooks: Arc<dyn SupervisorHooks>) {
+        self.holders().add(holder);
+        self.watch(hooks);
     }
 
     fn is_still_watched(&self) -> bool {

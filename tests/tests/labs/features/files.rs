@@ -1,9 +1,10 @@
 //! Rows of the feature table about files and pipes.
 
 use super::{
-    AIO, CHANGED_FILES, DUMPED_AIO, Feature, GONE_PROGRAMS, GUEST_VIEW, IN_SUBMISSION, Instead, JOBS, LOCKS,
-    MACHINE_FILES, MAPPINGS, MOVED_TREES, MOVED_URINGS, NAMELESS, OBJECTS, OPEN_FILES, OTHER_URINGS,
-    POSIX_LOCKS, PROC_FILES, PROGRAMS, Refused, Same, TREES, URINGS, VICTIMS, WALKERS, WATCHING, Yes,
+    AIO, CHANGED_FILES, DUMPED_AIO, Feature, GONE_PROGRAMS, GUEST_VIEW, IN_SUBMISSION, INSTALLED, Instead,
+    JOBS, LOCKS, MACHINE_FILES, MAPPINGS, MOVED_TREES, MOVED_URINGS, NAMELESS, OBJECTS, OPEN_FILES,
+    OTHER_URINGS, POSIX_LOCKS, PROC_FILES, PROGRAMS, Refused, Same, TREES, URINGS, VICTIMS, WALKERS,
+    WATCHING, Yes,
 };
 
 pub const FEATURES: &[Feature] = &[
@@ -84,6 +85,18 @@ pub const FEATURES: &[Feature] = &[
         Yes(OPEN_FILES, "locks_and_leases"),
         Yes(POSIX_LOCKS, "a_lock_ends_with_any_descriptor_of_its_process_and_with_no_other"),
         "with migrate, others see the end of a lock up to 20 ms after the close",
+    ),
+    (
+        "a database that others open now and then (SQLite)",
+        Instead("as POSIX locks"),
+        Yes(POSIX_LOCKS, "no_update_is_lost_of_a_database_that_others_visit"),
+        "its only user [locks on the host](internals/system-calls.md#wide-locks)",
+    ),
+    (
+        "installed programs and libraries that are upgraded while the job is away",
+        Instead("does not apply"),
+        Yes(INSTALLED, "a_job_keeps_its_installed_file_through_upgrades_of_both_nodes"),
+        "a write in place [waits until the job is home](internals/home-files.md#installed-files)",
     ),
     (
         "leases",

@@ -31,7 +31,7 @@ impl Case {
 
 /// Hosts keep no copy of a file that only its owner may read, so each first read of `large` crosses the link.
 const PREPARE: &str = "head -c MIBM /dev/urandom >large && chmod 600 large && tar cf tree.tar --exclude .git tree && head -n 100 program.c >small.c && sync -f .";
-const CASES: [Case; 18] = [
+const CASES: [Case; 19] = [
     Case::again("computing", "perl -e '$x = ($x * 31 + $_) % 65521 for 1..COUNT * 1000'", 1.01),
     Case::first("read a large file", "cat large", None),
     Case::again("read it again", "cat large", 1.05),
@@ -58,6 +58,11 @@ const CASES: [Case; 18] = [
         "sqlite3 transactions",
         "seq -f 'insert into t values (%g);' $((COUNT / 50)) | sqlite3 -cmd 'create table t (n)' out",
         1.5,
+    ),
+    Case::first(
+        "sqlite3 queries",
+        "yes 'select * from t;' | head -n $((COUNT / 5)) | sqlite3 -cmd 'create table t (n)' out",
+        None,
     ),
     Case::again("a log, line by line", "perl -e 'open F, q(>>out); syswrite F, qq($_\\n) for 1..COUNT'", 1.5),
     Case::first("start of python3", "python3 -c 'import ssl, asyncio'", Some(1.3)),

@@ -1,0 +1,113 @@
+//! The watches of inotify(7) on which leases rest, and the meaning of their events.
+
+use std::collections::HashSet;
+use std::ffi::{CStr, CString};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+
+use linux::inotify;
+use nix::errno::Errno;
+use nix::fcntl::AtFlags;
+use nix::sys::{stat::fstatat, statfs::fstatfs};
+
+use super::{ITSELF, Leases, State, lets_everybody_in};
+use crate::abi::TOKEN_DIR_ID;
+use crate::home::Shared;
+use crate::home::nodes::{Body, Node};
+
+/// The file systems of pipes, sockets and pseudo-terminals (linux/magic.h).
+const OF_STREAMS: [i64; 3] = [0x5049_5045, 0x534f_434b, 0x1cd1];
+/// Everything by which an answer about a folder, or about a file in it, can become wrong.
+const CHANGES: u32 = libc::IN_ATTRIB
+    | libc::IN_CREATE
+    | libc::IN_DELETE
+    | libc::IN_DELETE_SELF
+    | libc::IN_MODIFY
+    | libc::IN_MOVE
+    | libc::IN_MOVE_SELF;
+
+impl Leases {
+    /// Ends the answers that the events since the last call have made wrong.
+    pub(super) fn take_changes(&self, shared: &Shared, state: &mut State) {
+        state.delegations.tell(shared);
+        let Some(Some(events)) = self.events.get() else { return };
+        let (mut buffer, mut changed, mut all) = ([0; 8192], HashSet::new(), false);
+        let mut touched = HashSet::new();
+        // Writers may make events as fast as these are read. A read that leaves room has emptied the queue.
+        let mut has_more = true;
+        while has_more && let Ok(got @ 1..) = nix::unistd::read(events, &mut buffer) {
+            has_more = got > buffer.len() / 2;
+            let mut rest = &buffer[..got];
+            // `struct inotify_event`: watch descriptor, mask, cookie, length of the name that follows.
+            while let Some((event, names)) = rest.split_first_chunk::<16>() {
+                let word =
+                    |at: usize| u32::from_ne_bytes([event[at], event[at + 1], event[at + 2], event[at + 3]]);
+                all |= word(4) & libc::IN_Q_OVERFLOW != 0;
+                let (name, others) = names.split_at(names.len().min(word(12) as usize));
+                let folders = state.folders.get(&(word(0) as i32)).into_iter().flatten();
+                match (word(4), CStr::from_bytes_until_nul(name)) {
+                    (libc::IN_MODIFY | libc::IN_ATTRIB, Ok(name)) => {
+                        touched.extend(folders.map(|folder| (*folder, name.to_owned())));
+                    }
+                    _ => changed.extend(folders),
+                }
+                rest = others;
+            }
+        }
+        if all {
+            return self.forget_all(shared, state);
+        }
+        state.has_passed_over |= !touched.is_empty();
+        touched.retain(|(folder, name)| !is_regular(shared, *folder & !ITSELF, name));
+        changed.extend(touched.into_iter().map(|(folder, _)| folder));
+        changed.iter().filter(|folder| *folder & ITSELF == 0).for_each(|folder| state.leave_alone(*folder));
+        self.end(shared, state, changed);
+    }
+}
+
+/// Whether a name is that of a regular file. Each answer that has such a file's attributes rests on the file's own watch.
+fn is_regular(shared: &Shared, folder: u64, name: &CStr) -> bool {
+    let found = shared.nodes.get(folder).and_then(|it| fstatat(it.fd()?, name, AtFlags::AT_SYMLINK_NOFOLLOW));
+    found.is_ok_and(|found| found.st_mode & libc::S_IFMT == libc::S_IFREG)
+}
+
+/// Watches a folder, or a file like a folder, unless it is to be left alone.
+pub(super) fn watch(events: &OwnedFd, state: &mut State, folder: &Node) -> bool {
+    watch_as(folder.id, events, state, folder)
+}
+
+/// Like [`watch`], under a number by which hosts hear of its end.
+pub(super) fn watch_as(number: u64, events: &OwnedFd, state: &mut State, folder: &Node) -> bool {
+    if state.watches.contains_key(&number) {
+        return true;
+    }
+    let is_plain = folder.is_stream()
+        || matches!(folder.body, Body::File(_)) && folder.view == 0 && folder.id != TOKEN_DIR_ID;
+    let is_at_rest = state.changed.get(&number).is_none_or(|(since, rest)| since.elapsed() >= *rest);
+    if !is_plain || !is_at_rest || state.watches.len() >= state.limit.most() {
+        return false;
+    }
+    let added = folder.fd().and_then(|fd| {
+        let changes = match folder.is_stream() {
+            true if OF_STREAMS.contains(&fstatfs(&fd)?.filesystem_type().0) => CHANGES & !libc::IN_MODIFY,
+            false if folder.device.is_some_and(|device| device.changes_only_here) => CHANGES,
+            _ => return Err(Errno::EOPNOTSUPP),
+        };
+        let path =
+            CString::new(format!("/proc/self/fd/{}", fd.as_fd().as_raw_fd())).map_err(|_| Errno::EINVAL)?;
+        inotify::add(events.as_fd(), &path, changes)
+    });
+    // An error is a limit of the machine's, or another kind of file system.
+    let Ok(watch) = added else {
+        state.leave_alone(number);
+        return false;
+    };
+    state.folders.entry(watch).or_default().push(number);
+    state.watches.insert(number, watch);
+    if folder.kind == libc::S_IFDIR && number == folder.id {
+        match folder.fd().is_ok_and(|fd| lets_everybody_in(fd.as_fd())) {
+            true => state.guarded.remove(&folder.id),
+            false => state.guarded.insert(folder.id),
+        };
+    }
+    true
+}
