@@ -227,6 +227,56 @@ fn a_growing_file_is_read_to_its_end(m: &Mounted) {
     }
 }
 
+/// Calls `work` while another thread of the guest does something again and again.
+fn beside(other: impl Fn() + Sync, work: impl FnOnce() + Send) {
+    std::thread::scope(|scope| {
+        let work = scope.spawn(work);
+        while !work.is_finished() {
+            other();
+        }
+    });
+}
+
+/// The guest reads each number that home has written, in its place or at the end.
+fn reads_each_change(m: &Mounted, away: &File, at_home: &File) {
+    for turn in 1..=200u64 {
+        let (at, mut found) = (if turn % 4 == 0 { 8 * turn } else { 8 }, [0; 8]);
+        at_home.write_all_at(&turn.to_le_bytes(), at).expect("written");
+        // A clock that ticks slowly gives several writes one time.
+        at_home.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(turn / 4)).expect("dated");
+        m.arrive();
+        away.read_at(&mut found, at).expect("read");
+        assert_eq!(u64::from_le_bytes(found), turn);
+    }
+}
+
+fn no_change_of_an_open_file_escapes_the_kernel(m: &Mounted) {
+    let at_home = open_or_make(&m.scratch.join("file"));
+    let away = open_or_make(&m.path(m.scratch.join("file")));
+    reads_each_change(m, &away, &at_home);
+    let write = || {
+        away.write_all_at(b"x", 0).expect("written");
+        std::thread::sleep(Duration::from_micros(200));
+    };
+    beside(write, || reads_each_change(m, &away, &at_home));
+    beside(|| drop(away.read_at(&mut [0], 0)), || reads_each_change(m, &away, &at_home));
+}
+
+/// A look at the attributes has the kernel drop its pages. It may read one again that a write has changed and not yet sent.
+fn a_thread_reads_its_own_write_beside_a_reader(m: &Mounted) {
+    let file = open_or_make(&m.path(m.scratch.join("file")));
+    let count = || {
+        for turn in 0..3000u64 {
+            let mut found = [0; 8];
+            file.write_all_at(&turn.to_le_bytes(), 8)
+                .and_then(|()| file.read_at(&mut found, 8))
+                .expect("done");
+            assert_eq!(u64::from_le_bytes(found), turn);
+        }
+    };
+    beside(|| drop((file.metadata(), file.read_at(&mut [0], 0))), count);
+}
+
 /// Both the guest and others make, rename and remove whatever they find, in turns.
 fn everybody_works_in_a_folder(m: &Mounted) {
     let here = m.scratch.join("common");
@@ -287,6 +337,8 @@ fn new_files_are_right_here_and_at_home() {
         everybody_writes_open_files,
         a_growing_file_is_read_to_its_end,
         everybody_works_in_a_folder,
+        no_change_of_an_open_file_escapes_the_kernel,
+        a_thread_reads_its_own_write_beside_a_reader,
     ] {
         mounted(Join::Tcp, move |m| {
             m.home.set_deputy(std::process::id() as i32).expect("this process");

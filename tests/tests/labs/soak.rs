@@ -17,7 +17,7 @@ use systest::require_labs;
 
 /// The programs, which all run at once on node 1. Each reads the files of [`inputs`], and prints one result. `JOB` stands
 /// where a command does not begin with the job.
-const PROGRAMS: [(&str, &str); 18] = [
+const PROGRAMS: [(&str, &str); 19] = [
     ("managers", "python3 /srv/managers.py"),
     (
         "walker",
@@ -49,6 +49,7 @@ const PROGRAMS: [(&str, &str); 18] = [
     ("commits", "bash /srv/commits.sh | sha256sum"),
     ("spawn", "python3 /srv/spawn.py | sha256sum"),
     ("files", "python3 /srv/files.py /srv/changed 1500 | sha256sum"),
+    ("locks", "python3 /srv/locks.py /srv/counters 600"),
     ("chain", "python3 /srv/chain.py 4 soak | sha256sum"),
     ("web", "sh -c 'cd /srv/web && exec python3 /srv/web.py' | sha256sum"),
     ("terminal", "script -qec 'JOB bash /srv/jobcontrol.sh /srv/tmp/work' /dev/null < /dev/null"),
@@ -85,6 +86,7 @@ fn inputs(lab: &Lab, random: &mut SmallRng) {
         ("files.py", include_str!("../../programs/files.py")),
         ("chain.py", include_str!("../../programs/chain.py")),
         ("managers.py", include_str!("../../programs/managers.py")),
+        ("locks.py", include_str!("../../programs/locks.py")),
         ("web.py", include_str!("../../programs/web.py")),
         ("jobcontrol.sh", include_str!("../../programs/jobcontrol.sh")),
     ] {

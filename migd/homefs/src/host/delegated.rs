@@ -171,6 +171,11 @@ impl Delegated {
         if is_new || state.others_changed <= asked { now } else { asked }
     }
 
+    /// Whether a file is delegated.
+    pub fn has(&self, node: u64) -> bool {
+        self.lock().files.contains_key(&node)
+    }
+
     /// Whether a file has changed since it was delegated.
     pub fn was_changed(&self, node: u64) -> bool {
         self.lock().files.get(&node).is_some_and(|file| file.changed > file.granted)
@@ -276,7 +281,7 @@ impl Delegated {
 }
 
 /// Whether a READ (`struct fuse_read_in`) is for the kernel's pages. Other reads may follow a position at home.
-fn fills_pages(read: &[u8]) -> bool {
+pub fn fills_pages(read: &[u8]) -> bool {
     Reader(read.get(20..).unwrap_or_default()).u32().is_ok_and(|flags| flags & READ_LOCKOWNER == 0)
 }
 

@@ -53,6 +53,11 @@ impl Fresh {
         self.heard.fetch_add(1, Ordering::SeqCst);
     }
 
+    /// The number of these words.
+    pub fn heard(&self) -> u64 {
+        self.heard.load(Ordering::SeqCst)
+    }
+
     /// Forgets everything: a guest changes something.
     pub fn clear(&self) {
         self.lock().clear();

@@ -10,6 +10,7 @@ mod ahead;
 mod answers;
 mod attention;
 mod board;
+mod changing;
 mod closed;
 mod delegated;
 mod disk_cache;
@@ -236,6 +237,7 @@ pub struct HostView {
     answers: Answers,
     boards: Arc<Boards>,
     remembered: Remembered,
+    changing: changing::Changing,
     closed: Closed,
     delegated: Delegated,
     fresh: Fresh,
@@ -311,6 +313,7 @@ impl HostView {
             answers: Answers::new(ahead.clone()),
             remembered: Remembered::new(boards.clone()),
             boards,
+            changing: Default::default(),
             closed: Closed::default(),
             delegated: Delegated::default(),
             fresh: Fresh::default(),

@@ -139,6 +139,8 @@ impl HostView {
             if request.ahead.is_some() {
                 return Ok(());
             }
+            let end = request.offset.saturating_add(Reader(body).u32().unwrap_or(0).into());
+            self.changing.written(request.node, request.tid as u32, request.offset..end);
         }
         if matches!(request.opcode, op::UNLINK | op::RMDIR | op::RENAME | op::RENAME2) {
             self.listings.renamed(&request.names);
@@ -266,6 +268,10 @@ impl HostView {
             if let Err(error) = thread_kick::signal_thread(request.tid, Signal::SIGPIPE) {
                 tracing::warn!(%error, tid = request.tid, "SIGPIPE could not be sent to a writing guest");
             }
+        }
+        if request.opcode == op::GETATTR {
+            let may_change = !leased && !self.delegated.has(request.node);
+            return self.answer_for_pages(request.node, frame.into_owned(), may_change);
         }
         self.write(&frame)
     }

@@ -14,7 +14,7 @@ use super::answers::{AsksHome, Question};
 use super::board::Closure;
 use super::removals::Removals;
 use super::stat::Stat;
-use super::{HostView, InterruptReply, Request, init, remembered, writes};
+use super::{HostView, InterruptReply, Request, changing, init, remembered, writes};
 use crate::abi::{self, InHeader, Reader, Reply, op};
 use crate::home_stat;
 use linux::fuse_device;
@@ -109,6 +109,7 @@ impl HostView {
             self.remembered.forget(node);
             self.delegated.forget(node);
             self.owned.forget(node);
+            self.changing.forget(node);
             self.listings.forget(node);
             self.removals.forget(node);
             self.answers.forget(node, count)
@@ -236,6 +237,9 @@ impl HostView {
     }
 
     pub(super) fn forward(&self, header: &InHeader, frame: &[u8], body: &[u8]) -> io::Result<()> {
+        if self.hooks.may_remember() && !AsksHome::does(header.pid as i32) {
+            self.changing.asked(header, body);
+        }
         let handle = match header.opcode {
             op::READ | op::READDIR | op::WRITE | op::RELEASE | op::FSYNC | op::FLUSH => {
                 Reader(body).u64().unwrap_or(0)
@@ -316,6 +320,10 @@ impl HostView {
         let is_behind = self.ahead.is_behind(header.nodeid);
         let found = |node| self.answers.count_found(node);
         let delegated = self.may_know(header).then(|| self.delegated.answer(header, body, found)).flatten();
+        let may_change = header.opcode == op::GETATTR
+            && fresh.is_some()
+            && delegated.is_none()
+            && asked.as_ref().is_some_and(|it| !self.answers.has(it));
         let known = match is_behind {
             _ if delegated.is_some() => delegated,
             true => None,
@@ -328,7 +336,10 @@ impl HostView {
                 .or_else(|| self.listed(header, asked.as_ref()?.name()?)),
         };
         if let (Some(answer), None, false) = (&known, &stat, self.refusing.load(Ordering::SeqCst)) {
-            return self.write(answer);
+            return match header.opcode {
+                op::GETATTR => self.answer_for_pages(header.nodeid, answer.clone(), may_change),
+                _ => self.write(answer),
+            };
         }
         let could_know =
             stat.is_some() && !is_behind && asked.as_ref().is_some_and(|it| self.answers.show(it));
@@ -441,7 +452,11 @@ impl HostView {
             if is_awaited { self.wire.send(&frame) } else { self.wire.send_soon(&frame) }?;
         }
         match opcode {
-            op::WRITE => self.delegated.written(node, &frame[abi::IN_HEADER..]),
+            op::WRITE => {
+                let body = &frame[abi::IN_HEADER..];
+                self.delegated.written(node, body);
+                self.changing.written(node, header.pid, changing::bytes_of(body).unwrap_or_default());
+            }
             op::SETATTR => self.delegated.was_set(node, answer),
             op::SETXATTR => self.delegated.forget(node),
             _ => {

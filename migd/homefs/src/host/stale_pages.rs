@@ -6,12 +6,12 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 
-use linux::file_handle;
+use linux::{file_handle, statx};
 
 use super::HostView;
 use super::answers::AsksHome;
@@ -30,7 +30,7 @@ impl StalePages {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn open(&self, root: &Path, node: u64) -> Option<()> {
+    fn open(&self, root: &Path, node: u64, size: Option<u64>) -> Option<()> {
         let open = || {
             let thread = nix::unistd::gettid().as_raw() as u32;
             let handle = handle_of_node(node)?;
@@ -38,7 +38,8 @@ impl StalePages {
             let opened =
                 File::open(root).and_then(|root| file_handle::open(root.as_fd(), &handle, libc::O_RDONLY));
             self.openers().retain(|other| *other != thread);
-            opened.ok().map(drop)
+            let file = opened.ok()?;
+            size.map_or(Some(()), |size| renew_size(file.as_fd(), size))
         };
         AsksHome::ask(open).ok()?
     }
@@ -62,12 +63,29 @@ impl StalePages {
     }
 }
 
+/// Has the kernel take a file's present length, unless it has this one. It may discard each answer for another thread's write.
+fn renew_size(file: BorrowedFd<'_>, mut size: u64) -> Option<()> {
+    const ATTEMPTS: usize = 32;
+    for _ in 0..ATTEMPTS {
+        if statx::statx_fd(file, libc::AT_STATX_DONT_SYNC).ok()?.stx_size == size {
+            return Some(());
+        }
+        size = nix::sys::stat::fstat(file).ok()?.st_size as u64;
+    }
+    None
+}
+
 impl HostView {
+    /// Drops the pages of a file, and corrects its length if that is not `size`. This waits for answers of home's.
+    pub(super) fn renew_pages(&self, node: u64, size: Option<u64>) -> Option<()> {
+        self.stale_pages.open(self.names.root()?, node, size)
+    }
+
     /// Drops the pages of a file, by home's `notice` if the file cannot be opened. Another thread does it: the kernel may wait
     /// for a page that comes behind the notice.
     pub(super) fn drop_pages_soon(&self, node: u64, notice: Vec<u8>) -> io::Result<()> {
         let Some(view) = self.weak.upgrade() else { return Ok(()) };
-        let drop_pages = move || match view.names.root().and_then(|root| view.stale_pages.open(root, node)) {
+        let drop_pages = move || match view.renew_pages(node, None) {
             Some(()) => Ok(()),
             None => view.write(&notice),
         };
