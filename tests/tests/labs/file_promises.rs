@@ -1,4 +1,4 @@
-//! Compares what is on home's disk after a fault with what a guest had been promised.
+//! Compares what is on home's disk after a fault or a race with what a guest had been promised.
 
 use std::fs;
 use systest::lab::{Lab, Running, wait_for};
@@ -114,4 +114,32 @@ fn small_writes_keep_their_places_and_stay_whole_beside_another_writer() {
     lab.migrate("lines", "node2");
     lab.sh("node1", "echo >/srv/go").ok();
     assert_eq!(job.end().ok(), wanted);
+}
+
+#[test]
+fn three_nodes_that_take_turns_under_a_lock_lose_no_update() {
+    require_labs!();
+    let turns: u32 = std::env::var("FILES_TURNS").map_or(20, |turns| turns.parse().expect("a number"));
+    let lab = Lab::up_with(3, &["--cpus-per-node", "0"]);
+    fs::write(lab.srv("node1", "turns.py"), include_str!("../../programs/turns.py")).expect("written");
+    lab.sh("node1", "mosctl policy set balance=off").ok();
+    for way in ["in_place", "at_the_end", "appended", "cut", "anew", "replaced", "by_name"] {
+        let program = format!("/usr/bin/python3 -S turns.py {way}");
+        let jobs = ["node1", "node2", "node3"].map(|node| {
+            let name = format!("{}-{node}", way.replace('_', "-"));
+            let job = lab.start("node1", &format!("cd /srv && mosrun -J {name} {program} {turns}"));
+            lab.await_job("node1", &name);
+            if node != "node1" {
+                lab.migrate(&name, node);
+            }
+            job
+        });
+        lab.sh("node1", &format!("touch /srv/{way}.go")).ok();
+        jobs.into_iter().for_each(|job| drop(job.end().ok()));
+        assert_eq!(
+            lab.sh("node1", &format!("cd /srv && {program}")).ok(),
+            format!("{}\n", 6 * turns),
+            "{way}"
+        );
+    }
 }
