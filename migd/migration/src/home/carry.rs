@@ -205,14 +205,15 @@ fn carry_mapped(
                 let link = format!("/proc/{pid}/map_files/{start:x}-{end:x}");
                 let options = fs::OpenOptions::new().read(true).write(writes).clone();
                 let open = || in_person::open(Path::new(&link), &options).map(OwnedFd::from);
-                let opened = locked_as(view, &image.files, Path::new(&link)).map_or_else(open, Ok).map_err(
-                    |error| {
+                let opened = locked_as(view, &image.files, Path::new(&link))
+                    .filter(|_| writes)
+                    .map_or_else(open, Ok)
+                    .map_err(|error| {
                         let name = String::from_utf8_lossy(&file.path);
                         MoveError::Failed(format!(
                             "the mapped file {name} cannot be opened for the guest: {error}"
                         ))
-                    },
-                )?;
+                    })?;
                 if writes && let Err(error) = home.guard_mapped(view, opened.as_fd()) {
                     tracing::warn!(pid, %error, "others can open a mapped file unseen while the job is away");
                 }

@@ -178,7 +178,7 @@ fn is_own(tid: i32) -> bool {
 /// Whether a thread that opens a file may write it, and belongs neither to this shepherd nor to one of its deputies. A
 /// thread outside of the node's PID namespace is unknown here, as it is to the search for blockers.
 fn is_other_writer(tid: i32) -> bool {
-    if tid == 0 || is_own(tid) {
+    if Status::read(tid).is_err() || is_own(tid) {
         return false;
     }
     let writes = |flags: u64| flags as i32 & (libc::O_ACCMODE | libc::O_TRUNC) != libc::O_RDONLY;
