@@ -166,7 +166,7 @@ fn of_what_is_sent_again_only_changes_go_over_the_link() {
         println!("to {to}: {sent} of {all} MiB went over the link");
         if to == "node2" {
             // The job's memory does not compress. On the way home, most of it is there already.
-            assert!(all > 80 && sent < 64 + (all - 64) / 2, "{sent} of {all} MiB went over the link");
+            assert!(all > 96 && sent < 64 + (all - 64) / 2, "{sent} of {all} MiB went over the link");
         }
     }
     fs::write(lab.srv("node1", "go"), b"").expect("written");
