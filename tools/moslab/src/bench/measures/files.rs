@@ -111,6 +111,7 @@ pub fn compare(session: &Session<'_>, case: &Case, measure: &mut Measure) -> Res
     row.value("home_ms", median(&home)).value("away_ms", median(&away)).ratios("away_to_home", &ratios);
     match case.wanted {
         Some(wanted) => _ = measure.want(format!("away ÷ home, {}", case.name), median(&ratios), wanted),
+        None if !case.name.ends_with("a large file") => {}
         None => {
             _ = row
                 .value("mbit_per_s", median(&away).map(|ms| (session.plan.size_mib << 23) as f64 / ms / 1e3))
