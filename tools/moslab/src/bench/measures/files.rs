@@ -14,7 +14,7 @@ pub struct Case {
     command: &'static str,
     /// Whether the shell has run the command before.
     is_repeated: bool,
-    /// Greatest time away ÷ time at home; `None`: the link sets the limit.
+    /// Greatest time away ÷ time at home; `None`: the link sets the limit, or nothing is wanted.
     wanted: Option<f64>,
 }
 
