@@ -28,6 +28,8 @@ pub const OUT_HEADER: usize = 16;
 pub const ATTR: usize = 88;
 /// Place of the mode in `struct fuse_attr`.
 pub const MODE_AT: usize = 60;
+/// Place of the length there.
+pub const SIZE_AT: usize = 8;
 /// Length of `struct fuse_entry_out`.
 pub const ENTRY: usize = 40 + ATTR;
 /// Length of `struct fuse_open_out`.

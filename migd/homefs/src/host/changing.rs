@@ -6,13 +6,13 @@
 //! - One in the same tick of home's clock as the change before it. So the kernel is told another time after each word of home's,
 //!   until the true one is too old for that. No stat(2) gets these answers.
 //! - Any change, if another thread's write or look ends while the question is on its way: the kernel then discards the answer.
-//!   So if several threads use the file, the host has the pages dropped before it answers.
+//!   That thread's request may be yet to come. So the host has the pages dropped before it answers, unless the file is new to it.
 //! - A guest's own write, which the kernel copies into its page before it sends it (`fuse_fill_write_pages`, fs/fuse/file.c).
 //!   Meanwhile the page may be dropped, and read again by another thread. After such a read, too, the host has the pages dropped.
 
 use std::io;
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, Once, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -20,18 +20,15 @@ use foldhash::HashMap;
 
 use super::HostView;
 use super::delegated::fills_pages;
-use crate::abi::{ATTR, InHeader, MODE_AT, OUT_HEADER, Reader, op};
+use crate::abi::{ATTR, InHeader, MODE_AT, OUT_HEADER, Reader, SIZE_AT, op};
 
 /// Time after which no further change gets the same time stamp: some ticks of the slowest clock.
 const TICKS: Duration = Duration::from_millis(30);
 /// Age from which a file is at rest, although the clocks of the nodes differ, s.
 const OLD_SECONDS: u64 = 60;
-/// How long a thread counts as a user of a file.
-const USES: Duration = Duration::from_secs(2);
 /// Most reads of a file that are told apart.
 const MOST_READS: usize = 16;
 /// Places in `struct fuse_attr`.
-const SIZE_AT: usize = 8;
 const CHANGED_AT: usize = 40;
 const MODIFIED_NS_AT: usize = 52;
 const CHANGED_NS_AT: usize = 56;
@@ -51,8 +48,10 @@ struct File {
     seen: Option<(Version, Option<Instant>)>,
     /// The kernel has no pages from before this state.
     renewed: Option<Version>,
-    /// The last two threads that have used the file, and when.
-    users: [Option<(u32, Instant)>; 2],
+    /// The first thread that has used the file.
+    user: Option<u32>,
+    /// The file has been read or written, or used by a second thread.
+    is_in_use: bool,
     /// Threads and bytes of the reads since the last write. The kernel makes one write of a file at a time.
     reads: Vec<(u32, Range<u64>)>,
     /// Number of writes that a read may have overtaken, and that number when the pages were last dropped.
@@ -84,10 +83,11 @@ impl Changing {
                 None => reads.push((header.pid, bytes)),
             }
         }
-        if matches!(header.opcode, op::GETATTR | op::STATX | op::WRITE | op::SETATTR) {
+        if matches!(header.opcode, op::GETATTR | op::STATX | op::READ | op::WRITE | op::SETATTR) {
             let mut all = self.lock();
-            let [last, before] = &mut all.entry(header.nodeid).or_default().users;
-            *before = last.replace((header.pid, Instant::now())).filter(|it| it.0 != header.pid).or(*before);
+            let file = all.entry(header.nodeid).or_default();
+            file.is_in_use |= *file.user.get_or_insert(header.pid) != header.pid
+                || matches!(header.opcode, op::READ | op::WRITE);
         }
     }
 
@@ -132,14 +132,13 @@ impl Changing {
             }
             _ => Some(Instant::now()),
         };
-        file.seen = Some((now, since));
+        file.is_in_use |= file.seen.replace((now, since)).is_some();
         if since.is_some_and(|since| since.elapsed() < TICKS) {
             now.shift = 1 + (heard % 1_000_000) as u32;
             let shifted = modified.wrapping_add(now.shift) % 1_000_000_000;
             attributes[MODIFIED_NS_AT..][..4].copy_from_slice(&shifted.to_le_bytes());
         }
-        let is_shared = file.users[1].is_some_and(|(_, used)| used.elapsed() < USES);
-        (is_shared && file.renewed != Some(now)).then_some(now)
+        (file.is_in_use && file.renewed != Some(now)).then_some(now)
     }
 }
 
@@ -162,9 +161,14 @@ impl HostView {
         let answer = reply.clone();
         // The kernel may wait for a page that comes behind this answer.
         let renew = move || {
-            if view.renew_pages(node, version.map(|it| it.size)).is_some()
-                && let Some(file) = view.changing.lock().get_mut(&node)
-            {
+            if view.renew_pages(node, version.map(|it| it.size)).is_none() {
+                static WARNED: Once = Once::new();
+                WARNED.call_once(|| {
+                    tracing::warn!(
+                        "old pages of a file could not be dropped: a guest with threads may read them"
+                    )
+                });
+            } else if let Some(file) = view.changing.lock().get_mut(&node) {
                 file.renewed = version.or(file.renewed);
                 file.mended = file.mended.max(overtaken.unwrap_or(0));
             }

@@ -8,14 +8,14 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use foldhash::HashMap;
 
 use super::fresh::part;
-use crate::abi::{ATTR, ENTRY, InHeader, MODE_AT, OUT_HEADER, READ_LOCKOWNER, Reader, op, put_header};
+use crate::abi::{
+    ATTR, ENTRY, InHeader, MODE_AT, OUT_HEADER, READ_LOCKOWNER, Reader, SIZE_AT, op, put_header,
+};
 use crate::home_stat::{self, HomeStat};
 
 /// Largest file whose contents are kept, and most files of which they are.
 const LARGEST: u64 = 1 << 20;
 const MOST_WITH_CONTENTS: usize = 16;
-/// Place of the size in `struct fuse_attr`.
-const SIZE_AT: usize = 8;
 
 /// A point in the order of the guests' changes. An answer of home's tells how a file is only if the file has not changed since
 /// the question was sent.

@@ -8,7 +8,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::abi::{self, ATTR, InHeader, MODE_AT, Reader, fattr};
+use crate::abi::{self, ATTR, InHeader, MODE_AT, Reader, SIZE_AT, fattr};
 use crate::home_stat::INODE_BITS;
 
 /// Most files of which something is known. Beyond them, all are forgotten.
@@ -29,7 +29,6 @@ const HARMLESS: u32 = fattr::MODE
 /// Bits of a mode that a change of the owner, or of the mode by somebody outside of the file's group, takes away.
 const SPECIAL: u32 = libc::S_ISUID | libc::S_ISGID;
 /// Places in `struct fuse_attr`.
-const SIZE_AT: usize = 8;
 const UID_AT: usize = 68;
 const GID_AT: usize = 72;
 
