@@ -193,11 +193,19 @@ fn narrowing(locks: &[LockImage]) -> Vec<[u8; RANGE_BYTES]> {
 }
 
 impl Deputy {
-    /// Leaves these locks of the deputy's lock of a whole file. `false`: a stopped process makes no calls.
+    /// Leaves these locks of the deputy's lock of a whole file. `false`: not now, as the deputy is stopped or memory is short.
     pub fn narrow(&mut self, fd: i32, locks: &[LockImage]) -> Result<bool, TraceeError> {
         for mut step in narrowing(locks) {
-            if self.lock(fd, libc::F_SETLK, &mut step)?.is_none() {
-                return Ok(false);
+            match self.lock(fd, libc::F_SETLK, &mut step)?.map(|result| -result as i32) {
+                Some(0) => {}
+                None | Some(libc::ENOLCK | libc::ENOMEM) => return Ok(false),
+                Some(errno) => {
+                    return Err(TraceeError::Kernel {
+                        operation: "narrowing a lock",
+                        tid: self.pid,
+                        errno: Errno::from_raw(errno),
+                    });
+                }
             }
         }
         Ok(true)
