@@ -22,9 +22,9 @@ pub struct Family {
     members: BTreeSet<i32>,
     /// All descendants of the root are carried, including those born after the count.
     grows: bool,
-    pipes_outside: OnceLock<BTreeSet<u64>>,
+    pipes_outside: Outside<u64>,
     two_ended: OnceLock<Option<BTreeSet<u64>>>,
-    fifos_outside: OnceLock<BTreeSet<(u64, u64)>>,
+    fifos_outside: Outside<(u64, u64)>,
     sharers: OnceLock<Sharers>,
     anonymous: OnceLock<BTreeMap<u64, Vec<i32>>>,
     here: OnceLock<[Option<PathBuf>; NAMESPACES.len()]>,
@@ -32,6 +32,13 @@ pub struct Family {
     open_outside: OnceLock<BTreeMap<(u64, u64), Holders>>,
     mapped_outside: OnceLock<BTreeMap<(u64, u64), i32>>,
     written_outside: OnceLock<BTreeMap<(u64, u64), i32>>,
+}
+
+/// Files that processes outside of the family had open when they were first looked at.
+#[derive(Debug, Default)]
+struct Outside<T> {
+    ancestors: OnceLock<BTreeSet<T>>,
+    all: OnceLock<BTreeSet<T>>,
 }
 
 /// Namespaces that must be those of this program (`/proc/PID/ns`, namespaces(7)).
@@ -74,10 +81,7 @@ impl Family {
     pub fn is_newcomer(&self, pid: i32) -> bool {
         /// Bound on the generations looked at.
         const MOST: usize = 1 << 16;
-        let parent = |pid: i32| Stat::read(pid).ok()?.number(4).map(|parent| parent as i32);
-        let mut ancestors =
-            std::iter::successors(Some(pid), |&pid| parent(pid).filter(|&up| up > 1)).take(MOST);
-        self.grows && (parent(pid).is_none() || ancestors.any(|pid| self.has(pid)))
+        self.grows && (parent(pid).is_none() || line_of(pid).take(MOST).any(|pid| self.has(pid)))
     }
 
     /// Whether a process is in the family.
@@ -90,12 +94,9 @@ impl Family {
         spread::over(self.pids.get(first..).unwrap_or_default(), look)
     }
 
-    /// Inode numbers of the pipes that processes outside have an end of, as of the first call.
-    pub fn pipes_outside(&self) -> &BTreeSet<u64> {
-        self.pipes_outside.get_or_init(|| {
-            let outside = proc::pids().into_iter().filter(|&other| !self.has(other));
-            outside.flat_map(pipes_of).collect()
-        })
+    /// Whether a process outside has an end of the pipe with this inode number.
+    pub fn is_pipe_outside(&self, pipe: u64) -> bool {
+        self.is_outside(&self.pipes_outside, pipes_of, &pipe)
     }
 
     /// Whether the members may have both ends of the pipe with this inode number, as of the first call. An end may be in flight
@@ -121,12 +122,20 @@ impl Family {
         found.as_ref().is_none_or(|pipes| pipes.contains(&pipe))
     }
 
-    /// Device and inode number of the FIFOs that processes outside have an end of, as of the first call.
-    pub fn fifos_outside(&self) -> &BTreeSet<(u64, u64)> {
-        self.fifos_outside.get_or_init(|| {
-            let outside = proc::pids().into_iter().filter(|&other| !self.has(other));
-            outside.flat_map(fifos_of).collect()
-        })
+    /// Whether a process outside has an end of the FIFO with this device and inode number.
+    pub fn is_fifo_outside(&self, fifo: (u64, u64)) -> bool {
+        self.is_outside(&self.fifos_outside, fifos_of, &fifo)
+    }
+
+    /// Most files in common are inherited, such as those of make's job server. So the nearest ancestors are asked first.
+    fn is_outside<T: Ord>(&self, known: &Outside<T>, files_of: fn(i32) -> Vec<T>, file: &T) -> bool {
+        const NEAREST: usize = 4;
+        let of =
+            |pids: Vec<i32>| pids.into_iter().filter(|&other| !self.has(other)).flat_map(files_of).collect();
+        let above =
+            || self.first().into_iter().flat_map(|&root| line_of(root).skip(1).take(NEAREST)).collect();
+        known.ancestors.get_or_init(|| of(above())).contains(file)
+            || known.all.get_or_init(|| of(proc::pids())).contains(file)
     }
 
     /// The number by which `/proc` knows the root ([`proc::face`]), and its time namespace.
@@ -222,6 +231,15 @@ impl Family {
 pub fn is_ours(pid: i32) -> bool {
     let us = std::process::id() as i32;
     pid == us || kcmp::shared(us, pid, Shared::Files) == Ok(true)
+}
+
+fn parent(pid: i32) -> Option<i32> {
+    Stat::read(pid).ok()?.number(4).map(|parent| parent as i32)
+}
+
+/// A process and its ancestors, without PID 1.
+fn line_of(pid: i32) -> impl Iterator<Item = i32> {
+    std::iter::successors(Some(pid), |&pid| parent(pid).filter(|&up| up > 1))
 }
 
 fn pipes_of(pid: i32) -> Vec<u64> {
@@ -343,7 +361,7 @@ mod tests {
     fn pipes_of_others_are_found() {
         let (reading, _writing) = nix::unistd::pipe().expect("a pipe");
         let ino = nix::sys::stat::fstat(&reading).expect("stat").st_ino;
-        assert!(Family::of(vec![1]).pipes_outside().contains(&ino));
-        assert!(!Family::of(vec![std::process::id() as i32]).pipes_outside().contains(&ino));
+        assert!(Family::of(vec![1]).is_pipe_outside(ino));
+        assert!(!Family::of(vec![std::process::id() as i32]).is_pipe_outside(ino));
     }
 }

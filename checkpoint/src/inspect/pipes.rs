@@ -47,8 +47,8 @@ pub fn mark_internal(pid: i32, family: &Family, image: &mut FilesImage) {
         // Other processes' tables are read only if the answer depends on them.
         let alone = ends.contains_key(&identity(file))
             && match file.link.first() {
-                Some(b'/') => !family.fifos_outside().contains(&identity(file)),
-                _ => !family.pipes_outside().contains(&file.stat.1),
+                Some(b'/') => !family.is_fifo_outside(identity(file)),
+                _ => !family.is_pipe_outside(file.stat.1),
             };
         if let FileKind::Pipe { internal } = &mut file.kind {
             *internal = alone;
