@@ -19,7 +19,7 @@ use super::names::error;
 use super::protocol::{Answer, Coming, Question};
 use super::shepherds::HomeShepherd;
 use super::state::InFlight;
-use super::{Daemon, admission, shepherds};
+use super::{Daemon, admission, shepherds, spreading};
 use api::move_options::Manner;
 use api::{ApiError, Blocker, ErrorKind, Explanation, FreezeInfo, MigrationInfo, PostCopyInfo, RoundInfo};
 use checkpoint::inspect::tree;
@@ -413,10 +413,12 @@ async fn attempt(daemon: &Arc<Daemon>, id: u64, root: i32, wish: &Wish) -> Resul
     // A shepherd that has just brought the process home is still there, and ends before it reads the order. Then
     // another one is started.
     const SHEPHERDS: usize = 3;
+    let unstarted = |error| failed(format!("its shepherd does not start: {error}"));
+    if wish.cause == Cause::Placement {
+        spreading::vacancies::give_shepherd(daemon, root, &wish.to, id).await.map_err(unstarted)?;
+    }
     for _ in 0..SHEPHERDS {
-        shepherds::ensure_home(daemon, root)
-            .await
-            .map_err(|error| failed(format!("its shepherd does not start: {error}")))?;
+        shepherds::ensure_home(daemon, root).await.map_err(unstarted)?;
         let (tell, told) = oneshot::channel();
         if !hand_over(daemon, id, root, order.clone(), tell) {
             continue;

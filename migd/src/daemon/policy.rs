@@ -154,6 +154,22 @@ pub fn best(state: &State, pid: i32) -> Option<String> {
     nodes.get(best.node).map(|node| node.name.clone())
 }
 
+/// The node to which a new program of a job that is spread is to go, by the figures as `correct` leaves them. `None`: it stays.
+pub fn best_for_program(state: &State, pid: i32, correct: impl FnOnce(&mut Cluster)) -> Option<String> {
+    /// A move is not worth a smaller gain.
+    const CHEAPER: f64 = 0.9;
+    let mut cluster = view::view(state, &state.nodes());
+    correct(&mut cluster);
+    let process = cluster.processes.iter().find(|process| process.pid == pid)?;
+    // A build starts many programs at once, and each is small.
+    let settings = Settings { max_arrivals: u64::MAX, ..state.policy.measured() };
+    let mut candidates = loadsched::place(&cluster, &settings, process)?.candidates;
+    candidates.retain(|one| process.allowed.is_empty() || process.allowed.contains(&one.node));
+    let (best, here) = (candidates.first()?, candidates.iter().find(|one| one.node == process.node));
+    here.is_none_or(|here| best.cost_ms < CHEAPER * here.cost_ms)
+        .then(|| cluster.nodes[best.node].name.clone())
+}
+
 /// The node where the balancer wants a process, whatever its age, residency or lock. `None`: the one where it is.
 pub fn wanted(state: &State, pid: i32) -> Option<String> {
     let nodes = state.nodes();

@@ -58,7 +58,7 @@ pub fn is_of_a_home(pid: i32) -> bool {
     words.split(|byte| *byte == 0).skip(1).take(2).eq([&b"shepherd"[..], b"home"])
 }
 
-/// The memory of a guest that has gone home. Its host shepherd retains it.
+/// The memory of a guest that has gone home, or a vacant house. A host shepherd retains it.
 #[derive(Debug)]
 pub struct KeptMemory {
     pub bytes: u64,
@@ -443,7 +443,8 @@ async fn next_event<E: DeserializeOwned>(reader: &mut BufReader<OwnedReadHalf>) 
     }
 }
 
-fn attach_home(daemon: &Arc<Daemon>, pid: i32, stream: UnixStream) {
+/// Serves the connection to the home shepherd of a process.
+pub fn attach_home(daemon: &Arc<Daemon>, pid: i32, stream: UnixStream) {
     let (reader, writer) = stream.into_split();
     let (orders, to_write) = mpsc::channel(ORDERS);
     let ours = orders.clone();

@@ -4,30 +4,37 @@
 //! milliseconds. One that has children waits for them, and stays. One that has computed for a moment is placed like a
 //! new job. Most programs end before that. The earlier runs of a program tell how long the moment is ([`Runs`]).
 
+mod census;
+mod glances;
 mod runs;
+pub mod vacancies;
 
+use self::census::{Census, Counts};
 use self::runs::{Program, Runs};
 use super::moves::{self, Cause, Wish};
 use super::processes::Stat;
 use super::state::State;
 use super::{Daemon, policy, processes};
 use api::move_options::Manner;
-use checkpoint::inspect::tree;
+use linux::proc::status::Status;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// How often new processes are looked at, and how often if some are to be placed at their start.
+/// How often new processes are looked at, and how often after a birth if some are to be placed at their start: the
+/// shell of a recipe begins before the compiler.
 const EVERY: Duration = Duration::from_millis(20);
 const EAGERLY: Duration = Duration::from_millis(4);
+
+/// How long a program that was placed counts as one busy thread.
+const UNMEASURED: Duration = Duration::from_secs(2);
 
 /// A process that has no children.
 struct Seen {
     start_time: u64,
     program: Program,
     cpu_ms: u64,
-    /// When the process was last seen here, if it has been placed.
     placed: Option<Instant>,
 }
 
@@ -39,42 +46,65 @@ struct Spreader {
 }
 
 impl Spreader {
-    /// Takes in the processes that run here. Returns those that are to be placed now. `lives`: whether a process that
-    /// is not among them goes on elsewhere.
+    /// Takes in the processes that run here. Returns those that are to be placed now. `ended`: the CPU time that a
+    /// process which is not among them has used away, if it has ended.
     fn look<'a>(
         &mut self,
         found: &'a BTreeMap<i32, Stat>,
         program_of: impl Fn(i32) -> Option<Program>,
-        lives: impl Fn(i32) -> bool,
+        ended: impl Fn(i32) -> Option<u64>,
     ) -> Vec<&'a Stat> {
-        let has_ended = |pid: &i32, seen: &mut Seen| match found.get(pid) {
-            Some(stat) => stat.start_time != seen.start_time,
-            None => !lives(*pid),
-        };
-        for (_, seen) in self.seen.extract_if(has_ended) {
-            // Hosts tell CPU times too seldom for this.
-            let since_ms = seen.placed.map_or(0, |placed| placed.elapsed().as_millis() as u64);
-            self.runs.ended(seen.program, seen.cpu_ms + since_ms);
-        }
+        self.seen.retain(|&pid, seen| {
+            let away_ms = match found.get(&pid) {
+                Some(stat) => (stat.start_time != seen.start_time).then_some(0),
+                None => ended(pid),
+            };
+            away_ms.inspect(|away_ms| self.runs.ended(seen.program.clone(), seen.cpu_ms + away_ms)).is_none()
+        });
         let parents: HashSet<i32> = found.values().map(|stat| stat.parent).collect();
         let mut ready = Vec::new();
         for stat in found.values() {
-            if let Some(seen) = self.seen.get_mut(&stat.pid).filter(|seen| seen.placed.is_some()) {
-                (seen.cpu_ms, seen.placed) = (stat.cpu_ms, Some(Instant::now()));
+            let rests = stat.state == 'S' && !parents.contains(&stat.pid);
+            if let Some(seen) = self
+                .seen
+                .get_mut(&stat.pid)
+                .filter(|seen| seen.placed.is_some() || rests && seen.cpu_ms == stat.cpu_ms)
+            {
+                seen.cpu_ms = stat.cpu_ms;
                 continue;
             }
             // The time of a parent says nothing about the work of its program.
-            let Some(program) = program_of(stat.pid).filter(|_| !parents.contains(&stat.pid)) else {
+            let Some(program) = (!parents.contains(&stat.pid)).then(|| program_of(stat.pid)).flatten() else {
                 self.seen.remove(&stat.pid);
                 continue;
             };
             let is_ready = stat.state == 'R' && stat.cpu_ms >= self.runs.places_after_ms(&program);
-            let placed = is_ready.then(Instant::now);
-            self.seen
-                .insert(stat.pid, Seen { start_time: stat.start_time, program, cpu_ms: stat.cpu_ms, placed });
+            self.seen.insert(
+                stat.pid,
+                Seen { start_time: stat.start_time, program, cpu_ms: stat.cpu_ms, placed: None },
+            );
             ready.extend(is_ready.then_some(stat));
         }
         ready
+    }
+
+    fn has_placed(&mut self, pid: i32) {
+        self.seen.entry(pid).and_modify(|seen| seen.placed = Some(Instant::now()));
+    }
+
+    /// Counts the programs that were placed, each where it is or where it goes.
+    fn count(&self, state: &State) -> Counts {
+        let mut counts = Counts::new();
+        for (pid, seen) in &self.seen {
+            let (Some(placed), Some(process)) = (seen.placed, state.jobs.processes.get(pid)) else {
+                continue;
+            };
+            let flight = process.moving.and_then(|id| state.migrations.get(&id));
+            let node = flight.map_or(&process.node, |flight| &flight.info.to);
+            *counts.entry(node.clone()).or_default() +=
+                if placed.elapsed() < UNMEASURED { 1.0 } else { process.demand.value() };
+        }
+        counts
     }
 }
 
@@ -85,16 +115,25 @@ pub fn begin(daemon: &Arc<Daemon>) {
     }
     let daemon = Arc::clone(daemon);
     tokio::spawn(async move {
-        let mut spreader = Spreader::default();
+        let (mut spreader, mut glances) = (Spreader::default(), glances::Glances::default());
+        let mut census = Census::default();
         while has_such_jobs(&daemon) {
-            tokio::time::sleep(if spreader.runs.has_long_ones() { EAGERLY } else { EVERY }).await;
+            let is_eager = glances.has_news(Instant::now()) && spreader.runs.has_long_ones();
+            tokio::time::sleep(if is_eager { EAGERLY } else { EVERY }).await;
             let jobs = processes_here(&daemon);
-            let read = |&pid: &i32| {
-                Some((pid, processes::read(pid, daemon.units).filter(|stat| !stat.has_ended())?))
-            };
-            let found = jobs.keys().filter_map(read).collect();
+            let read = |pid| processes::read(pid, daemon.units).filter(|stat| !stat.has_ended());
+            let may_go = |pid| spreader.seen.get(&pid).is_some_and(|seen| seen.placed.is_none());
+            glances.renew(&jobs, Instant::now(), may_go, read);
             let program_of = |pid| Some((*jobs.get(&pid)?, linux::proc::link(pid, "exe").ok()?));
-            spreader.look(&found, program_of, tree::lives).into_iter().for_each(|stat| place(&daemon, stat));
+            let away_ms = |pid| daemon.lock().jobs.processes.get(&pid).map_or(0, |process| process.away_ms);
+            let ended = |pid| linux::wait::kill(pid, 0).is_err().then(|| away_ms(pid));
+            let ready = spreader.look(&glances.found, program_of, ended);
+            census.see(&spreader.count(&daemon.lock()), Instant::now());
+            for stat in ready {
+                place(&daemon, stat, &census);
+                spreader.has_placed(stat.pid);
+                census.see(&spreader.count(&daemon.lock()), Instant::now());
+            }
         }
         daemon.is_spreading.store(false, Ordering::Release);
         // A job may have come since the last look.
@@ -128,7 +167,11 @@ fn processes_here(daemon: &Daemon) -> BTreeMap<i32, u64> {
         .collect()
 }
 
-fn place(daemon: &Arc<Daemon>, stat: &Stat) {
+fn place(daemon: &Arc<Daemon>, stat: &Stat, census: &Census) {
+    // A deputy's child is no program: it is about to become a witness, or another deputy.
+    if Status::read(stat.pid).ok().and_then(|status| status.decimal("TracerPid")) != Some(0) {
+        return;
+    }
     daemon.remember(stat.pid);
     let to = {
         let mut state = daemon.lock();
@@ -136,9 +179,9 @@ fn place(daemon: &Arc<Daemon>, stat: &Stat) {
         if process.kept.locked || process.moving.is_some() {
             return;
         }
-        // The processes that are placed next must find this one counted where it is, or where it goes.
+        // The balancer must find this one counted where it is, or where it goes.
         process.wants(1.0, Instant::now());
-        policy::best(&state, stat.pid).filter(|to| *to != state.own.name)
+        policy::best_for_program(&state, stat.pid, |cluster| census.correct(cluster, Instant::now()))
     };
     let Some(to) = to else { return };
     let wish = Wish {
@@ -167,7 +210,8 @@ mod tests {
     /// The processes that are placed. All run one program, and none goes on elsewhere.
     fn placed(spreader: &mut Spreader, all: Vec<Stat>) -> Vec<i32> {
         let found = all.into_iter().map(|stat| (stat.pid, stat)).collect();
-        spreader.look(&found, |_| Some((1, Vec::new())), |_| false).iter().map(|stat| stat.pid).collect()
+        let ready = spreader.look(&found, |_| Some((1, Vec::new())), |_| Some(0));
+        ready.iter().map(|stat| stat.pid).inspect(|&pid| spreader.has_placed(pid)).collect()
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs;
-use systest::lab::{Lab, wait_for};
+use systest::lab::{Lab, Running, wait_for};
 use systest::require_labs;
 
 /// Each target computes for a moment, in a child of its shell.
@@ -32,7 +32,7 @@ fn a_build_runs_on_all_nodes() {
     }
 }
 
-/// Each program that is placed on another node needs two new shepherds, which the fork servers of the nodes make.
+/// Each job that goes to another node needs two new shepherds, which the fork servers of the nodes make.
 #[test]
 fn a_fork_server_and_its_daemon_may_die() {
     require_labs!();
@@ -62,4 +62,88 @@ fn a_fork_server_and_its_daemon_may_die() {
     for node in ["node1", "node2"] {
         wait_for("the shepherds' end", || (count(node, "[m]igd shepherd") == "0\n").then_some(()));
     }
+}
+
+/// A lab whose first node is so slow that each program leaves it, with `placed` and three versions of its library in `/srv`.
+fn slow_home() -> Lab {
+    let lab = Lab::up_with(2, &["--cpus-per-node", "0"]);
+    fs::write(lab.srv("node1", "placed.c"), include_str!("../../programs/placed.c")).expect("written");
+    lab.sh("node1", "mosctl policy set balance=off && mosctl setspeed 100").ok();
+    let build = "cd /srv && mkdir lib && for n in 1 2 3; do cc -shared -fPIC -DNUMBER=$n placed.c -o $n.so; done &&
+        cp 1.so lib/last.so && cc placed.c /srv/lib/last.so -o placed";
+    lab.sh("node1", build).ok();
+    lab
+}
+
+fn spread(lab: &Lab, script: &str) -> Running {
+    fs::write(lab.srv("node1", "script"), script).expect("written");
+    lab.start("node1", "cd /srv && AT_HOME=$(readlink /proc/self/ns/pid) mosrun --spread sh -e script")
+}
+
+fn await_no_shepherds(lab: &Lab) {
+    for node in ["node1", "node2"] {
+        wait_for("the shepherds' end", || {
+            lab.sh(node, "pgrep -f '[m]igd shepherd'").stdout.is_empty().then_some(())
+        });
+    }
+}
+
+/// All that one program has used is changed before the next one, with and without a pause in which leases begin.
+const CHANGES: &str = r#"
+mkdir in
+for n in 1 2 3 3 1 3 2 1; do
+    rm -rf work in/named*; mkdir work; cd work
+    [ $n != 2 ] || rm ../lib/last.so
+    cat ../$n.so >../lib/last.so
+    echo $n >../in/rewritten; echo $n >new; mv new ../in/replaced; echo $n >../in/named$n; echo $n >here
+    [ $n = 3 ] || sleep 0.5
+    said=$(../placed sh -c 'cat - ../in/* here; cp /bin/echo made; exec 3>>made; exit $0' $n <../in/replaced) || ./made $said $?
+    ../placed sh -c 'echo $(($PPID - $0))' $$
+    pgrep -n -f '[s]hepherd home' >>../shepherds || true
+    cd ..
+done"#;
+
+#[test]
+fn a_program_in_the_house_of_an_earlier_one_sees_the_files_as_they_are() {
+    require_labs!();
+    let lab = slow_home();
+    let wanted = [1, 2, 3, 3, 1, 3, 2, 1].map(|n| format!("{n} {n} {n} {n} {n} {n} {n}\n{n} 0\n")).concat();
+    assert_eq!(spread(&lab, CHANGES).end().ok(), wanted);
+    let shepherds = fs::read_to_string(lab.srv("node1", "shepherds")).expect("written");
+    assert!(
+        shepherds.lines().collect::<BTreeSet<_>>().len() < shepherds.lines().count(),
+        "none was used again: {shepherds}"
+    );
+    await_no_shepherds(&lab);
+    assert_eq!(lab.sh("node1", "find /run/migd/shepherds /run/migd/away -mindepth 1").ok(), "");
+}
+
+const LEAVINGS: &str = r#"
+mkdir -m 750 closed; echo secret >closed/file; chgrp 77 closed; sleep 0.5
+./placed cat closed/file
+for groups in 77 78 77; do
+    setpriv --reuid 1234 --regid 1234 --groups $groups ./placed cat closed/file 2>/dev/null || echo refused
+done
+./placed; ./placed flock script true; flock -n script echo unlocked
+./placed; ./placed sh -c '(sleep 0.2; echo orphan) &' | cat
+./placed; ./placed taskset 1 echo retreat
+./placed; ./placed sh -c 'echo >there; exec sleep 100' &
+until [ -e there ]; do sleep 0.1; done; kill $!; wait $! || echo $?
+./placed; pkill -9 -f '[s]hepherd home' || true; ./placed echo without its shepherd
+./placed; touch vacant; while [ -e vacant ]; do sleep 0.1; done; ./placed echo without its house"#;
+
+#[test]
+fn a_house_passes_on_no_rights_or_locks_and_may_be_lost_while_it_is_vacant() {
+    require_labs!();
+    let lab = slow_home();
+    let (mut job, vacant) = (spread(&lab, LEAVINGS), lab.srv("node1", "vacant"));
+    wait_for("the last house", || (vacant.exists() || !job.runs()).then_some(()));
+    lab.sh("node2", "pkill -9 -f '[s]hepherd host'");
+    lab.sh("node1", "rm -f /srv/vacant").ok();
+    assert_eq!(
+        job.end().ok(),
+        "1 secret\n1 secret\n1 refused\n1 secret\n1 1 unlocked\n1 1 orphan\n1 1 retreat\n1 1 143\n\
+         1 1 without its shepherd\n1 1 without its house\n"
+    );
+    await_no_shepherds(&lab);
 }

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use nix::errno::Errno;
+use nix::fcntl::{FcntlArg, fcntl};
 
 use super::changed::LastChange;
 use super::poller::Poller;
@@ -108,6 +109,12 @@ impl Handle {
     /// Whether the file is a stream.
     pub fn is_stream(&self) -> bool {
         matches!(self.kind, Kind::Stream(_))
+    }
+
+    /// Whether a guest has opened a file or folder only to read it. A host may keep such a handle for the next open.
+    pub fn is_only_read(&self) -> bool {
+        let reads = |flags| flags & libc::O_ACCMODE == libc::O_RDONLY;
+        !self.handed_over && !self.is_stream() && fcntl(&self.file, FcntlArg::F_GETFL).is_ok_and(reads)
     }
 
     /// The stream's state, if the file is a stream.
@@ -249,12 +256,12 @@ impl Handles {
 
     /// Ends all handles.
     pub fn clear(&self) {
-        self.clear_but(&[]);
+        self.clear_but(|_| false);
     }
 
-    /// Ends all handles but these.
-    pub fn clear_but(&self, kept: &[u64]) {
-        let gone: Vec<(u64, Entry)> = self.lock().handles.extract_if(|id, _| !kept.contains(id)).collect();
+    /// Ends all handles but those that are to stay.
+    pub fn clear_but(&self, stays: impl Fn(&Handle) -> bool) {
+        let gone: Vec<(u64, Entry)> = self.lock().handles.extract_if(|_, it| !stays(&it.handle)).collect();
         drop(gone);
     }
 

@@ -490,8 +490,19 @@ impl HomeView {
 
     /// Ends all handles at once, except for one that stays open on a host, and those of lent files.
     pub fn release_but(&self, kept: Option<u64>) {
+        let kept = [kept.as_slice(), &loans::handles(&self.shared)].concat();
+        self.release_unless(|handle| kept.contains(&handle.id));
+    }
+
+    /// Ends at once the handles whose close others may wait for, except for one that stays open on a host. The host closes
+    /// the others in its own time, so they must have no locks.
+    pub fn release_awaited(&self, kept: Option<u64>) {
+        self.release_unless(|handle| Some(handle.id) == kept || handle.is_only_read());
+    }
+
+    fn release_unless(&self, stays: impl Fn(&handles::Handle) -> bool) {
         self.shared.cancel_waits(|_| true);
-        self.shared.handles.clear_but(&[kept.as_slice(), &loans::handles(&self.shared)].concat());
+        self.shared.handles.clear_but(stays);
         self.shared.leases.with_delegations(|all| all.recall_all(&self.shared));
     }
 

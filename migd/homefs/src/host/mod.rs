@@ -359,6 +359,13 @@ impl HostView {
         self.fresh.hear();
     }
 
+    /// Waits until the kernel asks again for all names of whose change home has told. A task that is being built is not
+    /// refused an old name, as a guest would be.
+    pub fn forget_changed_names(&self) -> io::Result<()> {
+        const LONGEST: Duration = Duration::from_secs(5);
+        self.remembered.settle(LONGEST).then_some(()).ok_or(io::ErrorKind::TimedOut.into())
+    }
+
     /// Whether home hears nothing when a copy of a guest's descriptor is closed.
     pub fn closes_quietly(&self) -> bool {
         !self.writes_at_close.load(Ordering::Acquire)

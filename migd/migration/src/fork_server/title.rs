@@ -8,6 +8,16 @@ use std::os::unix::fs::FileExt;
 /// Numbers of the fields `arg_start` and `arg_end` in `/proc/PID/stat` (proc_pid_stat(5)).
 const FIELDS: [usize; 2] = [48, 49];
 
+/// Gives these options among the words other values.
+pub fn set_options(options: &[(&str, &str)]) -> anyhow::Result<()> {
+    let text = std::fs::read_to_string("/proc/self/cmdline")?;
+    let mut words: Vec<&str> = text.trim_end_matches('\0').split('\0').collect();
+    for (option, value) in options {
+        words.iter_mut().skip_while(|word| *word != option).nth(1).into_iter().for_each(|word| *word = value);
+    }
+    set(&words)
+}
+
 /// Replaces the words with which this process was started, as far as there is room. Nobody may read them any more.
 pub fn set(words: &[&str]) -> anyhow::Result<()> {
     let stat = Stat::read(std::process::id() as i32)?;

@@ -1,6 +1,6 @@
 //! The home shepherd: traces the deputy, serves the home view, and is the arbiter of every move of its
 //! process. The shepherd starts when the process is to leave home or to get checkpoints, and ends when the process is
-//! home again or has ended.
+//! home again or has ended, unless it takes the job's next program ([`vacancy`]).
 //!
 //! The main thread owns ptrace and runs everything in this module. Each link has two threads
 //! ([`super::transport::link`]), and the home view has its workers. The main thread hears of them through the inbox.
@@ -37,6 +37,7 @@ mod retained_memory;
 mod run;
 mod serve;
 mod sockets;
+mod vacancy;
 mod visited;
 mod watches;
 mod wide_locks;
@@ -267,6 +268,7 @@ pub(super) struct Home {
     queues: queues::Queues,
     /// The user has been told that it cannot.
     is_held: bool,
+    vacancy: vacancy::Vacancy,
 }
 
 /// Runs the home shepherd until its work is done.
@@ -286,7 +288,6 @@ pub fn main(args: HomeArgs) -> anyhow::Result<()> {
     std::thread::Builder::new().name("flags".into()).spawn(vm_flags::prepare)?;
     homefs::keep_digests_in(crate::files::digests(&args.control));
     let inbox = Inbox::new()?;
-    let sender = inbox.sender();
     let orders = inbox.sender();
     let called_off = CalledOff::default();
     let no_more = called_off.clone();
@@ -296,50 +297,15 @@ pub fn main(args: HomeArgs) -> anyhow::Result<()> {
     })?;
     let key = ClusterKey::load(&args.key)?;
     control.send(&HomeEvent::Ready);
-    let mut home = Home {
-        args,
-        key,
-        inbox,
-        sender,
-        control,
-        view: None,
-        token: [0; 16],
-        place: Place::Home,
-        pids: vec![],
-        epoch: 0,
-        connections: 0,
-        put_off: VecDeque::new(),
-        over: false,
-        pulled: None,
-        pulling: None,
-        keeping: Keeping::default(),
-        visited: None,
-        terminal: None,
-        is_lost: false,
-        emptied: None,
-        limit: Limit::new(0, Duration::ZERO, &called_off),
-        called_off,
-        names: None,
-        parent: None,
-        addresses: Arc::default(),
-        mapped_files: Default::default(),
-        wide_locks: Default::default(),
-        witnesses: Default::default(),
-        patience: super::host::SILENCE_LIMIT,
-        new_pids: new_pids::NewPids::new(linux::next_pid::LAST.as_ref()),
-        is_cut_off: false,
-        needs_home: None,
-        keeps_sockets: false,
-        queues: Default::default(),
-        is_held: false,
-        checkpoints: Checkpoints::new(secret, standby),
-    };
+    let mut home = Home::new(args, key, inbox, (control, called_off), Checkpoints::new(secret, standby));
     if let Some(legacy) = legacy {
         home.succeed(legacy)?;
-    } else if let Err(error) = home.run() {
-        // Nothing is dropped, as the standby needs the descriptors.
-        tracing::error!(pid = home.args.pid, "a shepherd has failed: {error:#}");
-        linux::fork::exit_now(1);
+    } else {
+        home.run_or_exit();
+    }
+    while let Some(args) = home.await_next() {
+        home = home.adopt(args);
+        home.run_or_exit();
     }
     // The writer removes a part that it cannot finish.
     home.checkpoints.give_way();
@@ -351,6 +317,62 @@ pub fn main(args: HomeArgs) -> anyhow::Result<()> {
 }
 
 impl Home {
+    fn new(
+        args: HomeArgs,
+        key: ClusterKey,
+        inbox: Inbox<Event>,
+        (control, called_off): (ControlServer<HomeEvent>, CalledOff),
+        checkpoints: Checkpoints,
+    ) -> Home {
+        Home {
+            args,
+            key,
+            sender: inbox.sender(),
+            inbox,
+            control,
+            view: None,
+            token: [0; 16],
+            place: Place::Home,
+            pids: vec![],
+            epoch: 0,
+            connections: 0,
+            put_off: VecDeque::new(),
+            over: false,
+            pulled: None,
+            pulling: None,
+            keeping: Keeping::default(),
+            visited: None,
+            terminal: None,
+            is_lost: false,
+            emptied: None,
+            limit: Limit::new(0, Duration::ZERO, &called_off),
+            called_off,
+            names: None,
+            parent: None,
+            addresses: Arc::default(),
+            mapped_files: Default::default(),
+            wide_locks: Default::default(),
+            witnesses: Default::default(),
+            patience: super::host::SILENCE_LIMIT,
+            new_pids: new_pids::NewPids::new(linux::next_pid::LAST.as_ref()),
+            is_cut_off: false,
+            needs_home: None,
+            keeps_sockets: false,
+            queues: Default::default(),
+            is_held: false,
+            checkpoints,
+            vacancy: Default::default(),
+        }
+    }
+
+    fn run_or_exit(&mut self) {
+        if let Err(error) = self.run() {
+            // Nothing is dropped, as the standby needs the descriptors.
+            tracing::error!(pid = self.args.pid, "a shepherd has failed: {error:#}");
+            linux::fork::exit_now(1);
+        }
+    }
+
     fn run(&mut self) -> anyhow::Result<()> {
         // A shepherd whose process never leaves (the first move failed) ends after a while.
         let mut idle_since = Instant::now();
@@ -450,7 +472,8 @@ impl Home {
                 self.gone(Fate::Home, "it moves with others");
                 return Ok(true);
             }
-            Event::Order(HomeOrder::LetGo) => {}
+            Event::Order(HomeOrder::LetGo | HomeOrder::Adopt { .. }) => {}
+            Event::Order(HomeOrder::KeepHouse { socket, first }) => self.vacancy.wish(socket, first),
             Event::Order(HomeOrder::Patience { ms }) => self.set_patience(Duration::from_millis(ms)),
             Event::Order(HomeOrder::Plan { plan, due_in_ms }) => {
                 self.checkpoints.set_plan(plan, Duration::from_millis(due_in_ms));

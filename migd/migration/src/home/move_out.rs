@@ -34,7 +34,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::time::{Duration, Instant};
 
 impl Home {
-    /// Moves the process to a host. `back`: the host still has the memory of the process from its last stay.
+    /// Moves the process to a host. `back`: a host that has a house for it, and the processes whose memory is still there.
     pub(super) fn move_out(
         &mut self,
         id: u64,
@@ -112,6 +112,7 @@ impl Home {
         self.connections += 1;
         let host = Host::connect(node, self.connections, &self.key, &view, self.sender.clone())?;
         host.welcome(self.welcome(terminal, keeps)?)?;
+        self.vacancy.begin(self.args.pid, &host);
         Ok(host)
     }
 
@@ -504,6 +505,8 @@ impl SourceNode for FromHome<'_> {
         if let Some(view) = &self.home.view {
             images.iter().for_each(|image| view.allow(&image.creds.uids, &image.creds.gids));
             view.set_family(images.iter().map(|image| image.pid).collect());
+            // A house that has had guests remembers files, of which the processes may have seen changes.
+            view.tell_changes();
         }
         Ok(())
     }

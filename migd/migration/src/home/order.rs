@@ -26,6 +26,9 @@ impl Home {
         self.limit = Limit::new(id, limit, &self.called_off);
         let started = Instant::now();
         self.checkpoints.give_way();
+        if !matches!(self.place, Place::Home) || !how.manner.stop || self.checkpoints.are_planned() {
+            self.vacancy.forgo();
+        }
         // A checkpoint needs all of the memory on one node, and nobody else who follows it.
         let plain = Manner { keep_ms: 0, post_copy: PostCopy::Never, ..how.manner };
         let how = if self.checkpoints.are_planned() { How { manner: plain, ..how } } else { how };
@@ -36,17 +39,19 @@ impl Home {
             // The move was called off, or its time was over, before its turn had come.
             _ if self.limit.check().is_err() => self.limit.check().map(|()| MoveFigures::default()),
             (Place::Home, Some(node)) => {
-                let back = self.goes_back(&node, how);
-                let had_memory = back.as_ref().map(|(host, _)| host.clone());
+                let back = self
+                    .goes_back(&node, how)
+                    .or_else(|| Some((self.vacant_house(&node, how)?, Default::default())));
+                let reused = back.as_ref().map(|(host, _)| host.clone());
                 let (place, result) = self.move_out(id, &node, how, back);
                 self.place = place;
-                match (result, had_memory) {
-                    // The memory of an earlier stay may have caused the failure. The announced session has not been
+                match (result, reused) {
+                    // Something of an earlier stay may have caused the failure. The announced session has not been
                     // used yet.
                     (Err(error @ (MoveError::Failed(_) | MoveError::Node(_))), Some(_))
                         if matches!(self.place, Place::Home) && self.limit.check().is_ok() =>
                     {
-                        tracing::warn!(%error, "it leaves with all of its memory");
+                        tracing::warn!(%error, "it leaves for a new house, with all of its memory");
                         let (place, result) = self.move_out(id, &node, how, None);
                         self.place = place;
                         result

@@ -64,6 +64,7 @@ impl Home {
             ToHome::Event(HouseEvent::Gone) => {}
             // The loss of the link follows.
             ToHome::Over => {}
+            ToHome::Stays => self.vacancy.is_offered = true,
             ToHome::Executes { pid } => {
                 if let Some(member) = away.member(pid) {
                     member.born = true;
@@ -124,8 +125,14 @@ impl Home {
         let detail = format!("it ended on {node}");
         if let Some(at) = away.members.iter().position(|member| member.deputy.pid() == pid) {
             let last = away.members.len() == 1;
+            // The guest's open files are closed before its parent can hear of the end.
+            if last && self.vacancy.keep(&away.host) {
+                self.view.iter().for_each(|view| view.release_awaited(self.terminal));
+                end_deputy(away.members.remove(at).deputy, status);
+                self.place = Place::Gone;
+                return Ok(self.none_left(&detail));
+            }
             if last && let Some(view) = &self.view {
-                // The guest's open files are closed before its parent can hear of the end.
                 view.disconnect(away.host.view_connection);
                 view.release_all();
                 self.checkpoints.let_files_go();

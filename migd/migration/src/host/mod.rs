@@ -25,8 +25,12 @@ mod send;
 mod serve;
 mod shortage;
 mod standing;
+mod start;
 mod stat_board;
+mod vacancy;
 mod wiring;
+
+pub use start::main;
 
 use super::inbox::Inbox;
 use super::messages::control::{HostEvent, HostOrder, PulledFigures};
@@ -36,8 +40,6 @@ use super::room::Room;
 use super::sandbox::{GuestHouse, HouseEvent};
 use super::source::Leaving;
 use super::syscalls::{self, Supervisor};
-use super::transport::link::Link;
-use super::transport::page_streams::arrivals::{self, Lanes};
 use crate::commit::{Order, Source, SourceEvent, Target, TargetEvent};
 use api::move_options::Manner;
 use checkpoint::dump::tree::FrozenTree;
@@ -47,27 +49,21 @@ use checkpoint::restore::NativeVdso;
 use checkpoint::restore::memory_holder::Keeper;
 use checkpoint::series::Series;
 use checkpoint::tracee::{Pause, Tracee, TraceeError};
-use cluster_key::ClusterKey;
 use linux::userfaultfd::Tracking;
-use linux::wait;
-use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::collections::HashMap;
-use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
-use wiring::{Sink, Wiring};
+use wiring::Wiring;
 
 /// Silence after which home counts as lost while no guest runs here. A move outlasts a cut of 10 s: the silence may begin
 /// a moment before the cut, and ends a second after it. Shorter than home's own limit for this host.
 pub const SILENCE_LIMIT: Duration = Duration::from_secs(12);
 /// Home waits so much longer than [`SILENCE_LIMIT`] for a target of which it does not know whether it runs.
 pub const LEASE_LIMIT: Duration = Duration::from_secs(2);
-/// Descriptors for which there is room from the start: several for each guest, and one for each local copy of a file.
-const DESCRIPTORS: u64 = 2048;
 /// Most attempts to freeze all guests at the same time.
 const FREEZE_ROUNDS: u32 = 20;
 /// How long home may take between its steps of a move.
@@ -222,6 +218,8 @@ struct Host {
     series: Option<Series>,
     /// A checkpoint is being taken, so no guest may get the board of attributes.
     is_checkpointing: bool,
+    /// Home has been told that the house stays without these guests.
+    is_vacated: bool,
 }
 
 /// The main loop's next step after an event.
@@ -229,126 +227,6 @@ struct Host {
 enum Next {
     Go,
     End(String),
-}
-
-/// Runs the host shepherd until its work is done.
-pub fn main(args: HostArgs) -> anyhow::Result<()> {
-    homefs::keep_digests_in(crate::files::digests(&args.control));
-    let inbox = Inbox::new()?;
-    // A guest's thread stops for a moment at each stat(2), which is to cause no SIGCHLD.
-    wait::hear_ends_only()?;
-    let connection = connection()?;
-    let begun = receive::begin_house();
-    homefs::reserve_descriptors(DESCRIPTORS);
-    let orders = inbox.sender();
-    let control = ControlServer::start(&args.control, move |order| {
-        orders.push(Event::Order(order));
-    })?;
-    let key = ClusterKey::load(&args.key)?;
-    // The socket must exist before home can know that this shepherd is there.
-    let lanes = Lanes::listen(&arrivals::path(&args.control), key.server_config()?)?;
-    let wiring = Arc::new(Wiring {
-        lanes,
-        link: OnceLock::new(),
-        view: OnceLock::new(),
-        queue: Arc::default(),
-        credits: Arc::default(),
-        sender: inbox.sender(),
-        freezing: AtomicBool::new(false),
-        frozen_alone: AtomicI32::new(0),
-        released: AtomicBool::new(false),
-        guests: Mutex::default(),
-        new_pids: OnceLock::new(),
-        staff: Mutex::default(),
-        lacks_sockets: AtomicBool::new(false),
-        lacks_memory: AtomicBool::new(false),
-        has_mapped: AtomicBool::new(false),
-        leaving: AtomicBool::new(false),
-        questions: Mutex::default(),
-        no_terminals: Mutex::default(),
-        own_locks: Arc::default(),
-        own_addresses: Default::default(),
-        shortage: Mutex::default(),
-        is_out_of_memory: AtomicBool::new(false),
-    });
-    let stream = std::net::TcpStream::from(connection);
-    let sink = Box::new(Sink(Arc::clone(&wiring)));
-    let link = Link::accept(stream, key.server_config()?, SILENCE_LIMIT, sink)?;
-    let _ = wiring.lanes.link.set(link.clone());
-    let _ = wiring.link.set(link.clone());
-    let control_path = args.control.clone();
-    let mut host = Host {
-        args,
-        inbox,
-        wiring,
-        control,
-        welcome: None,
-        house: None,
-        begun: Some(begun),
-        clock_ahead_ns: 0,
-        seen_ns: 0,
-        guests: Vec::new(),
-        natives: HashMap::new(),
-        told_ms: HashMap::new(),
-        tops: Vec::new(),
-        appearances: HashMap::new(),
-        new_deputies: Vec::new(),
-        supervisors: Vec::new(),
-        has_confined: false,
-        released: false,
-        deputies: Vec::new(),
-        built: Vec::new(),
-        leaving: None,
-        manner: Manner::default(),
-        known: Vec::new(),
-        pulled: None,
-        standing: None,
-        keeper: None,
-        may_come_back: false,
-        mm: MmImage::default(),
-        kept: None,
-        room: Room::default(),
-        relations: HashMap::new(),
-        vdsos: HashMap::new(),
-        handles: handles::Handles::default(),
-        objects: objects::Known::default(),
-        target: Target::default(),
-        source: Source::default(),
-        why: String::new(),
-        blockers: Vec::new(),
-        is_cut: false,
-        last_stat: Instant::now(),
-        continued: None,
-        cpu_time: Default::default(),
-        patience: SILENCE_LIMIT,
-        restarts: false,
-        pause: Pause::default(),
-        series: None,
-        is_checkpointing: false,
-    };
-    let detail = host.run()?;
-    host.control.send(&HostEvent::Gone { detail });
-    host.control.flush();
-    if let Some(house) = host.house.as_ref().filter(|_| host.is_cut) {
-        // Guests that wait for home end when they have an answer.
-        house.end_by_force();
-        host.wiring.view.get().inspect(|view| view.stop());
-        host.pause.end(|_| false);
-    }
-    drop(host.house.take());
-    link.close();
-    // Home must have read how the guests ended.
-    link.await_end(host.patience);
-    let _ = std::fs::remove_file(arrivals::path(&control_path));
-    let _ = std::fs::remove_file(control_path);
-    Ok(())
-}
-
-/// The connection that the daemon has accepted for this shepherd. Programs that the shepherd starts do not get it.
-fn connection() -> io::Result<OwnedFd> {
-    let connection = linux::fd::own(SESSION_FD);
-    fcntl(&connection, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC))?;
-    Ok(connection)
 }
 
 impl Host {
@@ -363,6 +241,9 @@ impl Host {
             self.attend_silence();
             if let Some(why) = self.attend_house()? {
                 return Ok(why);
+            }
+            if self.is_vacated {
+                return Ok("the guests have ended".into());
             }
             self.take_in_deputies();
             self.attend_ends();
@@ -404,7 +285,7 @@ impl Host {
         }
         match event {
             Event::Message(ToHost::Welcome(welcome)) => {
-                let _ = self.wiring.new_pids.set(welcome.setup.tid_base..welcome.setup.pid_max);
+                *lock(&self.wiring.new_pids) = welcome.setup.tid_base..welcome.setup.pid_max;
                 self.welcome = Some(*welcome);
                 self.tell_daemon("arriving");
             }
@@ -431,12 +312,13 @@ impl Host {
                 self.patience = Duration::from_millis(ms);
                 self.apply_patience();
             }
+            Event::Message(ToHost::MayStay) => self.wiring.may_stay.store(true, Ordering::Release),
             Event::Message(ToHost::Restarts) => self.restarts = true,
             Event::Message(ToHost::KeepsSockets) => self.wiring.lacks_sockets.store(true, Ordering::Release),
             Event::Message(ToHost::Closes { handles }) => self.confirm_closes(handles),
             // The link's sink has taken these.
             Event::Message(ToHost::Answer { .. } | ToHost::Narrow) => {}
-            Event::Order(HostOrder::GiveBack) if self.kept.is_some() => {
+            Event::Order(HostOrder::GiveBack) if self.kept.is_some() || self.is_vacant() => {
                 return Ok(Next::End("there is no guest here any more".into()));
             }
             // The guest has come back meanwhile.
@@ -455,6 +337,9 @@ impl Host {
 
     fn step(&mut self, step: Step) -> anyhow::Result<Next> {
         let epoch = step.epoch;
+        if self.released {
+            self.wiring.forgo_vacancy();
+        }
         match step.kind {
             StepKind::Prepare => self.as_target(epoch, TargetEvent::Order(Order::Prepare)),
             StepKind::PreCopy { manner, kept } if !self.guests.is_empty() => {
@@ -608,6 +493,9 @@ impl Host {
         *self.told_ms.entry(guest.parent).or_default() += guest.cpu_ms;
         self.tell_natives(true);
         self.tell_cpu_time();
+        if guest.top {
+            self.offer_vacancy();
+        }
         self.tell(&ToHome::Event(HouseEvent::Ended { pid: inside, status }));
         self.tell_daemon("running");
     }

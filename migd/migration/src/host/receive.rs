@@ -69,6 +69,10 @@ impl Host {
         if Some(welcome.version) != self.wiring.link.get().map(Link::version) {
             bail!("home speaks version {} of the session protocol", welcome.version);
         }
+        if let Some(house) = &mut self.house {
+            self.wiring.queue.reset();
+            return house.settle(&welcome.setup).context("readying a vacant place");
+        }
         let here = clocks_ns();
         let (mut house, device) = self.begun.take().context("there is no place")??;
         let wire = Arc::clone(&self.wiring);
@@ -250,6 +254,10 @@ impl Host {
         if !self.blockers.is_empty() {
             bail!("its processes have something that can only go home");
         }
+        if !images.iter().all(super::vacancy::brings_nothing) {
+            self.wiring.forgo_vacancy();
+        }
+        coming.tasks.files.0.forget_changed_names().context("forgetting old names of files")?;
         self.seen_ns = images.iter().map(|image| image.misc.clocks_ns.0).max().unwrap_or(0);
         for image in &images {
             self.relations.insert(image.pid, (image.pgid, image.sid));

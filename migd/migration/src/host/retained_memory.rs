@@ -73,11 +73,11 @@ impl Host {
         Ok(())
     }
 
-    /// The reason why retained memory has to go now, if it has to.
+    /// The reason why retained memory or a vacant house has to go now, if it has to.
     pub(super) fn ends_keeping(&mut self) -> Option<String> {
-        self.kept.as_ref()?;
+        (self.kept.is_some() || self.is_vacant()).then_some(())?;
         match self.room.is_gone() {
-            true => Some("the memory of a guest that has gone home is wanted here".into()),
+            true => Some("the memory of a guest that has gone is wanted here".into()),
             false => self.wiring.view.get()?.is_in_the_way(),
         }
     }

@@ -1,7 +1,7 @@
 //! The part of a host shepherd that its other threads share: the link, its receiver, and the hooks of the home view.
 
 use super::shortage::Shortage;
-use super::{Event, interrupts, lock, machine_files, natives};
+use super::{Event, interrupts, lock, machine_files, natives, vacancy};
 use crate::inbox::Sender;
 use crate::messages::session::{Reply, Step, StepKind, ToHome, ToHost, WITH_RELEASE};
 use crate::sandbox::HouseEvent;
@@ -38,7 +38,9 @@ pub(super) struct Wiring {
     /// The guests' memory is followed in a move. To be read and changed while `guests` is locked.
     pub leaving: AtomicBool,
     /// The PIDs that the house gives to new processes.
-    pub new_pids: OnceLock<Range<i32>>,
+    pub new_pids: Mutex<Range<i32>>,
+    /// The house may stay when its guests have ended.
+    pub may_stay: AtomicBool,
     /// The other processes of the house.
     pub staff: Mutex<natives::Staff>,
     /// A guest has mapped a file of home's here, in order to write it.
@@ -157,6 +159,9 @@ impl Wiring {
 
     /// Sends home a message.
     pub(super) fn tell(&self, message: &ToHome) -> io::Result<()> {
+        if !vacancy::leaves_nothing(message) {
+            self.forgo_vacancy();
+        }
         let body = codec::encode(message)
             .inspect_err(|error| tracing::error!(%error, "a message could not be encoded"));
         self.link_home()?.send(Channel::Control, body.map_err(io::Error::other)?)

@@ -66,6 +66,22 @@ pub enum HomeOrder {
         /// Where it is to go.
         shelf: Shelf,
     },
+    /// Keep the house of the next move for another program of the job, when the process has ended there.
+    KeepHouse {
+        /// The name of the control socket meanwhile.
+        socket: PathBuf,
+        /// The job's first process, with whose end the house ends too.
+        first: i32,
+    },
+    /// Be the shepherd of another process. Only one with a vacant house takes this order, and no other one.
+    Adopt {
+        /// The process.
+        pid: i32,
+        /// The name that the daemon has given the control socket.
+        control: PathBuf,
+        /// Where the commit of a move is recorded.
+        record: PathBuf,
+    },
 }
 
 /// The regular checkpoints of a job.

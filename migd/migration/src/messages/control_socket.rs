@@ -77,6 +77,8 @@ impl ControlEvent for HostEvent {
 struct State {
     daemon: Option<UnixStream>,
     connections: u64,
+    /// Orders on connections up to this one do not count.
+    hung_up: u64,
     latest: BTreeMap<&'static str, String>,
     backlog: VecDeque<String>,
 }
@@ -107,6 +109,7 @@ impl<E: ControlEvent> ControlServer<E> {
         let state = Arc::new(Mutex::new(State {
             daemon: None,
             connections: 0,
+            hung_up: 0,
             latest: BTreeMap::new(),
             backlog: VecDeque::new(),
         }));
@@ -122,7 +125,12 @@ impl<E: ControlEvent> ControlServer<E> {
                 let Some((reader, number)) = welcome(&shared, stream) else { continue };
                 let (shared, order) = (Arc::clone(&shared), Arc::clone(&order));
                 let serve = move || {
-                    read_orders(reader, &order);
+                    read_orders(reader, |read| {
+                        let state = lock(&shared);
+                        if number > state.hung_up {
+                            (order.lock().unwrap_or_else(PoisonError::into_inner))(read);
+                        }
+                    });
                     let mut state = lock(&shared);
                     if state.connections == number {
                         state.daemon = None;
@@ -158,6 +166,15 @@ impl<E: ControlEvent> ControlServer<E> {
             state.backlog.push_back(line);
         }
         told
+    }
+
+    /// Ends the daemon's connection, and forgets all events. No further order comes by that connection.
+    pub fn hang_up(&self) {
+        let mut state = lock(&self.state);
+        state.daemon.take().inspect(|daemon| _ = daemon.shutdown(Shutdown::Both));
+        state.hung_up = state.connections;
+        state.latest.clear();
+        state.backlog.clear();
     }
 
     /// Ends the sending side: the daemon reads what was sent, then the end.
@@ -202,7 +219,7 @@ fn welcome(shared: &Mutex<State>, stream: UnixStream) -> Option<(UnixStream, u64
     Some((reader, state.connections))
 }
 
-fn read_orders<O: DeserializeOwned>(stream: UnixStream, order: &Mutex<impl FnMut(O)>) {
+fn read_orders<O: DeserializeOwned>(stream: UnixStream, order: impl Fn(O)) {
     let mut reader = BufReader::new(stream);
     loop {
         let mut line = Vec::new();
@@ -212,7 +229,7 @@ fn read_orders<O: DeserializeOwned>(stream: UnixStream, order: &Mutex<impl FnMut
             Ok(_) => {}
         }
         match serde_json::from_slice(&line) {
-            Ok(parsed) => (order.lock().unwrap_or_else(PoisonError::into_inner))(parsed),
+            Ok(parsed) => order(parsed),
             Err(error) => tracing::warn!(%error, "an order is not understood"),
         }
     }

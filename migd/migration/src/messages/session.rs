@@ -27,7 +27,9 @@ use std::collections::BTreeSet;
 
 /// Version of these messages. Two shepherds speak the newest that both know ([`crate::transport::link::Link::version`]).
 /// So a new version adds messages at the ends of the lists, and changes none.
-pub const VERSION: u32 = 32;
+pub const VERSION: u32 = 33;
+/// The first version that has [`ToHost::MayStay`] and [`ToHome::Stays`].
+pub const WITH_VACANCIES: u32 = 33;
 /// The first version whose guests use POSIX message queues.
 pub const WITH_QUEUES: u32 = 29;
 /// The first version whose hosts know of sockets that stay at home.
@@ -48,7 +50,7 @@ pub const OLDEST: u32 = 23;
 /// A message from the home shepherd to a host shepherd.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum ToHost {
-    /// The first message: describes the processes that come.
+    /// The first message, also to a vacant house: describes the processes that come.
     Welcome(Box<Welcome>),
     /// A step of a move.
     Move(Step),
@@ -126,6 +128,8 @@ pub enum ToHost {
     KeepsSockets,
     /// Somebody opens a file that has a wide lock. The answer is a [`Question::Narrow`] for each such lock.
     Narrow,
+    /// The house may stay for another program of the job when these guests have ended. This follows the welcome.
+    MayStay,
 }
 
 /// The processes that come, and what their place must look like.
@@ -221,6 +225,8 @@ pub enum ToHome {
     },
     /// The kernel may have killed a guest for lack of memory. This is the last word on the link.
     OutOfMemory,
+    /// The end of the last guest follows, and the house stays until home closes the link.
+    Stays,
 }
 
 /// The files of guests that stand for a checkpoint.

@@ -123,6 +123,17 @@ impl GuestHouse {
         Ok(())
     }
 
+    /// Whether the house could take other guests. PID 1 cannot make processes once it has a second thread.
+    pub fn is_plain(&self) -> bool {
+        !self.writes_back && !self.gone && self.traced.is_empty()
+    }
+
+    /// Ends all processes but PID 1. [`GuestHouse::settle`] may follow.
+    pub fn vacate(&mut self) -> Result<(), HouseError> {
+        (self.guests, self.known, self.waiting) = Default::default();
+        self.command(&Command::Vacate)
+    }
+
     /// Makes a house in one go.
     pub fn start(exe: &Path, device: OwnedFd, setup: &Setup) -> Result<GuestHouse, HouseError> {
         let mut house = GuestHouse::begin(exe, device)?;

@@ -74,21 +74,22 @@ fn serve(socket: &UnixStream, stage: &mounts::Stage) -> Result<()> {
     // The guest's group then has a parent in its session but outside of the group. So it is not orphaned,
     // and SIGTSTP stops it (setpgid(2), "orphaned process group").
     setsid().context("cannot make a session")?;
-    let numbering = mounts::furnish(stage)?;
+    let mut numbering = mounts::furnish(stage)?;
     let setup = match protocol::receive(socket, None).context("waiting for the set-up")? {
         Some(Command::Setup(setup)) => setup,
         Some(_) => bail!("the shepherd's first message is not the set-up"),
         None => return Ok(()),
     };
     namespaces::settle(&setup)?;
-    mounts::enter(stage, numbering, &setup)?;
-    Init::start(socket, &setup)?.run()
+    mounts::enter(stage, &mut numbering, &setup)?;
+    Init::start(socket, setup, numbering)?.run()
 }
 
 /// PID 1 of the house.
 struct Init<'a> {
     socket: &'a UnixStream,
-    setup: &'a Setup,
+    setup: Setup,
+    numbering: mounts::Numbering,
     children: SignalFd,
     /// PIDs of the guests whose parent is PID 1 or an ancestor.
     tops: Vec<i32>,
@@ -106,7 +107,7 @@ struct Init<'a> {
 }
 
 impl<'a> Init<'a> {
-    fn start(socket: &'a UnixStream, setup: &'a Setup) -> Result<Init<'a>> {
+    fn start(socket: &'a UnixStream, setup: Setup, numbering: mounts::Numbering) -> Result<Init<'a>> {
         nix::sys::stat::umask(nix::sys::stat::Mode::empty());
         files::raise_limit()?;
         let mut set = SigSet::empty();
@@ -123,6 +124,7 @@ impl<'a> Init<'a> {
         Ok(Init {
             socket,
             setup,
+            numbering,
             children,
             tops: Vec::new(),
             ancestors: None,
@@ -207,20 +209,20 @@ impl<'a> Init<'a> {
                 }
             }
             Ok(Some(Command::Open(wanted, owner))) => {
-                let opened = files::open_all(&wanted, owner, self.setup, &self.objects).map(|opened| {
+                let opened = files::open_all(&wanted, owner, &self.setup, &self.objects).map(|opened| {
                     self.opened = opened;
                     Report::Open(self.opened.iter().map(AsRawFd::as_raw_fd).collect())
                 });
                 self.answer(opened)?;
             }
             Ok(Some(Command::Share(Spawn { members }))) => {
-                let shared = files::Offered::share(members, self.setup, &self.objects);
+                let shared = files::Offered::share(members, &self.setup, &self.objects);
                 let shared = shared.map(|offered| self.offered = Some(offered));
                 self.answer(shared.map(|()| Report::Done))?;
             }
             Ok(Some(Command::OpenOf(who))) => {
                 let offered = self.offered.as_mut().context("no files are shared");
-                let opened = offered.and_then(|offered| offered.open_of(who, self.setup, &self.objects));
+                let opened = offered.and_then(|offered| offered.open_of(who, &self.setup, &self.objects));
                 self.answer(opened.map(Report::Open))?;
             }
             Ok(Some(Command::LetGo)) => {
@@ -235,7 +237,7 @@ impl<'a> Init<'a> {
                 }
             }
             Ok(Some(Command::Expect(kins))) => {
-                let made = expected::make(&kins, self.setup).map(|made| {
+                let made = expected::make(&kins, &self.setup).map(|made| {
                     (self.expected, self.ancestors) = made;
                     Report::Done
                 });
@@ -250,7 +252,11 @@ impl<'a> Init<'a> {
                 let _ = wait::kill(pid, signal);
             }
             Ok(Some(Command::Kill { .. })) => {}
-            Ok(Some(Command::Setup(_))) => self.report(&Report::Error("the house stands already".into()))?,
+            Ok(Some(Command::Vacate)) => self.vacate(),
+            Ok(Some(Command::Setup(setup))) => {
+                let set = self.set_up_again(setup);
+                self.answer(set.map(|()| Report::Done))?;
+            }
             Ok(Some(Command::Quit) | None) => return Ok(false),
             Err(error) if error.kind() == std::io::ErrorKind::TimedOut => {}
             Err(error) => return Err(error).context("cannot hear the shepherd"),
@@ -258,12 +264,29 @@ impl<'a> Init<'a> {
         Ok(true)
     }
 
+    /// Ends the ancestors, and waits until their numbers are free.
+    fn vacate(&mut self) {
+        // From PID 1, this reaches all other processes of the namespace, and none outside of it.
+        let _ = wait::kill(-1, libc::SIGKILL);
+        while wait::child(-1).is_ok() {}
+        (self.tops, self.expected, self.ancestors) = Default::default();
+    }
+
+    fn set_up_again(&mut self, setup: Setup) -> Result<()> {
+        if !self.tops.is_empty() || self.ancestors.is_some() {
+            bail!("the house is not vacant");
+        }
+        self.setup = setup;
+        namespaces::name(&self.setup.hostname, &self.setup.domainname)?;
+        self.numbering.begin_again(&self.setup)
+    }
+
     fn spawn(&mut self, wanted: &Spawn) -> Result<()> {
         if !self.tops.is_empty() {
             bail!("there are guests in this house already");
         }
         let expected = std::mem::take(&mut self.expected);
-        self.tops = family::make(&wanted.members, expected, self.setup, &self.objects, &mut self.ancestors)?;
+        self.tops = family::make(&wanted.members, expected, &self.setup, &self.objects, &mut self.ancestors)?;
         Ok(())
     }
 

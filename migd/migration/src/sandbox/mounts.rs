@@ -18,7 +18,7 @@ use std::fs::{self, DirBuilder, File};
 use std::io::{ErrorKind, Write};
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, symlink};
+use std::os::unix::fs::{DirBuilderExt, FileExt, symlink};
 use std::path::{Component, Path, PathBuf};
 
 /// Directories of any Linux system that may be hidden in our own mount namespace to build in.
@@ -96,7 +96,7 @@ pub fn proc_of(init: i32) -> PathBuf {
 
 /// Puts `/dev` and `/proc` into home's tree, and makes that tree this process' root. Nothing of the host's
 /// own tree is left. Called by PID 1 of the house.
-pub fn enter(stage: &Stage, numbering: Numbering, setup: &Setup) -> Result<()> {
+pub fn enter(stage: &Stage, numbering: &mut Numbering, setup: &Setup) -> Result<()> {
     numbering.begin(&stage.proc, setup)?;
     bind_from_home(stage, setup)?;
     for (directory, name) in [(&stage.dev, "dev"), (&stage.proc, "proc")] {
@@ -226,11 +226,11 @@ impl Numbering {
     }
 
     /// Has TIDs of threads that the guest itself makes come from a range that home does not use.
-    fn begin(mut self, proc: &Path, setup: &Setup) -> Result<()> {
+    fn begin(&mut self, proc: &Path, setup: &Setup) -> Result<()> {
         // Before Linux 6.14 there is one limit for the whole machine, which is not ours to change.
         let pid_max = setup.pid_max.to_string();
         let is_set = |mut limit: File| limit.write_all(pid_max.as_bytes()).is_ok();
-        if kernel::version() < (6, 14) || !self.limit.is_some_and(is_set) {
+        if kernel::version() < (6, 14) || !self.limit.take().is_some_and(is_set) {
             let text = fs::read_to_string(proc.join(LIMIT)).context("cannot read pid_max")?;
             let got: i32 = text.trim().parse().context("pid_max is not a number")?;
             if got <= setup.tid_base {
@@ -241,8 +241,14 @@ impl Numbering {
                 );
             }
         }
+        self.begin_again(setup)
+    }
+
+    /// Sets the range for further guests. Guests can reach the open file, but the kernel judges each write by its writer
+    /// (`pid_ns_ctl_handler`).
+    pub fn begin_again(&self, setup: &Setup) -> Result<()> {
         self.next
-            .write_all(setup.tid_base.to_string().as_bytes())
+            .write_all_at(setup.tid_base.to_string().as_bytes(), 0)
             .context("cannot set the number of the guest's next thread")
     }
 }

@@ -17,6 +17,7 @@
 //!     I-->>S: Open or Error
 //!     I-->>S: Stopped, Continued, Ended (at any time after Spawned)
 //!     S-->>I: Kill
+//!     S-->>I: Vacate (another Setup may follow)
 //!     S->>I: Quit (or the socket closes): everything in the house ends
 //! ```
 
@@ -140,7 +141,7 @@ pub struct Kin {
 /// A message from the shepherd to PID 1.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Command {
-    /// The first message: the settings of the house.
+    /// The first message: the settings of the house. After [`Command::Vacate`], its clocks, token and terminal stay as they are.
     Setup(Setup),
     /// Files for [`Command::Spawn`], whose descriptors follow, each with the object that it is. PID 1 keeps
     /// them until [`Command::LetGo`].
@@ -148,7 +149,7 @@ pub enum Command {
     /// Make processes before the rest of their state is known. They run nothing, and memory can be placed in
     /// them. Parents come first.
     Expect(Vec<Kin>),
-    /// Make the guests' processes. Comes only once.
+    /// Make the guests' processes. Comes once after each [`Command::Setup`].
     Spawn(Spawn),
     /// The first guest has another parent at home.
     ReplaceParent {
@@ -191,6 +192,8 @@ pub enum Command {
     },
     /// End everything.
     Quit,
+    /// End all processes but PID 1.
+    Vacate,
 }
 
 /// A message from PID 1 to the shepherd.

@@ -47,6 +47,9 @@ impl Jobs {
 
     /// Adds time that the subtree of the process `pid` has used on its host.
     pub fn used_away(&mut self, pid: i32, cpu_ms: u64) {
+        self.processes
+            .entry(pid)
+            .and_modify(|process| process.away_ms = process.away_ms.saturating_add(cpu_ms));
         let mut members = self.processes.values();
         let member = members.find(|process| process.kept.pid == pid || process.with == Some(pid));
         if let Some(job) = member.and_then(|process| self.jobs.get_mut(&process.kept.job)) {

@@ -122,6 +122,8 @@ pub struct Process {
     pub like_away_rate: Option<f64>,
     /// The balancer has sent the process to its present node.
     pub is_sent: bool,
+    /// CPU time that the subtree of this process has used on hosts, ms. Unlike samples, it includes the last moments.
+    pub away_ms: u64,
     /// Memory that the process writes to, bytes a second, as its last live move has found; 0: there was none.
     pub dirty_bytes_per_sec: u64,
     /// The process is the shell in which its user types.
@@ -172,6 +174,7 @@ impl Process {
             family_demand: Average::default(),
             like_away_rate: None,
             is_sent: false,
+            away_ms: 0,
             dirty_bytes_per_sec: 0,
             leads_terminal: false,
             terminal_ms: None,

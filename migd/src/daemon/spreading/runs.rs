@@ -6,8 +6,8 @@ use std::collections::{HashMap, VecDeque};
 pub const SHOWS_MS: u64 = 50;
 /// A run of less CPU time gains nothing by a move, ms.
 const SHORT_MS: u64 = 3 * SHOWS_MS;
-/// A run of this much CPU time gains by a move even if it has to load itself from home, ms.
-const LONG_MS: u64 = 500;
+/// A run of this much CPU time gains by a move at its start, ms: it finds its files in the house of an earlier run.
+const LONG_MS: u64 = 200;
 /// Runs that are remembered of a program, and the fewest from which anything is concluded.
 const REMEMBERED: usize = 8;
 const FEWEST: usize = 3;
@@ -32,13 +32,13 @@ impl Runs {
         runs.push_front(cpu_ms);
     }
 
-    /// The CPU time after which the next run is placed, ms. A long program goes at its start, when it is smallest. A short
-    /// one stays, unless this run is far longer than the others.
+    /// The CPU time after which the next run is placed, ms. A program that mostly runs for long goes at its start, when it
+    /// is smallest. A short one stays, unless this run is far longer than the others.
     pub fn places_after_ms(&self, program: &Program) -> u64 {
         let Some(runs) = self.0.get(program).filter(|runs| runs.len() >= FEWEST) else { return SHOWS_MS };
-        match (runs.iter().min(), runs.iter().max()) {
-            (Some(LONG_MS..), _) => 0,
-            (_, Some(&longest @ ..SHORT_MS)) => SHOWS_MS.max(2 * longest),
+        match runs.iter().max() {
+            _ if 2 * runs.iter().filter(|&&ms| ms >= LONG_MS).count() > runs.len() => 0,
+            Some(&longest @ ..SHORT_MS) => SHOWS_MS.max(2 * longest),
             _ => SHOWS_MS,
         }
     }
@@ -66,7 +66,8 @@ mod tests {
         assert_eq!(after(&[900, 700, 2000]), 0);
         assert_eq!(after(&[60, 90, 70]), 180);
         assert_eq!(after(&[0, 10, 0]), SHOWS_MS);
-        assert_eq!(after(&[900, 700, 2000, 20]), SHOWS_MS);
-        assert_eq!(after(&[20, 600, 600, 600, 600, 600, 600, 600, 600]), 0, "old runs are forgotten");
+        assert_eq!(after(&[900, 700, 2000, 20]), 0);
+        assert_eq!(after(&[900, 700, 20, 20]), SHOWS_MS);
+        assert_eq!(after(&[&[20; 8][..], &[600; 5]].concat()), 0, "old runs are forgotten");
     }
 }

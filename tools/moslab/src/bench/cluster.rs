@@ -69,12 +69,17 @@ impl Cluster {
         set_balance(self.inits[0], on)
     }
 
-    /// Number of moves that a job of node 1 has made, and of those that were retreats.
-    pub fn moves_of(&self, job: &str) -> Result<(usize, usize)> {
+    /// The moves that a job of node 1 has made.
+    pub fn history_of(&self, job: &str) -> Result<Vec<api::MigrationInfo>> {
         let asked = Request::History { since_secs: None };
         let response = Client::connect(Some(&daemon::socket(self.inits[0])))?.call(&asked)?;
         let Response::History { migrations } = response else { bail!("no history of moves") };
-        let its: Vec<_> = migrations.iter().filter(|one| one.job == job && one.phase == "done").collect();
+        Ok(migrations.into_iter().filter(|one| one.job == job && one.phase == "done").collect())
+    }
+
+    /// Number of these moves, and of those that were retreats.
+    pub fn moves_of(&self, job: &str) -> Result<(usize, usize)> {
+        let its = self.history_of(job)?;
         Ok((its.len(), its.iter().filter(|one| one.cause == "retreat").count()))
     }
 

@@ -6,12 +6,18 @@ use super::super::stats::median;
 use super::super::worker::Worker;
 use super::Session;
 use super::files::{Case, compare};
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use std::time::Instant;
 
 const FAMILY: &str = include_str!("../family.py");
 const STARTS: Case =
     Case::again("fork, exec and wait of true", "for ((n = 0; n < COUNT / 20; n++)); do /bin/true; done", 2.0);
+/// Runs the job `$0` on a home that claims to be slow. Each of its `$1` programs computes until it is away, for 2 s at most.
+const PLACED: &str = r#"export home=$(readlink /proc/self/ns/pid)
+export program='1 while readlink "/proc/self/ns/pid" eq $ENV{home} and time < $^T + 2'
+speed=$(mosctl status --json | grep -o '"speed": *[0-9]*' | head -n 1 | tr -dc 0-9)
+trap 'mosctl setspeed $speed' EXIT
+mosctl setspeed 100 && mosrun --spread -J $0 sh -ec 'for n in $(seq $0); do perl -e "$program"; done' $1"#;
 /// Sends one byte to and fro between two nodes. The client prints the mean time, µs.
 const ROUND_TRIP: &str = "import socket, sys, time
 at = sys.argv[2], 7799
@@ -27,6 +33,7 @@ else:
 pub fn measure(session: &Session<'_>) -> Result<Measure> {
     let mut measure = Measure::new(Topic::Families, "jobs of several processes, and with mapped files");
     compare(session, &STARTS, &mut measure)?;
+    place(session, &mut measure)?;
     ping_pong(session, &mut measure)?;
     let family = visits(session, 8, "a family of 8, half of its memory shared", &mut measure)?;
     measure.want("freeze of the family on its way out, ms", family.freezes_ms[0], 50.0);
@@ -34,6 +41,22 @@ pub fn measure(session: &Session<'_>) -> Result<Measure> {
     measure.want("freeze with a mapped file on the way home, ms", mapped.freezes_ms[1], 15.0);
     measure.want("second visit ÷ first, with a mapped file", mapped.second_to_first, 0.15);
     Ok(measure)
+}
+
+/// Times the moves of small programs of a job that is spread, one after the other. Only the first needs a new house.
+fn place(session: &Session<'_>, measure: &mut Measure) -> Result<()> {
+    let (cluster, count) = (session.cluster, 1 + 3 * session.plan.repeat);
+    let job = format!("placed-{}", cluster.fresh_number());
+    let ended = cluster.exec(1).args(["sh", "-c", PLACED, &job, &count.to_string()]).output()?;
+    ensure!(ended.status.success(), "programs were not placed: {}", String::from_utf8_lossy(&ended.stderr));
+    let mut moves = cluster.history_of(&job)?;
+    moves.sort_by_key(|one| one.id);
+    let later: Vec<f64> = moves.iter().skip(1).map(|one| one.total_ms).collect();
+    let mut row = Row::new("programs placed by --spread");
+    row.value("first_ms", moves.first().map(|one| one.total_ms)).value("move_ms", median(&later));
+    measure.rows.push(row);
+    measure.want("move of a program that --spread places after an earlier one, ms", median(&later), 15.0);
+    Ok(())
 }
 
 fn ping_pong(session: &Session<'_>, measure: &mut Measure) -> Result<()> {
@@ -58,7 +81,6 @@ fn ping_pong(session: &Session<'_>, measure: &mut Measure) -> Result<()> {
         .value("ping_pong_us", median(&pipe))
         .value("round_trip_us", median(&link));
     measure.rows.push(row);
-    measure.want("move of a program that has just started, ms", median(&moves), 15.0);
     let beyond = median(&pipe).zip(median(&link)).map(|(pipe, link)| pipe - 2.0 * link);
     measure.want("one byte to and fro through pipes, beyond two round trips, µs", beyond, 40.0);
     Ok(())

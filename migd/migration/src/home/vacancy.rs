@@ -1,0 +1,177 @@
+//! Keeps a house whose guest has ended for the job's next program (`mosrun --spread`).
+//!
+//! Meanwhile the control socket has a name that the daemon has chosen. The daemon takes the shepherd by renaming the socket,
+//! and the shepherd ends by removing it, so only one of the two can happen.
+
+use super::peer::Host;
+use super::{Event, Home, HomeArgs, How, SILENCE_LIMIT};
+use crate::fork_server::title;
+use crate::messages::control::{HomeOrder, TargetNode};
+use crate::messages::session::{ToHost, WITH_VACANCIES};
+use crate::preflight;
+use linux::fd::pidfd_open;
+use linux::proc::status::Status;
+use linux::statx::statx;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use std::ffi::CString;
+use std::fs;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+/// How long a house stays vacant.
+const VACANT_FOR: Duration = Duration::from_secs(3);
+/// Age from which a house takes no further program: its clocks drift from home's.
+const OLDEST: Duration = Duration::from_secs(60);
+/// How long a daemon that has renamed the socket may take for its order.
+const ORDER_LIMIT: Duration = Duration::from_secs(10);
+
+/// The properties of a process that a house and its view of home's files are made for.
+#[derive(PartialEq)]
+struct Surroundings {
+    ids: [Vec<u32>; 3],
+    /// Mount and inode.
+    root: (u64, u64),
+    clocks: Option<Vec<u8>>,
+    terminal: Option<String>,
+    pid_max: i32,
+}
+
+impl Surroundings {
+    fn of(pid: i32) -> Option<Surroundings> {
+        let (status, root) = (Status::read(pid).ok()?, CString::new(format!("/proc/{pid}/root")).ok()?);
+        let root = statx(nix::fcntl::AT_FDCWD, &root, 0, libc::STATX_INO | libc::STATX_MNT_ID).ok()?;
+        Some(Surroundings {
+            ids: ["Uid", "Gid", "Groups"].map(|key| status.numbers(key)),
+            root: (root.stx_mnt_id, root.stx_ino),
+            clocks: linux::proc::link(pid, "ns/time").ok(),
+            terminal: preflight::controlling_terminal(pid),
+            pid_max: preflight::pid_max(),
+        })
+    }
+}
+
+/// A house that is to serve several programs.
+#[derive(Default)]
+pub(super) struct Vacancy {
+    /// The name of the control socket between two programs, and a pidfd of the job's first process.
+    wish: Option<(PathBuf, OwnedFd)>,
+    made: Option<(Instant, Surroundings)>,
+    /// The host has said that the house stays.
+    pub is_offered: bool,
+    /// The host, while the house is vacant.
+    host: Option<Host>,
+}
+
+impl Vacancy {
+    /// Takes [`HomeOrder::KeepHouse`].
+    pub fn wish(&mut self, socket: PathBuf, first: i32) {
+        self.wish = pidfd_open(first).ok().map(|first| (socket, first));
+    }
+
+    /// Lets the house end with the present process.
+    pub fn forgo(&mut self) {
+        self.wish = None;
+    }
+
+    /// Notes that a house is being made for this process.
+    pub fn begin(&mut self, pid: i32, host: &Host) {
+        self.made = self.wish.as_ref().and_then(|_| Some((Instant::now(), Surroundings::of(pid)?)));
+        self.tell(host);
+    }
+
+    fn tell(&self, host: &Host) {
+        if self.wish.is_some() && host.link.version() >= WITH_VACANCIES {
+            // If the host is lost, its link tells that.
+            let _ = host.tell(&ToHost::MayStay);
+        }
+    }
+
+    /// Keeps the house whose last guest has ended. `false`: it is to end.
+    pub fn keep(&mut self, host: &Host) -> bool {
+        let is_young = self.made.as_ref().is_some_and(|(made, _)| made.elapsed() < OLDEST);
+        self.host = (self.is_offered && self.wish.is_some() && is_young).then(|| host.clone());
+        self.host.is_some()
+    }
+}
+
+impl Home {
+    /// Waits for the job's next program, if a house was kept for it.
+    pub(super) fn await_next(&mut self) -> Option<HomeArgs> {
+        let host = self.vacancy.host.clone()?;
+        let next = self.vacancy.wish.take().and_then(|(socket, first)| {
+            self.control.hang_up();
+            fs::rename(&self.args.control, &socket).ok()?;
+            self.args.control = socket;
+            host.link.set_patience(SILENCE_LIMIT);
+            self.attend_witnesses();
+            let is_taken = |home: &Home| fs::remove_file(&home.args.control).is_err();
+            self.await_order(VACANT_FOR, Some(&first))
+                .or_else(|| is_taken(self).then(|| self.await_order(ORDER_LIMIT, None))?)
+        });
+        if next.is_none() {
+            host.link.close();
+        }
+        next
+    }
+
+    /// Waits for [`HomeOrder::Adopt`]. With the job's `first` process, only as long as that one and the house are there.
+    fn await_order(&mut self, limit: Duration, first: Option<&OwnedFd>) -> Option<HomeArgs> {
+        let (deadline, first) = (Instant::now() + limit, first.map(AsFd::as_fd));
+        loop {
+            while let Some(event) = self.put_off.pop_front().or_else(|| self.inbox.pop()) {
+                match event {
+                    Event::Order(HomeOrder::Adopt { pid, control, record }) => {
+                        return Some(HomeArgs { pid, control, record, ..self.args.clone() });
+                    }
+                    Event::Lost(number, _) => drop(self.vacancy.host.take_if(|host| host.number == number)),
+                    _ => {}
+                }
+            }
+            let has_ended =
+                |first| poll(&mut [PollFd::new(first, PollFlags::POLLIN)], PollTimeout::ZERO) == Ok(1);
+            if Instant::now() >= deadline
+                || first.is_some_and(|first| self.vacancy.host.is_none() || has_ended(first))
+            {
+                return None;
+            }
+            self.inbox.wait(deadline, first.as_slice()).ok()?;
+        }
+    }
+
+    /// Becomes the shepherd of another process, and forgets all about the last one.
+    pub(super) fn adopt(self, args: HomeArgs) -> Home {
+        let (pid, socket, record) =
+            (args.pid.to_string(), args.control.to_string_lossy(), args.record.to_string_lossy());
+        if let Err(error) =
+            title::set_options(&[("--pid", &pid), ("--control", &socket), ("--record", &record)])
+        {
+            tracing::debug!(%error, "the shepherd is shown with its last process");
+        }
+        let Home { view, token, terminal, addresses, epoch, connections, .. } = self;
+        let vacancy = Vacancy { is_offered: false, ..self.vacancy };
+        let new = Home::new(args, self.key, self.inbox, (self.control, self.called_off), self.checkpoints);
+        Home { view, token, terminal, addresses, epoch, connections, vacancy, ..new }
+    }
+
+    /// The host of the vacant house, which has been told who comes. `None`: the process needs another house.
+    pub(super) fn vacant_house(&mut self, node: &TargetNode, how: How) -> Option<Host> {
+        let (pid, host) = (self.args.pid, self.vacancy.host.take()?);
+        let fits = host.name == node.name
+            && how.manner.stop
+            && self
+                .vacancy
+                .made
+                .as_ref()
+                .is_some_and(|(_, known)| Surroundings::of(pid).as_ref() == Some(known))
+            && self.view.as_ref().is_some_and(|view| view.set_deputy(pid).is_ok());
+        let terminal = preflight::controlling_terminal(pid).map(String::into_bytes).zip(self.terminal);
+        if fits && self.welcome(terminal, false).and_then(|welcome| host.welcome(welcome)).is_ok() {
+            self.vacancy.tell(&host);
+            return Some(host);
+        }
+        host.link.close();
+        self.view = None;
+        None
+    }
+}

@@ -1,0 +1,90 @@
+//! Counts the programs that were placed on each node.
+//!
+//! A node reports its load as an average of some seconds, in which many programs begin and end. So their part of the average
+//! is taken out, and their present number is put in.
+
+use loadsched::{Average, Cluster};
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+/// Age of the oldest report for which the count is known.
+const REMEMBERED: Duration = Duration::from_secs(5);
+/// The difference between a node's average and the counted one that tells of no other work.
+const BLUR: f64 = 0.25;
+
+/// Runnable threads of placed programs, by the names of their nodes.
+pub type Counts = BTreeMap<String, f64>;
+
+#[derive(Default)]
+struct Count {
+    now: f64,
+    /// The oldest comes first.
+    averages: VecDeque<(Instant, Average)>,
+}
+
+/// The counts, by the names of the nodes.
+#[derive(Default)]
+pub struct Census(BTreeMap<String, Count>);
+
+impl Census {
+    /// Takes in the counts from this moment on.
+    pub fn see(&mut self, counts: &Counts, now: Instant) {
+        counts.keys().for_each(|node| _ = self.0.entry(node.clone()).or_default());
+        for (node, count) in &mut self.0 {
+            let (last, mut average) = count.averages.back().copied().unwrap_or((now, Average::default()));
+            average.see(count.now, (now - last).as_secs_f64());
+            count.now = counts.get(node).copied().unwrap_or(0.0);
+            count.averages.push_back((now, average));
+            count.averages.drain(..count.averages.partition_point(|(at, _)| *at + REMEMBERED < now));
+        }
+    }
+
+    /// Puts the counts into the policy's input.
+    pub fn correct(&self, cluster: &mut Cluster, now: Instant) {
+        for (index, node) in cluster.nodes.iter_mut().enumerate() {
+            let count = self.0.get(&node.name);
+            let is_reported = |(at, _): &&(Instant, Average)| (now - *at).as_millis() >= node.age_ms.into();
+            let reported = count
+                .and_then(|count| count.averages.iter().rfind(is_reported))
+                .map_or(0.0, |it| it.1.value());
+            let corrected =
+                |all: f64| (all - reported - BLUR).max(0.0) + count.map_or(0.0, |count| count.now);
+            node.runnable = corrected(node.runnable);
+            if cluster.home != Some(index) {
+                node.guest_runnable = corrected(node.guest_runnable);
+            }
+            (node.steady_runnable, node.work_left_ms, node.longest_left_ms) = (None, None, None);
+        }
+        // Only their memory is not counted yet.
+        cluster.under_way.iter_mut().for_each(|moving| moving.demand = 0.0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use loadsched::Node;
+
+    #[test]
+    fn programs_count_from_their_start_to_their_end_and_other_work_stays() {
+        let (mut census, begun) = (Census::default(), Instant::now());
+        let at = |seconds| begun + Duration::from_secs(seconds);
+        (0..20).for_each(|second| {
+            census.see(&[("left".into(), 3.0), ("shared".into(), 1.0)].into(), at(second))
+        });
+        census.see(&[("new".into(), 2.0), ("shared".into(), 1.0)].into(), at(20));
+        let node = |(name, runnable): (&str, f64)| Node {
+            name: name.into(),
+            runnable,
+            age_ms: 500,
+            ..Node::default()
+        };
+        let nodes = [("left", 3.0), ("new", 0.0), ("shared", 5.0), ("other", 1.0)].map(node).into();
+        let mut cluster = Cluster { nodes, ..Cluster::default() };
+        census.correct(&mut cluster, at(20));
+        assert_eq!(
+            cluster.nodes.iter().map(|node| node.runnable.round()).collect::<Vec<_>>(),
+            [0.0, 2.0, 5.0, 1.0]
+        );
+    }
+}

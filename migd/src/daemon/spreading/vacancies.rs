@@ -1,0 +1,53 @@
+//! Gives a program that is placed the house of an earlier one of its job, with both shepherds
+//! (`migration/src/home/vacancy.rs`). The home shepherd of a vacant house listens at `vacant-JOB-NODE-MOVE.sock`.
+
+use super::super::state::State;
+use super::super::{Daemon, shepherds};
+use super::spread_job;
+use migration::home::record;
+use migration::messages::control::HomeOrder;
+use migration::preflight::parent;
+use std::sync::Arc;
+use std::{fs, io};
+use tokio::io::AsyncWriteExt;
+use tokio::net::UnixStream;
+
+/// Gives a process the shepherd for the move `id`, which places it on `node`.
+pub async fn give_shepherd(daemon: &Arc<Daemon>, pid: i32, node: &str, id: u64) -> io::Result<()> {
+    let Some((job, first)) = job_and_first(&daemon.lock(), pid) else { return Ok(()) };
+    // The path of a socket has no room for a long name.
+    let kind = format!("vacant-{job}-{:x}-", crc32c::crc32c(node.as_bytes()));
+    if let Err(error) = take_vacant(daemon, pid, &kind).await {
+        tracing::debug!(pid, %error, "the shepherd of a vacant house is gone");
+    }
+    shepherds::ensure_home(daemon, pid).await?;
+    let socket = shepherds::folder(&daemon.config).join(format!("{kind}{id}.sock"));
+    daemon
+        .lock()
+        .homes
+        .get(&pid)
+        .inspect(|shepherd| _ = shepherd.order(HomeOrder::KeepHouse { socket, first }));
+    Ok(())
+}
+
+/// The job of a process that is to be spread, and its oldest ancestor there.
+fn job_and_first(state: &State, pid: i32) -> Option<(u64, i32)> {
+    let job = spread_job(state, pid)?;
+    let ancestors = std::iter::successors(parent(pid), |&pid| parent(pid));
+    Some((job, ancestors.filter(|&pid| spread_job(state, pid) == Some(job)).last()?))
+}
+
+async fn take_vacant(daemon: &Arc<Daemon>, pid: i32, kind: &str) -> io::Result<()> {
+    let control = shepherds::home_socket(&daemon.config, pid);
+    let sockets = fs::read_dir(shepherds::folder(&daemon.config))?.flatten();
+    let mut vacant =
+        sockets.filter(|socket| socket.file_name().as_encoded_bytes().starts_with(kind.as_bytes()));
+    if control.exists() || !vacant.any(|socket| fs::rename(socket.path(), &control).is_ok()) {
+        return Ok(());
+    }
+    let mut stream = UnixStream::connect(&control).await?;
+    let order = HomeOrder::Adopt { pid, control, record: record::path(&daemon.config.run_dir, pid) };
+    stream.write_all(&[&serde_json::to_vec(&order)?[..], b"\n"].concat()).await?;
+    shepherds::attach_home(daemon, pid, stream);
+    Ok(())
+}
