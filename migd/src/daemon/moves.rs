@@ -414,7 +414,7 @@ async fn attempt(daemon: &Arc<Daemon>, id: u64, root: i32, wish: &Wish) -> Resul
     // another one is started.
     const SHEPHERDS: usize = 3;
     let unstarted = |error| failed(format!("its shepherd does not start: {error}"));
-    if wish.cause == Cause::Placement {
+    if wish.cause == Cause::Placement && wish.manner.stop {
         spreading::vacancies::give_shepherd(daemon, root, &wish.to, id).await.map_err(unstarted)?;
     }
     for _ in 0..SHEPHERDS {

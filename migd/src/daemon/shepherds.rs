@@ -561,7 +561,7 @@ fn home_event(daemon: &Arc<Daemon>, pid: i32, event: HomeEvent) {
             state.jobs.runs_with(guest, pid, now);
             if let Some(process) = state.jobs.processes.get_mut(&guest) {
                 process.rss_bytes = rss_bytes;
-                process.state = letter;
+                (process.state, process.runnable) = (letter, runnable);
                 process.used(cpu_ms, now);
                 process.home_calls.away(now, cpu_ms, home_calls, home_bytes);
                 // Several threads show in the CPU time only.

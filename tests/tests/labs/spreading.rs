@@ -69,7 +69,8 @@ fn slow_home() -> Lab {
     let lab = Lab::up_with(2, &["--cpus-per-node", "0"]);
     fs::write(lab.srv("node1", "placed.c"), include_str!("../../programs/placed.c")).expect("written");
     lab.sh("node1", "mosctl policy set balance=off && mosctl setspeed 100").ok();
-    let build = "cd /srv && mkdir lib && for n in 1 2 3; do cc -shared -fPIC -DNUMBER=$n placed.c -o $n.so; done &&
+    let build =
+        "cd /srv && mkdir lib && for n in 1 2 3; do cc -shared -fPIC -DNUMBER=$n placed.c -o $n.so; done &&
         cp 1.so lib/last.so && cc placed.c /srv/lib/last.so -o placed";
     lab.sh("node1", build).ok();
     lab
@@ -146,4 +147,25 @@ fn a_house_passes_on_no_rights_or_locks_and_may_be_lost_while_it_is_vacant() {
          1 1 without its shepherd\n1 1 without its house\n"
     );
     await_no_shepherds(&lab);
+}
+
+/// The workers are busy in a second thread, until each is in a house without its parent.
+const LATE_PARENT: &str = "import os, threading
+house = lambda: os.readlink('/proc/self/ns/pid')
+while house() == os.environ['AT_HOME']: pass
+def work():
+    while house() != os.environ['AT_HOME']: pass
+    while house() == os.environ['AT_HOME']: pass
+for _ in range(4):
+    if not os.fork():
+        thread = threading.Thread(target=work); thread.start(); thread.join(); os._exit(7)
+print(*(os.wait()[1] >> 8 for _ in range(4)))";
+
+#[test]
+fn a_parent_that_was_placed_too_early_comes_home_and_its_children_are_spread() {
+    require_labs!();
+    let lab = Lab::up_with(2, &["--cpus-per-node", "1"]);
+    lab.sh("node1", "mosctl policy set balance=off && mosctl setspeed 100").ok();
+    fs::write(lab.srv("node1", "parent.py"), LATE_PARENT).expect("written");
+    assert_eq!(spread(&lab, "timeout 100 /usr/bin/python3 parent.py").end().ok(), "7 7 7 7\n");
 }

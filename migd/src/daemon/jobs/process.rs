@@ -124,6 +124,8 @@ pub struct Process {
     pub is_sent: bool,
     /// CPU time that the subtree of this process has used on hosts, ms. Unlike samples, it includes the last moments.
     pub away_ms: u64,
+    /// Number of processes that wanted to run when its host last told of it: itself, and descendants without a deputy.
+    pub runnable: u32,
     /// Memory that the process writes to, bytes a second, as its last live move has found; 0: there was none.
     pub dirty_bytes_per_sec: u64,
     /// The process is the shell in which its user types.
@@ -175,6 +177,7 @@ impl Process {
             like_away_rate: None,
             is_sent: false,
             away_ms: 0,
+            runnable: 0,
             dirty_bytes_per_sec: 0,
             leads_terminal: false,
             terminal_ms: None,

@@ -7,6 +7,9 @@ use std::time::{Duration, Instant};
 /// How often a process is read that is not about to be placed, unless it is younger than that.
 const SELDOM: Duration = Duration::from_millis(50);
 
+/// How long a process whose first thread sleeps is taken to be busy in others.
+const THREADS_START: Duration = Duration::from_millis(500);
+
 /// The last that was read of each process.
 #[derive(Default)]
 pub struct Glances {
@@ -34,7 +37,12 @@ impl Glances {
         self.found.retain(|pid, _| all.contains_key(pid));
         for &pid in all.keys() {
             let is_due = self.times.get(&pid).is_none_or(|&(first, last)| {
-                let is_busy = |stat: &Stat| may_go(pid) && (stat.state != 'S' || now < first + SELDOM);
+                let is_busy = |stat: &Stat| {
+                    may_go(pid)
+                        && (stat.state != 'S'
+                            || stat.threads > 1 && now < first + THREADS_START
+                            || now < first + SELDOM)
+                };
                 self.found.get(&pid).is_some_and(|stat| is_busy(stat) || now >= last + SELDOM)
             });
             if is_due {

@@ -8,6 +8,8 @@ pub const SHOWS_MS: u64 = 50;
 const SHORT_MS: u64 = 3 * SHOWS_MS;
 /// A run of this much CPU time gains by a move at its start, ms: it finds its files in the house of an earlier run.
 const LONG_MS: u64 = 200;
+/// CPU time after which a program is placed that is likely to start others, ms.
+pub const PARENT_MS: u64 = 500;
 /// Runs that are remembered of a program, and the fewest from which anything is concluded.
 const REMEMBERED: usize = 8;
 const FEWEST: usize = 3;
@@ -17,13 +19,13 @@ const MOST: usize = 4096;
 /// The number of a job, and the name of a program's file.
 pub type Program = (u64, Vec<u8>);
 
-/// The CPU times of the last runs of each program, ms.
+/// The CPU times of the last runs of each program, ms. `None`: the run has started other programs.
 #[derive(Default)]
-pub struct Runs(HashMap<Program, VecDeque<u64>>);
+pub struct Runs(HashMap<Program, VecDeque<Option<u64>>>);
 
 impl Runs {
-    /// Notes a run that has ended.
-    pub fn ended(&mut self, program: Program, cpu_ms: u64) {
+    /// Notes a run that has ended, or has started other programs.
+    pub fn note(&mut self, program: Program, cpu_ms: Option<u64>) {
         if self.0.len() >= MOST {
             self.0.clear();
         }
@@ -36,8 +38,10 @@ impl Runs {
     /// is smallest. A short one stays, unless this run is far longer than the others.
     pub fn places_after_ms(&self, program: &Program) -> u64 {
         let Some(runs) = self.0.get(program).filter(|runs| runs.len() >= FEWEST) else { return SHOWS_MS };
-        match runs.iter().max() {
-            _ if 2 * runs.iter().filter(|&&ms| ms >= LONG_MS).count() > runs.len() => 0,
+        let mostly = |is: fn(&&Option<u64>) -> bool| 2 * runs.iter().filter(is).count() > runs.len();
+        match runs.iter().flatten().max() {
+            _ if mostly(|ms| ms.is_none()) => PARENT_MS,
+            _ if mostly(|ms| **ms >= Some(LONG_MS)) => 0,
             Some(&longest @ ..SHORT_MS) => SHOWS_MS.max(2 * longest),
             _ => SHOWS_MS,
         }
@@ -55,7 +59,7 @@ mod tests {
 
     fn after(times: &[u64]) -> u64 {
         let (mut runs, program) = (Runs::default(), (1, b"/bin/cc".to_vec()));
-        times.iter().for_each(|&ms| runs.ended(program.clone(), ms));
+        times.iter().for_each(|&ms| runs.note(program.clone(), Some(ms)));
         assert_eq!(runs.places_after_ms(&(2, program.1.clone())), SHOWS_MS, "another job has other work");
         runs.places_after_ms(&program)
     }

@@ -1,0 +1,183 @@
+//! Tells which processes work for themselves, and when each is to be placed. The others start programs, and stay at home.
+
+use super::super::processes::Stat;
+use super::runs::{PARENT_MS, Program, Runs};
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::time::Instant;
+
+/// The run of a program in a process.
+struct Run {
+    start_time: u64,
+    parent: i32,
+    program: Program,
+    cpu_ms: u64,
+    /// The CPU time at which the process last had a child.
+    parent_at_ms: Option<u64>,
+    placed: Option<Instant>,
+}
+
+impl Run {
+    fn has_child(&mut self, runs: &mut Runs) {
+        if self.parent_at_ms.replace(self.cpu_ms).is_none() {
+            runs.note(self.program.clone(), None);
+        }
+    }
+}
+
+/// The processes that are looked at, by their PIDs, and the earlier runs.
+#[derive(Default)]
+pub struct Programs {
+    seen: HashMap<i32, Run>,
+    pub runs: Runs,
+}
+
+impl Programs {
+    /// Takes in the processes that run here. Returns those that are to be placed now. `ended`: the CPU time that a
+    /// process which is not among them has used away, if it has ended.
+    pub fn look<'a>(
+        &mut self,
+        found: &'a BTreeMap<i32, Stat>,
+        program_of: impl Fn(i32) -> Option<Program>,
+        ended: impl Fn(i32) -> Option<u64>,
+    ) -> Vec<&'a Stat> {
+        self.seen.retain(|&pid, run| {
+            let away_ms = match found.get(&pid) {
+                Some(stat) => (stat.start_time != run.start_time).then_some(0),
+                None => ended(pid),
+            };
+            if let (Some(away_ms), None) = (away_ms, run.parent_at_ms) {
+                self.runs.note(run.program.clone(), Some(run.cpu_ms + away_ms));
+            }
+            away_ms.is_none()
+        });
+        let parents = found.values().map(|stat| stat.parent).chain(self.seen.values().map(|run| run.parent));
+        let parents: HashSet<i32> = parents.collect();
+        let is_ready = |stat: &&Stat| {
+            let is_first = !found.contains_key(&stat.parent);
+            self.is_ready(stat, (parents.contains(&stat.pid), is_first), &program_of) == Some(true)
+        };
+        found.values().filter(is_ready).collect()
+    }
+
+    fn is_ready(
+        &mut self,
+        stat: &Stat,
+        (has_child, is_first): (bool, bool),
+        program_of: impl Fn(i32) -> Option<Program>,
+    ) -> Option<bool> {
+        let &Stat { pid, start_time, parent, cpu_ms, .. } = stat;
+        let known = self.seen.get(&pid);
+        // The first thread of rustc or java sleeps all the while.
+        let works = stat.state == 'R' || stat.threads > 1 && cpu_ms > known.map_or(0, |run| run.cpu_ms);
+        let may_be_other =
+            |run: &Run| run.placed.is_none() && (works || has_child && run.parent_at_ms.is_none());
+        if known.is_none_or(may_be_other) {
+            let program = program_of(pid)?;
+            if known.is_none_or(|run| run.program != program) {
+                self.seen.insert(
+                    pid,
+                    Run { start_time, parent, program, cpu_ms, parent_at_ms: None, placed: None },
+                );
+            }
+        }
+        let run = self.seen.get_mut(&pid)?;
+        run.cpu_ms = cpu_ms;
+        if run.placed.is_some() {
+            return None;
+        }
+        if has_child {
+            run.has_child(&mut self.runs);
+        }
+        let due_ms = run.parent_at_ms.or(is_first.then_some(0)).map(|ms| ms + PARENT_MS);
+        Some(works && cpu_ms >= due_ms.unwrap_or_else(|| self.runs.places_after_ms(&run.program)))
+    }
+
+    /// Whether a process is still to be placed, and has had no child.
+    pub fn may_go_soon(&self, pid: i32) -> bool {
+        self.seen.get(&pid).is_some_and(|run| run.placed.is_none() && run.parent_at_ms.is_none())
+    }
+
+    /// Notes that a process has got its node, which may be home.
+    pub fn has_placed(&mut self, pid: i32) {
+        self.seen.entry(pid).and_modify(|run| run.placed = Some(Instant::now()));
+    }
+
+    /// These processes, each with the time.
+    pub fn placed(&self) -> impl Iterator<Item = (i32, Instant)> {
+        self.seen.iter().filter_map(|(&pid, run)| Some((pid, run.placed?)))
+    }
+
+    /// Notes that a process which was placed starts other programs after all.
+    pub fn take_back(&mut self, pid: i32) {
+        self.seen.entry(pid).and_modify(|run| {
+            run.placed = None;
+            run.has_child(&mut self.runs);
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::runs::SHOWS_MS;
+    use super::*;
+
+    const FIRST: i32 = 10;
+
+    fn stat(pid: i32, parent: i32, state: char, cpu_ms: u64) -> Stat {
+        Stat { pid, parent, state, cpu_ms, ..Stat::default() }
+    }
+
+    /// The processes that are placed. Each ten PIDs run one program, and only number 99 goes on elsewhere.
+    fn placed(programs: &mut Programs, all: impl IntoIterator<Item = Stat>) -> Vec<i32> {
+        let found = [stat(FIRST, 1, 'S', 0)].into_iter().chain(all).map(|stat| (stat.pid, stat)).collect();
+        let ready =
+            programs.look(&found, |pid| Some((1, vec![pid as u8 / 10])), |pid| (pid != 99).then_some(0));
+        ready.iter().map(|stat| stat.pid).inspect(|&pid| programs.has_placed(pid)).collect()
+    }
+
+    #[test]
+    fn who_computes_without_children_is_placed_once() {
+        let all = || {
+            [
+                stat(11, FIRST, 'R', 4000),
+                stat(22, 11, 'R', SHOWS_MS),
+                stat(23, FIRST, 'R', SHOWS_MS - 1),
+                stat(24, FIRST, 'S', 90),
+                Stat { threads: 2, ..stat(25, FIRST, 'S', 90) },
+            ]
+        };
+        let mut programs = Programs::default();
+        assert_eq!(placed(&mut programs, all()), [22, 25]);
+        assert_eq!(placed(&mut programs, all()), [0; 0]);
+    }
+
+    #[test]
+    fn a_program_that_has_run_for_long_is_placed_at_its_start() {
+        let mut programs = Programs::default();
+        assert_eq!(placed(&mut programs, (20..23).map(|pid| stat(pid, FIRST, 'R', 900))).len(), 3);
+        assert_eq!(placed(&mut programs, [stat(24, FIRST, 'R', 0)]), [24]);
+    }
+
+    #[test]
+    fn a_make_stays_before_its_children_between_them_and_while_they_are_away() {
+        let (mut programs, make) = (Programs::default(), |cpu_ms| stat(FIRST, 1, 'R', cpu_ms));
+        assert_eq!(placed(&mut programs, [make(400)]), [0; 0]);
+        assert_eq!(placed(&mut programs, [make(410), stat(20, FIRST, 'R', 90)]), [20]);
+        assert_eq!(placed(&mut programs, [make(800)]), [0; 0]);
+        assert_eq!(placed(&mut programs, [make(810), stat(99, FIRST, 'R', 90)]), [99]);
+        assert_eq!(placed(&mut programs, [make(9000)]), [0; 0]);
+    }
+
+    #[test]
+    fn a_program_that_mostly_starts_others_is_placed_late() {
+        let mut programs = Programs::default();
+        placed(
+            &mut programs,
+            (20..23).flat_map(|pid| [stat(pid, FIRST, 'S', 9), stat(pid + 10, pid, 'S', 0)]),
+        );
+        assert_eq!(
+            placed(&mut programs, [stat(24, FIRST, 'R', PARENT_MS - 1), stat(25, FIRST, 'R', PARENT_MS)]),
+            [25]
+        );
+    }
+}
