@@ -33,6 +33,9 @@ const EAGERLY: Duration = Duration::from_millis(4);
 const FETCH_EVERY: Duration = Duration::from_millis(200);
 /// How long a program that was placed counts as one busy thread.
 const UNMEASURED: Duration = Duration::from_secs(2);
+/// How long the balancer leaves a program alone that was placed, and a parent that was brought home.
+const SETTLES: Duration = Duration::from_secs(5);
+const PARENT_SETTLES: Duration = Duration::from_secs(60);
 /// Memory from which on a program runs while it is moved, bytes. A smaller one goes at once: a compiler changes its memory faster
 /// than it could be followed, and others use its CPU meanwhile.
 const LARGE: u64 = 256 << 20;
@@ -89,7 +92,7 @@ impl Spreader {
         }
     }
 
-    /// Brings programs home that were placed before they began to start others, such as a `make` with a long Makefile. Only
+    /// Brings programs home that have left before they began to start others, such as a `make` with a long Makefile. Only
     /// at home can their children be spread.
     fn fetch_parents(&mut self, daemon: &Arc<Daemon>) {
         if self.fetched.is_some_and(|at| at.elapsed() < FETCH_EVERY) {
@@ -98,26 +101,40 @@ impl Spreader {
         self.fetched = Some(Instant::now());
         let crowding: Vec<i32> = {
             let state = daemon.lock();
-            self.programs.placed().map(|(pid, _)| pid).filter(|&pid| crowds_its_host(&state, pid)).collect()
+            let sent = state
+                .jobs
+                .processes
+                .values()
+                .filter(|process| process.is_sent)
+                .map(|process| process.kept.pid);
+            let sent = sent.filter(|&pid| spread_job(&state, pid).is_some());
+            self.programs
+                .placed()
+                .map(|(pid, _)| pid)
+                .chain(sent)
+                .filter(|&pid| crowds_its_host(&state, pid))
+                .collect()
         };
         for pid in crowding {
             let manner = Manner { keep_ms: 0, ..Manner::default() };
             if begin_move(daemon, pid, daemon.config.name.clone(), manner) {
                 self.programs.take_back(pid);
+                keep_from_balancer(&mut daemon.lock(), pid, PARENT_SETTLES);
             }
         }
     }
 }
 
-/// Whether a program that was placed has more busy processes than its host has CPUs, and may be brought home.
+/// Whether a program that is away has more busy processes than its host has CPUs, and may be brought home.
 fn crowds_its_host(state: &State, pid: i32) -> bool {
     let is_free = |root: &&Process| root.with == Some(pid) && !root.kept.locked;
     let Some(root) = state.jobs.processes.get(&pid).filter(is_free) else { return false };
     let family = state.jobs.processes.values().filter(|process| process.with == Some(pid));
     // The first thread of a busy process may sleep.
     let busy: u32 = family.map(|process| process.runnable.max((process.cpu_pct > BUSY_PCT).into())).sum();
-    // One more is a pipeline, or a parent beside its child.
-    busy > 2 && state.nodes().iter().any(|node| node.name == root.node && f64::from(busy) > node.cpus + 1.0)
+    // A parent runs beside its child, and the scripts that the balancer sends have pipelines.
+    let more = f64::from(busy) - if root.is_sent { 4.0 } else { 1.0 };
+    more > 1.0 && state.nodes().iter().any(|node| node.name == root.node && more > node.cpus)
 }
 
 /// Counts the programs that were placed, each where it is or where it goes.
@@ -171,6 +188,7 @@ fn place(daemon: &Arc<Daemon>, stat: &Stat, census: &Census) {
         }
         // The balancer must find this one counted where it is, or where it goes.
         process.wants(1.0, Instant::now());
+        keep_from_balancer(&mut state, stat.pid, SETTLES);
         policy::best_for_program(&state, stat.pid, |cluster| census.correct(cluster, Instant::now()))
     };
     let Some(to) = to else { return };
@@ -181,6 +199,17 @@ fn place(daemon: &Arc<Daemon>, stat: &Stat, census: &Census) {
         to,
         Manner { stop: stat.rss_bytes < LARGE, keep_ms: 0, ..Manner::default() },
     );
+}
+
+/// Has the balancer leave a process and its ancestors where they are, for a time.
+fn keep_from_balancer(state: &mut State, pid: i32, time: Duration) {
+    for pid in std::iter::successors(Some(pid), |&pid| migration::preflight::parent(pid)) {
+        state
+            .jobs
+            .processes
+            .entry(pid)
+            .and_modify(|one| one.spread_until = one.spread_until.max(Some(Instant::now() + time)));
+    }
 }
 
 fn begin_move(daemon: &Arc<Daemon>, pid: i32, to: String, manner: Manner) -> bool {

@@ -126,6 +126,8 @@ pub struct Process {
     pub away_ms: u64,
     /// Number of processes that wanted to run when its host last told of it: itself, and descendants without a deputy.
     pub runnable: u32,
+    /// Until when the balancer leaves the process to `--spread`, which has placed it or a descendant.
+    pub spread_until: Option<Instant>,
     /// Memory that the process writes to, bytes a second, as its last live move has found; 0: there was none.
     pub dirty_bytes_per_sec: u64,
     /// The process is the shell in which its user types.
@@ -137,6 +139,11 @@ pub struct Process {
 }
 
 impl Process {
+    /// Whether `--spread` has placed the process or a descendant a moment ago.
+    pub fn is_being_spread(&self) -> bool {
+        self.spread_until.is_some_and(|until| Instant::now() < until)
+    }
+
     pub(super) fn new(kept: Kept, home: &str, user: String, stat: &Stat, command: String) -> Process {
         // CPU time that was used on other nodes before this daemon started is not known.
         let is_counted = kept.migrations == 0;
@@ -178,6 +185,7 @@ impl Process {
             is_sent: false,
             away_ms: 0,
             runnable: 0,
+            spread_until: None,
             dirty_bytes_per_sec: 0,
             leads_terminal: false,
             terminal_ms: None,

@@ -27,7 +27,7 @@ impl Families {
                 demand: process.whole_demand(),
                 used_ms: process.whole_cpu_ms(),
                 starts: starts(process),
-                must_stay: must_stay(process, job) || above_checkpoints.contains(&process.kept.pid),
+                must_stay: must_stay(state, process, job) || above_checkpoints.contains(&process.kept.pid),
                 was_refused: state.policy.refusals.why(&super::kin(process), now).is_some(),
                 must_join: state.policy.refusals.is_group(process.kept.pid) || job.spec.checkpoints.is_some(),
             };
@@ -70,6 +70,9 @@ fn starts(process: &Process) -> Starts {
 }
 
 /// Whether the descendants of a process must leave without it, if they are to leave.
-fn must_stay(process: &Process, job: &Job) -> bool {
-    process.kept.locked || job.spec.home || job.spec.spread || process.leads_terminal
+fn must_stay(state: &State, process: &Process, job: &Job) -> bool {
+    // A script whose programs are too short to be spread moves as a whole.
+    let spreads =
+        job.spec.spread && (process.is_being_spread() || !state.jobs.processes.contains_key(&process.parent));
+    process.kept.locked || job.spec.home || spreads || process.leads_terminal
 }

@@ -235,6 +235,8 @@ fn seen(
         // Lack of memory may still move the process: without memory it is lost, balancer or not.
         settled: if !state.balance {
             Some("the balancer is off (`mosctl policy set balance=on`)".to_string())
+        } else if process.is_being_spread() {
+            Some("`mosrun --spread` has just placed it".to_string())
         } else if is_away || job.spec.cpu_bound {
             None
         } else if !is_known(state, process, part) {
