@@ -179,6 +179,14 @@ fn copies_with_one_hash_are_read_without_home(m: &Mounted) {
             sent(&[]);
             first_byte(&opened[0]) == 7 && sent(&[op::READ, op::READ_UNLESS]) == 0
         });
+        fs::write(m.scratch.join(format!("beside-{changes_at_home}")), "").expect("written");
+        m.arrive();
+        fs::metadata(m.path(&file)).expect("looked up at home");
+        assert_eq!(
+            (first_byte(&opened[0]), sent(&[op::READ, op::READ_UNLESS])),
+            (7, 0),
+            "a look-up is no change"
+        );
         let changed = File::options().write(true).open(if changes_at_home { &link } else { &own });
         changed.and_then(|changed| changed.write_all_at(&[8], 0)).expect("changed");
         m.arrive();

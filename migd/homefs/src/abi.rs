@@ -30,6 +30,12 @@ pub const ATTR: usize = 88;
 pub const MODE_AT: usize = 60;
 /// Place of the length there.
 pub const SIZE_AT: usize = 8;
+
+/// The time of the last change in a `struct fuse_attr`: seconds and nanoseconds.
+pub fn changed_at(attributes: &[u8]) -> Option<(u64, u32)> {
+    Some((Reader(attributes.get(40..)?).u64().ok()?, Reader(attributes.get(56..)?).u32().ok()?))
+}
+
 /// Length of `struct fuse_entry_out`.
 pub const ENTRY: usize = 40 + ATTR;
 /// Length of `struct fuse_open_out`.

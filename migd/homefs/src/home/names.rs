@@ -76,11 +76,11 @@ pub(super) fn lookup(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     Ok(())
 }
 
-/// Whether a name is on the way to `/sys/fs/selinux`, where `sed`, `ls`, `cp` and many more look at their start, or to
-/// `/sys/devices/system/cpu`, where glibc counts the CPUs. No watch tells of changes in sysfs, but the kernel makes these names
-/// when it boots.
+/// Whether a name is on the way to `/sys/fs/selinux`, where `sed`, `ls`, `cp` and many more look at their start, to `/sys/fs/cgroup`,
+/// where Java looks all the time, or to `/sys/devices/system/cpu`, where glibc counts the CPUs. No watch tells of changes in
+/// sysfs, but the kernel makes these names when it boots.
 fn is_fixed_in_sysfs(folder: &Node, name: &[u8]) -> bool {
-    matches!(name, b"fs" | b"selinux" | b"devices" | b"system" | b"cpu")
+    matches!(name, b"fs" | b"cgroup" | b"selinux" | b"devices" | b"system" | b"cpu")
         && folder.fd().and_then(fstatfs).is_ok_and(|found| found.filesystem_type() == SYSFS_MAGIC)
 }
 

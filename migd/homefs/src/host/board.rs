@@ -115,7 +115,7 @@ fn of_attr(mut r: Reader<'_>) -> Answer<Attributes> {
 }
 
 /// Reads `struct fuse_statx`.
-fn of_statx(mut r: Reader<'_>) -> Answer<Attributes> {
+pub fn of_statx(mut r: Reader<'_>) -> Answer<Attributes> {
     r.bytes(16)?; // mask, block size, flags
     let (links, owner, mode) = (r.u32()?, (r.u32()?, r.u32()?), r.u32()? as u16);
     let (inode, size, blocks) = (r.u64()?, r.u64()?, r.u64()?);

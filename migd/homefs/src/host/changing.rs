@@ -20,7 +20,7 @@ use foldhash::HashMap;
 
 use super::HostView;
 use super::delegated::fills_pages;
-use crate::abi::{ATTR, InHeader, MODE_AT, OUT_HEADER, Reader, SIZE_AT, op};
+use crate::abi::{ATTR, InHeader, MODE_AT, OUT_HEADER, Reader, SIZE_AT, changed_at, op};
 
 /// Time after which no further change gets the same time stamp: some ticks of the slowest clock.
 const TICKS: Duration = Duration::from_millis(30);
@@ -28,10 +28,8 @@ const TICKS: Duration = Duration::from_millis(30);
 const OLD_SECONDS: u64 = 60;
 /// Most reads of a file that are told apart.
 const MOST_READS: usize = 16;
-/// Places in `struct fuse_attr`.
-const CHANGED_AT: usize = 40;
+/// A place in `struct fuse_attr`.
 const MODIFIED_NS_AT: usize = 52;
-const CHANGED_NS_AT: usize = 56;
 
 /// The state of a file, as the kernel is told it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -116,7 +114,7 @@ impl Changing {
     fn judge(&self, node: u64, attributes: &mut [u8; ATTR], heard: u64) -> Option<Version> {
         let at = |place: usize| Reader(&attributes[place..]);
         at(MODE_AT).u32().ok().filter(|mode| mode & libc::S_IFMT == libc::S_IFREG)?;
-        let changed = (at(CHANGED_AT).u64().ok()?, at(CHANGED_NS_AT).u32().ok()?);
+        let changed = changed_at(attributes)?;
         let (mut now, modified) =
             (Version { size: at(SIZE_AT).u64().ok()?, changed, shift: 0 }, at(MODIFIED_NS_AT).u32().ok()?);
         let mut all = self.lock();

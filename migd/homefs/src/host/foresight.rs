@@ -99,10 +99,18 @@ impl HostView {
         if is_of_walk {
             self.tree_walk().has_come(&part);
         }
-        let (mut names, mut opens) = (0, 0);
+        let (mut names, mut opens, mut opened) = (0, 0, None);
         while !r.0.is_empty() {
             let record = Record::read(&mut r)?;
             self.take_record(&part, &record)?;
+            // The attributes that a file had before its open follow that answer.
+            match record.opcode {
+                op::OPEN => opened = Some(Reader(record.answer).u64()?),
+                op::GETATTR => {
+                    opened.take().into_iter().for_each(|it| self.twins.lease(it, record.node, record.answer))
+                }
+                _ => {}
+            }
             names += u32::from(record.opcode == op::LOOKUP);
             opens += u32::from(record.opcode == op::OPEN);
         }
@@ -134,7 +142,6 @@ impl HostView {
             (op::OPEN | op::OPENDIR, 0) => {
                 let mut r = Reader(record.answer);
                 let (handle, flags) = (r.u64()?, r.u64()? as u32);
-                self.twins.lease(handle, record.node);
                 self.closed.opened_ahead(
                     question,
                     record.node,

@@ -24,7 +24,7 @@ use nix::sys::statfs::{self, FsType};
 use nix::unistd::{Whence, lseek};
 
 use super::disk_cache::DiskCache;
-use crate::abi::{Answer, MAX_WRITE, OUT_HEADER, Reader};
+use crate::abi::{Answer, MAX_WRITE, OUT_HEADER, Reader, changed_at};
 use crate::digests::Version;
 
 /// Most local copies that are open: each has a descriptor.
@@ -67,6 +67,8 @@ struct Twin {
     same: OnceLock<Version>,
     /// The node of home's file, as long as that is unchanged; otherwise 0.
     leased: AtomicU64,
+    /// The time of that file's last change when it was opened.
+    changed_at: OnceLock<(u64, u32)>,
     /// The open file. Unset: it is not open yet, or cannot be opened.
     file: OnceLock<File>,
     /// The file is one of the cache, and gets what it lacks.
@@ -156,9 +158,21 @@ impl Twins {
         }));
     }
 
-    /// Notes that home will tell when the file changes that it has just opened.
-    pub fn lease(&self, handle: u64, node: u64) {
-        self.files().get(&handle).inspect(|twin| twin.leased.store(node, Ordering::Release));
+    /// Notes that home will tell when the file changes that it has just opened, with these attributes (`struct fuse_attr`).
+    pub fn lease(&self, handle: u64, node: u64, attributes: &[u8]) {
+        if let Some(twin) = self.files().get(&handle) {
+            changed_at(attributes).inspect(|at| _ = twin.changed_at.set(*at));
+            twin.leased.store(node, Ordering::Release);
+        }
+    }
+
+    /// Notes that a file may have changed at home, unless the time of its last change shows that it has not.
+    pub fn doubt(&self, node: u64, changed_at: Option<(u64, u32)>) {
+        for twin in self.files().values().filter(|twin| twin.leased.load(Ordering::Acquire) == node) {
+            if changed_at.is_none_or(|now| twin.changed_at.get() != Some(&now)) {
+                twin.leased.store(0, Ordering::Release);
+            }
+        }
     }
 
     /// Notes that these files (u64 each; 0: all) may have changed at home.

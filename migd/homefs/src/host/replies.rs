@@ -127,7 +127,7 @@ impl HostView {
             request.moment = self.delegated.changed(node, request.moment);
         }
         if is_new && header.error == 0 {
-            self.judge_local_copies(&request, leased, body);
+            self.judge_local_copies(&request, leased, body, file);
             self.learn_of_delegated(&request, is_owned, body, file);
         }
         // Guests do not hear of the end of a close.
@@ -313,7 +313,7 @@ impl HostView {
     }
 
     /// Local copies of a file are in doubt after each answer by which the kernel may drop its pages of it.
-    fn judge_local_copies(&self, request: &Request, is_leased: bool, body: &[u8]) {
+    fn judge_local_copies(&self, request: &Request, is_leased: bool, body: &[u8], file: &[u8]) {
         let opened = opened(request.opcode, body).filter(|_| request.opcode == op::OPEN);
         let doubted = match request.opcode {
             op::OPEN => opened.filter(|(_, flags)| flags & fopen::KEEP_CACHE == 0).map(|_| request.node),
@@ -322,9 +322,15 @@ impl HostView {
             op::LOOKUP => Reader(body).u64().ok().filter(|&found| found != 0),
             _ => None,
         };
-        doubted.inspect(|node| self.twins.changed(&node.to_le_bytes()));
+        let changed_at = || match request.opcode {
+            op::GETATTR => abi::changed_at(body.get(16..)?),
+            op::STATX => super::board::of_statx(Reader(body.get(32..)?)).ok().map(|file| file.changed),
+            op::LOOKUP => abi::changed_at(body.get(abi::ENTRY - abi::ATTR..)?),
+            _ => abi::changed_at(file),
+        };
+        doubted.inspect(|&node| self.twins.doubt(node, changed_at()));
         if let Some((handle, _)) = opened.filter(|_| is_leased) {
-            self.twins.lease(handle, request.node);
+            self.twins.lease(handle, request.node, file);
         }
     }
 

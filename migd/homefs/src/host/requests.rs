@@ -297,6 +297,8 @@ impl HostView {
                 return self.write(&abi::bare_reply(header.unique, -libc::EOPNOTSUPP));
             }
             op::CREATE | op::MKDIR => self.owned.is_filled(header.nodeid),
+            // rsync opens a file to set its rights.
+            op::OPEN if Reader(body).u32()? as i32 & (libc::O_ACCMODE | libc::O_TRUNC) == libc::O_RDONLY => {}
             op::OPEN | op::FALLOCATE | op::SETXATTR => self.owned.forget(header.nodeid),
             op::RELEASE => {
                 self.owned.close(header.nodeid, handle);
