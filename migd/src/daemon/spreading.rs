@@ -84,9 +84,13 @@ impl Spreader {
         let away_ms = |pid| daemon.lock().jobs.processes.get(&pid).map_or(0, |process| process.away_ms);
         let ended = |pid| linux::wait::kill(pid, 0).is_err().then(|| away_ms(pid));
         let ready = programs.look(&glances.found, program_of, ended);
+        // One that has come home had a reason for it.
+        let has_stayed =
+            |pid| daemon.lock().jobs.processes.get(&pid).is_none_or(|it| it.kept.migrations == 0);
+        let stayer = ready.is_empty().then(|| programs.take_stayer(&glances.found, has_stayed)).flatten();
         census.see(&count(programs, &daemon.lock()), Instant::now());
-        for stat in ready {
-            place(daemon, stat, census);
+        for stat in ready.into_iter().chain(stayer) {
+            place(daemon, stat, census, stayer.is_none());
             programs.has_placed(stat.pid);
             census.see(&count(programs, &daemon.lock()), Instant::now());
         }
@@ -174,7 +178,7 @@ fn processes_here(daemon: &Daemon) -> BTreeMap<i32, u64> {
         .collect()
 }
 
-fn place(daemon: &Arc<Daemon>, stat: &Stat, census: &Census) {
+fn place(daemon: &Arc<Daemon>, stat: &Stat, census: &Census, is_new: bool) {
     // A deputy's child is no program: it is about to become a witness, or another deputy.
     if Status::read(stat.pid).ok().and_then(|status| status.decimal("TracerPid")) != Some(0) {
         return;
@@ -188,11 +192,15 @@ fn place(daemon: &Arc<Daemon>, stat: &Stat, census: &Census) {
         }
         // The balancer must find this one counted where it is, or where it goes.
         process.wants(1.0, Instant::now());
-        keep_from_balancer(&mut state, stat.pid, SETTLES);
-        policy::best_for_program(&state, stat.pid, |cluster| census.correct(cluster, Instant::now()))
+        let to =
+            policy::best_for_program(&state, stat.pid, |cluster| census.correct(cluster, Instant::now()));
+        if is_new || to.is_some() {
+            keep_from_balancer(&mut state, stat.pid, SETTLES);
+        }
+        to
     };
     let Some(to) = to else { return };
-    // Whoever cannot be moved, or has ended, needs nothing more. The balancer looks at it again.
+    // A program that cannot be moved now is looked at again.
     begin_move(
         daemon,
         stat.pid,

@@ -169,3 +169,15 @@ fn a_parent_that_was_placed_too_early_comes_home_and_its_children_are_spread() {
     fs::write(lab.srv("node1", "parent.py"), LATE_PARENT).expect("written");
     assert_eq!(spread(&lab, "timeout 100 /usr/bin/python3 parent.py").end().ok(), "7 7 7 7\n");
 }
+
+#[test]
+fn a_program_for_which_no_node_was_free_is_placed_later() {
+    require_labs!();
+    let lab = slow_home();
+    lab.sh("node2", "mosctl block").ok();
+    let job = spread(&lab, "./placed; echo away");
+    let has_computed = || lab.sh("node1", "[ $(ps -o times= -C placed) -ge 1 ]").status == 0;
+    wait_for("a second of work at home", || has_computed().then_some(()));
+    lab.sh("node2", "mosctl noblock").ok();
+    assert_eq!(job.end().ok(), "1 away\n");
+}

@@ -5,6 +5,9 @@ use super::runs::{PARENT_MS, Program, Runs};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Instant;
 
+/// Least CPU time between two placements of a program that is still at home, ms.
+const AGAIN_MS: u64 = 500;
+
 /// The run of a program in a process.
 struct Run {
     start_time: u64,
@@ -14,6 +17,8 @@ struct Run {
     /// The CPU time at which the process last had a child.
     parent_at_ms: Option<u64>,
     placed: Option<Instant>,
+    /// The CPU time from which on a placed program is looked at again. `None`: it has left, or has not been placed.
+    again_at_ms: Option<u64>,
 }
 
 impl Run {
@@ -76,7 +81,15 @@ impl Programs {
             if known.is_none_or(|run| run.program != program) {
                 self.seen.insert(
                     pid,
-                    Run { start_time, parent, program, cpu_ms, parent_at_ms: None, placed: None },
+                    Run {
+                        start_time,
+                        parent,
+                        program,
+                        cpu_ms,
+                        parent_at_ms: None,
+                        placed: None,
+                        again_at_ms: None,
+                    },
                 );
             }
         }
@@ -92,6 +105,22 @@ impl Programs {
         Some(works && cpu_ms >= due_ms.unwrap_or_else(|| self.runs.places_after_ms(&run.program)))
     }
 
+    /// Takes a placed program that `has_stayed` at home for twice its CPU time: no node was free, or its move has failed. It
+    /// counts nowhere until it has been placed again.
+    pub fn take_stayer<'a>(
+        &mut self,
+        found: &'a BTreeMap<i32, Stat>,
+        has_stayed: impl Fn(i32) -> bool,
+    ) -> Option<&'a Stat> {
+        self.seen.iter_mut().find_map(|(&pid, run)| {
+            run.again_at_ms.take_if(|due_ms| run.cpu_ms >= *due_ms)?;
+            let stat = found
+                .get(&pid)
+                .filter(|_| has_stayed(pid) && found.values().all(|other| other.parent != pid))?;
+            run.placed.take().map(|_| stat)
+        })
+    }
+
     /// Whether a process is still to be placed, and has had no child.
     pub fn may_go_soon(&self, pid: i32) -> bool {
         self.seen.get(&pid).is_some_and(|run| run.placed.is_none() && run.parent_at_ms.is_none())
@@ -99,7 +128,10 @@ impl Programs {
 
     /// Notes that a process has got its node, which may be home.
     pub fn has_placed(&mut self, pid: i32) {
-        self.seen.entry(pid).and_modify(|run| run.placed = Some(Instant::now()));
+        self.seen.entry(pid).and_modify(|run| {
+            run.placed = Some(Instant::now());
+            run.again_at_ms = Some(run.cpu_ms + run.cpu_ms.max(AGAIN_MS));
+        });
     }
 
     /// These processes, each with the time.
@@ -149,6 +181,22 @@ mod tests {
         let mut programs = Programs::default();
         assert_eq!(placed(&mut programs, all()), [22, 25]);
         assert_eq!(placed(&mut programs, all()), [0; 0]);
+    }
+
+    #[test]
+    fn a_program_that_is_still_at_home_is_placed_again_ever_more_seldom() {
+        for (has_stayed, wanted) in [(true, &[600, 1200, 2400][..]), (false, &[])] {
+            let mut programs = Programs::default();
+            let is_placed_again = |&cpu_ms: &u64| {
+                placed(&mut programs, [stat(20, FIRST, 'R', cpu_ms)]);
+                let found = [(20, stat(20, FIRST, 'R', cpu_ms))].into();
+                programs
+                    .take_stayer(&found, |_| has_stayed)
+                    .inspect(|it| programs.has_placed(it.pid))
+                    .is_some()
+            };
+            assert_eq!((100..4000).step_by(100).filter(is_placed_again).collect::<Vec<_>>(), wanted);
+        }
     }
 
     #[test]
