@@ -27,8 +27,11 @@ use crate::abi::{Answer, NOTIFY_LOOK, Reply};
 const ENTERED: usize = 16;
 /// Most open directories that are watched.
 const OPEN: usize = 256;
-/// Pause between two looks at all directories, unless one of them has moved, ms.
+/// Pause between two looks at the directories, unless one of them has moved, ms.
 const PAUSE_MS: u16 = 50;
+/// How long a directory that is in its place is not looked at again, unless something has happened to one. A walker holds a
+/// hundred of them.
+const IN_PLACE_FOR: Duration = Duration::from_secs(1);
 /// Longest wait until hosts have looked. They look by requests of their own, which may have to wait for one of the
 /// guest's.
 const SETTLED_WITHIN: Duration = Duration::from_millis(100);
@@ -39,6 +42,8 @@ struct Held {
     /// Nodes by the handles that are open.
     open: HashMap<u64, u64>,
     entered: VecDeque<u64>,
+    /// A host's kernel has dropped the name of one.
+    has_lost_name: bool,
 }
 
 /// Moves that hosts do not know of.
@@ -128,6 +133,7 @@ impl Moves {
         let mut refused = nodes.filter(|node| node.place.is(above, name)).peekable();
         if refused.peek().is_some() {
             refused.for_each(|node| node.place.forget());
+            self.held().has_lost_name = true;
             self.attend(shared);
         }
     }
@@ -186,11 +192,16 @@ impl Moves {
         nix::unistd::setfsgid(Gid::from_raw(0));
         let moves = Watch::new()?;
         let (moves, removals) = (self.moves.get_or_init(|| moves), Watch::new()?);
-        let mut told = HashSet::new();
+        let (mut told, mut in_place, mut since) = (HashSet::new(), HashSet::new(), Instant::now());
         while !self.closed.load(Ordering::SeqCst) {
             let _ = self.changed.read();
-            moves.take_events();
-            removals.take_events();
+            let has_news =
+                moves.take_events() | removals.take_events() | std::mem::take(&mut self.held().has_lost_name);
+            if has_news || in_place.is_empty() || since.elapsed() >= IN_PLACE_FOR {
+                (in_place, since) = (HashSet::new(), Instant::now());
+                moves.begin_anew();
+                removals.begin_anew();
+            }
             let (open, entered): (Vec<u64>, Vec<u64>) = {
                 let held = self.held();
                 (held.open.values().copied().collect(), held.entered.iter().copied().collect())
@@ -199,16 +210,23 @@ impl Moves {
             let open = open.iter().map(|node| (*node, false));
             let (mut news, mut confirmed) = (0, Confirmed::default());
             for (node, works) in open.chain(entered.iter().map(|node| (*node, true))) {
+                if in_place.contains(&(node, works)) {
+                    continue;
+                }
                 let removals = Some(&removals).filter(|_| works);
                 // An error means that hosts have forgotten the directory, or that it is outside of the root: nobody has
                 // to look.
-                news += look_at(shared, node, moves, removals, &mut told, &mut confirmed).unwrap_or(0);
+                match look_at(shared, node, moves, removals, &mut told, &mut confirmed) {
+                    Ok(0) => _ = in_place.insert((node, works)),
+                    hosts => news += hosts.unwrap_or(0),
+                }
             }
             moves.end_others();
             removals.end_others();
             let more = moves.take_events() | removals.take_events();
             *self.behind() = Behind { looks: more, told: news };
             if more {
+                in_place.clear();
                 continue;
             }
             self.caught_up.notify_all();
@@ -231,10 +249,10 @@ impl Moves {
     }
 }
 
-/// An inotify(7) instance whose watches are added anew at each look.
+/// An inotify(7) instance whose watches are added anew at each look at all directories.
 struct Watch {
     file: OwnedFd,
-    /// Watches that were added since the last look, and those from before.
+    /// Watches that were added since the last such look, and those from before.
     marks: Mutex<(HashSet<i32>, HashSet<i32>)>,
 }
 
@@ -278,6 +296,12 @@ impl Watch {
         }
     }
 
+    /// Begins a look at all directories.
+    fn begin_anew(&self) {
+        let (new, old) = &mut *self.marks();
+        *old = std::mem::take(new);
+    }
+
     /// Removes the watches that were not added again.
     fn end_others(&self) {
         let mut marks = self.marks();
@@ -286,7 +310,7 @@ impl Watch {
             // The watch may have gone with its directory.
             let _ = inotify::remove(self.file.as_fd(), *mark);
         }
-        *old = std::mem::take(new);
+        old.clear();
     }
 }
 

@@ -7,7 +7,7 @@
 //! Nothing reports a change through memory. So a file serves for a second only, unless home has promised to look at its
 //! times ([`fopen::STAYS`]).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -64,6 +64,8 @@ struct State {
     closed: [BTreeMap<u64, Opened>; LIMITS.len()],
     /// The numbers of the closes, by the questions that the files answer.
     by_question: HashMap<Question, Vec<u64>>,
+    /// The same numbers, each behind the folder with which its file ends.
+    by_folder: BTreeSet<(u64, u64)>,
     closes: u64,
 }
 
@@ -71,11 +73,13 @@ impl State {
     fn keep(&mut self, opened: Opened) {
         self.closes += 1;
         self.by_question.entry(opened.question.clone()).or_default().push(self.closes);
+        self.by_folder.insert((opened.folder, self.closes));
         self.closed[opened.class()].insert(self.closes, opened);
     }
 
     fn take(&mut self, close: u64) -> Option<Opened> {
         let opened = self.closed.iter_mut().find_map(|class| class.remove(&close))?;
+        self.by_folder.remove(&(opened.folder, close));
         let closes = self.by_question.get_mut(&opened.question)?;
         closes.retain(|other| *other != close);
         if closes.is_empty() {
@@ -208,9 +212,9 @@ impl Closed {
         let is_there = |opened: &Opened| is_all || folders.contains(&opened.folder);
         let mut state = self.lock();
         state.open.retain(|_, opened| !is_there(opened));
-        let closes =
-            state.closed.iter().flatten().filter(|(_, opened)| is_there(opened)).map(|(close, _)| *close);
-        let closes = closes.collect();
+        let in_folder =
+            |&folder| state.by_folder.range((folder, 0)..=(if is_all { u64::MAX } else { folder }, u64::MAX));
+        let closes = folders.iter().flat_map(in_folder).map(|(_, close)| *close).collect();
         state.give_up(closes)
     }
 }
