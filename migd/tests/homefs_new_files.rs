@@ -4,7 +4,7 @@
 mod homefs_support;
 
 use std::fs::{self, File, Permissions};
-use std::io::Write;
+use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, fchown, symlink};
 use std::path::{Path, PathBuf};
@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use homefs::abi::{self, op};
 use homefs_support::{Join, Mounted, SENT, dice, mounted, native, text};
+use nix::sys::statfs::{EXT4_SUPER_MAGIC, statfs};
 
 /// Number of requests that hosts have sent since the last call, by opcode.
 fn sent() -> impl Fn(u32) -> u64 {
@@ -38,17 +39,152 @@ fn files_are_unpacked_without_asking(m: &Mounted) {
     for n in 0..FILES {
         unpack(&there.join(format!("file{n}")), format!("number {n}").as_bytes(), time);
     }
+    m.arrive();
     let asked = sent();
     assert!(asked(op::LOOKUP) < FILES / 2, "{} names were asked for", asked(op::LOOKUP));
-    assert_eq!((asked(op::CREATE), asked(op::WRITE), asked(op::GETXATTR)), (FILES, 0, 0));
+    assert_eq!(
+        (asked(op::CREATE) + asked(op::CREATE_AHEAD), asked(op::WRITE), asked(op::GETXATTR)),
+        (FILES, 0, 0)
+    );
     assert!(asked(op::SETATTR) <= 2, "{} changes were waited for", asked(op::SETATTR));
-    m.arrive();
     for n in 0..FILES {
         for path in [folder.join(format!("file{n}")), there.join(format!("file{n}"))] {
             let found = fs::metadata(&path).expect("there");
             assert_eq!((found.mode() & 0o7777, found.modified().expect("known")), (0o640, time), "{path:?}");
             assert_eq!(fs::read(&path).expect("read"), format!("number {n}").as_bytes());
         }
+    }
+}
+
+/// A way to make a file, and to write "guest" into it.
+type Making = fn(&Path) -> io::Result<()>;
+
+const PLAIN: Making = |path| fs::write(path, "guest");
+const EXCLUSIVE: Making = |path| exclusive(path).map(drop);
+const DATED: Making = |path| exclusive(path)?.set_modified(SystemTime::UNIX_EPOCH);
+
+fn exclusive(path: &Path) -> io::Result<File> {
+    let mut file = File::options().write(true).create_new(true).open(path)?;
+    file.write_all(b"guest").map(|()| file)
+}
+
+/// Makes files until one is made ahead. `false`: none of so many is.
+fn gets_ahead(m: &Mounted, folder: &Path, making: Making, most: usize) -> bool {
+    m.arrive();
+    drop(sent());
+    (0..most).any(|n| {
+        making(&m.path(folder.join(format!("file{n}")))).expect("made");
+        sent()(op::CREATE_AHEAD) > 0
+    })
+}
+
+fn new_folder(m: &Mounted, name: &str) -> PathBuf {
+    fs::create_dir(m.path(m.scratch.join(name))).expect("made");
+    m.scratch.join(name)
+}
+
+/// A new folder in which this thread's next file is made ahead.
+fn folder_with_permit(m: &Mounted, name: &str, making: Making) -> PathBuf {
+    let folder = new_folder(m, name);
+    assert!(gets_ahead(m, &folder, making, 5000), "{name}");
+    folder
+}
+
+fn whoever_may_be_taking_a_lock_waits_for_home(m: &Mounted) {
+    assert!(!gets_ahead(m, &new_folder(m, "locks"), EXCLUSIVE, 40));
+    let (given, open) = (m.scratch.join("given"), new_folder(m, "open"));
+    fs::create_dir(&given)
+        .and_then(|()| fs::set_permissions(&open, Permissions::from_mode(0o1777)))
+        .expect("done");
+    assert!(!gets_ahead(m, &given, DATED, 40) && !gets_ahead(m, &open, PLAIN, 40));
+    let lock = folder_with_permit(m, "outputs", PLAIN).join("lock");
+    fs::write(&lock, "").expect("taken");
+    assert_eq!(EXCLUSIVE(&m.path(lock)).map_err(|error| error.kind()), Err(io::ErrorKind::AlreadyExists));
+}
+
+fn a_file_that_is_made_ahead_is_there_at_once(m: &Mounted) {
+    let here = folder_with_permit(m, "folder", PLAIN);
+    let (there, count) = (m.path(&here), |folder: &Path| fs::read_dir(folder).expect("listed").count());
+    let before = count(&there);
+    for n in 1..=300 {
+        let name = format!("new{n}");
+        assert!(!there.join(&name).exists());
+        PLAIN(&there.join(&name)).expect("made");
+        let look = |folder: &Path| {
+            fs::metadata(folder.join(&name)).map(|it| (it.ino(), it.mode(), it.ctime_nsec())).ok()
+        };
+        match n % 60 {
+            0 => assert_eq!(count(&there), before + n),
+            15 => assert_eq!(look(&there), look(&here)),
+            30 => assert_eq!(fs::read(there.join(&name)).expect("read"), b"guest"),
+            45 => assert!(EXCLUSIVE(&there.join(&name)).is_err()),
+            _ => {}
+        }
+    }
+}
+
+fn a_file_that_is_renamed_ahead_has_only_its_new_name(m: &Mounted) {
+    let here = new_folder(m, "folder");
+    let (there, mut ahead) = (m.path(&here), 0);
+    for n in 0..5000 {
+        let (old, new) =
+            (if n % 7 == 0 { "part".into() } else { format!("part{n}") }, format!("whole{}", n - n / 10));
+        fs::write(there.join(&old), n.to_string())
+            .and_then(|()| fs::rename(there.join(&old), there.join(&new)))
+            .expect("done");
+        match n % 4 {
+            0 => assert!(!there.join(&old).exists()),
+            1 => assert_eq!(fs::read_to_string(there.join(&new)).expect("read"), n.to_string()),
+            2 => assert!(
+                fs::read_dir(&there).expect("listed").flatten().all(|entry| entry.file_name() != *old)
+            ),
+            _ => assert_eq!(kind(&there.join(&new)), kind(&here.join(&new))),
+        }
+        ahead += sent()(op::RENAME_AHEAD);
+        if ahead > 100 {
+            return;
+        }
+    }
+    panic!("only {ahead} files were renamed ahead");
+}
+
+/// The host has mostly not heard of the stranger's file when the guest makes its own.
+fn a_stranger_takes_the_name_first(m: &Mounted) {
+    for round in 0..10 {
+        let name = folder_with_permit(m, &format!("plain{round}"), PLAIN).join("both");
+        let stranger = open_or_make(&name);
+        PLAIN(&m.path(&name)).expect("opened");
+        m.arrive();
+        assert_eq!(state(&stranger).0, b"guest");
+
+        let name = folder_with_permit(m, &format!("dated{round}"), DATED).join("both");
+        fs::write(&name, "stranger").expect("written");
+        let (first, (), next) =
+            (DATED(&m.path(&name)), m.arrive(), DATED(&m.path(name.with_file_name("next"))));
+        assert!(first.is_err() || next.is_err(), "the guest was not told");
+        assert_eq!([&name, &m.path(&name)].map(|path| fs::read(path).expect("read")), [b"stranger"; 2]);
+    }
+}
+
+fn a_permit_ends_with_the_right_to_write(m: &Mounted) {
+    fs::set_permissions(&m.scratch, Permissions::from_mode(0o777)).expect("opened");
+    m.home.allow(&[1234], &[0]);
+    nix::unistd::setfsuid(1234.into());
+    let folder = folder_with_permit(m, "folder", PLAIN);
+    m.arrive();
+    fs::set_permissions(&folder, Permissions::from_mode(0o555)).expect("shut");
+    m.arrive();
+    let made = File::create(m.path(folder.join("late")));
+    nix::unistd::setfsuid(0.into());
+    assert_eq!(made.err().map(|error| error.kind()), Some(io::ErrorKind::PermissionDenied));
+}
+
+fn numbers_are_names_like_others(m: &Mounted) {
+    if statfs(&m.scratch).is_ok_and(|found| found.filesystem_type() == EXT4_SUPER_MAGIC) {
+        let folder = m.path(new_folder(m, "2026"));
+        drop(sent());
+        (0..100).for_each(|n| EXCLUSIVE(&folder.join(n.to_string())).expect("made"));
+        assert!(sent()(op::LOOKUP) < 50);
     }
 }
 
@@ -331,6 +467,12 @@ fn kind(path: &Path) -> Option<(bool, u64, Vec<u8>)> {
 fn new_files_are_right_here_and_at_home() {
     for test in [
         files_are_unpacked_without_asking,
+        whoever_may_be_taking_a_lock_waits_for_home,
+        a_file_that_is_made_ahead_is_there_at_once,
+        a_file_that_is_renamed_ahead_has_only_its_new_name,
+        a_stranger_takes_the_name_first,
+        a_permit_ends_with_the_right_to_write,
+        numbers_are_names_like_others,
         own_files_are_known_without_asking,
         a_removed_name_comes_back,
         changes_of_others_are_seen,

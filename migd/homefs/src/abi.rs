@@ -50,6 +50,14 @@ pub fn opened_len(opcode: u32) -> usize {
     }
 }
 
+/// The upper 16 bits of the inode number that a host gives to a file which home has yet to make. The others are the file's node.
+pub const PROVISIONAL: u64 = 0xfffe << 48;
+
+/// The node of a file with such an inode number.
+pub fn provisional_node(inode: u64) -> Option<u64> {
+    Some(inode ^ PROVISIONAL).filter(|node| node >> 48 == 0)
+}
+
 /// The root directory's node.
 pub const ROOT_ID: u64 = 1;
 /// Names in the root on which each host mounts a file system of its own.
@@ -113,6 +121,11 @@ pub mod op {
     pub const SETATTR_AHEAD: u32 = AHEAD | SETATTR;
     /// A SETXATTR that is marked in this way.
     pub const SETXATTR_AHEAD: u32 = AHEAD | SETXATTR;
+    /// A CREATE that is marked in this way. The file's node and handle (u64 each) follow its name
+    /// ([`super::NOTIFY_PERMIT`]).
+    pub const CREATE_AHEAD: u32 = AHEAD | CREATE;
+    /// A RENAME that is marked in this way.
+    pub const RENAME_AHEAD: u32 = AHEAD | RENAME;
     /// An UNLINK that is marked in this way.
     pub const UNLINK_AHEAD: u32 = AHEAD | UNLINK;
     /// Private to migd: a thread of a guest works in the directory `nodeid`, or in one that is not home's (0). The
@@ -213,6 +226,12 @@ pub const NOTIFY_RECALL: i32 = 0x4d4e;
 pub const NOTIFY_LENT: i32 = 0x4d51;
 /// Private to migd: somebody waits to write the lent file with this node (u64).
 pub const NOTIFY_WANTED: i32 = 0x4d52;
+/// Private to migd: a user's next files in a folder may be made and renamed [ahead](op::AHEAD), as long as its list of names holds. The
+/// body has the folder (u64), user and group (u32 each), the first free node and handle, and the number of files (u64 each).
+pub const NOTIFY_PERMIT: i32 = 0x4d53;
+/// Bit of ours in the umask of a CREATE or a MKDIR: the host wants that permit for the file's folder, or for the new one. Homes
+/// that give no permits pass over the bit.
+pub const WANTS_PERMIT: u32 = 1 << 31;
 /// Bit of ours in the mask of an ACCESS: a program only asks, and does not enter the folder.
 pub const ONLY_ASKS: u8 = 1 << 7;
 /// Bit in the padding of `struct fuse_write_out`: the other bits are the bytes that fit into the pipe after this write.
@@ -230,7 +249,7 @@ pub const WITH_FILE: u64 = 1 << 59;
 /// UNLINK or RMDIR: the folder's list of names ([`NOTIFY_LISTED`]) is whole without this one. Of a LOOKUP: the name leads to this
 /// regular file as long as that list holds, or until a guest changes it.
 pub const WHOLE: u64 = 1 << 58;
-/// Bit in the number of a reply to a GETATTR or a LOOKUP: the attributes are right until home's next word. For a LOOKUP, they
+/// Bit in the number of a reply to a GETATTR, LOOKUP or MKDIR: the attributes are right until home's next word. With a name, they
 /// are those of a folder or a regular file whose inode number has 48 bits at most.
 pub const FRESH: u64 = 1 << 57;
 /// Bit in the number of a reply to a CREATE or MKDIR: the caller owns the file, and only a full or broken disk can hinder changes of
@@ -282,7 +301,15 @@ impl InHeader {
 
     /// Whether the guest has had its answer already ([`op::AHEAD`]).
     pub fn is_ahead(&self) -> bool {
-        matches!(self.opcode, op::WRITE_AHEAD | op::SETATTR_AHEAD | op::SETXATTR_AHEAD | op::UNLINK_AHEAD)
+        matches!(
+            self.opcode,
+            op::WRITE_AHEAD
+                | op::SETATTR_AHEAD
+                | op::SETXATTR_AHEAD
+                | op::UNLINK_AHEAD
+                | op::CREATE_AHEAD
+                | op::RENAME_AHEAD
+        )
     }
 
     /// Splits a whole request into header and body; `None` if the frame is not one.

@@ -17,7 +17,12 @@ use systest::require_labs;
 
 /// The programs, which all run at once on node 1. Each reads the files of [`inputs`], and prints one result. `JOB` stands
 /// where a command does not begin with the job.
-const PROGRAMS: [(&str, &str); 19] = [
+const PROGRAMS: [(&str, &str); 20] = [
+    (
+        "unpacker",
+        "sh -ec 'cd /srv/tmp; mkdir u; tar c -C /usr/include linux | tar x -C u; rsync -a u/linux/netfilter u; \
+         tar c --sort=name u/*; rm -r u' | sha256sum",
+    ),
     ("managers", "python3 /srv/managers.py"),
     (
         "walker",

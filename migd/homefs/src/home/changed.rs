@@ -81,6 +81,6 @@ fn node_to_read_again(shared: &Shared, handle: &Handle) -> Answer<Option<u64>> {
         return Ok(None);
     }
     let found = shared.devices.find(file)?;
-    let key = Key { view: 0, mount: found.mount(), dev: found.dev(), ino: found.st.stx_ino };
+    let key = Key::of(&found, 0);
     Ok(shared.nodes.number(&key).filter(|_| found.device.cached))
 }

@@ -9,7 +9,7 @@ use nix::errno::Errno;
 use super::leases::Ticket;
 use super::thread::{Thread, Wait};
 use super::{Brings, Call, Connection, Done, Shared, attributes, directories, files, names, places, streams};
-use super::{foresight, journal, sockets, tree_walk};
+use super::{foresight, journal, new_files, sockets, tree_walk};
 use crate::abi::{Answer, IN_HEADER, InHeader, Reader, SAME, bare_reply, op};
 use crate::foresight::Wish;
 
@@ -262,11 +262,12 @@ fn dispatch(call: &mut Call<'_>, body: Body) -> Answer<Done> {
         op::MKDIR => names::mkdir(call, r),
         op::UNLINK | op::UNLINK_AHEAD => names::unlink(call, r, false),
         op::RMDIR => names::unlink(call, r, true),
-        op::RENAME => names::rename(call, r, false),
+        op::RENAME | op::RENAME_AHEAD => names::rename(call, r, false),
         op::RENAME2 => names::rename(call, r, true),
         op::LINK => names::link(call, r),
-        op::CREATE => files::create(call, r),
-        op::TMPFILE => files::tmpfile(call, r),
+        op::CREATE => new_files::create(call, r),
+        op::CREATE_AHEAD => new_files::create_ahead(call, r),
+        op::TMPFILE => new_files::tmpfile(call, r),
         op::RELEASE | op::RELEASEDIR => files::release(call, r),
         op::FLUSH => files::flush(call, r),
         op::FSYNC | op::FSYNCDIR => files::fsync(call, r),

@@ -1,7 +1,6 @@
-//! Open regular files: open and create, read and write, and what is done to an open file.
+//! Open regular files: open, read and write, and what is done to an open file.
 
 use std::cmp::Reverse;
-use std::ffi::CString;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
@@ -11,7 +10,7 @@ use std::sync::{Arc, PoisonError};
 use linux::rw_flags;
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, FcntlArg, OFlag, fcntl, readlinkat};
-use nix::sys::stat::Mode;
+use nix::sys::statvfs::{Statvfs, fstatvfs};
 use nix::unistd::{AccessFlags, Whence};
 
 use super::devices::{Device, Found, Shown, put_attr};
@@ -21,8 +20,8 @@ use super::nodes::{Body, Node};
 use super::unchanged::will_tell;
 use super::{Brings, Call, Connection, Done, Shared, attributes, delegations, loans, mapped, names, streams};
 use crate::abi::{
-    Answer, MAX_WRITE, NOTIFY_NAME, OWNED, READ_LOCKOWNER, Reader, Reply, WHOLE, WITH_FILE, WITH_LOANS,
-    WRITE_CACHE, fopen,
+    Answer, MAX_WRITE, NOTIFY_NAME, READ_LOCKOWNER, Reader, Reply, WHOLE, WITH_FILE, WITH_LOANS, WRITE_CACHE,
+    fopen, provisional_node,
 };
 use crate::digests::Version;
 
@@ -38,7 +37,7 @@ const FMODE_EXEC: u32 = 0o40;
 /// The flags of a guest's open that are passed to home's. Not among them: O_CREAT and O_EXCL (CREATE
 /// has them), O_NOFOLLOW (the node is what it is), O_DIRECT (the guest's buffers are not here),
 /// O_ASYNC.
-fn wanted(flags: u32) -> OFlag {
+pub(super) fn wanted(flags: u32) -> OFlag {
     OFlag::from_bits_truncate(flags as i32)
         & (OFlag::O_ACCMODE
             | OFlag::O_APPEND
@@ -240,7 +239,7 @@ pub(super) fn open_to_map(call: &mut Call<'_>, node: &Node, found: &Found, flags
 }
 
 /// Writes what the guest asks for next: the file's attributes, and its contents if it is small and the host `lacks` them.
-fn put_file(call: &mut Call<'_>, handle: &Handle, lacks: bool) {
+pub(super) fn put_file(call: &mut Call<'_>, handle: &Handle, lacks: bool) {
     let mut brings =
         Brings { marks: WITH_FILE, said: call.shared.said.load(Ordering::SeqCst), ..call.brings };
     let Ok(found) = call.shared.devices.find(handle.file.as_fd()) else { return };
@@ -286,74 +285,6 @@ fn name_to_host(call: &mut Call<'_>, node: u64, handle: &Handle) {
         notice.bytes(path.as_bytes());
         call.connection.send_by(|wire| wire.send_soon(notice.finish_notification(NOTIFY_NAME)));
     }
-}
-
-pub(super) fn create(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
-    let parent = call.shared.nodes.get(call.header.nodeid)?;
-    let (flags, mode, umask, _open_flags) = (r.u32()?, r.u32()?, r.u32()?, r.u32()?);
-    let name = CString::new(r.name()?).map_err(|_| Errno::EINVAL)?;
-    let extra = OFlag::O_CREAT | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC | OFlag::O_NOCTTY;
-    let exclusive = OFlag::from_bits_truncate(flags as i32) & OFlag::O_EXCL;
-    let wanted = wanted(flags);
-    call.assume();
-    call.thread.umask(umask);
-    // O_NONBLOCK keeps the open from waiting, in case somebody has just made a FIFO of this name.
-    let all = wanted | extra | exclusive | OFlag::O_NONBLOCK;
-    let mode = Mode::from_bits_truncate(mode & 0o7777);
-    let file =
-        names::make(call, &parent, &name, |folder| nix::fcntl::openat(folder, name.as_c_str(), all, mode))?;
-    finish_create(call, (&parent, Some(&name)), file, wanted)
-}
-
-pub(super) fn tmpfile(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
-    let parent = call.shared.nodes.get(call.header.nodeid)?;
-    let (flags, mode, umask, _open_flags) = (r.u32()?, r.u32()?, r.u32()?, r.u32()?);
-    let exclusive = OFlag::from_bits_truncate(flags as i32) & OFlag::O_EXCL;
-    let wanted = wanted(flags);
-    call.assume();
-    call.thread.umask(umask);
-    let all = wanted | exclusive | OFlag::O_TMPFILE | OFlag::O_CLOEXEC;
-    let mode = Mode::from_bits_truncate(mode & 0o7777);
-    let file = nix::fcntl::openat(parent.fd()?, ".", all, mode)?;
-    finish_create(call, (&parent, None), file, wanted)
-}
-
-/// Writes the entry and the handle of a file that was just opened by its name.
-fn finish_create(
-    call: &mut Call<'_>,
-    (parent, name): (&Node, Option<&CString>),
-    file: OwnedFd,
-    wanted: OFlag,
-) -> Answer<()> {
-    let found = call.shared.devices.find(file.as_fd())?;
-    if found.kind() != libc::S_IFREG {
-        return Err(Errno::ESTALE); // the kernel looks again
-    }
-    if !wanted.contains(OFlag::O_NONBLOCK) {
-        fcntl(&file, FcntlArg::F_SETFL(wanted & (OFlag::O_APPEND | OFlag::O_NOATIME)))?;
-    }
-    let node = call.shared.reopen(&file, OFlag::O_PATH)?;
-    let id = names::enter(call.shared, call.connection, node, parent.view, &found)?;
-    let cached = found.device.cached;
-    let handle = call
-        .shared
-        .handles
-        .add(Some(call.connection.id), |id| new_handle(id, file, cached, wanted, Some(found.device)))?;
-    names::put_entry(&mut call.thread.reply, id, &found);
-    put_open(call, &handle);
-    let (owner, _) = call.shared.identity.squash(call.header.uid, call.header.gid);
-    let is_owned = found.st.stx_uid == owner && may_change_ahead(Some(found.device), &handle, wanted);
-    if is_owned && let Some(name) = name {
-        call.brings.grant = delegations::of_file(call, &*call.shared.nodes.get(id)?, handle.file.as_fd())
-            .and_then(|_| delegations::of_name(call, parent, name, id, &found));
-    }
-    if cached {
-        put_file(call, &handle, false);
-    }
-    if is_owned {
-        call.brings.marks |= OWNED;
-    }
-    Ok(())
 }
 
 impl Shared {
@@ -407,9 +338,12 @@ impl Shared {
 
 /// The handle that suits a mapping of a regular file best. `inode` is the file's inode number as hosts are told it.
 pub(super) fn handle_of_inode(shared: &Shared, inode: u64) -> Option<Arc<Handle>> {
+    let inode_of =
+        |file: BorrowedFd<'_>| shared.devices.find(file).ok().map(|it| it.device.inode(it.st.stx_ino));
+    let of_node = |node| inode_of(shared.nodes.get(node).ok()?.fd().ok()?.as_fd());
+    let inode = provisional_node(inode).and_then(of_node).unwrap_or(inode);
     let fitness = |handle: &Handle| {
-        let found = shared.devices.find(handle.file.as_fd()).ok()?;
-        if found.device.inode(found.st.stx_ino) != inode {
+        if inode_of(handle.file.as_fd())? != inode {
             return None;
         }
         match OFlag::from_bits_retain(fcntl(&handle.file, FcntlArg::F_GETFL).ok()?) & OFlag::O_ACCMODE {
@@ -544,15 +478,17 @@ pub(super) fn write(call: &mut Call<'_>, mut body: Request) -> Answer<Done> {
 }
 
 /// Whether the host may answer the next changes of a file before they are made.
-fn may_change_ahead(device: Option<Device>, handle: &Handle, flags: OFlag) -> bool {
-    /// Room that must be left on the disk, bytes.
-    const ROOM: u64 = 1 << 30;
+pub(super) fn may_change_ahead(device: Option<Device>, handle: &Handle, flags: OFlag) -> bool {
     let waits = flags.intersects(OFlag::O_DSYNC | OFlag::O_SYNC | OFlag::O_DIRECT);
-    let has_room = || {
-        let found = nix::sys::statvfs::fstatvfs(&handle.file);
-        found.is_ok_and(|found| found.blocks_available().saturating_mul(found.fragment_size()) >= ROOM)
-    };
-    !waits && device.is_some_and(|device| device.takes_writes()) && has_room()
+    !waits
+        && device.is_some_and(|device| device.takes_writes())
+        && fstatvfs(&handle.file).is_ok_and(|disk| has_room(&disk))
+}
+
+/// Whether a disk is far from full.
+pub(super) fn has_room(disk: &Statvfs) -> bool {
+    const ROOM: u64 = 1 << 30;
+    disk.blocks_available().saturating_mul(disk.fragment_size()) >= ROOM
 }
 
 /// Follows the guest's O_APPEND. A FUSE server is not told of fcntl(F_SETFL), but each write says whether O_APPEND is

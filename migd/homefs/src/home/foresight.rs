@@ -182,7 +182,7 @@ fn look_at(call: &mut Call<'_>, folder: &Node, name: &[u8], wish: &Wish) -> Answ
     let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC);
     let file = openat2(folder.fd()?, name, how.resolve(within))?;
     let first = shared.devices.find(file.as_fd())?;
-    let key = Key { view: 0, mount: first.mount(), dev: first.dev(), ino: first.st.stx_ino };
+    let key = Key::of(&first, 0);
     let open = match wish.paths.is_empty() {
         true if wish.count == 0 && shared.nodes.number(&key).is_none() => files::open_picked,
         true => files::open_ahead,

@@ -161,6 +161,19 @@ struct Table {
     of_deputies: HashSet<u64>,
 }
 
+impl Table {
+    fn insert(&mut self, connection: Option<u64>, handle: Handle) -> Arc<Handle> {
+        let handle = Arc::new(handle);
+        if matches!(handle.kind, Kind::Regular(_)) {
+            handle.last_change.renew(handle.file.as_fd());
+        }
+        let opens = connection.map(|c| (c, 1)).into_iter().collect();
+        self.handles
+            .insert(handle.id, Entry { handle: Arc::clone(&handle), opens, opened: connection.is_some() });
+        handle
+    }
+}
+
 /// All open files.
 #[derive(Default)]
 pub struct Handles {
@@ -198,14 +211,24 @@ impl Handles {
         }
         table.next += 1;
         let id = table.next;
-        let handle = Arc::new(make(id));
-        if matches!(handle.kind, Kind::Regular(_)) {
-            handle.last_change.renew(handle.file.as_fd());
+        Ok(table.insert(connection, make(id)))
+    }
+
+    /// Sets so many numbers aside for a host to give out, and returns the first one.
+    pub fn reserve(&self, count: u64) -> u64 {
+        let mut table = self.lock();
+        table.next += count;
+        table.next - count + 1
+    }
+
+    /// Adds a handle with such a number, opened once by `connection`.
+    pub fn add_reserved(&self, connection: u64, handle: Handle) -> Answer<()> {
+        let mut table = self.lock();
+        if handle.id > table.next || table.handles.contains_key(&handle.id) {
+            return Err(Errno::EINVAL);
         }
-        let opens = connection.map(|c| (c, 1)).into_iter().collect();
-        let opened = connection.is_some();
-        table.handles.insert(id, Entry { handle: Arc::clone(&handle), opens, opened });
-        Ok(handle)
+        table.insert(Some(connection), handle);
+        Ok(())
     }
 
     /// Counts one more open of the handle `id`.

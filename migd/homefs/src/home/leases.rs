@@ -561,11 +561,15 @@ fn plain_kind(shared: &Shared, entry: &[u8]) -> Option<u32> {
 }
 
 /// Whether everybody may look names up in a folder.
-pub(super) fn lets_everybody_in(folder: BorrowedFd<'_>) -> bool {
+fn lets_everybody_in(folder: BorrowedFd<'_>) -> bool {
+    nix::sys::stat::fstat(folder).is_ok_and(|found| found.st_mode & 0o111 == 0o111)
+        && !has_access_list(folder)
+}
+
+/// Whether a folder has an access control list, which may shut single users out.
+pub(super) fn has_access_list(folder: BorrowedFd<'_>) -> bool {
     let path = CString::new(format!("/proc/self/fd/{}", folder.as_raw_fd())).unwrap_or_default();
-    let is_open = nix::sys::stat::fstat(folder).is_ok_and(|found| found.st_mode & 0o111 == 0o111);
-    // An access control list may shut single users out.
-    is_open && xattr::get(&path, c"system.posix_acl_access", &mut []).is_err()
+    xattr::get(&path, c"system.posix_acl_access", &mut []).is_ok()
 }
 
 /// Tells all hosts that answers about these folders are out of date; 0: all answers.

@@ -20,9 +20,10 @@ use nix::errno::Errno;
 use nix::fcntl::OFlag;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::stat::Mode;
+use nix::sys::statfs::{BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, F2FS_SUPER_MAGIC, TMPFS_MAGIC, fstatfs};
 
 use super::directories::entry;
-use super::leases::lets_everybody_in;
+use super::leases::has_access_list;
 use super::nodes::{Body, Node};
 use super::{Connection, Shared, watch_limit};
 use crate::abi::{Answer, NOTIFY_LISTED, NOTIFY_NAMES, ROOT_ID, Reader, Reply};
@@ -63,6 +64,27 @@ struct Listed {
     number: u64,
     /// Everybody may look names up in the folder.
     is_open: bool,
+    /// `None`: an access control list decides.
+    rights: Option<Rights>,
+}
+
+/// The rights to a folder, on which known names and early changes rest.
+#[derive(Clone, Copy)]
+struct Rights {
+    owner: (u32, u32),
+    /// The bits of the mode that allow something, and one for the lack of the sticky bit.
+    allowed: u32,
+}
+
+impl Rights {
+    fn of(folder: BorrowedFd<'_>) -> Option<Rights> {
+        let found = nix::sys::stat::fstat(folder).ok().filter(|_| !has_access_list(folder))?;
+        Some(Rights { owner: (found.st_uid, found.st_gid), allowed: found.st_mode & 0o1777 ^ libc::S_ISVTX })
+    }
+
+    fn include(self, other: Rights) -> bool {
+        self.owner == other.owner && other.allowed & !self.allowed == 0
+    }
 }
 
 #[derive(Default)]
@@ -84,7 +106,7 @@ enum Meaning {
     Nothing,
     /// The folder was removed, or is not watched any more.
     Gone,
-    /// Others may look names up in the folder than before.
+    /// Somebody may have lost a right to the folder.
     OtherRights,
     /// Somebody else has changed a name.
     Stranger,
@@ -297,13 +319,14 @@ impl State {
             return Err(Errno::EOPNOTSUPP);
         }
         let watch = inotify::add(events.as_fd(), &path, CHANGES)?;
+        let rights = Rights::of(fd.as_fd());
         // A folder has one watch, under however many numbers it is known.
         if let Some(other) = self.by_watch.insert(watch, folder.id) {
             self.folders.remove(&other);
         }
         self.number += 1;
-        let is_open = lets_everybody_in(fd.as_fd());
-        let listed = Listed { watch, connection: connection.id, number: self.number, is_open };
+        let is_open = rights.is_some_and(|rights| rights.allowed & 0o111 == 0o111);
+        let listed = Listed { watch, connection: connection.id, number: self.number, is_open, rights };
         self.folders.insert(folder.id, listed);
         Ok(())
     }
@@ -316,10 +339,15 @@ impl State {
             // Attributes of a file in the folder.
             0 if !name.is_empty() => Meaning::Nothing,
             0 => {
-                let was_open = self.folders.get(&folder).is_some_and(|listed| listed.is_open);
-                let is_open =
-                    || shared.nodes.get(folder).and_then(|node| Ok(lets_everybody_in(node.fd()?.as_fd())));
-                if was_open && is_open() == Ok(true) { Meaning::Nothing } else { Meaning::OtherRights }
+                let now = shared.nodes.get(folder).ok().and_then(|node| Rights::of(node.fd().ok()?.as_fd()));
+                let before = self
+                    .folders
+                    .get_mut(&folder)
+                    .and_then(|listed| std::mem::replace(&mut listed.rights, now));
+                match now.zip(before).is_some_and(|(now, before)| now.include(before)) {
+                    true => Meaning::Nothing,
+                    false => Meaning::OtherRights,
+                }
             }
             change if self.happened(folder, &(change, name.to_vec())) => Meaning::Nothing,
             _ => Meaning::Stranger,
@@ -408,15 +436,15 @@ fn names_in(shared: &Shared, folder: &Node, longest: usize) -> Answer<Reply> {
     }
 }
 
-/// Whether the folder `above`, in which there is something called `name`, takes capital and small letters for the same. If
-/// the name has no letters, nobody knows.
+/// Whether the folder `above`, in which there is something called `name`, takes capital and small letters for the same.
+/// `EAGAIN`: only a name with letters could tell.
 pub(super) fn folds_case(above: &Node, name: &CStr) -> Answer<bool> {
     let swap = |byte: &u8| {
         if byte.is_ascii_lowercase() { byte.to_ascii_uppercase() } else { byte.to_ascii_lowercase() }
     };
     let other: Vec<u8> = name.to_bytes().iter().map(swap).collect();
     if other == name.to_bytes() {
-        return Err(Errno::EAGAIN);
+        return has_folding_flag(above).ok_or(Errno::EAGAIN);
     }
     let other = CString::new(other).map_err(|_| Errno::EINVAL)?;
     let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
@@ -425,6 +453,16 @@ pub(super) fn folds_case(above: &Node, name: &CStr) -> Answer<bool> {
         // Two files whose names differ in this way only are possible, but rare.
         found => found.map(|_| true),
     }
+}
+
+/// Whether a folder has `chattr +F`, on file systems that fold case in no other way. XFS and overlayfs may.
+fn has_folding_flag(folder: &Node) -> Option<bool> {
+    const FS_CASEFOLD_FL: u32 = 0x4000_0000;
+    let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
+    let kind = fstatfs(folder.fd().ok()?).ok()?.filesystem_type();
+    [EXT4_SUPER_MAGIC, BTRFS_SUPER_MAGIC, F2FS_SUPER_MAGIC, TMPFS_MAGIC].contains(&kind).then_some(())?;
+    let file = nix::fcntl::openat(folder.fd().ok()?, ".", flags, Mode::empty()).ok()?;
+    Some(rustix::fs::ioctl_getflags(file).ok()?.bits() & FS_CASEFOLD_FL != 0)
 }
 
 /// Tells all hosts that names in these folders have changed.

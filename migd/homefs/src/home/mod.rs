@@ -6,6 +6,7 @@
 //! | `names` | lookup, create, link, rename, unlink … |
 //! | `attributes` | getattr, setattr, statx, statfs, access, extended attributes |
 //! | `files`, `directories`, `streams` | open files of the three kinds |
+//! | `new_files` | files that are made as they are opened |
 //! | `mapped`, `sockets` | files that guests write through memory, and files of their sockets |
 //! | `paths`, `places`, `moved` | paths of files and directories that guests hold, and their renames |
 //! | `nodes`, `fd_cache`, `handles`, `devices` | the tables |
@@ -42,6 +43,7 @@ mod loans;
 mod mapped;
 mod moved;
 mod names;
+mod new_files;
 mod nodes;
 mod paths;
 mod pipe_room;

@@ -16,18 +16,21 @@ use nix::sys::statfs::{SYSFS_MAGIC, fstatfs};
 use nix::unistd::UnlinkatFlags;
 
 use super::devices::{Found, Shown, decode_dev, put_attr};
+use super::fd_cache::Kept;
 use super::handles::{Handle, HandleKind, Kind};
 use super::leases::VALID_AT;
 use super::listings::folds_case;
 use super::nodes::{Body, Key, Node, NodeFd};
 use super::places::{Goal, Known};
 use super::unchanged::Seen;
-use super::{Brings, Call, Connection, Intent, Shared, delegations, files, number, places, sockets};
+use super::{
+    Brings, Call, Connection, Intent, Shared, delegations, files, new_files, number, places, sockets,
+};
 use crate::abi::{Answer, COVERED, ENTRY, FRESH, InHeader, OWNED, ROOT_ID, Reader, Reply, TOKEN_DIR_ID, op};
 use crate::home_stat::INODE_BITS;
 
 /// A name as system calls want it.
-fn c_name(r: &mut Reader<'_>) -> Answer<CString> {
+pub(super) fn c_name(r: &mut Reader<'_>) -> Answer<CString> {
     CString::new(r.name()?).map_err(|_| Errno::EINVAL)
 }
 
@@ -64,16 +67,21 @@ pub(super) fn lookup(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
             call.shared.moves.refuse(call.shared, parent.id, name.as_bytes());
         }
     })?;
-    // A stat(2) asks for the attributes next. The look-up of a network file system may have brought old ones.
-    let is_plain = matches!(found.kind(), libc::S_IFREG | libc::S_IFDIR) && found.device.changes_only_here;
-    if is_plain && found.st.stx_ino >> INODE_BITS == 0 {
-        call.brings = Brings { marks: FRESH, said, ..call.brings };
-    }
-    if is_plain && found.kind() == libc::S_IFREG {
+    bring_attributes(call, &found, said);
+    if found.device.changes_only_here && found.kind() == libc::S_IFREG {
         let node = Reader(call.thread.reply.body()).u64()?;
         call.brings.grant = delegations::of_name(call, &parent, &name, node, &found);
     }
     Ok(())
+}
+
+/// Lets an entry serve the stat(2) that follows. `said`: [`Shared::said`] before the look at the file.
+fn bring_attributes(call: &mut Call<'_>, found: &Found, said: u64) {
+    // The look-up of a network file system may have brought old attributes.
+    let is_plain = matches!(found.kind(), libc::S_IFREG | libc::S_IFDIR) && found.device.changes_only_here;
+    if is_plain && found.st.stx_ino >> INODE_BITS == 0 {
+        call.brings = Brings { marks: FRESH, said, ..call.brings };
+    }
 }
 
 /// Whether a name is on the way to `/sys/fs/selinux`, where `sed`, `ls`, `cp` and many more look at their start, to `/sys/fs/cgroup`,
@@ -118,20 +126,14 @@ pub(super) fn enter(
     view: u64,
     found: &Found,
 ) -> Answer<u64> {
-    let kind = found.kind();
-    let view = if kind == libc::S_IFDIR { view } else { 0 };
-    let key = Key { view, mount: found.mount(), dev: found.dev(), ino: found.st.stx_ino };
-    let device = Some(found.device);
-    let make = |id, kept| Node {
-        id,
-        body: Body::File(kept),
-        view,
-        kind,
-        device,
-        seen: Seen::default(),
-        place: Known::default(),
-    };
-    shared.nodes.enter_file(connection.id, Some(key), found.mount(), fd, make)
+    let view = if found.kind() == libc::S_IFDIR { view } else { 0 };
+    let make = |id, kept| file_node(id, kept, view, found);
+    shared.nodes.enter_file(connection.id, Some(Key::of(found, view)), found.mount(), fd, make)
+}
+
+pub(super) fn file_node(id: u64, kept: Kept, view: u64, found: &Found) -> Node {
+    let (kind, device) = (found.kind(), Some(found.device));
+    Node { id, body: Body::File(kept), view, kind, device, seen: Seen::default(), place: Known::default() }
 }
 
 /// Time for which a host may remember the [`COVERED`] names, s.
@@ -409,13 +411,16 @@ pub(super) fn mkdir(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     call.thread.umask(umask);
     let mode = Mode::from_bits_truncate(mode & 0o7777);
     make(call, &parent, &name, |folder| nix::sys::stat::mkdirat(folder, name.as_c_str(), mode))?;
+    let said = call.shared.said.load(Ordering::SeqCst);
     let found = enter_name(call, &parent, &name)?;
+    bring_attributes(call, &found, said);
     let (owner, _) = call.shared.identity.squash(call.header.uid, call.header.gid);
     if found.st.stx_uid == owner && found.device.takes_writes() {
         call.brings.marks |= OWNED;
     }
     let folder = Reader(call.thread.reply.body()).u64().and_then(|folder| call.shared.nodes.get(folder))?;
     call.shared.listings.list(call.shared, call.connection, &folder, || folds_case(&parent, &name));
+    new_files::permit_if_wanted(call, &folder, umask);
     Ok(())
 }
 
@@ -453,17 +458,8 @@ pub(super) fn mknod(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let fd = nix::fcntl::openat(parent.fd()?, name.as_c_str(), flags, Mode::empty())?;
     let found = call.shared.devices.find(fd.as_fd())?;
-    let device = Some(found.device);
     // S_IFSOCK stands for any type that is not shown as a stream.
-    let make = |id, kept| Node {
-        id,
-        body: Body::File(kept),
-        view: 0,
-        kind: libc::S_IFSOCK,
-        device,
-        seen: Seen::default(),
-        place: Known::default(),
-    };
+    let make = |id, kept| Node { kind: libc::S_IFSOCK, ..file_node(id, kept, 0, &found) };
     let id = call.shared.nodes.enter_file(call.connection.id, None, found.mount(), fd, make)?;
     put_entry_as(&mut call.thread.reply, id, &found, Shown::Plain, 0);
     Ok(())

@@ -35,6 +35,13 @@ pub struct Key {
     pub ino: u64,
 }
 
+impl Key {
+    /// The key of a file in a view.
+    pub fn of(found: &Found, view: u64) -> Key {
+        Key { view, mount: found.mount(), dev: found.dev(), ino: found.st.stx_ino }
+    }
+}
+
 /// The file or link that a node stands for.
 pub enum Body {
     /// A file of the tree.
@@ -199,6 +206,33 @@ impl Nodes {
         let id = table.insert(connection, key, |id| make(id, kept))?;
         self.keep_few(table);
         Ok(id)
+    }
+
+    /// Sets so many numbers aside for a host to give out, and returns the first one.
+    pub fn reserve(&self, count: u64) -> u64 {
+        let mut table = self.lock();
+        table.next += count;
+        table.next - count
+    }
+
+    /// Adds a node with such a number, counted as looked up once. An older node with the same key loses it.
+    pub fn enter_reserved(
+        &self,
+        connection: u64,
+        key: Key,
+        fd: OwnedFd,
+        make: impl FnOnce(Kept) -> Node,
+    ) -> Answer<()> {
+        let node = Arc::new(make(Kept::new(&self.keeper, key.mount, fd)));
+        let mut table = self.lock();
+        if node.id >= table.next || table.nodes.contains_key(&node.id) {
+            return Err(Errno::EINVAL);
+        }
+        if let Some(older) = table.by_key.insert(key, node.id) {
+            table.nodes.entry(older).and_modify(|entry| entry.key = None);
+        }
+        table.nodes.insert(node.id, Entry { node, key: Some(key), lookups: vec![(connection, 1)] });
+        Ok(())
     }
 
     /// Closes some descriptors if there are many. A request may open that of a node which was found long ago.

@@ -172,6 +172,14 @@ impl Ahead {
         self.lock().pipes.insert(handle, None);
     }
 
+    /// Has the next write to a file report an error, if the file is still open.
+    pub fn fail(&self, handle: u64, error: i32) {
+        let mut state = self.lock();
+        if state.allowed.remove(&handle) {
+            state.failed.insert(handle, error);
+        }
+    }
+
     /// Takes the error of an earlier write.
     pub fn failure(&self, handle: u64) -> Option<i32> {
         self.lock().failed.remove(&handle)

@@ -84,10 +84,12 @@ impl Listings {
         if header.opcode != op::LOOKUP || !self.is_used.load(Ordering::Acquire) {
             return false;
         }
-        let Ok(name) = Reader(body).name() else { return false };
-        let state = self.lock();
-        let names = state.folders.get(&header.nodeid);
-        name.len() <= LONGEST && names.is_some_and(|names| !names.contains(name))
+        Reader(body).name().is_ok_and(|name| self.is_missing(header.nodeid, name))
+    }
+
+    /// Whether nothing has this name.
+    pub fn is_missing(&self, folder: u64, name: &[u8]) -> bool {
+        name.len() <= LONGEST && self.lock().folders.get(&folder).is_some_and(|names| !names.contains(name))
     }
 
     /// To be called before a request about a name is sent.

@@ -21,6 +21,7 @@ mod init;
 mod libraries;
 mod listings;
 mod local_copies;
+mod makers;
 mod mapped;
 mod names;
 mod openings;
@@ -250,6 +251,7 @@ pub struct HostView {
     ahead: Arc<Ahead>,
     owned: Owned,
     listings: Listings,
+    makers: Mutex<makers::Makers>,
     removals: Removals,
     /// Some files are written when they are closed.
     writes_at_close: AtomicBool,
@@ -325,6 +327,7 @@ impl HostView {
             ahead,
             owned: Owned::default(),
             listings: Listings::default(),
+            makers: Mutex::default(),
             removals: Removals::default(),
             writes_at_close: AtomicBool::new(false),
             spares_disk: AtomicBool::new(false),

@@ -87,6 +87,13 @@ impl Owned {
         handle
     }
 
+    /// Gives a file that was made ahead its true inode number (`struct fuse_entry_out`).
+    pub fn was_made(&self, entry: &[u8]) -> Option<()> {
+        let inode = entry.get(abi::ENTRY - ATTR..)?.get(..8)?;
+        self.lock().files.get_mut(&Reader(entry).u64().ok()?)?.attributes[..8].copy_from_slice(inode);
+        Some(())
+    }
+
     /// Has a folder count as new for longer, as something is made in it.
     pub fn is_filled(&self, folder: u64) {
         if let Some(folder) = self.lock().files.get_mut(&folder).filter(|folder| folder.is_new()) {
@@ -102,7 +109,7 @@ impl Owned {
         });
         let Some(file) = file.filter(|_| is_plain_list(body)) else { return false };
         let device = Reader(&file.attributes).u64().unwrap_or(0) >> INODE_BITS;
-        state.trial = Some((header.unique, device));
+        state.trial = (device != abi::PROVISIONAL >> INODE_BITS).then_some((header.unique, device));
         state.with_lists.contains(&device)
     }
 

@@ -96,17 +96,7 @@ impl Removals {
         }
         let mut state = self.lock();
         state.unasked += 1;
-        let mut reply = Reply::empty();
-        reply.u64(UNASKED | state.unasked);
-        reply.bytes(&[0; 32]); // generation and time-outs
-        reply.u64(inode);
-        reply.bytes(&[0; 52]); // size, blocks and times
-        reply.u32(libc::S_IFREG | 0o600);
-        reply.u32(1); // names
-        reply.u32(header.uid);
-        reply.u32(header.gid);
-        reply.bytes(&[0; 12]); // device, size of blocks, flags
-        Some(reply)
+        Some(made_up_entry(header, UNASKED | state.unasked, inode, 0o600))
     }
 
     /// Whether this is the number of a file that home was not asked for.
@@ -179,4 +169,19 @@ impl Removals {
         let mut state = self.lock();
         state.names -= state.folders.remove(&folder).map_or(0, |folder| folder.files.len());
     }
+}
+
+/// The `struct fuse_entry_out` of an empty file of the caller's. No stat(2) gets these attributes.
+pub fn made_up_entry(header: &InHeader, node: u64, inode: u64, mode: u32) -> Reply {
+    let mut reply = Reply::empty();
+    reply.u64(node);
+    reply.bytes(&[0; 32]); // generation and time-outs
+    reply.u64(inode);
+    reply.bytes(&[0; 52]); // size, blocks and times
+    reply.u32(libc::S_IFREG | mode);
+    reply.u32(1); // names
+    reply.u32(header.uid);
+    reply.u32(header.gid);
+    reply.bytes(&[0; 12]); // device, size of blocks, flags
+    reply
 }

@@ -41,7 +41,9 @@ impl HostView {
                     self.names.look_soon(body, &self.weak, &self.wire);
                     Ok(())
                 }
+                abi::NOTIFY_PERMIT => Ok(self.makers().permit(body)?),
                 abi::NOTIFY_LISTED => {
+                    self.makers().forget(Reader(body).u64()?);
                     self.listings.listed(body, |folder| self.names_being_made(folder));
                     Ok(())
                 }
@@ -157,6 +159,22 @@ impl HostView {
                 self.ahead.made(request.node, size);
                 return Ok(());
             }
+            (op::CREATE | op::RENAME, Some(size)) => {
+                if header.error == 0 {
+                    self.owned.was_made(body);
+                } else {
+                    tracing::warn!(
+                        header.error,
+                        "a new file has not got its name at home, and the guest has gone on"
+                    );
+                    // A program would take most errors for the state of its next file, and try again.
+                    let error = if header.error == -libc::ENOSPC { header.error } else { -libc::EIO };
+                    self.makers().failed(request.tid as u32, error);
+                    self.ahead.fail(request.handle, error);
+                }
+                self.ahead.made(request.node, size);
+                return Ok(());
+            }
             (op::UNLINK, Some(size)) => {
                 if header.error != 0 {
                     self.removals.failed(request.node, header.error);
@@ -185,6 +203,7 @@ impl HostView {
             }
             (op::CREATE | op::TMPFILE | op::MKDIR, _) if is_owned && header.error == 0 => {
                 self.owned.made(body).into_iter().for_each(|handle| self.ahead.allow(handle));
+                self.makers().made(request.tid as u32, request.opcode, Reader(body).u64()?);
             }
             _ => {}
         }
@@ -195,7 +214,7 @@ impl HostView {
         }
         match request.opcode {
             op::GETATTR if is_fresh && header.error == 0 => self.fresh.note_again(request.node, body),
-            op::LOOKUP if is_fresh && header.error == 0 => self.fresh.note_found(body),
+            op::LOOKUP | op::MKDIR if is_fresh && header.error == 0 => self.fresh.note_found(body),
             _ => {}
         }
         if with_file && header.error == 0 {

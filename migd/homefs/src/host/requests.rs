@@ -239,6 +239,7 @@ impl HostView {
     pub(super) fn forward(&self, header: &InHeader, frame: &[u8], body: &[u8]) -> io::Result<()> {
         if self.hooks.may_remember() && !AsksHome::does(header.pid as i32) {
             self.changing.asked(header, body);
+            self.makers().note(header, body);
         }
         let handle = match header.opcode {
             op::READ | op::READDIR | op::WRITE | op::RELEASE | op::FSYNC | op::FLUSH => {
@@ -296,7 +297,18 @@ impl HostView {
             op::COPY_FILE_RANGE if self.copies_here(body) => {
                 return self.write(&abi::bare_reply(header.unique, -libc::EOPNOTSUPP));
             }
-            op::CREATE | op::MKDIR => self.owned.is_filled(header.nodeid),
+            op::RENAME => {
+                if let Some(answered) = self.rename_ahead(header, frame) {
+                    return answered;
+                }
+            }
+            op::MKDIR => self.owned.is_filled(header.nodeid),
+            op::CREATE => {
+                self.owned.is_filled(header.nodeid);
+                if let Some(answered) = self.create_ahead(header, body) {
+                    return answered;
+                }
+            }
             // rsync opens a file to set its rights.
             op::OPEN if Reader(body).u32()? as i32 & (libc::O_ACCMODE | libc::O_TRUNC) == libc::O_RDONLY => {}
             op::OPEN | op::FALLOCATE | op::SETXATTR => self.owned.forget(header.nodeid),
@@ -356,6 +368,7 @@ impl HostView {
         let question = own.as_ref().map(|own| question(frame, &own.hash()));
         let may_walk = known.is_none() && self.may_know(header);
         let question = question.or_else(|| may_walk.then(|| self.with_wish(header, frame))?);
+        let question = question.or_else(|| self.makers().with_wish(header, frame));
         let (opcode, node) = (header.opcode, header.nodeid);
         let question_of = asked.filter(|_| known.is_none());
         let names = if known.is_none() { names_of(header, body).unwrap_or_default() } else { Vec::new() };
@@ -405,10 +418,7 @@ impl HostView {
         let group = (may_wait && opcode != op::OPEN).then(|| self.hooks.group_at_home(tid)).flatten();
         let of_group = |group: i32| InHeader { pid: InHeader::OF_GROUP | group as u32, ..*header }.to_bytes();
         let question = question.or_else(|| group.map(|group| [&of_group(group)[..], body].concat()));
-        for (folder, name) in &made {
-            self.listings.makes(*folder, name);
-            self.removals.renamed(*folder, name);
-        }
+        self.note_making(&made);
         let sent = match self.refusing.load(Ordering::SeqCst) {
             true => Err(Errno::ENOTCONN.into()),
             false => match &known {
@@ -431,8 +441,16 @@ impl HostView {
         sent
     }
 
+    /// Notes names that a request may give to files. To be called when the request is in the table, and before it is sent.
+    fn note_making(&self, names: &[(u64, Vec<u8>)]) {
+        for (folder, name) in names {
+            self.listings.makes(*folder, name);
+            self.removals.renamed(*folder, name);
+        }
+    }
+
     /// Sends a change home, and answers it.
-    fn send_ahead(
+    pub(super) fn send_ahead(
         &self,
         header: &InHeader,
         frame: &[u8],
@@ -442,7 +460,17 @@ impl HostView {
         let mut frame = frame.to_vec();
         frame[4..8].copy_from_slice(&(op::AHEAD | header.opcode).to_le_bytes());
         let (opcode, node) = (header.opcode, header.nodeid);
-        let request = Request { opcode, node, handle, ahead: Some(size), ..Request::default() };
+        let names = names_of(header, &frame[abi::IN_HEADER..]).unwrap_or_default();
+        let (tid, made) = (header.pid as i32, if opcode == op::UNLINK { &[] } else { &names[..] });
+        let request = Request {
+            tid,
+            opcode,
+            node,
+            handle,
+            names: made.to_vec(),
+            ahead: Some(size),
+            ..Request::default()
+        };
         self.fresh.clear();
         self.answers.hide(node);
         if !is_awaited && self.join_write(header, &frame[abi::IN_HEADER..]) {
@@ -450,6 +478,7 @@ impl HostView {
             self.ahead.made(node, 0);
         } else {
             self.table().requests.insert(header.unique, request);
+            self.note_making(made);
             // The guest's next request is sent later, and so comes later.
             if is_awaited { self.wire.send(&frame) } else { self.wire.send_soon(&frame) }?;
         }
@@ -461,8 +490,14 @@ impl HostView {
             }
             op::SETATTR => self.delegated.was_set(node, answer),
             op::SETXATTR => self.delegated.forget(node),
+            op::CREATE => {}
+            op::RENAME => {
+                names.first_chunk().inspect(|[old, new]| self.remembered.renamed(old, new));
+                self.listings.renamed(&names);
+                self.delegated.recall(node);
+            }
             _ => {
-                self.listings.renamed(&names_of(header, &frame[abi::IN_HEADER..]).unwrap_or_default());
+                self.listings.renamed(&names);
                 // Any file may have the name that is removed.
                 self.delegated.recall(0);
             }

@@ -147,7 +147,7 @@ fn change_of(call: &Call<'_>, mut r: Reader<'_>) -> Answer<Option<Change>> {
             open(handle, (offset, offset.saturating_add(length)))
         }
         op::SETXATTR | op::SETXATTR_AHEAD | op::REMOVEXATTR => Some(Change::ExtendedAttributes(node(here)?)),
-        op::CREATE => {
+        op::CREATE | op::CREATE_AHEAD => {
             let (flags, _) = (r.u32()?, r.bytes(12)?);
             make(name_in(here, &mut r), true, truncates(flags))?
         }
@@ -160,7 +160,7 @@ fn change_of(call: &Call<'_>, mut r: Reader<'_>) -> Answer<Option<Change>> {
             make(name_in(here, &mut r), opcode != op::LINK, false)?
         }
         op::UNLINK | op::UNLINK_AHEAD | op::RMDIR => Some(Change::Remove(name_in(here, &mut r)?)),
-        op::RENAME | op::RENAME2 => {
+        op::RENAME | op::RENAME_AHEAD | op::RENAME2 => {
             let there = r.u64()?;
             let flags = if opcode == op::RENAME2 { r.u64()? as u32 } else { 0 };
             let (from, to) = (name_in(here, &mut r)?, name_in(there, &mut r)?);
