@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use homefs::abi::{self, op};
-use homefs_support::{Join, Mounted, SENT, dice, mounted, native, text};
+use homefs_support::{Join, Mounted, SENT, dice, mounted, native, tells_at_once, text};
 use nix::sys::statfs::{EXT4_SUPER_MAGIC, statfs};
 
 /// Number of requests that hosts have sent since the last call, by opcode.
@@ -177,6 +177,22 @@ fn a_permit_ends_with_the_right_to_write(m: &Mounted) {
     let made = File::create(m.path(folder.join("late")));
     nix::unistd::setfsuid(0.into());
     assert_eq!(made.err().map(|error| error.kind()), Some(io::ErrorKind::PermissionDenied));
+}
+
+fn an_input_comes_with_its_open_and_holds_until_it_changes(m: &Mounted) {
+    let folder = new_folder(m, "outputs");
+    for (name, is_changed) in [("same", false), ("changed", true)] {
+        fs::write(m.scratch.join(name), "old").expect("written");
+        m.arrive();
+        let input = File::open(m.path(m.scratch.join(name))).expect("opened");
+        if is_changed {
+            fs::write(m.scratch.join(name), "new").expect("written");
+        }
+        PLAIN(&m.path(folder.join(name))).expect("made");
+        drop(sent());
+        assert_eq!(io::read_to_string(input).expect("read"), if is_changed { "new" } else { "old" });
+        assert!(is_changed || !tells_at_once(m) || sent()(op::READ) == 0);
+    }
 }
 
 fn numbers_are_names_like_others(m: &Mounted) {
@@ -472,6 +488,7 @@ fn new_files_are_right_here_and_at_home() {
         a_file_that_is_renamed_ahead_has_only_its_new_name,
         a_stranger_takes_the_name_first,
         a_permit_ends_with_the_right_to_write,
+        an_input_comes_with_its_open_and_holds_until_it_changes,
         numbers_are_names_like_others,
         own_files_are_known_without_asking,
         a_removed_name_comes_back,

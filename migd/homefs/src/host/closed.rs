@@ -25,6 +25,8 @@ pub const UNASKED: Duration = Duration::from_secs(5);
 const LIMITS: [(usize, Duration); 3] = [(768, CONFIRMED), (16_384, Duration::from_secs(30)), (768, UNASKED)];
 /// Files that are closed together when there are too many.
 const AT_ONCE: usize = 64;
+/// Number of open files from which on the contents that come with an open are not kept.
+const MOST_WITH_CONTENTS: usize = 128;
 
 /// An open file of home's.
 #[derive(Debug, Clone)]
@@ -35,7 +37,7 @@ struct Opened {
     folder: u64,
     /// The time of home's answer; of a file that stays, that of the last close.
     since: Instant,
-    /// The contents of a file that home has opened unasked, until the first guest closes it.
+    /// The contents that home has sent unasked, until the first guest closes it.
     contents: Option<Vec<u8>>,
 }
 
@@ -114,11 +116,13 @@ impl Closed {
     }
 
     /// Notes home's answer to an OPEN or OPENDIR, which may be used again until something changes in `folder`.
-    pub fn opened(&self, question: Question, folder: u64, body: &[u8]) {
+    pub fn opened(&self, question: Question, folder: u64, body: &[u8], contents: Option<&[u8]>) {
         let mut r = Reader(body);
         if let (Ok(handle), Ok(flags)) = (r.u64(), r.u32()) {
-            let opened = Opened { question, handle, flags, folder, since: Instant::now(), contents: None };
-            self.lock().open.insert(handle, opened);
+            let open = &mut self.lock().open;
+            // A filter makes its output before it reads its input.
+            let contents = contents.filter(|_| open.len() < MOST_WITH_CONTENTS).map(<[u8]>::to_vec);
+            open.insert(handle, Opened { question, handle, flags, folder, since: Instant::now(), contents });
         }
     }
 
@@ -237,7 +241,7 @@ mod tests {
     #[test]
     fn a_closed_file_serves_one_open_until_its_folder_changes() {
         let (closed, question, answer) = (Closed::default(), question(7), answer(5, fopen::STAYS));
-        closed.opened(question.clone(), 3, &answer);
+        closed.opened(question.clone(), 3, &answer, None);
         assert!(closed.reopen(&question, 1).is_none(), "the guest has it open");
         assert!(closed.close(5, true));
         assert_eq!(&closed.reopen(&question, 1).expect("kept").reply[16..24], &answer[..8]);
@@ -248,7 +252,7 @@ mod tests {
         assert!(closed.reopen(&question, 3).is_none() && closed.lock().by_question.is_empty());
         assert!(!closed.close(5, true));
         // A file that others know is closed at home.
-        closed.opened(question, 3, &answer);
+        closed.opened(question, 3, &answer, None);
         closed.leave(5);
         assert!(!closed.close(5, true));
     }
@@ -260,7 +264,7 @@ mod tests {
         {
             let closed = Closed::default();
             for file in 1..=2000 {
-                closed.opened(question(file), file, &answer(file, flags));
+                closed.opened(question(file), file, &answer(file, flags), None);
                 closed.close(file, may_stay);
             }
             assert_eq!(closed.surplus().is_empty(), stay);

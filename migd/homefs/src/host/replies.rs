@@ -233,7 +233,12 @@ impl HostView {
                 self.answers.keep_for_pages(&question, attributes);
             }
             match question.opens() {
-                true => self.closed.opened(question, folder, body),
+                true => self.closed.opened(
+                    question,
+                    folder,
+                    body,
+                    file.get(abi::ATTR + HomeStat::LEN..).filter(|_| is_whole),
+                ),
                 false => self.answers.keep(question, folder, header.error, body),
             }
         }
