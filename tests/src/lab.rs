@@ -1,7 +1,9 @@
 //! A lab for one test, which is gone when the test is over, however the test ends.
 
 use crate::build::program;
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use serde_json::Value;
+use std::io::Read;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
@@ -324,6 +326,14 @@ impl Drop for Running {
             // The script has ended already, or the lab's end takes what it leaves.
             let _ = child.kill();
             let _ = child.wait();
+            if let Some(mut errors) = child.stderr.take().filter(|_| std::thread::panicking())
+                && fcntl(&errors, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).is_ok()
+            {
+                // Other processes may still have the pipe, so it need not end.
+                let mut said = Vec::new();
+                let _ = errors.read_to_end(&mut said);
+                eprintln!("--- standard error of a script:\n{}", String::from_utf8_lossy(&said));
+            }
         }
     }
 }

@@ -31,6 +31,7 @@ mod offspring;
 mod one_thread;
 mod pause;
 pub mod restart;
+mod seizing;
 pub mod siginfo;
 pub mod stat_board;
 mod steering;
@@ -48,6 +49,7 @@ pub use install::install_stubs;
 pub use new_threads::NewThread;
 pub use offspring::Offspring;
 pub use pause::Pause;
+pub use seizing::Seizing;
 pub use tasks::let_late_go;
 pub use vdso::mark_copy as mark_copy_of_vdso;
 pub use way_back::forget_additions;
@@ -237,6 +239,7 @@ impl Tracee {
             }
             let deadline = Instant::now() + patience;
             let mut asked = Vec::with_capacity(fresh.len());
+            let seizing = Seizing::begin();
             // No thread is woken before all are seized: a woken thread and the seizing of the next one share a lock.
             for tid in fresh {
                 match tasks::seize(pid, tid)? {
@@ -256,6 +259,7 @@ impl Tracee {
                 ptrace::interrupt(tid).map_err(|e| TraceeError::kernel("PTRACE_INTERRUPT", tid, e))?;
                 interrupted(tid);
             }
+            drop(seizing);
             if seized.len() > MAX_THREADS {
                 return Err(TraceeError::Unfit { pid, what: "it has too many threads" });
             }

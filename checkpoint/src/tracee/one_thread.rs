@@ -1,7 +1,7 @@
 //! A few system calls in one thread of a process whose others run on: from the vDSO, without a stub.
 
 use super::tasks::{self, Seized};
-use super::{Thread, Tracee, TraceeError};
+use super::{Seizing, Thread, Tracee, TraceeError};
 use linux::ptrace;
 use std::time::{Duration, Instant};
 
@@ -13,19 +13,21 @@ impl Tracee {
     /// [`Tracee::thaw`] only.
     pub(crate) fn hold_one(pid: i32, tid: i32) -> Result<Tracee, TraceeError> {
         let mut tracee = Tracee::of(pid, tasks::open_mem(pid)?);
+        let seizing = Seizing::begin();
         match tasks::seize(pid, tid)? {
             Seized::Yes => {}
             Seized::Gone | Seized::Ended => return Err(TraceeError::Died { tid }),
         }
-        let stopped = tracee.stop_one(tid);
+        let stopped = tracee.stop_one(tid, seizing);
         if stopped.is_err() && tracee.threads.is_empty() {
             tasks::let_go(tid);
         }
         stopped.map(|()| tracee)
     }
 
-    fn stop_one(&mut self, tid: i32) -> Result<(), TraceeError> {
+    fn stop_one(&mut self, tid: i32, seizing: Seizing) -> Result<(), TraceeError> {
         ptrace::interrupt(tid).map_err(|e| TraceeError::kernel("PTRACE_INTERRUPT", tid, e))?;
+        drop(seizing);
         match tasks::wait_for_stop(tid, Instant::now() + PATIENCE)? {
             None => return Err(TraceeError::Died { tid }),
             Some(group) => self.group_stop = group,

@@ -47,6 +47,7 @@ impl Pause {
                 continue;
             }
             for tid in tids {
+                let _seizing = super::Seizing::begin();
                 // A refusal: the thread has ended, or somebody else holds it.
                 if !self.held.contains(&tid) && ptrace::seize(tid, ptrace::O_TRACESYSGOOD).is_ok() {
                     let _ = ptrace::interrupt(tid);

@@ -129,7 +129,7 @@ fn stop_again(tid: i32) -> Result<(), TraceeError> {
         Some(Stop::Signal(signal)) => signal,
         _ => 0,
     };
-    match ptrace::cont(tid, signal) {
+    match deliver(tid, signal) {
         // The task goes on, or runs already.
         Ok(()) | Err(Errno::ESRCH) => Ok(()),
         Err(errno) => Err(at("PTRACE_CONT")(errno)),
@@ -178,7 +178,26 @@ pub fn wait_for_stop(tid: i32, deadline: Instant) -> Result<Option<Option<u8>>, 
 /// put it off for ever.
 fn resume(tid: i32, signal: u8) -> Result<(), TraceeError> {
     ptrace::interrupt(tid).map_err(|e| TraceeError::kernel("PTRACE_INTERRUPT", tid, e))?;
-    ptrace::cont(tid, signal).map_err(|e| TraceeError::kernel("PTRACE_CONT", tid, e))
+    deliver(tid, signal).map_err(|e| TraceeError::kernel("PTRACE_CONT", tid, e))
+}
+
+/// Lets a task go on with a signal, or with none (0). The frame of a handler takes the result of the task's call with it, and
+/// no later stop could amend that.
+fn deliver(tid: i32, signal: u8) -> Result<(), Errno> {
+    if signal != 0 {
+        amend_result(tid);
+    }
+    ptrace::cont(tid, signal)
+}
+
+/// Has a task that stands repeat its call, if the program must not see the result.
+fn amend_result(tid: i32) {
+    if let Ok(mut regs) = ptrace::regs(tid)
+        && (restart::hide_interrupt(&mut regs) || restart::repeat_stat(&mut regs))
+    {
+        // An error means that the task has been killed.
+        let _ = ptrace::set_regs(tid, &regs);
+    }
 }
 
 /// Whether a task has ended and has not been waited for.
@@ -378,12 +397,7 @@ fn let_go_now(tid: i32) -> bool {
         Ok(None) if !stands => return false,
         Ok(_) => 0,
     };
-    if let Ok(mut regs) = ptrace::regs(tid)
-        && (restart::hide_interrupt(&mut regs) || restart::repeat_stat(&mut regs))
-    {
-        // An error means that the task has been killed.
-        let _ = ptrace::set_regs(tid, &regs);
-    }
+    amend_result(tid);
     ptrace::detach(tid, signal).is_ok()
 }
 
@@ -416,6 +430,19 @@ mod tests {
         }
         linux::wait::kill(pid, libc::SIGUSR1).expect("it lives");
         assert_eq!(child.wait_with_output().expect("it ends").stdout, b"10");
+    }
+
+    #[test]
+    fn a_refused_call_is_repeated_although_a_signal_comes_before_the_freeze() {
+        let program = "$SIG{USR1} = sub { print 'signal ' }; $to = pack 'PQ', $_ = ' ', 1; $n = syscall 19, 0, $to, 1; print $n";
+        let (child, pid) = seized_in(program, libc::SYS_readv);
+        linux::wait::kill(pid, libc::SIGUSR1).expect("it lives");
+        let mut regs = std::iter::repeat_with(|| ptrace::regs(pid)).find_map(Result::ok).expect("it stands");
+        // This is how home's file system ends a call that is to be made again.
+        regs.set_rax(-libc::ENOMEM as u64);
+        ptrace::set_regs(pid, &regs).and_then(|()| ptrace::interrupt(pid)).expect("it stands");
+        wait_for_stop(pid, Instant::now() + CPU_LIMIT).and_then(|_| detach(pid)).expect("it stops");
+        assert_eq!(String::from_utf8_lossy(&child.wait_with_output().expect("it ends").stdout), "signal 0");
     }
 
     #[test]

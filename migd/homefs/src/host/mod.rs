@@ -165,6 +165,13 @@ impl InterruptReply {
         self.view.upgrade().is_some_and(|view| view.table().requests.contains_key(&self.unique))
     }
 
+    /// Makes the thread stop at the end of its call, traced by the caller. `false`: a freeze stops it there, or nobody can.
+    pub fn hold(&self, tid: i32) -> bool {
+        let waiting = stat::Stat::default();
+        waiting.interrupted();
+        self.view.upgrade().is_some_and(|view| view.hold_for(tid, &waiting))
+    }
+
     /// Lets the thread out. If its request has been answered meanwhile, nothing happens.
     pub fn interrupted(self) {
         let Some(view) = self.view.upgrade() else { return };

@@ -32,7 +32,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use checkpoint::tracee::restart;
+use checkpoint::tracee::{Seizing, restart};
 use linux::proc::status::Status;
 use linux::process_vm;
 use linux::ptrace::{self, Regs, Stop};
@@ -101,11 +101,9 @@ impl Stat {
     /// Whether the thread will stop at the end of its call without this view's doing, or is gone. A freeze seizes all
     /// threads before it interrupts the first: one that got its answer in between would run on.
     pub fn is_stopped_by_others(&self, tid: i32) -> bool {
-        match tracer_of(tid) {
-            Some(0) => false,
-            Some(_) => self.is_interrupted(),
-            None => true,
-        }
+        tracer_of(tid).is_none_or(|tracer| {
+            tracer != 0 && !Seizing::is_under_way(tracer as i32) && self.is_interrupted()
+        })
     }
 
     /// Waits for the end of the call of a thread that is held ([`hold`]), corrects the call's result and lets the
@@ -139,6 +137,7 @@ fn is_traced_here(tid: i32) -> bool {
 
 /// Makes a thread that waits for an answer stop at the end of its call. `false`: the thread cannot be traced.
 pub fn hold(tid: i32) -> bool {
+    let _seizing = Seizing::begin();
     let held = tid > 0 && ptrace::seize(tid, 0).is_ok();
     if held {
         // ESRCH: the thread is just being killed, and reports its end.
@@ -248,7 +247,7 @@ impl HostView {
                 Hold::Yes if hold(tid) => return true,
                 // Copying memory takes short freezes, of which the hooks know nothing.
                 Hold::Yes if is_traced_here(tid) && begun.elapsed() < INTERRUPTED_WITHIN => {
-                    match stat.is_interrupted() {
+                    match stat.is_stopped_by_others(tid) {
                         true => return false,
                         false => thread::sleep(LOOK_AGAIN),
                     }

@@ -16,7 +16,7 @@ pub(super) fn repair_soon(tid: i32, reply: InterruptReply) {
     let (give, take) = std::sync::mpsc::sync_channel(1);
     let work = move || {
         if let Ok(Err(error)) = take.recv().map(|reply| repair(tid, reply)) {
-            // The thread has ended, or another tracer has it, which repairs the call as well.
+            // The thread has ended.
             tracing::debug!(tid, %error, "an interrupted call was not repaired");
         }
     };
@@ -31,9 +31,11 @@ fn repair(tid: i32, reply: InterruptReply) -> Result<(), Errno> {
     if !reply.is_awaited() {
         return Ok(());
     }
-    let held = ptrace::seize(tid, 0).and_then(|()| ptrace::interrupt(tid));
+    let is_held = reply.hold(tid);
     reply.interrupted();
-    held?;
+    if !is_held {
+        return Ok(());
+    }
     let signal = match ptrace::wait(tid, true)? {
         Some(Stop::Gone(_)) => return Ok(()),
         Some(Stop::Signal(signal)) => signal,

@@ -27,7 +27,7 @@ pub(super) struct Wiring {
     /// The page streams.
     pub lanes: Arc<Lanes>,
     pub sender: Sender<Event>,
-    /// The guests are being frozen: interrupted calls end at once, and the freeze repairs them.
+    /// The guests are being frozen: the freeze repairs their interrupted calls.
     pub freezing: AtomicBool,
     /// The PID on this node of a guest that is being frozen without the others; 0: there is none.
     pub frozen_alone: AtomicI32,
@@ -226,11 +226,7 @@ impl Wire for Wiring {
 
 impl HostHooks for Wiring {
     fn interrupted(&self, tid: i32, reply: InterruptReply) {
-        if self.is_frozen(tid) {
-            reply.interrupted();
-        } else {
-            interrupts::repair_soon(tid, reply);
-        }
+        interrupts::repair_soon(tid, reply);
     }
 
     fn group_at_home(&self, tid: i32) -> Option<i32> {
