@@ -68,6 +68,12 @@ impl<T> Inbox<T> {
         self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner).pop_front()
     }
 
+    /// The first event of a kind, without waiting. The others keep their order.
+    pub fn pick(&self, is_wanted: impl Fn(&T) -> bool) -> Option<T> {
+        let mut queue = self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        queue.iter().position(is_wanted).and_then(|at| queue.remove(at))
+    }
+
     /// Puts an event back to the front.
     pub fn unpop(&self, event: T) {
         self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner).push_front(event);

@@ -141,10 +141,11 @@ impl Homewards {
     }
 
     /// Places the last round, which the frozen source sends. Returns the reader at the beginning of the image.
-    pub(super) fn read_last(&mut self, home: &Home) -> Result<ImageReader, MoveError> {
+    pub(super) fn read_last(&mut self, home: &mut Home) -> Result<ImageReader, MoveError> {
+        const ANSWER_WITHIN: Duration = Duration::from_millis(2);
         let view = home.view.clone().ok_or_else(no_view)?;
         loop {
-            match self.next_arrival(STALL_LIMIT)? {
+            match self.next_arrival(ANSWER_WITHIN)? {
                 Arrival::Of(pid, told) => {
                     let mut deputies =
                         Deputies { members: &mut self.members, family: &self.family, view: &view };
@@ -165,7 +166,7 @@ impl Homewards {
                     return Ok(reader);
                 }
                 // The reading thread reports an error if the source stays silent.
-                Arrival::Nothing => {}
+                Arrival::Nothing => home.answer_in_freeze(&self.host, &self.family),
             }
         }
     }

@@ -1,7 +1,8 @@
 //! Answers the questions of guests ([`Question`]).
 
-use super::{Home, Place, flush, locks, sockets, watches};
-use crate::messages::session::{IdentityQuestion, Question, Reply};
+use super::peer::Host;
+use super::{Event, Home, Place, flush, locks, sockets, watches};
+use crate::messages::session::{IdentityQuestion, Question, Reply, ToHome};
 use crate::syscalls::{AddressRequest, LockRequest};
 use crate::{preflight, terminal};
 use checkpoint::image::cpu::CpuImage;
@@ -10,10 +11,11 @@ use linux::in_person::Person;
 use linux::proc::status::Status;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
+use std::collections::BTreeSet;
 use std::os::fd::AsFd;
 
 impl Home {
-    /// Answers a guest's question. Guests that are being frozen get no answer: they make their calls again.
+    /// Answers a guest's question. Guests that are frozen for their way home get no answer: they make their calls again.
     pub(super) fn answer(&mut self, connection: u64, pid: i32, id: u64, question: Question) {
         // This comes in the freeze of a way home too, which may still fail.
         if let Question::Narrow { owner, fd, locks } = question {
@@ -33,6 +35,20 @@ impl Home {
             };
             // A guest that gets a lock must find what its last holder has written.
             self.view.iter().for_each(|view| view.tell_changes());
+            host.answer(id, reply.unwrap_or_else(Reply::refused));
+        }
+    }
+
+    /// Answers the questions for which the freeze of a way home waits (`syscalls/pinned.rs`).
+    pub(super) fn answer_in_freeze(&mut self, host: &Host, family: &BTreeSet<i32>) {
+        let is_awaited = |event: &Event| match event {
+            Event::Message(from, ToHome::Ask { question, .. }) => {
+                *from == host.number && question.holds_freeze_up()
+            }
+            _ => false,
+        };
+        while let Some(Event::Message(_, ToHome::Ask { pid, id, question })) = self.inbox.pick(is_awaited) {
+            let reply = if family.contains(&pid) { self.reply(pid, question) } else { Err(Errno::ESRCH) };
             host.answer(id, reply.unwrap_or_else(Reply::refused));
         }
     }

@@ -505,6 +505,13 @@ impl Question {
         }
     }
 
+    /// Whether the asker cannot be frozen before home has answered, as its call must not be repeated.
+    pub fn holds_freeze_up(&self) -> bool {
+        use Question::{Address, Bind, HasMultipath, IsOwnSocket, Watch};
+        matches!(self, Address(_) | Bind { .. } | HasMultipath | IsOwnSocket(_) | Watch { .. })
+            && !self.needs_deputy()
+    }
+
     /// Whether a deputy makes a call for this, or home does in a deputy's name. Neither happens in the freeze of a move.
     pub fn needs_deputy(&self) -> bool {
         matches!(

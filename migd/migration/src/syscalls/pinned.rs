@@ -1,7 +1,8 @@
 //! Calls that a deputy or the supervisor carries out, and that must therefore not be repeated.
 //!
 //! A freeze lets waiting calls go, and they are made again. A pinned call is passed over: the freeze waits until home has
-//! answered it. That takes a round trip at most, since a deputy is not asked once home has ordered a freeze.
+//! answered it. A deputy is not asked once home has ordered a freeze, and all other questions of such calls must be named in
+//! `Question::holds_freeze_up`.
 
 use super::{Outcome, Shared};
 use linux::seccomp::{self, Answer, Call};
