@@ -55,6 +55,7 @@ mod soak;
 mod spreading;
 mod staying;
 mod steps;
+mod storm;
 mod terminal;
 mod threads;
 mod trees;

@@ -1,0 +1,31 @@
+//! Moves programs that make calls of many kinds without a rest, while signals come all the time (`tests/programs/storm.c`). So freezes
+//! meet each call at each of its steps. `STORM_MOVES` sets the number of moves.
+
+use std::fs;
+use std::time::Duration;
+use systest::lab::wait_for;
+use systest::require_labs;
+
+#[test]
+fn calls_signals_and_freezes_do_not_disturb_each_other() {
+    require_labs!();
+    let moves = std::env::var("STORM_MOVES").map_or(24, |text| text.parse().expect("a number"));
+    let lab = crate::steps::lab();
+    fs::write(lab.srv("node1", "storm.c"), include_str!("../../programs/storm.c")).expect("written");
+    lab.sh("node1", "cd /srv && cc -pthread storm.c -o storm && mkfifo echo").ok();
+    let mut job =
+        lab.start("node1", "cd /srv && { mosrun -J storm ./storm <echo; echo $? >&2; } | cat >echo");
+    wait_for("its start", || lab.srv("node1", "begun").exists().then_some(()));
+    let manners = ["", "--stop", "--post-copy"].iter().cycle();
+    for (to, manner) in ["node2", "home", "node3", "node2", "home"].iter().cycle().zip(manners).take(moves) {
+        let moved = lab.sh("node1", &format!("migrate {manner} job:storm {to}"));
+        // A busy disk may hold the program up at home.
+        assert!(
+            job.runs() && (moved.status == 0 || moved.stderr.contains("it was not stopped")),
+            "{moved:?}"
+        );
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    fs::write(lab.srv("node1", "end"), "").expect("written");
+    assert_eq!(job.end().stderr, "0\n");
+}
