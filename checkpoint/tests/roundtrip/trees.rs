@@ -149,7 +149,7 @@ fn make_with_four_jobs() {
         return;
     }
     let makefile = "all: $(foreach n,1 2 3 4 5 6 7 8,o$n)\n\t@cat $^ | sort\n\
-        o%:\n\t@awk 'BEGIN { x = $*; for (i = 0; i < 9000000; i++) x = (x * 48271) % 2147483647; print $*, x }' > $@\n";
+        o%:\n\t@awk 'BEGIN { x = $*; for (i = 0; i < 4000000; i++) x = (x * 48271) % 2147483647; print $*, x }' > $@\n";
     let script = "rm -f o? && printf '%s' \"$0\" > Makefile && make -s -j4 all";
     same_output_with(TREE, "make -j4", "sh", &["-c", script, makefile], 10, 2);
 }

@@ -8,8 +8,9 @@ use std::process::Command;
 use systest::lab::{Lab, Ran, Running, wait_for};
 use systest::require_labs;
 
-/// Counts into a file until there is a file `end`. Each line names the node that has written it.
-const COUNTER: &str = r#"perl -MPOSIX -e '$| = 1; $big = join "", map { pack "d", rand } 1..2e6;
+/// Counts into a file until there is a file `end`. Each line names the node that has written it. An argument is a number of
+/// random words for its memory.
+const COUNTER: &str = r#"perl -MPOSIX -e '$| = 1; $big = join "", map { pack "d", rand } 1..$ARGV[0];
     until (-e "end") { print ++$n, " ", (uname)[1], "\n"; select undef, undef, undef, 0.05 }'"#;
 
 /// A lab whose nodes all see one folder, as by NFS. Node 3 may have a bucket.
@@ -134,8 +135,8 @@ fn a_bucket_has_the_newest_checkpoints_and_another_node_goes_on_from_it() {
     );
     assert!(refused.status == 125 && !site.shared.path().join("ran").exists());
 
-    let job =
-        site.start("node1", &format!("mosrun -J count -A 300ms -N 2 -C s3://jobs/a/b {COUNTER} >count"));
+    let job = site
+        .start("node1", &format!("mosrun -J count -A 300ms -N 2 -C s3://jobs/a/b {COUNTER} 2000000 >count"));
     wait_for("old ones to go", || {
         (site.listed("s3://jobs/a/b").first()?["number"].as_u64()? > 3).then_some(())
     });

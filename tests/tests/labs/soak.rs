@@ -73,7 +73,7 @@ fn number(name: &str, default: u64) -> u64 {
 fn inputs(lab: &Lab, random: &mut SmallRng) {
     let mut text = String::new();
     let is_long = number("SOAK_ROUNDS", 1) > 1 || number("SOAK_MINUTES", 0) > 0;
-    while text.len() < if is_long { 6 << 20 } else { 3 << 20 } {
+    while text.len() < if is_long { 6 << 20 } else { 2 << 20 } {
         let words: Vec<String> = (0..random.random_range(3..12))
             .map(|_| format!("w{:x}", random.random_range(0..50_000u32)))
             .collect();

@@ -6,7 +6,6 @@
 //! balancer is switched in the order off, on, on, off, so that a machine with other users is equally busy in both
 //! cases.
 
-use super::super::cluster::Cluster;
 use super::super::plan::Topic;
 use super::super::results::{Measure, Row};
 use super::super::stats;
@@ -19,7 +18,7 @@ use std::process::{Child, Stdio};
 use std::time::Instant;
 
 /// Number of loops that keep the home busy.
-pub const LOOPS: usize = 4;
+const LOOPS: usize = 4;
 /// Greatest time with the balancer ÷ time without it, for jobs that need their home, and for jobs that compute.
 const WANTED: f64 = 1.1;
 const WANTED_COMPUTING: f64 = 1.0;
@@ -82,9 +81,10 @@ struct Run {
 pub struct Busy(Vec<Child>);
 
 impl Busy {
-    /// Starts the loops, which are no jobs, on node 1.
-    pub fn start(cluster: &Cluster, loops: usize) -> Result<Busy> {
-        let spin = || cluster.exec(1).args(["sh", "-c", "while :; do :; done"]).spawn();
+    /// Starts the loops, which are no jobs, on node 1. The works of a short run end before anybody could move them, and get none.
+    pub fn start(session: &Session<'_>) -> Result<Busy> {
+        let loops = if session.plan.short { 0 } else { LOOPS };
+        let spin = || session.cluster.exec(1).args(["sh", "-c", "while :; do :; done"]).spawn();
         Ok(Busy((0..loops).map(|_| spin()).collect::<Result<_, _>>()?))
     }
 }
@@ -104,7 +104,7 @@ pub fn measure(session: &Session<'_>) -> Result<Measure> {
     let what = "jobs on a busy home with idle nodes beside it: time with the balancer on ÷ time with it off";
     let mut measure = Measure::new(Topic::Balancer, what);
     prepare(session)?;
-    let _busy = Busy::start(session.cluster, LOOPS)?;
+    let _busy = Busy::start(session)?;
     for kind in &KINDS {
         if !has(session, kind.needs)? {
             session.skip(Topic::Balancer, kind.name, format!("there is no {}", kind.needs));

@@ -4,8 +4,8 @@
 use super::super::plan::Topic;
 use super::super::results::{Measure, Row};
 use super::super::stats;
+use super::Session;
 use super::balancer::{Busy, has};
-use super::{Session, balancer};
 use anyhow::{Context, Result, bail};
 use std::fs;
 use std::time::Duration;
@@ -88,7 +88,7 @@ pub fn measure(session: &Session<'_>) -> Result<Measure> {
         "jobs on a busy home with idle nodes beside it: part of their CPU time that they spend at home";
     let mut measure = Measure::new(Topic::Shares, what);
     prepare(session)?;
-    let _busy = Busy::start(session.cluster, balancer::LOOPS)?;
+    let _busy = Busy::start(session)?;
     session.cluster.balance(true)?;
     let leave_out = |name: &str, reason: String| session.skip(Topic::Shares, name, reason);
     for (name, program, command) in JOBS {
