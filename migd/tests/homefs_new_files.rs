@@ -168,7 +168,6 @@ fn a_stranger_takes_the_name_first(m: &Mounted) {
 
 fn a_permit_ends_with_the_right_to_write(m: &Mounted) {
     fs::set_permissions(&m.scratch, Permissions::from_mode(0o777)).expect("opened");
-    m.home.allow(&[1234], &[0]);
     nix::unistd::setfsuid(1234.into());
     let folder = folder_with_permit(m, "folder", PLAIN);
     m.arrive();

@@ -2,7 +2,7 @@
 //!
 //! Some file systems let in one user and nobody else, not even root. FUSE without `allow_other` (sshfs, encrypted
 //! homes) compares the real, effective and saved ids of the caller with those of the user who has mounted it
-//! (`fuse_allow_current_process`, fs/fuse/dir.c). The file-system id, by which a server mostly acts for others, is not
+//! (`fuse_allow_current_process`, fs/fuse/dir.c). The effective id, by which a server mostly acts for others, is not
 //! enough there.
 
 use nix::errno::Errno;
@@ -13,7 +13,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::thread;
 
-use super::fscred::set_thread_groups;
+use super::rights::{set_effective_capabilities, set_thread_groups};
 use super::statx::statx;
 
 /// A user, with the primary group.
@@ -47,12 +47,16 @@ impl Person {
     /// Becomes this user for good, in this thread alone. glibc's functions would change all threads (nptl(7)).
     fn become_him(self) -> io::Result<()> {
         let Person { uid, gid } = self;
+        // The thread's maker may act for somebody else.
+        set_effective_capabilities(u64::MAX)?;
+        // For `Rights::act`, which gives some of them back. It has to do without them where this flag is locked.
+        let _ = nix::sys::prctl::set_keepcaps(true);
         // SAFETY: plain numbers.
         unsafe {
             Errno::result(libc::syscall(libc::SYS_setresgid, gid, gid, gid))?;
             Errno::result(libc::syscall(libc::SYS_setresuid, uid, uid, uid))?;
         }
-        Ok(())
+        set_effective_capabilities(if uid == 0 { u64::MAX } else { 0 }).map(drop)
     }
 
     /// The only user who may use the file system of `file` (`O_PATH` will do). `None` if there is no such rule, or if

@@ -1,8 +1,11 @@
 //! Pseudo-terminals (pty(7), ioctl_tty(2)).
 
-use super::fd::own;
+use super::fd::{own, pidfd_getfd, pidfd_open};
+use super::proc::status::{Stat, Status};
 use nix::errno::Errno;
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::sys::stat::{fstat, stat};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 /// Length of `struct termios2` (asm-generic/termbits.h), bytes.
 pub const TERMIOS: usize = 44;
@@ -19,6 +22,40 @@ fn get<const N: usize>(fd: BorrowedFd<'_>, request: libc::c_ulong) -> Result<[u8
 fn set<const N: usize>(fd: BorrowedFd<'_>, request: libc::c_ulong, value: &[u8; N]) -> Result<(), Errno> {
     // SAFETY: only called with requests that read exactly N bytes.
     Errno::result(unsafe { libc::ioctl(fd.as_raw_fd(), request, value.as_ptr()) }).map(drop)
+}
+
+/// The path of a process' controlling terminal: `/dev/pts/N` or `/dev/ttyN`.
+pub fn controlling(pid: i32) -> Option<String> {
+    let stat = Stat::read(pid).ok()?;
+    let (session, device) = (stat.number(6)? as i32, stat.number(7)?);
+    let (major, minor) = (libc::major(device), libc::minor(device));
+    match major {
+        // Unix98 pseudo-terminals: eight majors of 256 (Documentation/admin-guide/devices.txt).
+        136..=143 => {
+            Some(format!("/dev/pts/{}", (major - 136) * 256 + minor)).filter(|path| is_of(pid, session, path))
+        }
+        4 if minor < 64 => Some(format!("/dev/tty{minor}")),
+        4 => Some(format!("/dev/ttyS{}", minor - 64)),
+        _ => None,
+    }
+}
+
+/// Whether a terminal is that of a process' user, or is read in its session. Each mount of devpts has its own numbers, so the
+/// one with the number of the process' terminal may be a stranger's.
+fn is_of(pid: i32, session: i32, path: &str) -> bool {
+    let Ok(terminal) = stat(path) else { return false };
+    let user = Status::read(pid).ok().and_then(|status| status.numbers("Uid").last().copied());
+    // A copy, as the process may swap its descriptors between two looks.
+    let reads = |pid: i32, fd: i32| {
+        let copy = pidfd_getfd(pidfd_open(pid).ok()?.as_fd(), fd).ok()?;
+        let (found, flags) = (fstat(&copy).ok()?, fcntl(&copy, FcntlArg::F_GETFL).ok()?);
+        Some(
+            (found.st_dev, found.st_ino) == (terminal.st_dev, terminal.st_ino)
+                && flags & (libc::O_PATH | libc::O_WRONLY) == 0,
+        )
+    };
+    let is_read_by = |pid: i32| (0..3).any(|fd| reads(pid, fd) == Some(true));
+    user.is_some_and(|user| user == 0 || user == terminal.st_uid) || is_read_by(pid) || is_read_by(session)
 }
 
 /// Number of the pseudo-terminal of a master (`TIOCGPTN`).

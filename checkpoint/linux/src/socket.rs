@@ -238,7 +238,7 @@ pub fn bind_within(
     let inside = || {
         unshare(CloneFlags::CLONE_FS)?;
         fchdir(root)?;
-        chroot(".")?;
+        crate::rights::with_capabilities(|| chroot("."))?;
         fchdir(directory)?;
         bind(socket, name)
     };

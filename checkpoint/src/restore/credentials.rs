@@ -50,6 +50,19 @@ pub fn calls(creds: &CredsImage, allowed: u64) -> Result<Vec<Call>, RestoreError
     Ok(calls)
 }
 
+/// Calls that take from a thread, which has the credentials `now`, the ids and capabilities that it had not `before`. They need no rights.
+pub fn calls_back(now: &CredsImage, before: &CredsImage) -> Vec<Call> {
+    let ids = |[real, current, ..]: [u32; 4]| [real, current, current, 0, 0, 0].map(u64::from);
+    let [inheritable, permitted, effective] = [0, 1, 2].map(|set| before.caps[set] & now.caps[set.min(1)]);
+    // The capabilities of a user who was root for a moment are gone.
+    let left = if now.uids[1] == 0 && before.uids[1] != 0 { 0 } else { u64::MAX };
+    vec![
+        Call::must("setresgid", libc::SYS_setresgid, ids(before.gids)),
+        Call::must("setresuid", libc::SYS_setresuid, ids(before.uids)),
+        capset(effective & left, permitted & left, inheritable),
+    ]
+}
+
 /// Whether processes in this user namespace may call setgroups(2). If an ordinary user has made the namespace, they may
 /// not, and all have the groups of that user.
 fn may_name_groups() -> bool {

@@ -12,7 +12,7 @@ mod child_fds;
 pub mod clocks;
 mod cow;
 mod create_children;
-mod credentials;
+pub(crate) mod credentials;
 mod cross_process;
 mod error;
 pub mod family;
@@ -393,7 +393,8 @@ impl<'a> Rebuild<'a> {
         threads::set_threads(tracee, &order, image, options, born.as_ref())?;
         signals::queue_pending(tracee, image, &order, &queue_after, options.clocks)?;
         // A change of credentials has reset the dumpable flag (credentials(7), PR_SET_DUMPABLE).
-        let mut calls = if options.credentials.is_some() { layout::dumpable(image) } else { Vec::new() };
+        let mut calls =
+            if options.credentials.is_some() || options.misc { layout::dumpable(image) } else { Vec::new() };
         calls.extend(process_settings::at_last(image));
         tracee.must_all(0, &calls)?;
         if image.shares.memory == 0 {

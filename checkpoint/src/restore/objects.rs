@@ -321,6 +321,10 @@ impl Made {
             What::File(file) => {
                 let [read, written] =
                     times.map(|(seconds, nanos)| TimeSpec::new(seconds, nanos.clamp(0, 999_999_999)));
+                // A deleted file may have lain on a mount with `nosuid`, whose user can make up any owner.
+                let has_moved = matches!(self.image.kind, ObjectKind::Deleted { .. })
+                    && nix::sys::stat::fstat(file).map(|found| found.st_dev) != Ok(key.0);
+                let mode = if has_moved { mode & !(libc::S_ISUID | libc::S_ISGID) } else { mode };
                 fchown(file, Some(Uid::from_raw(owner.0)), Some(Gid::from_raw(owner.1)))
                     // The mode comes after the owner: a change of owner takes the set-user-ID bit.
                     .and_then(|()| fchmod(file, Mode::from_bits_truncate(mode)))

@@ -17,6 +17,7 @@ mod move_error;
 pub mod preflight;
 pub mod priority;
 pub mod relay;
+mod rights;
 mod room;
 pub mod sandbox;
 pub mod source;

@@ -1,6 +1,7 @@
 //! Facts about a process before and during a move, gathered without stopping it.
 
-use super::messages::session::WITH_CONFINEMENT;
+use super::messages::session::{WITH_CONFINEMENT, WITH_USERS};
+use super::rights::{self, Users};
 use super::sandbox::Kin;
 use api::{Blocker, Explanation};
 use checkpoint::image::ProcessImage;
@@ -9,7 +10,6 @@ use checkpoint::tracee::Tracee;
 use linux::proc::status::{Stat, Status};
 use linux::time_namespace::{Offsets, clocks_ns};
 use std::fs;
-use std::io;
 use std::time::Duration;
 
 /// Bytes a second that a move is taken to carry, for predictions: a plain stream over a fast link.
@@ -79,6 +79,9 @@ fn of_all(root: i32, found: &Found) -> Vec<Blocker> {
         let blockers = named(inventory.blockers.clone()).into_iter();
         out.extend(blockers.map(|blocker| of_one(root, *pid, blocker)));
     }
+    let creds: Vec<_> =
+        found.iter().filter_map(|&(pid, _)| Some((pid, Status::read(pid).ok()?.credentials(0)?))).collect();
+    out.extend(rights::blockers(creds.iter().map(|(pid, creds)| (*pid, creds))));
     out
 }
 
@@ -127,8 +130,9 @@ pub fn blockers_for_hosts(images: &[ProcessImage]) -> Vec<Blocker> {
 }
 
 /// Further blockers for a host that speaks this version of the session protocol.
-pub fn blockers_for_version<'a>(
+pub(crate) fn blockers_for_version<'a>(
     mut images: impl Iterator<Item = &'a ProcessImage>,
+    users: &Users,
     version: u32,
 ) -> Vec<Blocker> {
     let confined = images.find(|image| image.supplement.is_confined && version < WITH_CONFINEMENT);
@@ -138,6 +142,8 @@ pub fn blockers_for_version<'a>(
             image.pid
         )
     });
+    let mixed = "its processes have several users, which the older migd of that node would confuse";
+    let what = what.or_else(|| (users.are_mixed() && version < WITH_USERS).then(|| mixed.into()));
     what.map(|what| Blocker { kind: "identity".into(), what }).into_iter().collect()
 }
 
@@ -178,11 +184,6 @@ pub fn owner(pid: i32) -> Option<u32> {
     Status::read(pid).ok()?.numbers("Uid").first().copied()
 }
 
-/// The supplementary groups of a process.
-pub fn supplementary_groups(pid: i32) -> io::Result<Vec<u32>> {
-    Ok(Status::read(pid)?.numbers("Groups"))
-}
-
 /// The parent of a process.
 pub fn parent(pid: i32) -> Option<i32> {
     Some(Stat::read(pid).ok()?.number(4)? as i32)
@@ -217,19 +218,6 @@ pub fn process_group(pid: i32) -> Option<i32> {
 /// The session of a process.
 pub fn session(pid: i32) -> Option<i32> {
     Some(Stat::read(pid).ok()?.number(6)? as i32)
-}
-
-/// The path of a process' controlling terminal: `/dev/pts/N` or `/dev/ttyN`.
-pub fn controlling_terminal(pid: i32) -> Option<String> {
-    let device = Stat::read(pid).ok()?.number(7)?;
-    let (major, minor) = (libc::major(device), libc::minor(device));
-    match major {
-        // Unix98 pseudo-terminals: eight majors of 256 (Documentation/admin-guide/devices.txt).
-        136..=143 => Some(format!("/dev/pts/{}", (major - 136) * 256 + minor)),
-        4 if minor < 64 => Some(format!("/dev/tty{minor}")),
-        4 => Some(format!("/dev/ttyS{}", minor - 64)),
-        _ => None,
-    }
 }
 
 /// The command line of a process, for people.

@@ -46,6 +46,7 @@ mod queues;
 mod readme;
 mod refusals;
 mod revisits;
+mod rights;
 mod rounds;
 mod sandboxes;
 mod seen_at_home;

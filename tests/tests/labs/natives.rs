@@ -284,3 +284,35 @@ sys.exit(child.wait())
     fs::write(lab.srv("node1", "jobs/moved"), b"").expect("written");
     assert_eq!(running.end().ok(), "(1234, 5678) True True b'in the pipe' True\n");
 }
+
+#[test]
+fn a_program_from_home_can_be_overwritten_as_soon_as_it_has_ended() {
+    require_labs!();
+    let lab = lab();
+    let job = "for n in 1 2 3 4 5 6; do
+        cp /bin/sh p$n; (./p$n -c \": >ready$n; until [ -e go ]; do sleep 0.1; done\"; : >p$n) &
+    done; wait; cat p? | wc -c";
+    let running = lab.start("node1", &format!("cd /srv/jobs && mosrun -J away sh -c '{job}'"));
+    wait_for("the programs", || {
+        (1..=6).all(|n| lab.srv("node1", &format!("jobs/ready{n}")).exists()).then_some(())
+    });
+    lab.migrate("away", "node2");
+    fs::write(lab.srv("node1", "jobs/go"), b"").expect("written");
+    assert_eq!(running.end().ok(), "0\n");
+}
+
+#[test]
+fn a_process_that_left_with_threads_comes_home_with_another_program() {
+    require_labs!();
+    let lab = lab();
+    let job = "import os, threading, time
+threading.Thread(target=time.sleep, args=[1000]).start(); open('ready', 'w').close()
+while not os.path.exists('go'): time.sleep(0.02)
+os.execvp('taskset', ['taskset', '1', 'echo', 'at home'])";
+    fs::write(lab.srv("node1", "jobs/script"), job).expect("written");
+    let running = lab.start("node1", "cd /srv/jobs && mosrun -J away /usr/bin/python3 script");
+    wait_for("the thread", || lab.srv("node1", "jobs/ready").exists().then_some(()));
+    lab.migrate("away", "node2");
+    fs::write(lab.srv("node1", "jobs/go"), b"").expect("written");
+    assert_eq!(running.end().ok(), "at home\n");
+}

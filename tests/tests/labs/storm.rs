@@ -12,9 +12,12 @@ fn calls_signals_and_freezes_do_not_disturb_each_other() {
     let moves = std::env::var("STORM_MOVES").map_or(24, |text| text.parse().expect("a number"));
     let lab = crate::steps::lab();
     fs::write(lab.srv("node1", "storm.c"), include_str!("../../programs/storm.c")).expect("written");
-    lab.sh("node1", "cd /srv && cc -pthread storm.c -o storm && mkfifo echo").ok();
-    let mut job =
-        lab.start("node1", "cd /srv && { mosrun -J storm ./storm <echo; echo $? >&2; } | cat >echo");
+    lab.sh("node1", "cd /srv && cc -pthread storm.c -o storm && mkfifo -m 666 echo && chmod 777 .").ok();
+    let user = "setpriv --reuid 1234 --regid 1234 --clear-groups";
+    let mut job = lab.start(
+        "node1",
+        &format!("cd /srv && {user} sh -c '{{ mosrun -J storm ./storm <echo; echo $? >&2; }} | cat >echo'"),
+    );
     wait_for("its start", || lab.srv("node1", "begun").exists().then_some(()));
     let manners = ["", "--stop", "--post-copy"].iter().cycle();
     for (to, manner) in ["node2", "home", "node3", "node2", "home"].iter().cycle().zip(manners).take(moves) {

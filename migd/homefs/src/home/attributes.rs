@@ -66,7 +66,7 @@ pub(super) fn setattr(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     r.u32()?;
     let (uid, gid) = (r.u32()?, r.u32()?);
     let name = number(node.fd()?);
-    call.assume();
+    call.assume()?;
     let all = call.shared.descriptors.as_fd();
     if valid & (fattr::UID | fattr::GID) != 0 {
         let owner = (valid & fattr::UID != 0).then(|| Uid::from_raw(uid));
@@ -82,7 +82,7 @@ pub(super) fn setattr(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
         if valid & fattr::FH != 0 {
             nix::unistd::ftruncate(&call.shared.handles.get(handle)?.file, size)?;
         } else {
-            nix::unistd::truncate(path(&node)?.as_c_str(), size)?;
+            super::files::outwait_deputy(|| nix::unistd::truncate(path(&node)?.as_c_str(), size))?;
         }
     }
     if valid & (fattr::ATIME | fattr::MTIME) != 0 {
@@ -184,7 +184,7 @@ pub(super) fn access(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
 /// Whether the caller may access the node in this way. AT_EACCESS: the check is made under the thread's own ids, which
 /// are already the ones that the guest's kernel wants checked.
 pub(super) fn check_access(call: &mut Call<'_>, node: &Node, mask: AccessFlags) -> Answer<()> {
-    call.assume();
+    call.assume()?;
     let name = number(node.fd()?);
     nix::unistd::faccessat(call.shared.descriptors.as_fd(), name.as_str(), mask, AtFlags::AT_EACCESS)
 }
@@ -203,7 +203,7 @@ pub(super) fn setxattr(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     let (size, flags) = (r.u32()? as usize, r.u32()?);
     let name = CString::new(r.string()?).map_err(|_| Errno::EINVAL)?;
     let value = r.bytes(size)?;
-    call.assume();
+    call.assume()?;
     xattr::set(&path(&node)?, &name, value, flags as i32).map_err(errno)
 }
 
@@ -211,14 +211,14 @@ pub(super) fn getxattr(call: &mut Call<'_>, node: &Node, mut r: Reader<'_>) -> A
     let size = r.u32()? as usize;
     r.u32()?;
     let name = CString::new(r.string()?).map_err(|_| Errno::EINVAL)?;
-    call.assume();
+    call.assume()?;
     let path = path(node)?;
     answer_sized(call, size, |out| xattr::get(&path, &name, out).map_err(errno))
 }
 
 pub(super) fn listxattr(call: &mut Call<'_>, node: &Node, mut r: Reader<'_>) -> Answer<()> {
     let size = r.u32()? as usize;
-    call.assume();
+    call.assume()?;
     let path = path(node)?;
     answer_sized(call, size, |out| xattr::list(&path, out).map_err(errno))
 }
@@ -245,6 +245,6 @@ fn answer_sized(
 pub(super) fn removexattr(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     let node = call.shared.nodes.get(call.header.nodeid)?;
     let name = CString::new(r.string()?).map_err(|_| Errno::EINVAL)?;
-    call.assume();
+    call.assume()?;
     xattr::remove(&path(&node)?, &name).map_err(errno)
 }

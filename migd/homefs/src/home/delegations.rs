@@ -83,8 +83,9 @@ fn events_of(node: &Node) -> MaskFlags {
 
 fn start(shared: &Arc<Shared>) -> Option<(FileEvents, UnixDatagram)> {
     let permit = watch_limit::permit_for_fanotify()?;
-    let events =
-        FileEvents::new().inspect_err(|error| tracing::debug!(%error, "no file is delegated")).ok()?;
+    let events = linux::rights::with_capabilities(FileEvents::new)
+        .inspect_err(|error| tracing::debug!(%error, "no file is delegated"))
+        .ok()?;
     listings::follow(shared, events.as_fd()).ok()?;
     Some((events, permit))
 }

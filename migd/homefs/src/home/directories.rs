@@ -53,7 +53,7 @@ pub(super) fn open(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
 /// Opens a folder with the guest's rights.
 pub(super) fn open_anew(call: &mut Call<'_>, node: &Node, flags: u32) -> Answer<Arc<Handle>> {
     let wanted = OFlag::from_bits_truncate(flags as i32) & (OFlag::O_NOATIME | OFlag::O_NONBLOCK);
-    call.assume();
+    call.assume()?;
     let file = call.shared.reopen(node.fd()?, wanted | OFlag::O_RDONLY | OFlag::O_DIRECTORY)?;
     call.shared.handles.add(Some(call.connection.id), |id| Handle {
         id,
@@ -76,7 +76,7 @@ pub(super) fn read(call: &mut Call<'_>, mut r: Reader<'_>, plus: bool) -> Answer
     let limit = (r.u32()?).min(MAX_WRITE) as usize;
     let mut left_at = reading.lock().unwrap_or_else(PoisonError::into_inner);
     if plus {
-        call.assume();
+        call.assume()?;
     }
     // A seek is made only if the position has moved. Where the file system finds a position by counting entries, a seek
     // in a directory that changes would miss some of them.

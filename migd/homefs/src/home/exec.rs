@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 
+use linux::rights::assume_own;
 use nix::errno::Errno;
 
 use super::leases::Ticket;
@@ -81,7 +82,7 @@ impl Work {
             }
             let Some(thread) = here else { return refuse(&self.shared, &self.connection, &self.header) };
             self.run(thread);
-            thread.assume_self();
+            assume_own();
         });
     }
 
@@ -223,7 +224,7 @@ fn run_as_let_in(call: &mut Call<'_>, body: Body) -> Answer<Done> {
     let (uid, _) = call.shared.identity.squash(call.header.uid, call.header.gid);
     match only.filter(|only| only.uid == uid) {
         Some(only) => {
-            call.assume();
+            call.assume()?;
             only.act(|| run(call, body)).map_err(|_| Errno::EACCES)?
         }
         None => run(call, body),

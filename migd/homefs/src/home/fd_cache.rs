@@ -13,10 +13,10 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use linux::file_handle::{self, FileHandle};
+use linux::rights::with_capabilities;
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
-use nix::unistd::Uid;
 
 use crate::abi::Answer;
 
@@ -88,20 +88,12 @@ impl Keeper {
         }
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
         // This fails for all files but directories; a directory will come along.
-        let anchor = as_root(|| nix::fcntl::openat(file, ".", flags, Mode::empty())).ok()?;
-        let works = as_root(|| file_handle::open(anchor.as_fd(), handle, libc::O_PATH)).is_ok();
+        let anchor = with_capabilities(|| nix::fcntl::openat(file, ".", flags, Mode::empty())).ok()?;
+        let works = with_capabilities(|| file_handle::open(anchor.as_fd(), handle, libc::O_PATH)).is_ok();
         let anchor = works.then(|| Arc::new(anchor));
         mounts.insert(mount, anchor.clone());
         anchor
     }
-}
-
-/// Runs `call` with the process' own rights on a thread that may be acting for a user.
-fn as_root<T>(call: impl FnOnce() -> T) -> T {
-    let user = nix::unistd::setfsuid(Uid::from_raw(0));
-    let result = call();
-    nix::unistd::setfsuid(user);
-    result
 }
 
 /// The descriptor of one node, open or not.
@@ -144,7 +136,7 @@ impl Kept {
             mounts.get(&self.mount).cloned().flatten().ok_or(Errno::ESTALE)?
         };
         let flags = libc::O_PATH | libc::O_NOFOLLOW;
-        let opened = as_root(|| file_handle::open(anchor.as_fd(), handle, flags))
+        let opened = with_capabilities(|| file_handle::open(anchor.as_fd(), handle, flags))
             .map_err(|e| Errno::from_raw(e.raw_os_error().unwrap_or(libc::EIO)))?;
         let opened = Arc::new(opened);
         self.keeper.open.fetch_add(1, Ordering::Relaxed);

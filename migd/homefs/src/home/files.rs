@@ -7,6 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError};
 
+use linux::rights::assume_own;
 use linux::rw_flags;
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, FcntlArg, OFlag, fcntl, readlinkat};
@@ -148,8 +149,8 @@ pub(super) fn open(call: &mut Call<'_>, body: Request) -> Answer<Done> {
     if flags & FMODE_EXEC != 0 {
         attributes::check_access(call, &node, AccessFlags::X_OK)?;
     }
-    call.assume();
-    let file = call.shared.reopen(node.fd()?, wanted(flags))?;
+    call.assume()?;
+    let file = outwait_deputy(|| call.shared.reopen(node.fd()?, wanted(flags)))?;
     let cached = node.device.is_some_and(|d| d.cached) && !call.shared.is_mapped(file.as_fd());
     let keep = if cached && still_holds(call, &node, file.as_fd()) { fopen::KEEP_CACHE } else { 0 };
     let handle = call
@@ -178,6 +179,18 @@ pub(super) fn open(call: &mut Call<'_>, body: Request) -> Answer<Done> {
     Ok(Done::Reply)
 }
 
+/// Repeats a change of a program's file for a moment while it is refused. The host's kernel has found that no guest runs the
+/// program, but the deputy of one that has just ended may still be here.
+pub(super) fn outwait_deputy<T>(change: impl Fn() -> Answer<T>) -> Answer<T> {
+    for pause_ms in [1, 2, 5, 12, 30, 100, 250, 600] {
+        match change() {
+            Err(Errno::ETXTBSY) => std::thread::sleep(std::time::Duration::from_millis(pause_ms)),
+            done => return done,
+        }
+    }
+    change()
+}
+
 /// [`fopen::STAYS`], if there are descriptors to spare.
 fn stays(shared: &Shared) -> u32 {
     if shared.handles.len() < shared.spare_descriptors { fopen::STAYS } else { 0 }
@@ -194,7 +207,7 @@ pub(super) fn open_ahead(call: &mut Call<'_>, node: &Node, found: &Found, flags:
     }
     // O_NONBLOCK: somebody may have a lease of the kernel's on the file.
     let file = call.shared.reopen(node.fd().ok()?, wanted | OFlag::O_NONBLOCK).ok()?;
-    call.thread.assume_self();
+    assume_own();
     if !will_tell(file.as_fd(), found) || call.shared.is_mapped(file.as_fd()) {
         return None;
     }
@@ -273,7 +286,7 @@ fn name_to_host(call: &mut Call<'_>, node: u64, handle: &Handle) {
         notice.u64(size as u64);
         let digest = Version::of(handle.file.as_fd()).and_then(|version| {
             // A file system that lets one user in has this thread become that user.
-            nix::unistd::geteuid().is_root().then(|| call.thread.assume_self())?;
+            nix::unistd::getuid().is_root().then(assume_own)?;
             version.digest(handle.file.as_fd())
         });
         if digest.is_some() {
@@ -383,6 +396,10 @@ pub(super) fn read(call: &mut Call<'_>, body: Request) -> Answer<Done> {
         Kind::Stream(_) => return streams::read(call, handle, size, flags.contains(OFlag::O_NONBLOCK)),
         Kind::Directory(_) => return Err(Errno::EISDIR),
         Kind::Regular(position) => {
+            // Files of the kernel's own judge each read.
+            if handle.open_flags & fopen::DIRECT_IO != 0 {
+                call.assume()?;
+            }
             let room = call.thread.reply.room(size);
             let got = match position {
                 Position::Given => nix::sys::uio::pread(&handle.file, room, offset)?,
@@ -447,7 +464,7 @@ pub(super) fn write(call: &mut Call<'_>, mut body: Request) -> Answer<Done> {
     let Kind::Regular(position) = &handle.kind else { return Err(Errno::EBADF) };
     // Under the caller's ids, so that home's kernel takes set-user-ID off as it would for him, and
     // counts the blocks as his.
-    call.assume();
+    call.assume()?;
     let from_cache = write_flags & WRITE_CACHE != 0;
     if !from_cache {
         follow_append(&handle, flags)?;
@@ -564,7 +581,7 @@ pub(super) fn fallocate(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     let handle = call.shared.handles.get(r.u64()?)?;
     let (offset, length, mode) = (r.offset()?, r.offset()?, r.u32()?);
     let mode = FallocateFlags::from_bits(mode as i32).ok_or(Errno::EOPNOTSUPP)?;
-    call.assume();
+    call.assume()?;
     nix::fcntl::fallocate(&handle.file, mode, offset, length)
 }
 
@@ -579,7 +596,7 @@ pub(super) fn lseek(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
         _ => return Err(Errno::EINVAL),
     };
     let found = if handle.handed_over {
-        call.thread.assume_self();
+        assume_own();
         let other = call.shared.reopen(&handle.file, OFlag::O_RDONLY | OFlag::O_NONBLOCK)?;
         nix::unistd::lseek(other, offset, whence)?
     } else {
@@ -598,7 +615,7 @@ pub(super) fn copy_file_range(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<
     let length = usize::try_from(r.u64()?).map_err(|_| Errno::EINVAL)?;
     // The answer has 32 bits for the length, and a worker is not to be gone for long.
     let length = length.min(64 << 20);
-    call.assume();
+    call.assume()?;
     let copied = rw_flags::copy_range(from.file.as_fd(), offset_in, to.file.as_fd(), offset_out, length)
         .map_err(|e| Errno::from_raw(e.raw_os_error().unwrap_or(libc::EIO)))?;
     call.thread.reply.u32(copied as u32);

@@ -158,7 +158,7 @@ pub(super) fn of_paths(call: &mut Call<'_>, wish: &Wish) {
 
 /// Reads names from a position on, until they take more than `longest` bytes. Returns too whether they are the last ones.
 fn read_list(call: &mut Call<'_>, folder: &Node, position: u64, longest: usize) -> Answer<(Reply, bool)> {
-    call.assume();
+    call.assume()?;
     let file = call.shared.reopen(folder.fd()?, OFlag::O_RDONLY | OFlag::O_DIRECTORY)?;
     lseek(&file, position as i64, Whence::SeekSet)?;
     let (mut list, mut batch) = (Reply::empty(), [0; 8 << 10]);
@@ -176,7 +176,7 @@ fn read_list(call: &mut Call<'_>, folder: &Node, position: u64, longest: usize) 
 /// Looks a name up, and answers the wish's questions about its file.
 fn look_at(call: &mut Call<'_>, folder: &Node, name: &[u8], wish: &Wish) -> Answer<Neighbour> {
     let (shared, connection) = (call.shared, call.connection);
-    call.assume();
+    call.assume()?;
     // Another file system may hang, and a walker has not asked for it.
     let within = if wish.paths.is_empty() { ResolveFlag::RESOLVE_NO_XDEV } else { ResolveFlag::empty() };
     let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC);
@@ -272,7 +272,7 @@ impl Notice {
             return;
         }
         // This look also shows that the user may look names up.
-        call.assume();
+        let Ok(()) = call.assume() else { return };
         let lettered = Dirent::all(list.body()).find(|entry| entry.name.iter().any(u8::is_ascii_alphabetic));
         let name = CString::new(lettered.map_or(&b"a"[..], |entry| entry.name));
         let is_exact = name.is_ok_and(|name| listings::folds_case(&self.folder, &name) == Ok(false));

@@ -5,83 +5,67 @@
 //! a host can do at home what the job's user could, and no more.
 
 use linux::in_person::Person;
-use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{PoisonError, RwLock};
+use linux::rights::Rights;
+use nix::errno::Errno;
+use std::sync::{Arc, PoisonError, RwLock};
 
 /// Most ancestors of a process that are looked at.
 const MAX_PARENTS: usize = 1 << 12;
 
 #[derive(Debug, Default)]
 struct State {
-    groups: Vec<u32>,
-    /// The ids a request may name, effective one first; empty: any.
-    uids: Vec<u32>,
-    gids: Vec<u32>,
+    /// The rights of the job's processes, each once and the first one's first; empty: a request may name any ids.
+    rights: Vec<Arc<Rights>>,
     deputy: Option<i32>,
     /// The deputies of the whole subtree.
     family: Vec<i32>,
-    /// Processes of the subtree have other ids than the deputy.
-    is_mixed: bool,
 }
 
-/// The ids of the job, and its deputies.
+/// The rights of the job, and its deputies.
 #[derive(Debug)]
 pub struct Identity {
     state: RwLock<State>,
-    /// Counts changes of the groups; 0 is "never set".
-    version: AtomicU64,
+    /// The supplementary groups until the job's rights are known.
+    groups: Vec<u32>,
 }
 
 impl Identity {
-    /// An identity with the job's supplementary groups, and without a deputy.
+    /// An identity with these supplementary groups, and without a deputy.
     pub fn new(groups: Vec<u32>) -> Identity {
-        Identity { state: RwLock::new(State { groups, ..State::default() }), version: AtomicU64::new(1) }
+        Identity { state: RwLock::default(), groups }
     }
 
-    /// Takes over ids and groups of the process `pid`.
-    pub fn set_deputy(&self, pid: i32) -> io::Result<()> {
-        let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let ids = |name: &str| -> Vec<u32> {
-            let line = status.lines().find_map(|l| l.strip_prefix(name)).unwrap_or_default();
-            line.split_ascii_whitespace().filter_map(|w| w.parse().ok()).collect()
-        };
-        let (mut uids, mut gids, groups) = (ids("Uid:"), ids("Gid:"), ids("Groups:"));
-        if uids.len() < 4 || gids.len() < 4 {
-            let what = format!("/proc/{pid}/status has no user and group ids");
-            return Err(io::Error::new(io::ErrorKind::InvalidData, what));
-        }
-        // Real, effective, saved, file system: the last is what files are opened with.
-        uids.rotate_right(1);
-        gids.rotate_right(1);
-        gids.extend_from_slice(&groups);
+    /// Sets the first deputy.
+    pub fn set_deputy(&self, pid: i32) {
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
-        *state = State { groups, uids, gids, deputy: Some(pid), family: vec![pid], is_mixed: false };
-        self.version.fetch_add(1, Ordering::SeqCst);
-        Ok(())
+        (state.deputy, state.family) = (Some(pid), vec![pid]);
     }
 
-    /// Lets requests name these ids too. Returns whether the subtree has other ids since.
-    pub fn allow(&self, uids: &[u32], gids: &[u32]) -> bool {
-        let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
-        let State { uids: own_uids, gids: own_gids, is_mixed, .. } = &mut *state;
-        let was_mixed = *is_mixed;
-        for (own, more) in [(own_uids, uids), (own_gids, gids)] {
-            // No deputy known yet: everything is allowed anyway.
-            if !own.is_empty() {
-                let fresh: Vec<u32> = more.iter().copied().filter(|id| !own.contains(id)).collect();
-                *is_mixed |= !fresh.is_empty();
-                own.extend(fresh);
+    /// Sets the rights of the job's processes. Returns whether they replace other ones.
+    pub fn set_rights(&self, all: impl IntoIterator<Item = Rights>) -> bool {
+        let mut rights: Vec<Arc<Rights>> = Vec::new();
+        for one in all {
+            match rights.iter_mut().find(|known| known.person == one.person) {
+                Some(known) => Arc::make_mut(known).capabilities |= one.capabilities,
+                None => rights.push(Arc::new(one)),
             }
         }
-        *is_mixed && !was_mixed
+        let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+        if rights.is_empty() {
+            return false;
+        }
+        let before = std::mem::replace(&mut state.rights, rights);
+        !before.is_empty() && before != state.rights
     }
 
-    /// Whether all processes of the subtree have the same user, and the same rights to files.
+    /// Whether all processes of the subtree are known to have the same rights.
     pub fn is_one(&self) -> bool {
-        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
-        let first = state.uids.first();
-        first.is_some() && !state.is_mixed && state.uids.iter().all(|uid| Some(uid) == first)
+        self.state.read().unwrap_or_else(PoisonError::into_inner).rights.len() == 1
+    }
+
+    /// Whether they are known to differ.
+    pub fn is_mixed(&self) -> bool {
+        self.state.read().unwrap_or_else(PoisonError::into_inner).rights.len() > 1
     }
 
     /// Sets the deputies of the subtree.
@@ -102,8 +86,7 @@ impl Identity {
     /// The job's user.
     pub fn person(&self) -> Person {
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
-        let first = |ids: &[u32]| ids.first().copied().unwrap_or(0);
-        Person { uid: first(&state.uids), gid: first(&state.gids) }
+        state.rights.first().map_or(Person { uid: 0, gid: 0 }, |first| first.person)
     }
 
     /// Whether a thread belongs to the job: to a deputy, or to a descendant of one.
@@ -125,24 +108,34 @@ impl Identity {
         false
     }
 
-    /// The ids to act under for a request that names these.
-    pub fn squash(&self, uid: u32, gid: u32) -> (u32, u32) {
-        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
-        let root = state.uids.contains(&0);
-        let pick = |id: u32, allowed: &[u32]| match allowed.first() {
-            Some(first) if !root && !allowed.contains(&id) => *first,
-            _ => id,
-        };
-        (pick(uid, &state.uids), pick(gid, &state.gids))
+    /// The rights for a request that names these ids.
+    fn rights(&self, uid: u32, gid: u32) -> Arc<Rights> {
+        let (person, all) =
+            (Person { uid, gid }, &self.state.read().unwrap_or_else(PoisonError::into_inner).rights);
+        let found = all.iter().find(|known| known.person == person);
+        match found.or_else(|| all.first().filter(|_| !all.iter().any(|known| known.may_be_anybody()))) {
+            Some(known) => Arc::clone(known),
+            None => {
+                let groups = if all.is_empty() { self.groups.clone() } else { Vec::new() };
+                Arc::new(Rights { person, groups, capabilities: if uid == 0 { u64::MAX } else { 0 } })
+            }
+        }
     }
 
-    /// Calls `set` with the groups if they have changed since `seen`.
-    pub fn refresh_groups(&self, seen: &mut u64, set: impl FnOnce(&[u32])) {
-        let version = self.version.load(Ordering::SeqCst);
-        if *seen != version {
-            set(&self.state.read().unwrap_or_else(PoisonError::into_inner).groups);
-            *seen = version;
-        }
+    /// The ids to act under for a request that names these.
+    pub fn squash(&self, uid: u32, gid: u32) -> (u32, u32) {
+        let Person { uid, gid } = self.rights(uid, gid).person;
+        (uid, gid)
+    }
+
+    /// Has this thread act for a request that names these ids.
+    pub fn assume(&self, uid: u32, gid: u32) -> Result<(), Errno> {
+        // Pages are written back in nobody's name.
+        let [uid, gid] = [uid, gid].map(|id| if id == u32::MAX { 0 } else { id });
+        let assumed = self.rights(uid, gid).assume();
+        assumed
+            .inspect_err(|error| tracing::warn!(uid, gid, %error, "a guest's rights cannot be taken on"))
+            .map_err(|_| Errno::EACCES)
     }
 }
 
@@ -150,18 +143,20 @@ impl Identity {
 mod tests {
     use super::*;
 
+    fn user(id: u32) -> Rights {
+        Rights { person: Person { uid: id, gid: id }, groups: vec![id + 50], capabilities: 0 }
+    }
+
     #[test]
     fn strangers_become_the_job() {
         let identity = Identity::new(vec![]);
         assert_eq!(identity.squash(77, 78), (77, 78), "no deputy known yet");
-        *identity.state.write().expect("fresh") =
-            State { uids: vec![1000, 1000], gids: vec![100, 100, 27], ..State::default() };
-        assert_eq!(identity.squash(0, 0), (1000, 100));
-        assert_eq!(identity.squash(1000, 27), (1000, 27));
-        identity.allow(&[1001, 1000], &[101]);
-        assert_eq!(identity.squash(1001, 101), (1001, 101), "a child with other ids");
-        assert_eq!(identity.squash(1002, 102), (1000, 100));
-        *identity.state.write().expect("fresh") = State { uids: vec![0], gids: vec![0], ..State::default() };
+        assert!(!identity.set_rights([user(1), user(1)]) && identity.is_one());
+        assert_eq!(*identity.rights(0, 0), user(1));
+        assert!(identity.set_rights([user(1), user(2)]) && identity.is_mixed());
+        assert_eq!(*identity.rights(2, 2), user(2), "a child with other ids");
+        assert_eq!(*identity.rights(2, 3), user(1));
+        identity.set_rights([Rights { capabilities: u64::MAX, ..user(0) }]);
         assert_eq!(identity.squash(33, 33), (33, 33), "root may be anybody");
     }
 }

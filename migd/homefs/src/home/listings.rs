@@ -183,7 +183,7 @@ impl Listings {
             state.end_where(shared, events, |listed| listed.number <= older);
         }
         let names = match folds_case() {
-            Ok(false) => state.watch(connection, events, folder).and_then(|()| {
+            Ok(false) => state.watch(shared, connection, events, folder).and_then(|()| {
                 let longest = if state.large.contains(&folder.id) { LONGEST } else { SHORT };
                 names_in(shared, folder, longest)
             }),
@@ -311,7 +311,13 @@ impl State {
         changes.iter().map(expect).collect()
     }
 
-    fn watch(&mut self, connection: &Connection, events: &OwnedFd, folder: &Node) -> Answer<()> {
+    fn watch(
+        &mut self,
+        shared: &Shared,
+        connection: &Connection,
+        events: &OwnedFd,
+        folder: &Node,
+    ) -> Answer<()> {
         let fd = folder.fd()?;
         let path =
             CString::new(format!("/proc/self/fd/{}", fd.as_fd().as_raw_fd())).map_err(|_| Errno::EINVAL)?;
@@ -324,8 +330,13 @@ impl State {
         if let Some(other) = self.by_watch.insert(watch, folder.id) {
             self.folders.remove(&other);
         }
-        self.number += 1;
         let is_open = rights.is_some_and(|rights| rights.allowed & 0o111 == 0o111);
+        // A host answers all of its guests from the list.
+        if !is_open && shared.identity.is_mixed() {
+            self.by_watch.remove(&watch);
+            return inotify::remove(events.as_fd(), watch).and(Err(Errno::EOPNOTSUPP));
+        }
+        self.number += 1;
         let listed = Listed { watch, connection: connection.id, number: self.number, is_open, rights };
         self.folders.insert(folder.id, listed);
         Ok(())

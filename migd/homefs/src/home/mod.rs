@@ -64,6 +64,8 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
+use linux::proc::status::Status;
+use linux::rights::Rights;
 use linux::thread_kick;
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
@@ -249,11 +251,14 @@ impl HomeView {
         Ok(view)
     }
 
-    /// Sets the deputy's process id. Requests are then limited to the deputy's ids and made with its groups, and its
+    /// Sets the deputy's process id. Requests are then made with the deputy's rights, and its
     /// place in its session decides about reading from a terminal. Call this again when the process has been home,
     /// where its ids may have changed.
     pub fn set_deputy(&self, pid: i32) -> io::Result<()> {
-        self.shared.identity.set_deputy(pid)
+        let creds = Status::read(pid)?.credentials(0).ok_or(io::ErrorKind::InvalidData)?;
+        self.shared.identity.set_deputy(pid);
+        self.set_rights([Rights::of(&creds)]);
+        Ok(())
     }
 
     /// Sets the process ids of the deputies of a subtree. A terminal may be used if one of them is in its foreground.
@@ -261,10 +266,10 @@ impl HomeView {
         self.shared.identity.set_family(pids);
     }
 
-    /// Lets requests name these ids as well: those of another process of the same subtree.
-    pub fn allow(&self, uids: &[u32], gids: &[u32]) {
-        if self.shared.identity.allow(uids, gids) {
-            // Hosts remember names that only the first user may look up.
+    /// Sets the rights of all processes of the subtree. A request names only a user and a group, so these must tell them apart.
+    pub fn set_rights(&self, all: impl IntoIterator<Item = Rights>) {
+        if self.shared.identity.set_rights(all) {
+            // Hosts remember answers that were given for other rights.
             self.shared.leases.end_all(&self.shared);
         }
     }
@@ -643,8 +648,8 @@ struct Brings {
 
 impl Call<'_> {
     /// Acts for the caller from here on.
-    fn assume(&mut self) {
-        self.thread.assume(&self.shared.identity, self.header.uid, self.header.gid);
+    fn assume(&self) -> Answer<()> {
+        self.shared.identity.assume(self.header.uid, self.header.gid)
     }
 }
 

@@ -16,7 +16,6 @@ use linux::inotify;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::eventfd::{EfdFlags, EventFd};
-use nix::unistd::{Gid, Uid};
 
 use super::Shared;
 use super::places::{Confirmed, Goal, Place};
@@ -188,8 +187,7 @@ impl Moves {
 
     fn run(&self, shared: &Shared) -> Result<(), Errno> {
         // A new thread has the ids of its maker, which may act for a guest's user.
-        nix::unistd::setfsuid(Uid::from_raw(0));
-        nix::unistd::setfsgid(Gid::from_raw(0));
+        linux::rights::assume_own();
         let moves = Watch::new()?;
         let (moves, removals) = (self.moves.get_or_init(|| moves), Watch::new()?);
         let (mut told, mut in_place, mut since) = (HashSet::new(), HashSet::new(), Instant::now());

@@ -9,6 +9,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 
+use linux::rights::assume_own;
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, RenameFlags};
 use nix::sys::stat::{Mode, SFlag};
@@ -57,7 +58,7 @@ pub(super) fn lookup(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
         return Ok(());
     }
     let name = CString::new(name).map_err(|_| Errno::EINVAL)?;
-    call.assume();
+    call.assume()?;
     if is_fixed_in_sysfs(&parent, name.as_bytes()) {
         return enter_for_a_second(call, &parent, &name);
     }
@@ -207,8 +208,12 @@ pub(super) fn named_handle(shared: &Shared, name: &[u8]) -> Answer<Arc<Handle>> 
 
 /// Looks up a name in the directory of handles.
 fn lookup_handle(call: &mut Call<'_>, name: &[u8]) -> Answer<()> {
+    // A handle may be another user's.
+    if call.header.uid != 0 && call.shared.identity.is_mixed() {
+        return Err(Errno::EACCES);
+    }
     note_named(call, name)?;
-    call.thread.assume_self();
+    assume_own();
     if let Some(root) = sockets::root_named(name) {
         return sockets::put_folder(call, root);
     }
@@ -281,7 +286,7 @@ pub(super) fn take_named(call: &Call<'_>, node: &Node) -> Option<u64> {
 /// Writes what LOOKUP and OPEN would answer for each of many handles
 /// ([`op::OPEN_HANDLES`](crate::abi::op::OPEN_HANDLES)).
 pub(super) fn open_handles(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
-    call.thread.assume_self();
+    assume_own();
     while let Ok(id) = r.u64() {
         // A handle that fails here is left out: the host then asks for it alone, and is refused.
         let _ = open_handle(call, id);
@@ -375,7 +380,7 @@ pub(super) fn readlink(call: &mut Call<'_>) -> Answer<()> {
         call.thread.reply.bytes(&target);
         return Ok(());
     }
-    call.assume();
+    call.assume()?;
     let target = nix::fcntl::readlinkat(node.fd()?, "")?;
     call.thread.reply.bytes(target.as_bytes());
     Ok(())
@@ -398,7 +403,7 @@ pub(super) fn symlink(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     let parent = call.shared.nodes.get(call.header.nodeid)?;
     let name = c_name(&mut r)?;
     let target = r.string()?;
-    call.assume();
+    call.assume()?;
     make(call, &parent, &name, |folder| nix::unistd::symlinkat(target, folder, name.as_c_str()))?;
     enter_name(call, &parent, &name).map(drop)
 }
@@ -407,7 +412,7 @@ pub(super) fn mkdir(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     let parent = call.shared.nodes.get(call.header.nodeid)?;
     let (mode, umask) = (r.u32()?, r.u32()?);
     let name = c_name(&mut r)?;
-    call.assume();
+    call.assume()?;
     call.thread.umask(umask);
     let mode = Mode::from_bits_truncate(mode & 0o7777);
     make(call, &parent, &name, |folder| nix::sys::stat::mkdirat(folder, name.as_c_str(), mode))?;
@@ -441,7 +446,7 @@ pub(super) fn mknod(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
         }
         _ => return Err(Errno::EINVAL),
     };
-    call.assume();
+    call.assume()?;
     // bind(2) takes no mode.
     call.thread.umask(umask | !mode);
     let permissions = Mode::from_bits_truncate(mode & 0o7777);
@@ -468,7 +473,7 @@ pub(super) fn mknod(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
 pub(super) fn unlink(call: &mut Call<'_>, mut r: Reader<'_>, directory: bool) -> Answer<()> {
     let parent = call.shared.nodes.get(call.header.nodeid)?;
     let name = c_name(&mut r)?;
-    call.assume();
+    call.assume()?;
     let flag = if directory { UnlinkatFlags::RemoveDir } else { UnlinkatFlags::NoRemoveDir };
     // Only a name that is still there can tell.
     let is_new = call.brings.knows.is_none() && !call.header.is_ahead();
@@ -507,7 +512,7 @@ pub(super) fn rename(call: &mut Call<'_>, mut r: Reader<'_>, with_flags: bool) -
         RenameFlags::empty()
     };
     let (old, new) = (c_name(&mut r)?, c_name(&mut r)?);
-    call.assume();
+    call.assume()?;
     let (from, to) = (parent.fd()?, target.fd()?);
     let moves = |(from, old), (to, new)| [(libc::IN_MOVED_FROM, from, old), (libc::IN_MOVED_TO, to, new)];
     let (here, there) = ((&*parent, old.as_c_str()), (&*target, new.as_c_str()));
@@ -530,7 +535,7 @@ pub(super) fn link(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     let parent = call.shared.nodes.get(call.header.nodeid)?;
     let old = call.shared.nodes.get(r.u64()?)?;
     let name = c_name(&mut r)?;
-    call.assume();
+    call.assume()?;
     // The file is named by its link in /proc: AT_EMPTY_PATH would need a capability that is given up for a user.
     let from = number(old.fd()?);
     let descriptors = call.shared.descriptors.as_fd();

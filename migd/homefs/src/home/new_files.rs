@@ -32,7 +32,7 @@ impl Creation {
     /// Reads the request, and has the thread act for its caller.
     fn begin(call: &mut Call<'_>, r: &mut Reader<'_>) -> Answer<Creation> {
         let (flags, mode, umask, _open_flags) = (r.u32()?, r.u32()?, r.u32()?, r.u32()?);
-        call.assume();
+        call.assume()?;
         call.thread.umask(umask);
         let exclusive = OFlag::from_bits_truncate(flags as i32) & OFlag::O_EXCL;
         Ok(Creation { flags: wanted(flags), exclusive, mode: Mode::from_bits_truncate(mode & 0o7777), umask })

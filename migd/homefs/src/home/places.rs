@@ -16,6 +16,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use linux::rights::assume_own;
 use nix::dir::{Dir, Entry};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, readlinkat};
@@ -435,7 +436,7 @@ pub(super) fn step(call: &mut Call<'_>, parent: u64, name: &[u8]) -> Answer<bool
         end(call);
         return Ok(false);
     };
-    call.thread.assume_self();
+    assume_own();
     let file = step.file.try_clone().map_err(|_| Errno::EMFILE)?;
     let found = call.shared.devices.find(file.as_fd())?;
     let id = enter(call.shared, call.connection, file, 0, &found)?;

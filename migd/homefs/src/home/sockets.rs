@@ -12,6 +12,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
+use linux::rights::assume_own;
 use nix::errno::Errno;
 
 use super::paths::token_name;
@@ -61,7 +62,7 @@ pub(super) fn put_folder(call: &mut Call<'_>, node: u64) -> Answer<()> {
 /// Answers a request about a made-up folder.
 pub(super) fn answer(call: &mut Call<'_>) -> Answer<()> {
     let node = call.header.nodeid;
-    call.thread.assume_self();
+    assume_own();
     match call.header.opcode {
         _ if call.header.uid != 0 => Err(Errno::EACCES),
         op::ACCESS => Ok(()),

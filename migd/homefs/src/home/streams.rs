@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
+use linux::rights::assume_own;
 use linux::{rw_flags, socket_message};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
@@ -114,7 +115,7 @@ fn open_waiting(call: &mut Call<'_>, fd: &OwnedFd, flags: OFlag) -> Answer<Owned
         if call.wait.as_ref().is_some_and(|w| w.is_cancelled()) {
             return Err(Errno::EINTR);
         }
-        call.assume();
+        call.assume()?;
         match call.shared.reopen(fd, flags) {
             Err(Errno::EINTR) => {}
             result => return result,
@@ -124,15 +125,9 @@ fn open_waiting(call: &mut Call<'_>, fd: &OwnedFd, flags: OFlag) -> Answer<Owned
 
 /// Opens `/dev/tty`, which is the deputy's terminal and not this process'.
 fn open_controlling(call: &mut Call<'_>, flags: OFlag) -> Answer<OwnedFd> {
-    let device = call.shared.identity.deputy().and_then(terminal::controlling).ok_or(Errno::ENXIO)?;
-    let (major, minor) = super::devices::decode_dev(device as u32);
-    let path = match major {
-        136..=143 => format!("/dev/pts/{}", (major - 136) * 256 + minor),
-        4 if minor < 64 => format!("/dev/tty{minor}"),
-        _ => return Err(Errno::ENXIO),
-    };
     // No permission is asked for one's own controlling terminal (tty_open_current_tty).
-    call.thread.assume_self();
+    assume_own();
+    let path = call.shared.identity.deputy().and_then(linux::pty::controlling).ok_or(Errno::ENXIO)?;
     let flags = flags | OFlag::O_NOCTTY | OFlag::O_CLOEXEC;
     nix::fcntl::open(path.as_str(), flags, nix::sys::stat::Mode::empty())
 }

@@ -71,11 +71,6 @@ pub fn refuse(deputies: &[i32], group: i32, wants: Wants) -> bool {
     true
 }
 
-/// Device number of the deputy's controlling terminal, as in [`super::handles::Stream::terminal`].
-pub fn controlling(deputy: i32) -> Option<u64> {
-    Place::of(deputy).map(|p| p.terminal).filter(|t| *t != 0)
-}
-
 struct Place {
     group: i32,
     terminal: u64,

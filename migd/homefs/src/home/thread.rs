@@ -1,9 +1,6 @@
 //! The threads that do the work at home, each under the identity of the caller it works for.
 //!
-//! Linux keeps the file system ids, the supplementary groups and the umask per thread (the umask
-//! once it is unshared), so one process can act for a user without giving up its own rights:
-//! with `setfsuid` to a user the kernel drops the file-related capabilities of the thread
-//! (capabilities(7), "Effect of user ID changes").
+//! Linux keeps credentials for each thread ([`linux::rights`]), and the umask too once it is unshared.
 
 use std::collections::VecDeque;
 use std::os::fd::AsFd;
@@ -11,16 +8,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
-use linux::{fscred, thread_kick};
+use linux::{rights, thread_kick};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sched::CloneFlags;
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::stat::Mode;
-use nix::unistd::{Gid, Uid};
 
-use super::identity::Identity;
 use crate::abi::{Answer, Reply};
 
 /// A worker thread.
@@ -29,9 +24,6 @@ pub struct Thread {
     pub reply: Reply,
     /// Room for directory entries.
     pub scratch: Vec<u8>,
-    uid: Option<u32>,
-    gid: Option<u32>,
-    groups: u64,
     umask: Option<u32>,
     wake: Arc<Wake>,
 }
@@ -39,6 +31,7 @@ pub struct Thread {
 impl Thread {
     /// Makes a worker of the calling thread, which is changed for good: use it on a thread of one's own only.
     pub fn new() -> std::io::Result<Thread> {
+        rights::assume_own();
         nix::sched::unshare(CloneFlags::CLONE_FS)?;
         let mut blocked = SigSet::empty();
         for signal in [Signal::SIGPIPE, Signal::SIGTTIN, Signal::SIGTTOU, Signal::SIGXFSZ] {
@@ -50,42 +43,7 @@ impl Thread {
             tid: nix::unistd::gettid().as_raw(),
             event: EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?,
         };
-        Ok(Thread {
-            reply: Reply::default(),
-            scratch: Vec::new(),
-            uid: None,
-            gid: None,
-            groups: 0,
-            umask: None,
-            wake: Arc::new(wake),
-        })
-    }
-
-    /// Acts for `uid` and `gid` (as far as `identity` allows) from here on.
-    pub fn assume(&mut self, identity: &Identity, uid: u32, gid: u32) {
-        let (uid, gid) = identity.squash(uid, gid);
-        identity.refresh_groups(&mut self.groups, |groups| {
-            if let Err(error) = fscred::set_thread_groups(groups) {
-                tracing::warn!(%error, "the job's supplementary groups cannot be taken on");
-            }
-        });
-        self.set_ids(uid, gid);
-    }
-
-    /// Acts as the process itself (root) from here on.
-    pub fn assume_self(&mut self) {
-        self.set_ids(0, 0);
-    }
-
-    fn set_ids(&mut self, uid: u32, gid: u32) {
-        if self.gid != Some(gid) {
-            nix::unistd::setfsgid(Gid::from_raw(gid));
-            self.gid = Some(gid);
-        }
-        if self.uid != Some(uid) {
-            nix::unistd::setfsuid(Uid::from_raw(uid));
-            self.uid = Some(uid);
-        }
+        Ok(Thread { reply: Reply::default(), scratch: Vec::new(), umask: None, wake: Arc::new(wake) })
     }
 
     /// Makes files with this umask from here on.
@@ -268,6 +226,7 @@ impl Pool {
                 drop(state);
                 self.room.notify_one();
                 work(&mut thread);
+                rights::assume_own();
                 state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
                 continue;
             }

@@ -9,6 +9,7 @@
 
 use super::devices::Found;
 use linux::file_lock::nobody_writes;
+use linux::rights::with_capabilities;
 use nix::time::{ClockId, clock_gettime};
 use std::fs;
 use std::os::fd::BorrowedFd;
@@ -46,7 +47,8 @@ fn settled_before() -> i64 {
 pub fn will_tell(file: BorrowedFd<'_>, found: &Found) -> bool {
     let changed = found.st.stx_mtime.tv_sec.max(found.st.stx_ctime.tv_sec);
     found.device.tells_changes
-        && (changed < settled_before() || found.device.tells_at_once && nobody_writes(file))
+        && (changed < settled_before()
+            || found.device.tells_at_once && with_capabilities(|| nobody_writes(file)))
 }
 
 /// [`will_tell`] for a file that no view serves.

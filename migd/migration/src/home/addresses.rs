@@ -15,7 +15,7 @@ use checkpoint::inspect::sockets::file_number;
 use checkpoint::inspect::sockets::internet::serves;
 use checkpoint::restore::Reserved;
 use linux::fd::{pidfd_getfd, pidfd_open};
-use linux::in_person::Person;
+use linux::rights::Rights;
 use linux::{socket, socket_address as address};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -142,11 +142,11 @@ impl Addresses {
     pub fn answer(
         &self,
         request: &AddressRequest,
-        person: impl Fn((u32, u32)) -> Result<Person, Errno>,
+        person: impl Fn((u32, u32)) -> Result<Rights, Errno>,
     ) -> Result<Reply, Errno> {
         Ok(match request {
             AddressRequest::Hold(endpoint) => {
-                Reply { result: 0, bytes: self.hold(endpoint, person(endpoint.person)?.uid)? }
+                Reply { result: 0, bytes: self.hold(endpoint, &person(endpoint.person)?)? }
             }
             AddressRequest::Listen(endpoint, backlog) => {
                 // Clients of a Unix socket see who listens (`SO_PEERCRED`).
@@ -167,19 +167,21 @@ impl Addresses {
         })
     }
 
-    fn hold(&self, endpoint: &Endpoint, user: u32) -> Result<Vec<u8>, Errno> {
+    fn hold(&self, endpoint: &Endpoint, caller: &Rights) -> Result<Vec<u8>, Errno> {
         if family_of(&endpoint.name) == Some(libc::AF_UNIX) && address::path(&endpoint.name).is_some() {
             return Err(Errno::EINVAL);
         }
         match key(endpoint.kind, &endpoint.name, None) {
             // The kernel there knows whether another socket of the job still has the address.
             Some(wanted) if self.held().contains_key(&wanted) => return Ok(endpoint.name.clone()),
-            Some((.., Address::Internet(at))) if at.port() < first_free_port() && user != 0 => {
+            Some((.., Address::Internet(at)))
+                if at.port() < first_free_port() && !caller.binds_low_ports() =>
+            {
                 return Err(Errno::EACCES);
             }
             _ => {}
         }
-        let made = self.make(endpoint, user)?;
+        let made = self.make(endpoint, caller.person.uid)?;
         match socket::bind(made.as_fd(), &endpoint.name) {
             Ok(()) => self.add_bound(endpoint.kind, made),
             // The socket that is in the way may stand in for one that is closed. At home, the kernel knows.
@@ -391,7 +393,9 @@ mod tests {
     impl Addresses {
         fn ask(&self, request: &AddressRequest) -> Reply {
             let (uid, gid) = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
-            self.answer(request, |_| Ok(Person { uid, gid })).unwrap_or_else(Reply::refused)
+            let person = linux::in_person::Person { uid, gid };
+            self.answer(request, |_| Ok(Rights { person, groups: vec![], capabilities: 0 }))
+                .unwrap_or_else(Reply::refused)
         }
     }
 

@@ -5,25 +5,29 @@ use super::carry::Carried;
 use super::move_home::Homewards;
 use super::{Away, Home, Member, MoveError, Place, record};
 use crate::messages::session::ToHost;
+use crate::rights::Users;
 use crate::sandbox::Kin;
-use checkpoint::deputy::{Deputy, births};
-use checkpoint::image::ProcessImage;
+use checkpoint::deputy::{self, Deputy, births, rights};
+use checkpoint::image::{CredsImage, ProcessImage};
 use checkpoint::restore::RestoreError;
 use checkpoint::tracee::{Tracee, TraceeError};
+use linux::proc::status::Owner;
 use std::collections::BTreeSet;
 
 impl Home {
     /// Makes deputies for processes that were born on the host, parents first, and tells the host which of them have one.
-    pub(super) fn born(&mut self, kins: &[Kin]) {
+    /// An older host names no users, and gets no subtree that has several.
+    pub(super) fn born(&mut self, all: &[(Kin, Option<Owner>)]) {
+        let kins: Vec<Kin> = all.iter().map(|(kin, _)| *kin).collect();
         let Place::Away(away) = &mut self.place else { return };
         if let Err(error) = record::name(&self.args.record, away.pids(), kins.iter().map(|kin| kin.pid)) {
             tracing::warn!(%error, "new deputies would be left if this shepherd were killed");
         }
-        for kin in kins {
+        for (kin, owner) in all {
             if away.member(kin.pid).is_some() {
                 continue;
             }
-            if let Err(error) = away.bear(*kin) {
+            if let Err(error) = away.bear(*kin, *owner, &self.users) {
                 tracing::warn!(pid = kin.pid, %error, "a process that was born away cannot be seen at home");
             } else if let Some(member) = away.member(kin.pid) {
                 self.witnesses.welcome(&mut member.deputy);
@@ -45,54 +49,87 @@ impl Home {
 }
 
 impl Away {
-    fn bear(&mut self, kin: Kin) -> Result<(), MoveError> {
-        // The process of an ended parent is made by any relative.
-        let of_parent = self.members.iter().position(|member| member.deputy.pid() == kin.ppid);
-        let at = of_parent.unwrap_or(0);
-        if at >= self.members.len() {
-            return Err(MoveError::Ended);
-        }
+    fn bear(&mut self, kin: Kin, owner: Option<Owner>, users: &Users) -> Result<(), MoveError> {
+        let unknown = || MoveError::Failed("no process of the job has its user".into());
+        let creds = owner.map(|owner| users.find(owner).ok_or_else(unknown)).transpose()?;
+        let maker = Maker::among(&self.pids(), kin, creds)?;
         let (mut made, family) = (None, &mut self.family);
-        let relative = self.members.remove(at).with_deputy(|deputy, image| {
+        let relative = self.members.remove(maker.at).with_deputy(|deputy, image| {
             let (mut tracee, caught) = deputy.freeze()?;
-            let orphaned = of_parent.is_none();
-            made = Some(
-                child(&mut tracee, kin, libc::SIGCHLD, orphaned, family)
-                    .and_then(|born| Deputy::park_again(born, image).map_err(RestoreError::from)),
-            );
+            let born = maker.make(&mut tracee, libc::SIGCHLD, family);
+            made = Some(born.and_then(|born| Deputy::park_again(born, image).map_err(RestoreError::from)));
             Deputy::park_prefilled(tracee, caught)
         });
         let relative: Member = relative.map_err(|error: TraceeError| MoveError::from(error))?;
         let deputy = made.unwrap_or(Err(RestoreError::Unfit("nobody has made it".into())));
         let born = deputy.map(|deputy| Member {
             stopping: None,
-            ..Member::new(deputy, of_child(&relative.image, kin), relative.carried.of_child(), true)
+            ..Member::new(deputy, of_child(&relative.image, kin), maker.passes_on(&relative.carried), true)
         });
-        self.members.insert(at, relative);
+        self.members.insert(maker.at, relative);
         self.members.push(born.map_err(MoveError::failed)?);
         Ok(())
     }
 }
 
-/// Makes a process of a frozen relative.
-fn child(
-    relative: &mut Tracee,
+/// The deputy that is to make that of a new process.
+struct Maker<'a> {
+    /// Its place among the deputies.
+    at: usize,
+    /// The new process.
     kin: Kin,
-    exit_signal: i32,
-    is_orphan: bool,
-    family: &mut BTreeSet<i32>,
-) -> Result<Tracee, RestoreError> {
-    family.insert(kin.pid);
-    let mut born = match is_orphan {
-        true => {
-            let (born, between) = births::bear_orphan(relative, kin.pid, exit_signal)?;
-            family.insert(between);
-            born
+    /// The credentials of the new process, if the maker is another user's.
+    other_user: Option<&'a CredsImage>,
+}
+
+impl<'a> Maker<'a> {
+    /// Chooses the parent. If that has ended, it is a relative of the same user, or else one of root's.
+    fn among(deputies: &[i32], kin: Kin, creds: Option<&'a CredsImage>) -> Result<Maker<'a>, MoveError> {
+        let owner = |pid: i32| rights::of(pid).ok().map(|creds| creds.owner());
+        let is_alike = |&pid: &i32| creds.is_none_or(|creds| owner(pid) == Some(creds.owner()));
+        let parent = deputies.iter().position(|&pid| pid == kin.ppid);
+        let is_roots = |&pid: &i32| owner(pid).is_some_and(|(uid, _)| uid == 0);
+        let at = parent
+            .or_else(|| deputies.iter().position(is_alike))
+            .or_else(|| deputies.iter().position(is_roots))
+            .unwrap_or(0);
+        let maker = deputies.get(at).ok_or(MoveError::Ended)?;
+        Ok(Maker { at, kin, other_user: creds.filter(|_| !is_alike(maker)) })
+    }
+
+    /// Makes the process. The maker is frozen.
+    fn make(
+        &self,
+        maker: &mut Tracee,
+        exit_signal: i32,
+        family: &mut BTreeSet<i32>,
+    ) -> Result<Tracee, RestoreError> {
+        let Kin { pid, ppid, pgid, sid } = self.kin;
+        family.insert(pid);
+        let mut born = match maker.pid() == ppid {
+            true => births::bear(maker, pid, exit_signal)?,
+            false => {
+                let (born, between) = births::bear_orphan(maker, pid, exit_signal)?;
+                family.insert(between);
+                born
+            }
+        };
+        if let Some(Err(error)) = self.other_user.map(|creds| rights::change_user(&mut born, creds)) {
+            births::unmake(maker, born)?;
+            return Err(error);
         }
-        false => births::bear(relative, kin.pid, exit_signal)?,
-    };
-    births::relate(&mut born, kin.pgid, kin.sid);
-    Ok(born)
+        births::relate(&mut born, pgid, sid);
+        Ok(born)
+    }
+
+    /// The files that the new process has of the maker's.
+    fn passes_on(&self, carried: &Carried) -> Carried {
+        let mut carried = carried.of_child();
+        if self.other_user.is_some() {
+            carried.fds.clear();
+        }
+        carried
+    }
 }
 
 /// The state of a new process: that of its maker, but for its relations.
@@ -106,15 +143,16 @@ fn of_child(maker: &ProcessImage, kin: Kin) -> ProcessImage {
 
 impl Homewards {
     /// Makes the deputy of a process that comes home without having one. Its parent's is frozen.
-    pub(super) fn bear(&mut self, image: &ProcessImage) -> Result<(), MoveError> {
-        let of_parent = self.frozen.iter().position(|frozen| frozen.image.pid == image.ppid);
-        let Some(relative) = self.frozen.get_mut(of_parent.unwrap_or(0)) else {
-            return Err(MoveError::Ended);
-        };
+    pub(super) fn bear(&mut self, image: &ProcessImage, users: &Users) -> Result<(), MoveError> {
         let kin = Kin { pid: image.pid, ppid: image.ppid, pgid: image.pgid, sid: image.sid };
-        let born = child(&mut relative.tracee, kin, image.exit_signal, of_parent.is_none(), &mut self.family);
-        let tracee = born.map_err(MoveError::failed)?;
-        let carried = relative.carried.of_child();
+        let deputies: Vec<i32> = self.frozen.iter().map(|frozen| frozen.image.pid).collect();
+        // A host's image lacks some capabilities, but a standby has nothing else.
+        let maker = Maker::among(&deputies, kin, users.find(image.creds.owner()).or(Some(&image.creds)))?;
+        let relative = &mut self.frozen[maker.at];
+        let tracee = maker
+            .make(&mut relative.tracee, image.exit_signal, &mut self.family)
+            .map_err(MoveError::failed)?;
+        let carried = maker.passes_on(&relative.carried);
         let known = of_child(&relative.image, kin);
         self.stand(tracee, known, carried, true);
         Ok(())
@@ -128,22 +166,26 @@ pub(super) fn run_program(
     image: &ProcessImage,
     carried: &mut Carried,
 ) -> Result<Tracee, TraceeError> {
+    if image.creds.no_new_privs {
+        rights::forbid_new(&mut tracee)?;
+    }
     let has_it = linux::proc::link(tracee.pid(), "exe").is_ok_and(|now| now == image.mm.exe);
     if has_it {
         return Ok(tracee);
     }
     // A new program keeps the descriptors with locks, and perhaps others.
     carried.fds.retain(|fd, _| carried.locked.contains(fd));
-    checkpoint::deputy::set_cloexec(
-        &mut tracee,
-        &carried.fds.keys().map(|&fd| (fd, false)).collect::<Vec<_>>(),
-    )?;
+    deputy::set_cloexec(&mut tracee, &carried.fds.keys().map(|&fd| (fd, false)).collect::<Vec<_>>())?;
+    let pid = tracee.pid();
+    deputy::reconcile_threads(&mut tracee, &[pid])?;
+    let before = rights::of(pid)?;
     let (mut tracee, executed) = tracee.execute(&image.mm.exe);
     if let Err(error) = executed {
         let program = String::from_utf8_lossy(&image.mm.exe).into_owned();
         tracing::warn!(pid = image.pid, program, %error, "/proc/PID/exe of a process names its parent's program");
     }
     let avoid: Vec<(u64, u64)> = image.mm.vmas.iter().map(|vma| (vma.start, vma.end)).collect();
-    tracee.install_stub(&avoid)?;
+    let readied = tracee.install_stub(&avoid).and_then(|()| rights::take_back(&mut tracee, &before));
+    readied.inspect_err(|_| _ = linux::wait::kill(pid, libc::SIGKILL))?;
     Ok(tracee)
 }

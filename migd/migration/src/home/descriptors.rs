@@ -6,8 +6,8 @@ use super::{Home, MoveError};
 use checkpoint::deputy::{self, Locks};
 use checkpoint::image::{FileKind, OpenFile, ProcessImage};
 use checkpoint::tracee::Tracee;
-use linux::in_person::Person;
 use linux::proc::status::Status;
+use linux::rights::Rights;
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, FcntlArg, OFlag, OpenHow, ResolveFlag, fcntl, openat2};
 use nix::sys::statfs::{PROC_SUPER_MAGIC, fstatfs};
@@ -124,11 +124,18 @@ pub(super) fn open_for_confined(path: &[u8], deputy: i32) -> io::Result<OwnedFd>
     })
 }
 
+/// Opens a folder or a place that was not home's on the host, such as one in `/dev`, by its path and with the deputy's rights.
+pub(super) fn open_by_path(file: &OpenFile, deputy: i32) -> Result<OwnedFd, MoveError> {
+    let opened = rights_of(deputy).and_then(|rights| rights.act(|| checkpoint::restore::make_local(file)));
+    opened.map_err(MoveError::failed)?.map_err(MoveError::failed)
+}
+
 fn with_rights_of(deputy: i32, open: impl FnOnce() -> nix::Result<OwnedFd> + Send) -> io::Result<OwnedFd> {
-    let status = Status::read(deputy)?;
-    let effective = |key| status.numbers(key).get(1).copied().ok_or(io::ErrorKind::InvalidData);
-    let person = Person { uid: effective("Uid")?, gid: effective("Gid")? };
-    Ok(person.act_in(&status.numbers("Groups"), open)??)
+    Ok(rights_of(deputy)?.act(open)??)
+}
+
+fn rights_of(deputy: i32) -> io::Result<Rights> {
+    Ok(Rights::of(&Status::read(deputy)?.credentials(0).ok_or(io::ErrorKind::InvalidData)?))
 }
 
 /// Stands in for a file of a process that is gone. Such files only answer with errors, so that of any ended task will do.

@@ -265,6 +265,7 @@ pub(super) struct Home {
     needs_home: Option<(String, Instant)>,
     /// Sockets of the job stay here while it is away.
     keeps_sockets: bool,
+    users: crate::rights::Users,
     queues: queues::Queues,
     /// The user has been told that it cannot.
     is_held: bool,
@@ -358,6 +359,7 @@ impl Home {
             is_cut_off: false,
             needs_home: None,
             keeps_sockets: false,
+            users: Default::default(),
             queues: Default::default(),
             is_held: false,
             checkpoints,

@@ -15,6 +15,7 @@ use crate::commit::{HomeEvent, Outcome};
 use crate::messages::control::MoveFigures;
 use crate::messages::session::StepKind;
 use crate::preflight;
+use crate::rights::Users;
 use crate::target::arrivals::Arrivals;
 use crate::target::{Ahead, Filling, ImageInput, Pages, in_order};
 use api::move_options::{Manner, PostCopy};
@@ -395,7 +396,7 @@ impl Homewards {
         };
         record::commit(&home.args.record, &refilling)
             .map_err(|error| MoveError::Failed(format!("the record of it cannot be written: {error}")))?;
-        let result = self.freeze(images);
+        let result = self.freeze(images, &home.users);
         self.hear_witnesses(&mut home.witnesses);
         let result = result.and_then(|()| {
             let all = self.frozen.iter_mut().zip(&mut *images);
@@ -408,7 +409,7 @@ impl Homewards {
 
     /// Freezes the deputies of the processes that come, in the order of the images. A process without an
     /// image has ended on the host, and its deputy ends here.
-    fn freeze(&mut self, images: &[ProcessImage]) -> Result<(), MoveError> {
+    fn freeze(&mut self, images: &[ProcessImage], users: &Users) -> Result<(), MoveError> {
         let mut members = std::mem::take(&mut self.members);
         let ended = members.extract_if(.., |member| {
             let pid = member.deputy.pid();
@@ -424,7 +425,7 @@ impl Homewards {
         let mut died = None;
         for image in images {
             let Some(at) = members.iter().position(|member| member.deputy.pid() == image.pid) else {
-                if let Err(error) = self.bear(image) {
+                if let Err(error) = self.bear(image, users) {
                     died.get_or_insert(error);
                 }
                 continue;
@@ -562,6 +563,7 @@ impl Files<'_> {
             FileKind::Pipe { .. } => self.pipes.open(file).map_err(MoveError::failed),
             FileKind::MovingSocket => self.sockets.open(file).map_err(MoveError::failed),
             FileKind::Proc { .. } => descriptors::open_of_proc(file, deputy),
+            FileKind::Directory | FileKind::Path { .. } => descriptors::open_by_path(file, deputy),
             _ => restore::make_local(file).map_err(MoveError::failed),
         };
         if file.shared == 0 {

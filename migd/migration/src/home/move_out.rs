@@ -14,6 +14,7 @@ use crate::messages::control::{MoveFigures, TargetNode};
 use crate::messages::rounds::{self, FilesAhead};
 use crate::messages::session::{self, StepKind, Welcome};
 use crate::preflight;
+use crate::rights::{self, Users};
 use crate::sandbox::Setup;
 use crate::source::precopy::{Candidate, Followable};
 use crate::source::throttle::Throttle;
@@ -26,6 +27,7 @@ use checkpoint::dump::objects::Object;
 use checkpoint::dump::tree::FrozenTree;
 use checkpoint::image::ProcessImage;
 use homefs::HomeView;
+use linux::rights::Rights;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
@@ -124,10 +126,8 @@ impl Home {
             .open(format!("/proc/{pid}/root"))
             .map_err(|_| MoveError::Ended)?;
         let failed = |what: &str, error| MoveError::Failed(format!("{what}: {error}"));
-        let groups = preflight::supplementary_groups(pid)
-            .map_err(|error| failed("its groups could not be read", error))?;
         let token: [u8; 16] = rand::random();
-        let view = HomeView::new(OwnedFd::from(root), groups, token)
+        let view = HomeView::new(OwnedFd::from(root), Vec::new(), token)
             .map_err(|error| failed("its files could not be made ready to be served", error))?;
         view.set_deputy(pid).map_err(|error| failed("its identity could not be read", error))?;
         view.set_stand_ins(self.addresses.clone());
@@ -145,7 +145,7 @@ impl Home {
     /// The controlling terminal of the process, if it has one: its path, and the handle of a file that is
     /// opened here and stands for `/dev/tty` on the host.
     pub(super) fn terminal(&self, view: &HomeView) -> Option<(Vec<u8>, u64)> {
-        let path = preflight::controlling_terminal(self.args.pid)?;
+        let path = linux::pty::controlling(self.args.pid)?;
         let flags = libc::O_NOCTTY | libc::O_CLOEXEC;
         let file = fs::OpenOptions::new().read(true).write(true).custom_flags(flags).open(&path).ok()?;
         let handle = view.add_handle(OwnedFd::from(file), homefs::HandleKind::Stream).ok()?;
@@ -394,6 +394,7 @@ impl Out {
             *kept = objects;
         }
         home.pids = images.iter().map(|image| image.pid).collect();
+        home.users = Users::of(images.iter().map(|image| &image.creds));
         self.images = images;
         Ok(())
     }
@@ -490,7 +491,9 @@ impl SourceNode for FromHome<'_> {
         // The deputies keep this setting, and their signals reach the guests.
         images.iter_mut().flat_map(|image| &mut image.threads).for_each(|thread| thread.pdeathsig = 0);
         let mut blockers = preflight::blockers_for_hosts(images);
-        blockers.extend(preflight::blockers_for_version(images.iter(), self.version));
+        blockers.extend(rights::blockers(images.iter().map(|image| (image.pid, &image.creds))));
+        let users = Users::of(images.iter().map(|image| &image.creds));
+        blockers.extend(preflight::blockers_for_version(images.iter(), &users, self.version));
         if !blockers.is_empty() {
             return Err(MoveError::Blocked(blockers));
         }
@@ -503,7 +506,7 @@ impl SourceNode for FromHome<'_> {
     fn name_files(&mut self, images: &mut [ProcessImage], objects: &mut [Object]) -> Result<(), MoveError> {
         *self.carried = self.home.carry_out(images, objects, self.ahead)?;
         if let Some(view) = &self.home.view {
-            images.iter().for_each(|image| view.allow(&image.creds.uids, &image.creds.gids));
+            view.set_rights(images.iter().map(|image| Rights::of(&image.creds)));
             view.set_family(images.iter().map(|image| image.pid).collect());
             // A house that has had guests remembers files, of which the processes may have seen changes.
             view.tell_changes();

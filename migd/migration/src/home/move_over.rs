@@ -95,7 +95,7 @@ impl Home {
         let target = Host::connect(node, self.connections, &self.key, &view, self.sender.clone())?;
         if let Place::Away(away) = &self.place {
             let images = away.members.iter().map(|member| &member.image);
-            let blockers = crate::preflight::blockers_for_version(images, target.link.version());
+            let blockers = crate::preflight::blockers_for_version(images, &self.users, target.link.version());
             let fits = if blockers.is_empty() {
                 self.check_queues(target.link.version()).and_then(|()| self.announce_sockets(&target))
             } else {

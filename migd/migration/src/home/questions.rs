@@ -7,8 +7,6 @@ use crate::syscalls::{AddressRequest, LockRequest};
 use crate::{preflight, terminal};
 use checkpoint::image::cpu::CpuImage;
 use checkpoint::restore::has_protection_keys;
-use linux::in_person::Person;
-use linux::proc::status::Status;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use std::collections::BTreeSet;
@@ -65,10 +63,10 @@ impl Home {
                 Reply { result: 0, bytes: linux::file_system::describe(file(place)?.as_fd())?.to_vec() }
             }
             Question::Watch { request, person } => {
-                watches::answer(&view, &request, in_the_name_of(pid, person)?)?
+                watches::answer(&view, &request, &self.users.rights(person)?)?
             }
             Question::Bind { thread, directory, endpoint } => {
-                let user = in_the_name_of(pid, endpoint.person)?.uid;
+                let user = self.users.rights(endpoint.person)?.person.uid;
                 self.addresses.expect(thread, file(directory)?, endpoint, user)?;
                 Reply::number(0)
             }
@@ -76,9 +74,7 @@ impl Home {
             Question::Address(AddressRequest::Release(_)) if !self.close_old_sockets() => {
                 return Err(Errno::EBUSY);
             }
-            Question::Address(request) => {
-                self.addresses.answer(&request, |said| in_the_name_of(pid, said))?
-            }
+            Question::Address(request) => self.addresses.answer(&request, |said| self.users.rights(said))?,
             Question::Lock { handle, request: LockRequest::Own(owner, fd, command, range) } => {
                 let file = file(handle)?;
                 match &mut self.place {
@@ -98,17 +94,17 @@ impl Home {
             Question::Flush(_) | Question::Narrow { .. } => return Err(Errno::EBADF),
             Question::Socket { handle, request } => sockets::answer(&view, file(handle)?.as_fd(), request)?,
             Question::Queue { request, person } => {
-                self.on_queue(pid, in_the_name_of(pid, person)?, request)?
+                self.on_queue(pid, &self.users.rights(person)?, request)?
             }
             Question::HasStrangers(group) => Reply::number(self.has_strangers(group)),
             Question::MayMap(handle) => Reply::number(self.may_map(handle)),
             Question::PipeSize { handle, wanted, person } => {
                 let file = file(handle)?;
                 let ask = || fcntl(&file, wanted.map_or(FcntlArg::F_GETPIPE_SZ, FcntlArg::F_SETPIPE_SZ));
-                Reply::number(in_the_name_of(pid, person)?.act(ask).map_err(|_| Errno::ENOMEM)??)
+                Reply::number(self.users.rights(person)?.act(ask).map_err(|_| Errno::ENOMEM)??)
             }
             Question::MakesUring(layout) => {
-                let made = in_the_name_of(pid, (0, 0))?.act(linux::uring::Layout::of_new_ring);
+                let made = self.users.first()?.act(linux::uring::Layout::of_new_ring);
                 Reply::number(made.is_ok_and(|made| made == Ok(layout)))
             }
             Question::HasMultipath => Reply::number(
@@ -117,18 +113,6 @@ impl Home {
             Question::HasProtectionKeys => Reply::number(has_protection_keys(CpuImage::here())),
         })
     }
-}
-
-/// The user and group for whom something is done. Only a job of the superuser can have other ones than its deputy: a host
-/// may say anything.
-fn in_the_name_of(deputy: i32, said: (u32, u32)) -> Result<Person, Errno> {
-    let status = Status::read(deputy).map_err(|_| Errno::EACCES)?;
-    let effective = |key| status.numbers(key).get(1).copied().ok_or(Errno::EACCES);
-    let (uid, gid) = match effective("Uid")? {
-        0 => said,
-        uid => (uid, effective("Gid")?),
-    };
-    Ok(Person { uid, gid })
 }
 
 fn identity(pid: i32, question: IdentityQuestion) -> Result<i32, Errno> {

@@ -2,13 +2,12 @@
 
 use super::{Home, MoveError};
 use crate::messages::session::{Reply, WITH_QUEUES};
-use crate::preflight;
 use crate::syscalls::{AT_HOME_ONLY, QueueRequest};
 use api::Blocker;
 use checkpoint::image::{OpenFile, ProcessImage};
 use homefs::{HandleKind, HomeView};
-use linux::in_person::Person;
 use linux::message_queue;
+use linux::rights::Rights;
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::stat::{Mode, umask};
@@ -47,11 +46,11 @@ impl Home {
         Err(MoveError::Blocked(vec![Blocker { kind: "fd".into(), what }]))
     }
 
-    /// Carries out a request with the rights of `person`, in the groups of `deputy`.
+    /// Carries out a request with the rights of `caller`, and the limit of `deputy`.
     pub(super) fn on_queue(
         &self,
         deputy: i32,
-        person: Person,
+        caller: &Rights,
         request: QueueRequest,
     ) -> Result<Reply, Errno> {
         if self.checkpoints.are_planned() || self.queues.has_met_older_host.get() {
@@ -65,8 +64,7 @@ impl Home {
         }
         self.queues.were_open.set(true);
         let view = self.view.as_deref().ok_or(Errno::EBADF)?;
-        let groups = preflight::supplementary_groups(deputy).map_err(|_| AT_HOME_ONLY)?;
-        person.act_in(&groups, || carry_out(view, request)).map_err(|_| AT_HOME_ONLY)?
+        caller.act(|| carry_out(view, request)).map_err(|_| AT_HOME_ONLY)?
     }
 }
 

@@ -79,7 +79,10 @@ impl Home {
                 self.witnesses.look_again();
             }
             ToHome::Used { cpu_ms } => _ = self.control.send(&HomeEvent::Used { cpu_ms }),
-            ToHome::Born { kins } => self.born(&kins),
+            ToHome::Born { kins } => self.born(&kins.into_iter().map(|kin| (kin, None)).collect::<Vec<_>>()),
+            ToHome::BornAs(all) => {
+                self.born(&all.into_iter().map(|(kin, owner)| (kin, Some(owner))).collect::<Vec<_>>())
+            }
             ToHome::Pulled { figures } => self.pulled = Some(figures),
             ToHome::Closes { handles } => self.confirm_closes(&handles),
             // The link's sink has taken these.

@@ -45,7 +45,7 @@ impl Surroundings {
             ids: ["Uid", "Gid", "Groups"].map(|key| status.numbers(key)),
             root: (root.stx_mnt_id, root.stx_ino),
             clocks: linux::proc::link(pid, "ns/time").ok(),
-            terminal: preflight::controlling_terminal(pid),
+            terminal: linux::pty::controlling(pid),
             pid_max: preflight::pid_max(),
         })
     }
@@ -165,7 +165,7 @@ impl Home {
                 .as_ref()
                 .is_some_and(|(_, known)| Surroundings::of(pid).as_ref() == Some(known))
             && self.view.as_ref().is_some_and(|view| view.set_deputy(pid).is_ok());
-        let terminal = preflight::controlling_terminal(pid).map(String::into_bytes).zip(self.terminal);
+        let terminal = linux::pty::controlling(pid).map(String::into_bytes).zip(self.terminal);
         if fits && self.welcome(terminal, false).and_then(|welcome| host.welcome(welcome)).is_ok() {
             self.vacancy.tell(&host);
             return Some(host);

@@ -3,19 +3,19 @@
 use crate::messages::session::Reply;
 use crate::syscalls::WatchRequest;
 use homefs::{HandleKind, HomeView};
-use linux::in_person::Person;
 use linux::inotify;
+use linux::rights::Rights;
 use nix::errno::Errno;
 use std::ffi::CString;
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::ffi::OsStringExt;
 
-/// Carries out a request with the rights and the limits of `person`.
-pub(super) fn answer(view: &HomeView, request: &WatchRequest, person: Person) -> Result<Reply, Errno> {
+/// Carries out a request with the rights and the limits of `caller`.
+pub(super) fn answer(view: &HomeView, request: &WatchRequest, caller: &Rights) -> Result<Reply, Errno> {
     let open = |handle| view.handle_file(handle).ok_or(Errno::EBADF);
     match *request {
         WatchRequest::Make => {
-            let made = person.act(|| inotify::make(false)).map_err(|_| Errno::ENOMEM)??;
+            let made = caller.act(|| inotify::make(false)).map_err(|_| Errno::ENOMEM)??;
             let handle = view.add_handle(made, HandleKind::Stream).map_err(|_| Errno::ENFILE)?;
             Ok(Reply { result: 0, bytes: view.handle_path(handle).into_os_string().into_vec() })
         }
@@ -29,7 +29,7 @@ pub(super) fn answer(view: &HomeView, request: &WatchRequest, person: Person) ->
             // The file was found already, whether the last link of its path was to be followed or not.
             let mask = mask & !libc::IN_DONT_FOLLOW;
             let add = || inotify::add(watcher.as_fd(), &path, mask);
-            person.act(add).map_err(|_| Errno::EIO)?.map(Reply::number)
+            caller.act(add).map_err(|_| Errno::EIO)?.map(Reply::number)
         }
     }
 }

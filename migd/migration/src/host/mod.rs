@@ -16,6 +16,7 @@ mod handles;
 mod interrupts;
 mod listen;
 mod machine_files;
+mod mapped_rights;
 mod natives;
 mod objects;
 mod pause;

@@ -6,12 +6,12 @@
 //! as long as it has a relative of theirs.
 
 use super::{Event, Guest, Host, Wiring, lock};
-use crate::messages::session::ToHome;
+use crate::messages::session::{ToHome, WITH_USERS};
 use crate::preflight::{self, Usage};
 use crate::sandbox::{self, Kin};
 use checkpoint::inspect::tree;
 use linux::fd::pidfd_open;
-use linux::proc::status::Status;
+use linux::proc::status::{Owner, Status};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -65,6 +65,7 @@ pub(super) struct Found {
     pub pid: i32,
     /// The process as it is related in the house.
     pub kin: Kin,
+    owner: Owner,
 }
 
 impl Found {
@@ -74,7 +75,7 @@ impl Found {
         let parent = status.decimal("PPid").and_then(|parent| Status::read(parent as i32).ok()?.inner_id());
         let kin =
             Kin { pid: status.inner_id()?, ppid: parent?, pgid: inside("NSpgid"), sid: inside("NSsid") };
-        Some(Found { pid, kin })
+        Some(Found { pid, kin, owner: (*status.numbers("Uid").last()?, *status.numbers("Gid").last()?) })
     }
 }
 
@@ -258,14 +259,17 @@ impl Host {
             let is_due = all || native.seen.elapsed() >= STAYS;
             if is_due && native.told.is_none_or(|told| told.elapsed() >= ASK_AGAIN) {
                 native.told = Some(now);
-                kins.push(self.at_home(found.kin));
+                kins.push((self.at_home(found.kin), found.owner));
             }
             self.natives.insert(found.pid, native);
         }
         // Home must hear of the end of those for which it makes a deputy.
         self.natives.extend(known.into_iter().filter(|(_, native)| native.is_awaited()));
         if !kins.is_empty() {
-            self.tell(&ToHome::Born { kins });
+            self.tell(&match self.wiring.link.get().is_some_and(|link| link.version() >= WITH_USERS) {
+                true => ToHome::BornAs(kins),
+                false => ToHome::Born { kins: kins.into_iter().map(|(kin, _)| kin).collect() },
+            });
         }
     }
 

@@ -348,6 +348,7 @@ impl Host {
             filled.push((listener, tracking));
             next = in_order(then, who, images.len())?;
         }
+        super::mapped_rights::check(&family.0, &images, &token)?;
         objects.seal().context("sealing what they share")?.keep();
         house.let_go().context("letting go of what they share")?;
         let mut vmas = images.iter().flat_map(|image| &image.mm.vmas);

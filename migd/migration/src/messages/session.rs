@@ -27,7 +27,9 @@ use std::collections::BTreeSet;
 
 /// Version of these messages. Two shepherds speak the newest that both know ([`crate::transport::link::Link::version`]).
 /// So a new version adds messages at the ends of the lists, and changes none.
-pub const VERSION: u32 = 33;
+pub const VERSION: u32 = 34;
+/// The first version that has [`ToHome::BornAs`].
+pub const WITH_USERS: u32 = 34;
 /// The first version that has [`ToHost::MayStay`] and [`ToHome::Stays`].
 pub const WITH_VACANCIES: u32 = 33;
 /// The first version whose guests use POSIX message queues.
@@ -227,6 +229,8 @@ pub enum ToHome {
     OutOfMemory,
     /// The end of the last guest follows, and the house stays until home closes the link.
     Stays,
+    /// Like [`ToHome::Born`], with the user and the group of each process.
+    BornAs(Vec<(Kin, (u32, u32))>),
 }
 
 /// The files of guests that stand for a checkpoint.

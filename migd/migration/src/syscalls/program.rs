@@ -32,7 +32,23 @@ pub fn needs_home(call: &Call) -> Option<&'static str> {
     let caller = Status::read(call.tid).ok()?;
     let effective = |key| caller.numbers(key).get(1).copied();
     let ids = (effective("Uid"), effective("Gid"));
-    apart::ask(|| look(call.tid, &path, ids)).unwrap_or(false).then_some("a program that gives other rights")
+    let look = || -> Result<_, Errno> {
+        // A link of `/proc` is not followed, and a program that is started by one gets no other rights.
+        let program = in_house(call.tid, &path, true)?;
+        // The look-up of the name has just brought the attributes.
+        let found = statx::statx_fd(program.as_fd(), libc::AT_STATX_DONT_SYNC).map_err(|_| Errno::EIO)?;
+        Ok(match gives_rights(program.as_fd(), &found, ids) {
+            true => Some("a program that gives other rights"),
+            false => (is_secret(&found) && ids.0 != Some(0) && ids.0 != Some(found.stx_uid))
+                .then_some("a program that may not be read"),
+        })
+    };
+    apart::ask(look).ok()?
+}
+
+/// Whether some users may run a program and not read it. Home does not send them its bytes.
+fn is_secret(found: &libc::statx) -> bool {
+    [0, 3].iter().any(|class| found.stx_mode >> class & 0o5 == 0o1)
 }
 
 /// Whether the program is known to need no home. Nobody is asked for that: what this node's kernel remembers of the path has to
@@ -47,7 +63,7 @@ pub fn runs_here(call: &Call) -> bool {
         // If home had given the program other rights since, the kernel would not remember the name.
         let gives = u32::from(found.stx_mode) & (libc::S_ISUID | libc::S_ISGID) != 0;
         let is_root = || super::person_of(call.tid).0 == 0;
-        Some(!gives && (known_capabilities(&found) == Some(false) || is_root()))
+        Some(!gives && !is_secret(&found) && (known_capabilities(&found) == Some(false) || is_root()))
     };
     look().unwrap_or(false)
 }
@@ -72,29 +88,29 @@ fn path_of(call: &Call) -> Option<PathBuf> {
 }
 
 /// Whether a program in the house gives a caller with these effective ids other rights.
-fn look(tid: i32, path: &Path, (uid, gid): (Option<u32>, Option<u32>)) -> Result<bool, Errno> {
-    // A link of `/proc` is not followed, and a program that is started by one gets no other rights.
-    let program = in_house(tid, path, true)?;
-    // The look-up of the name has just brought the attributes.
-    let found = statx::statx_fd(program.as_fd(), libc::AT_STATX_DONT_SYNC).map_err(|_| Errno::EIO)?;
+fn gives_rights(
+    program: BorrowedFd<'_>,
+    found: &libc::statx,
+    (uid, gid): (Option<u32>, Option<u32>),
+) -> bool {
     let mode = u32::from(found.stx_mode);
     let sets = |bits: u32| mode & bits == bits;
     let sets_user = sets(libc::S_ISUID) && uid != Some(found.stx_uid);
     let sets_group = sets(libc::S_ISGID | libc::S_IXGRP) && gid != Some(found.stx_gid);
     if sets_user || sets_group || uid == Some(0) {
-        return Ok(sets_user || sets_group);
+        return sets_user || sets_group;
     }
-    if let Some(has) = known_capabilities(&found) {
-        return Ok(has);
+    if let Some(has) = known_capabilities(found) {
+        return has;
     }
-    let has = has_capabilities(program.as_fd());
+    let has = has_capabilities(program);
     let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
     let all = known.get_or_insert_default();
     if all.len() >= MAX_KNOWN {
         all.clear();
     }
-    all.insert(key(&found), has);
-    Ok(has)
+    all.insert(key(found), has);
+    has
 }
 
 fn key(found: &libc::statx) -> Program {

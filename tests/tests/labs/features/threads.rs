@@ -1,8 +1,8 @@
 //! Rows of the feature table about threads, registers and settings.
 
 use super::{
-    Feature, INSTALL, Instead, OTHER_CPUS, PROGRAMS, Refused, SANDBOXES, SHARES, Same, TRAITS, TREE, VDSO,
-    VICTIMS, Yes,
+    Feature, INSTALL, Instead, OTHER_CPUS, PROGRAMS, RIGHTS, Refused, SANDBOXES, SHARES, Same, TRAITS, TREE,
+    VDSO, VICTIMS, Yes,
 };
 
 pub const FEATURES: &[Feature] = &[
@@ -73,6 +73,12 @@ pub const FEATURES: &[Feature] = &[
         Yes(VICTIMS, "credentials_of_threads"),
         Refused(TREE, "has other credentials than the process"),
         "",
+    ),
+    (
+        "processes of several users in one job",
+        Same,
+        Yes(RIGHTS, "home_allows_a_guest_what_it_would_allow_the_process"),
+        "migrate [refuses](internals/rights.md#jobs-that-stay-at-home) running set-user-ID programs, and one user with different groups or capabilities",
     ),
     (
         "seccomp filters, of threads too; strict mode",

@@ -15,6 +15,7 @@ use crate::abi::Answer;
 use checkpoint::ranges::Ranges;
 use checkpoint::series::journal::{Entry, FileId, Journal, MOST_BYTES, Touched, Undone, Writer};
 use linux::recorder::Recorder;
+use linux::rights::assume_own;
 use linux::rw_flags;
 use nix::errno::Errno;
 use std::collections::{HashMap, HashSet};
@@ -200,8 +201,8 @@ impl HomeView {
             let mut thread = Thread::new()?;
             thread.umask(0);
             journal.undo(wanted, &mut |person| match person {
-                Some((uid, gid)) => thread.assume(&self.shared.identity, uid, gid),
-                None => thread.assume_self(),
+                Some((uid, gid)) => self.shared.identity.assume(uid, gid).expect("they have served before"),
+                None => assume_own(),
             })
         };
         // The thread changes its ids.

@@ -82,7 +82,7 @@ pub fn before<'a>(call: &mut Call<'a>, body: Reader<'_>) -> Answer<Option<Noting
     let Some(state) = shared.journal.enter()?.filter(|state| !state.generations.is_empty()) else {
         return Ok(None);
     };
-    call.assume();
+    call.assume()?;
     let person = (call.header.uid, call.header.gid);
     let mut noting = Noting { shared, state, person, has_pending: false, made: None, touched: None };
     match noting.note(change).and_then(|()| noting.generation().writer.flush()) {

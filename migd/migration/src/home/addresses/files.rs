@@ -55,7 +55,7 @@ impl homefs::StandIns for Addresses {
         let Expected { socket, endpoint, directory } = lock(&self.expected).remove(&thread)?;
         (address::path(&endpoint.name)?.rsplit(|&byte| byte == b'/').next() == Some(name)).then(|| {
             socket::bind_within(socket.as_fd(), &endpoint.name, root, directory.as_fd())?;
-            self.add_bound(endpoint.kind, socket).map(drop)
+            linux::rights::with_capabilities(|| self.add_bound(endpoint.kind, socket)).map(drop)
         })
     }
 

@@ -268,8 +268,8 @@ fn view_for(first: i32, members: &[Member], token: [u8; 16]) -> io::Result<Arc<H
     let root = File::options().read(true).custom_flags(libc::O_PATH).open(format!("/proc/{first}/root"))?;
     let view = HomeView::new(root.into(), Vec::new(), token)?;
     view.set_deputy(first)?;
-    for status in members.iter().filter_map(|member| Status::read(member.deputy.pid()).ok()) {
-        view.allow(&status.numbers("Uid"), &status.numbers("Gid"));
-    }
+    let pids = std::iter::once(first).chain(members.iter().map(|member| member.deputy.pid()));
+    let all: Vec<_> = pids.filter_map(|pid| Status::read(pid).ok()?.credentials(0)).collect();
+    view.set_rights(all.iter().map(linux::rights::Rights::of));
     Ok(view)
 }

@@ -1,0 +1,112 @@
+//! The rights of a subtree that is away.
+//!
+//! Home learns only the user and the group of whoever asks for a file, or is born on a host. So a subtree leaves only if these
+//! tell all of a process' rights, for the whole stay. A guest goes home for each call that changes rights, but not for
+//! execve(2), which must therefore change none.
+//!
+//! Root's capabilities are exempt: without any, it still owns the system's files.
+
+use api::Blocker;
+use checkpoint::image::CredsImage;
+use linux::proc::status::Owner;
+use linux::rights::Rights;
+use nix::errno::Errno;
+
+/// `CAP_NET_BIND_SERVICE`, `CAP_IPC_LOCK` and `CAP_SYS_NICE`. Administrators give them to the files of interpreters, and they open no
+/// file and no process.
+const HARMLESS: u64 = 1 << 10 | 1 << 14 | 1 << 23;
+/// `SECBIT_KEEP_CAPS`, which ends with the program.
+const KEEP_CAPS: u32 = 1 << 4;
+
+/// The credentials with which the processes have left home, one for each user and group.
+#[derive(Debug, Default)]
+pub struct Users(Vec<CredsImage>);
+
+impl Users {
+    /// Takes the credentials of all processes, the first one's first.
+    pub fn of<'a>(all: impl Iterator<Item = &'a CredsImage>) -> Users {
+        let mut users = Users::default();
+        for creds in all {
+            if users.find(creds.owner()).is_none() {
+                // Each process brings this flag home by itself.
+                users.0.push(CredsImage { no_new_privs: false, ..creds.clone() });
+            }
+        }
+        users
+    }
+
+    /// Whether there are several.
+    pub fn are_mixed(&self) -> bool {
+        self.0.len() > 1
+    }
+
+    /// The credentials of the processes with this user and group.
+    pub fn find(&self, owner: Owner) -> Option<&CredsImage> {
+        self.0.iter().find(|creds| creds.owner() == owner)
+    }
+
+    /// The rights of a guest of which a host says that it has this user and group.
+    pub fn rights(&self, owner: Owner) -> Result<Rights, Errno> {
+        self.find(owner).map(Rights::of).ok_or(Errno::EACCES)
+    }
+
+    /// The rights of the first process.
+    pub fn first(&self) -> Result<Rights, Errno> {
+        self.0.first().map(Rights::of).ok_or(Errno::EACCES)
+    }
+}
+
+/// The blockers of processes with these PIDs and credentials.
+pub fn blockers<'a>(all: impl Iterator<Item = (i32, &'a CredsImage)>) -> Vec<Blocker> {
+    let (mut firsts, mut found) = (Vec::<(i32, &CredsImage)>::new(), Vec::new());
+    let rest = |creds: &'a CredsImage| {
+        let capabilities = (creds.caps.map(|set| set & !HARMLESS), creds.securebits & !KEEP_CAPS);
+        (&creds.groups, (creds.owner().0 != 0).then_some(capabilities))
+    };
+    for (pid, creds) in all {
+        match firsts.iter().find(|(_, first)| first.owner() == creds.owner()) {
+            _ if !outlast_programs(creds) => found.push(format!(
+                "process {pid} has several ids, or capabilities that end with its program (set-user-ID, seteuid, setcap)"
+            )),
+            Some((other, first)) if rest(first) != rest(creds) => found.push(format!(
+                "processes {other} and {pid} have one user but other groups or capabilities, and cannot move together"
+            )),
+            Some(_) => {}
+            None => firsts.push((pid, creds)),
+        }
+    }
+    found.into_iter().map(|what| Blocker { kind: "identity".into(), what }).collect()
+}
+
+/// Whether a process has one user and one group, and the execve(2) of an ordinary program leaves its capabilities (capabilities(7)).
+fn outlast_programs(creds: &CredsImage) -> bool {
+    let ((uid, gid), [_, permitted, effective, _, ambient]) = (creds.owner(), creds.caps);
+    let stays = |set: u64| uid == 0 || (set ^ ambient) & !HARMLESS == 0;
+    (creds.uids, creds.gids) == ([uid; 4], [gid; 4]) && stays(permitted) && stays(effective)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn user(id: u32, caps: [u64; 5]) -> CredsImage {
+        CredsImage { uids: [id; 4], gids: [id; 4], groups: vec![], caps, securebits: 0, no_new_privs: false }
+    }
+
+    fn may_leave(all: &[&CredsImage]) -> bool {
+        blockers((1..).zip(all.iter().copied())).is_empty()
+    }
+
+    #[test]
+    fn user_and_group_must_tell_all_rights() {
+        let (root, plain) = (user(0, [0, 7, 7, 7, 0]), user(5, [0, 0, 0, 7, 0]));
+        let (weak_root, strong, server) =
+            (user(0, [0; 5]), user(5, [4, 4, 4, 7, 4]), user(5, [0, 1024, 1024, 7, 0]));
+        assert!(may_leave(&[&root, &plain, &server, &CredsImage { no_new_privs: true, ..plain.clone() }]));
+        assert!(may_leave(&[&weak_root, &strong]));
+        assert!(may_leave(&[&root, &weak_root]) && !may_leave(&[&plain, &strong]));
+        assert!(!may_leave(&[&plain, &CredsImage { groups: vec![9], ..plain.clone() }]));
+        assert!(!may_leave(&[&CredsImage { uids: [5, 5, 0, 5], ..plain }]));
+        assert!(!may_leave(&[&user(5, [0, 4, 4, 7, 0])]) && may_leave(&[&user(0, [0, 7, 0, 7, 0])]));
+    }
+}
