@@ -327,7 +327,10 @@ fn write(
     interrupt: &Interrupt,
 ) -> Result<(StreamStats, Vec<ProcessImage>, Option<Holder>), Error> {
     let mut images = frozen.read()?;
-    let blockers = tree::blockers(&images);
+    let mut blockers = tree::blockers(&images);
+    blockers.extend(
+        inspect::new_surroundings(frozen.pids(), Rules::Standalone).into_iter().map(|(_, blocker)| blocker),
+    );
     if !blockers.is_empty() {
         return Err(Error::Blocked(blockers));
     }

@@ -22,6 +22,8 @@ pub struct Family {
     members: BTreeSet<i32>,
     /// All descendants of the root are carried, including those born after the count.
     grows: bool,
+    /// Other processes that are known to have no memory or mapped file in common with the family.
+    cleared: BTreeSet<i32>,
     pipes_outside: Outside<u64>,
     two_ended: OnceLock<Option<BTreeSet<u64>>>,
     fifos_outside: Outside<(u64, u64)>,
@@ -74,6 +76,16 @@ impl Family {
     /// A family of a root with all its descendants. A descendant born after they were counted belongs to it too.
     pub fn of_tree(pids: Vec<i32>) -> Family {
         Family { grows: true, ..Family::of(pids) }
+    }
+
+    /// Spares these processes the looks for common memory and mapped files.
+    pub fn with_cleared(self, cleared: BTreeSet<i32>) -> Family {
+        Family { cleared, ..self }
+    }
+
+    /// The other processes of the machine that are not cleared.
+    pub fn outsiders(&self) -> impl Iterator<Item = i32> {
+        proc::pids().into_iter().filter(|&other| !self.has(other) && !self.cleared.contains(&other))
     }
 
     /// Whether a process that was not counted belongs to the family all the same: a descendant born meanwhile, or a
@@ -154,11 +166,11 @@ impl Family {
         NAMESPACES.into_iter().zip(self.here.get_or_init(|| NAMESPACES.map(here)))
     }
 
-    /// The processes that map shared anonymous memory, by its number. All processes of the machine are looked at.
+    /// The processes outside that map shared anonymous memory, by its number.
     pub fn anonymous_memory(&self) -> &BTreeMap<u64, Vec<i32>> {
         self.anonymous.get_or_init(|| {
             let mut found: BTreeMap<u64, Vec<i32>> = BTreeMap::new();
-            for pid in proc::pids() {
+            for pid in self.outsiders() {
                 // A process that has ended maps nothing.
                 let Ok(text) = proc::read(pid, "maps") else { continue };
                 let is_shown = |word: &[u8]| word == b"/dev/zero" || word == b"/anon_hug";
@@ -177,7 +189,7 @@ impl Family {
     pub fn open_outside(&self) -> &BTreeMap<(u64, u64), Vec<(i32, i32)>> {
         self.open_outside.get_or_init(|| {
             let mut found: BTreeMap<(u64, u64), Vec<(i32, i32)>> = BTreeMap::new();
-            for pid in proc::pids().into_iter().filter(|&other| !self.has(other) && !is_ours(other)) {
+            for pid in self.outsiders().filter(|&other| !is_ours(other)) {
                 for (id, fd) in named_files_of(pid) {
                     found.entry(id).or_default().push((pid, fd));
                 }
@@ -199,7 +211,7 @@ impl Family {
     }
 
     fn each_outside(&self, files_of: fn(i32) -> Vec<(u64, u64)>) -> BTreeMap<(u64, u64), i32> {
-        let outside = proc::pids().into_iter().filter(|&other| !self.has(other) && !is_ours(other));
+        let outside = self.outsiders().filter(|&other| !is_ours(other));
         outside.flat_map(|other| files_of(other).into_iter().map(move |id| (id, other))).collect()
     }
 

@@ -324,6 +324,27 @@ pub fn image_blockers(image: &ProcessImage, rules: Rules) -> Vec<Blocker> {
     blockers
 }
 
+/// Blockers of frozen processes that have entered a namespace or another root since they were inspected, which no image tells. Each
+/// comes with its process.
+pub fn new_surroundings(pids: Vec<i32>, rules: Rules) -> Vec<(i32, Blocker)> {
+    let family = Family::of(pids);
+    let look = |pid: i32| {
+        let mut found = Vec::new();
+        tree::surroundings(pid, &family, rules, &mut found);
+        found.into_iter().map(move |blocker| (pid, blocker))
+    };
+    family.map(0, look).into_iter().flatten().collect()
+}
+
+/// Blockers for a move that come from memory and mapped files which a process has in common with one outside of its family.
+pub fn shared_outside(pid: i32, family: &Family, vmas: &[Vma], files: &FilesImage) -> Vec<Blocker> {
+    let mut blockers = Vec::new();
+    objects::blockers(pid, family, vmas, Rules::Homed, &mut blockers);
+    nameless::blockers(pid, family, files, Rules::Homed, &mut blockers);
+    mapped_files::blockers(pid, family, vmas, &mut blockers);
+    blockers
+}
+
 fn file_blockers(files: &FilesImage, rules: Rules, blockers: &mut Vec<Blocker>) {
     for (file, fd) in files.files.iter().zip(files.first_fds()) {
         let Some(fd) = fd else { continue };

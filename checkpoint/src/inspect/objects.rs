@@ -116,7 +116,7 @@ pub fn blockers(pid: i32, family: &Family, vmas: &[Vma], rules: Rules, blockers:
         // In the usual case, no other process needs a look.
         return;
     }
-    let other = proc::pids().into_iter().find(|&other| !family.has(other) && maps_one_of(other, &mapped));
+    let other = family.outsiders().find(|&other| maps_one_of(other, &mapped));
     if let Some(other) = other {
         let what = format!("it shares a mapped file without a name with process {other}");
         blockers.push(Blocker { kind: "mapping", what });

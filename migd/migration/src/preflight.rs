@@ -92,6 +92,12 @@ fn of_one(root: i32, pid: i32, blocker: Blocker) -> Blocker {
     Blocker { what: format!("its descendant {pid}: {}", blocker.what), ..blocker }
 }
 
+/// Names blockers of the process `root` and its descendants, each of which comes with its PID.
+pub(crate) fn of_each(root: i32, found: impl IntoIterator<Item = (i32, inspect::Blocker)>) -> Vec<Blocker> {
+    let name = |(pid, blocker)| named(vec![blocker]).into_iter().map(move |named| of_one(root, pid, named));
+    found.into_iter().flat_map(name).collect()
+}
+
 /// Blockers in images that were just read.
 pub fn blockers_of_images(images: &[ProcessImage]) -> Vec<Blocker> {
     let root = images.first().map_or(0, |image| image.pid);

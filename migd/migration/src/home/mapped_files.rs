@@ -22,6 +22,7 @@ use nix::sys::fanotify::{
 use std::cell::RefCell;
 use std::io::{self, PipeReader, PipeWriter};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -34,14 +35,24 @@ const NARROW_WITHIN: Duration = Duration::from_secs(3);
 
 /// The guard of a job's mapped files, from the first such file on. Dropping it lets everybody in.
 #[derive(Default)]
-pub(super) struct MappedFiles(RefCell<Option<(Weak<Fanotify>, PipeWriter)>>);
+pub(super) struct MappedFiles {
+    guard: RefCell<Option<(Weak<Fanotify>, PipeWriter)>>,
+    writers: Arc<AtomicU64>,
+}
+
+impl MappedFiles {
+    /// How often others have opened a guarded file for writing, or have begun to.
+    pub fn writers(&self) -> u64 {
+        self.writers.load(Ordering::SeqCst)
+    }
+}
 
 impl Home {
     /// Has others wait who open this file for writing.
     pub(super) fn guard_mapped(&self, view: &Arc<HomeView>, file: BorrowedFd<'_>) -> io::Result<()> {
-        let mut guard = self.mapped_files.0.borrow_mut();
+        let mut guard = self.mapped_files.guard.borrow_mut();
         if guard.is_none() {
-            *guard = Some(Guard::start(Arc::downgrade(view), self.wide_locks.clone(), self.sender.clone())?);
+            *guard = Some(Guard::start(Arc::downgrade(view), self)?);
         }
         let opens = guard.as_ref().and_then(|(opens, _)| opens.upgrade()).ok_or(Errno::EIO)?;
         Ok(opens.mark(
@@ -83,6 +94,7 @@ struct Guard {
     home: Sender<Event>,
     /// Writers that wait, and since when.
     waiting: Vec<(FanotifyEvent, Instant)>,
+    writers: Arc<AtomicU64>,
     asked: Option<Instant>,
     wide_locks: WideLocks,
     /// Opens that wait for a narrow lock, and since when.
@@ -91,11 +103,7 @@ struct Guard {
 
 impl Guard {
     /// Starts the thread, which ends when the pipe is closed.
-    fn start(
-        view: Weak<HomeView>,
-        wide_locks: WideLocks,
-        home: Sender<Event>,
-    ) -> io::Result<(Weak<Fanotify>, PipeWriter)> {
+    fn start(view: Weak<HomeView>, home: &Home) -> io::Result<(Weak<Fanotify>, PipeWriter)> {
         let flags = InitFlags::FAN_CLASS_CONTENT
             | InitFlags::FAN_CLOEXEC
             | InitFlags::FAN_NONBLOCK
@@ -105,8 +113,16 @@ impl Guard {
         let opens = Arc::new(Fanotify::init(flags, EventFFlags::O_RDONLY | EventFFlags::O_CLOEXEC)?);
         let (ended, end) = io::pipe()?;
         let ours = Arc::downgrade(&opens);
-        let guard =
-            Guard { opens, view, home, waiting: Vec::new(), asked: None, wide_locks, early: Vec::new() };
+        let guard = Guard {
+            opens,
+            view,
+            home: home.sender.clone(),
+            waiting: Vec::new(),
+            writers: Arc::clone(&home.mapped_files.writers),
+            asked: None,
+            wide_locks: home.wide_locks.clone(),
+            early: Vec::new(),
+        };
         std::thread::Builder::new().name("mapped-files".into()).spawn(move || guard.run(&ended))?;
         Ok((ours, end))
     }
@@ -138,7 +154,10 @@ impl Guard {
 
     fn admit(&mut self, open: FanotifyEvent) {
         match is_other_writer(open.pid()) {
-            true => self.waiting.push((open, Instant::now())),
+            true => {
+                self.writers.fetch_add(1, Ordering::SeqCst);
+                self.waiting.push((open, Instant::now()));
+            }
             false => self.answer(&open, Response::FAN_ALLOW),
         }
     }

@@ -27,6 +27,7 @@ mod new_pids;
 pub mod notice;
 mod objects;
 mod order;
+mod outsiders;
 mod peer;
 mod pull;
 mod push;

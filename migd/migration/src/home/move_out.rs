@@ -4,6 +4,7 @@ use super::carry::{Ahead, Carried};
 use super::checkpoints::Departure;
 use super::listen::Parties;
 use super::objects::Kept;
+use super::outsiders::{Cleared, Shareable};
 use super::peer::Host;
 use super::push::Rest;
 use super::record;
@@ -26,6 +27,7 @@ use checkpoint::deputy::Deputy;
 use checkpoint::dump::objects::Object;
 use checkpoint::dump::tree::FrozenTree;
 use checkpoint::image::ProcessImage;
+use checkpoint::inspect::{self, Rules};
 use homefs::HomeView;
 use linux::rights::Rights;
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,16 +50,14 @@ impl Home {
         self.progress(id, "preparing", 0, 0);
         let epoch = self.next_epoch();
         let keeps = manner.keep_ms > 0 && !manner.stop && !dry_run && self.keeping.has_room();
-        let prepared = match back {
-            Some((host, known)) => {
-                self.check_leaving().map(|()| (host.clone(), known)).inspect_err(|_| host.link.close())
-            }
-            None => self.prepare_out(node, keeps).map(|host| (host, BTreeMap::new())),
-        };
-        let prepared = prepared.and_then(|(host, known)| {
-            self.announce_sockets(&host).inspect_err(|_| host.link.close()).map(|()| (host, known))
+        let (back, known) = back.unzip();
+        let prepared = self.check_leaving().inspect_err(|_| back.iter().for_each(|host| host.link.close()));
+        let prepared = prepared.and_then(|shareable| {
+            let host = back.map_or_else(|| self.prepare_out(node, keeps), Ok)?;
+            self.announce_sockets(&host).inspect_err(|_| host.link.close())?;
+            Ok((host, self.clear_outsiders(shareable).unwrap_or_default()))
         });
-        let (host, known) = match prepared {
+        let (host, cleared) = match prepared {
             Ok(prepared) => prepared,
             Err(error) => {
                 self.view = None;
@@ -71,7 +71,8 @@ impl Home {
             asked: None,
             keeps,
             is_restless,
-            known,
+            known: known.unwrap_or_default(),
+            cleared,
             ahead: Ahead::new(),
             followed: BTreeSet::new(),
             tree: None,
@@ -96,7 +97,7 @@ impl Home {
         // Dropping the tree thaws the processes, should they still stand here.
         drop(tree);
         host.link.close();
-        self.view = None;
+        (self.view, self.mapped_files) = Default::default();
         record::remove(&self.args.record);
         match course.not_made() {
             Err(MoveError::Ended) => (Place::Gone, Err(MoveError::Ended)),
@@ -104,10 +105,8 @@ impl Home {
         }
     }
 
-    /// Prepares a move as far as possible while the process runs: checks for blockers, connects to the host,
-    /// and tells it who comes.
+    /// Connects to the host, and tells it who comes.
     fn prepare_out(&mut self, node: &TargetNode, keeps: bool) -> Result<Host, MoveError> {
-        self.check_leaving()?;
         let view = self.make_view()?;
         let terminal = self.terminal(&view);
         self.terminal = terminal.as_ref().map(|(_, handle)| *handle);
@@ -138,6 +137,8 @@ impl Home {
             closed.push(Event::Closed(handle));
         });
         self.token = token;
+        // A guard serves one view.
+        self.mapped_files = Default::default();
         self.view = Some(std::sync::Arc::clone(&view));
         Ok(view)
     }
@@ -204,6 +205,7 @@ struct Out {
     is_restless: bool,
     /// Files that the target opened while the process still ran.
     ahead: Ahead,
+    cleared: Cleared,
     /// PIDs of the processes whose memory was sent ahead.
     followed: BTreeSet<i32>,
     tree: Option<FrozenTree>,
@@ -411,6 +413,8 @@ impl Out {
             home,
             version: self.host.link.version(),
             ahead: &self.ahead,
+            cleared: &self.cleared,
+            shareable: Shareable::default(),
             asked: &mut self.asked,
             carried: &mut self.carried,
         };
@@ -467,6 +471,8 @@ struct FromHome<'a> {
     /// The version of the session protocol that the target speaks.
     version: u32,
     ahead: &'a Ahead,
+    cleared: &'a Cleared,
+    shareable: Shareable,
     asked: &'a mut Option<TlsStream>,
     carried: &'a mut Vec<Carried>,
 }
@@ -491,12 +497,18 @@ impl SourceNode for FromHome<'_> {
         // The deputies keep this setting, and their signals reach the guests.
         images.iter_mut().flat_map(|image| &mut image.threads).for_each(|thread| thread.pdeathsig = 0);
         let mut blockers = preflight::blockers_for_hosts(images);
+        blockers.extend(preflight::of_each(
+            self.home.args.pid,
+            inspect::new_surroundings(tree.pids(), Rules::Homed),
+        ));
         blockers.extend(rights::blockers(images.iter().map(|image| (image.pid, &image.creds))));
         let users = Users::of(images.iter().map(|image| &image.creds));
         blockers.extend(preflight::blockers_for_version(images.iter(), &users, self.version));
         if !blockers.is_empty() {
             return Err(MoveError::Blocked(blockers));
         }
+        self.shareable =
+            Shareable::of(images.iter().map(|image| (image.pid, &image.mm.vmas[..], &image.files)));
         self.home.note_queues(images);
         self.home.check_queues(self.version)?;
         super::carry::choose_pipes(images);
@@ -505,6 +517,11 @@ impl SourceNode for FromHome<'_> {
 
     fn name_files(&mut self, images: &mut [ProcessImage], objects: &mut [Object]) -> Result<(), MoveError> {
         *self.carried = self.home.carry_out(images, objects, self.ahead)?;
+        self.home.check_outsiders(
+            images.iter().map(|image| image.pid).collect(),
+            &self.shareable,
+            self.cleared,
+        )?;
         if let Some(view) = &self.home.view {
             view.set_rights(images.iter().map(|image| Rights::of(&image.creds)));
             view.set_family(images.iter().map(|image| image.pid).collect());

@@ -1,5 +1,6 @@
 //! Sockets that stay at home while their job is away ([`staying`]), and the calls of guests on them.
 
+use super::outsiders::Shareable;
 use super::peer::Host;
 use super::{Home, MoveError};
 use crate::messages::session::{Reply, ToHost, WITH_HOME_SOCKETS};
@@ -60,7 +61,7 @@ impl Home {
     }
 
     /// Looks for blockers of a job that runs at home, and notes whether sockets are to stay when it leaves.
-    pub(super) fn check_leaving(&mut self) -> Result<(), MoveError> {
+    pub(super) fn check_leaving(&mut self) -> Result<Shareable, MoveError> {
         let (found, blockers) = crate::preflight::inspect(self.args.pid).map_err(MoveError::failed)?;
         if !blockers.is_empty() {
             return Err(MoveError::Blocked(blockers));
@@ -69,7 +70,7 @@ impl Home {
         self.keeps_sockets = !staying::among(&tables).is_empty();
         match self.keeps_sockets && self.checkpoints.are_planned() {
             true => Err(blocked("which a job with checkpoints cannot use away; files and pipes it can")),
-            false => Ok(()),
+            false => Ok(Shareable::of(found.iter().map(|(pid, one)| (*pid, &one.vmas[..], &one.files)))),
         }
     }
 }

@@ -303,6 +303,8 @@ impl SourceNode for FromHost<'_> {
 
     fn translate(&mut self, tree: &mut FrozenTree, images: &mut [ProcessImage]) -> Result<(), MoveError> {
         tree.read_pipes(images).map_err(|error| MoveError::while_("reading its pipes", error))?;
+        let users_of = |pid: i32| linux::proc::link(pid, "ns/user").ok();
+        let our_users = users_of(std::process::id() as i32);
         for (tracee, image) in tree.tracees().zip(&mut *images) {
             if copy_of_vdso(image).is_some_and(|at| self.host.vdsos.contains_key(&at))
                 && NativeVdso::strands(image).or_else(|| tracee.stopped_above_vdso()).is_some()
@@ -311,6 +313,10 @@ impl SourceNode for FromHost<'_> {
                     "it is reading the clock of a kernel that is not home's: let it run, and try again"
                         .into(),
                 ));
+            }
+            // A guest can get past its filter. Capabilities of a namespace of its own would count in full on the next host.
+            if users_of(tracee.pid()).is_some_and(|own| Some(own) != our_users) {
+                return Err(MoveError::Failed("it has entered a user namespace on its host".into()));
             }
             image.forget_filters();
             // No descendant of a confined guest can lose `no_new_privs`.
