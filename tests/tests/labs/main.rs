@@ -29,7 +29,7 @@ mod ipc;
 mod job_control;
 mod jobs;
 mod lab;
-mod late_blockers;
+mod late_changes;
 mod late_pages;
 mod lookers;
 mod loopback;

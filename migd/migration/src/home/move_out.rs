@@ -30,6 +30,7 @@ use checkpoint::image::ProcessImage;
 use checkpoint::inspect::{self, Rules};
 use homefs::HomeView;
 use linux::rights::Rights;
+use linux::time_namespace::Offsets;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
@@ -50,6 +51,7 @@ impl Home {
         self.progress(id, "preparing", 0, 0);
         let epoch = self.next_epoch();
         let keeps = manner.keep_ms > 0 && !manner.stop && !dry_run && self.keeping.has_room();
+        let clocks = Offsets::of(self.args.pid).ok();
         let (back, known) = back.unzip();
         let prepared = self.check_leaving().inspect_err(|_| back.iter().for_each(|host| host.link.close()));
         let prepared = prepared.and_then(|shareable| {
@@ -73,6 +75,7 @@ impl Home {
             is_restless,
             known: known.unwrap_or_default(),
             cleared,
+            clocks,
             ahead: Ahead::new(),
             followed: BTreeSet::new(),
             tree: None,
@@ -206,6 +209,8 @@ struct Out {
     /// Files that the target opened while the process still ran.
     ahead: Ahead,
     cleared: Cleared,
+    /// The clocks for which the house is made.
+    clocks: Option<Offsets>,
     /// PIDs of the processes whose memory was sent ahead.
     followed: BTreeSet<i32>,
     tree: Option<FrozenTree>,
@@ -406,6 +411,9 @@ impl Out {
         let tree = self.tree.insert(FrozenTree::freeze(home.args.pid)?);
         let stop_us = begun.elapsed().as_micros() as u64;
         record::check_others(&home.args.record, home.args.pid, &tree.pids())?;
+        if Offsets::of(home.args.pid).ok() != self.clocks {
+            return Err(MoveError::Failed("it has just entered another time namespace".into()));
+        }
         if !leaving.goes_ahead() {
             home.progress(self.course.id, "copying", 0, 0);
         }

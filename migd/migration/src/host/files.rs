@@ -159,20 +159,30 @@ pub(super) fn enter_directory(tracee: &mut Tracee, at_home: i32, token: &[u8; 16
     // Most tasks are there since they were made.
     match homefs::host::works_in(pid, token, at_home) {
         Some(true) => {}
-        Some(false) => {
-            let path = homefs::directory_path(token, at_home).into_os_string().into_vec();
-            let enter = Call::must("entering its working directory", libc::SYS_chdir, [0; 6]);
-            tracee.must_all(0, &[enter.string(0, &path)]).context("readying a guest")?;
-        }
+        Some(false) => walk_to_directory(tracee, at_home, token)?,
         None => return Ok(false),
     }
     Ok(true)
 }
 
-/// Notes in an image the directory that the task `pid` has entered.
-pub(super) fn note_directory(image: &mut ProcessImage, pid: i32, token: &[u8; 16]) -> anyhow::Result<()> {
+fn walk_to_directory(tracee: &mut Tracee, at_home: i32, token: &[u8; 16]) -> anyhow::Result<()> {
+    let path = homefs::directory_path(token, at_home).into_os_string().into_vec();
+    let enter = Call::must("entering its working directory", libc::SYS_chdir, [0; 6]);
+    tracee.must_all(0, &[enter.string(0, &path)]).context("readying a guest").map(drop)
+}
+
+/// Notes in an image the directory that its task has entered.
+pub(super) fn note_directory(
+    image: &mut ProcessImage,
+    tracee: &mut Tracee,
+    token: &[u8; 16],
+) -> anyhow::Result<()> {
+    let pid = tracee.pid();
     if image.fs.cwd_deleted {
         homefs::host::forget_directory(pid, token);
+    } else if link(pid, "cwd").is_ok_and(|here| here != image.fs.cwd) {
+        // Home does not tell of a guest's own renames, which it may have made on another host. This kernel learns of them on the way.
+        walk_to_directory(tracee, image.pid, token)?;
     }
     let path = link(pid, "cwd").context("looking for its working directory")?;
     (image.fs.cwd, image.fs.cwd_deleted) = (path, false);

@@ -322,7 +322,7 @@ impl Host {
                 None => enter_directory(tracee, image.pid, &token)?,
             };
             if entered {
-                note_directory(image, tracee.pid(), &token)?;
+                note_directory(image, tracee, &token)?;
             }
         }
         let mut filled = Vec::with_capacity(images.len());

@@ -130,7 +130,9 @@ impl Waiting<'_> {
         // freeze is spared that.
         let _ = nix::unistd::chdir(&self.setup.directory_path(me.pid));
         (&socket).write_all(THERE).context("PID 1 does not listen")?;
-        await_orders(socket, self.setup)
+        // From here on, standard error may be the job's, so nothing is logged. PID 1 reports the failure.
+        let Err(_) = await_orders(socket, self.setup);
+        exit_now(1)
     }
 }
 

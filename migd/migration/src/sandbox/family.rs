@@ -113,8 +113,8 @@ impl Family<'_> {
         match fork(0, Some(pid)).with_context(|| format!("cannot make a process with PID {pid}"))? {
             Side::Child => {
                 drop(ours);
-                let Err(error) = self.become_leader(who, theirs);
-                tracing::error!("{error:#}");
+                // The parent reports the failure. Standard error may be the job's by then.
+                let Err(_) = self.become_leader(who, theirs);
                 exit_now(1)
             }
             Side::Parent(child) => {

@@ -1,0 +1,71 @@
+//! Tests changes that a job makes while its memory is being copied, and that its image does not show.
+
+use std::fs;
+use systest::lab::Lab;
+use systest::require_labs;
+
+/// Runs its first argument, and its second one when a part of its memory has been sent. `outside` starts a process that is no
+/// descendant.
+const JOB: &str = "import ctypes, mmap, os, sys, time
+libc, top = ctypes.CDLL(None), os.getcwd()
+def after(name):
+    while not os.path.exists(f'{top}/{name}'): time.sleep(0.02)
+def mapped(): return mmap.mmap(os.open('file', os.O_RDWR), 0)
+def outside(work=int):
+    if not os.fork():
+        if not os.fork(): kept = work(); os.mkdir('done'); after('end')
+        os._exit(0)
+    os.wait()
+exec(sys.argv[1]); os.mkdir(top + '/begun'); after('fill')
+memory = os.urandom(3 << 20); os.mkdir(top + '/ready'); after('go')
+exec(sys.argv[2]); after('end')";
+
+/// Moves the job to node 2, from the node `$3` or from home.
+const MOVE: &str = r#"mkdir /srv/$$; cd /srv/$$; echo text >file
+sent() { awk '$1 != "lo:" { sum += $10 } END { print sum }' /proc/net/dev; }
+mosrun /usr/bin/python3 -S ../job.py "$1" "$2" & job=$!
+until [ -e begun ]; do sleep 0.02; done
+[ -z "$3" ] || migrate $job $3 >/dev/null
+touch fill; until [ -e ready ]; do sleep 0.02; done
+before=$(sent); migrate $job node2 2>&1 &
+while [ $(sent) -lt $((before + 500000)) ] && kill -0 $!; do sleep 0.02; done
+touch go; wait $!; touch end; wait $job"#;
+
+fn lab(nodes: u32) -> Lab {
+    let lab = Lab::up_with(nodes, &["--cpus-per-node", "0", "--bandwidth", "20mbit"]);
+    lab.sh("node1", "mosctl policy set balance=off").ok();
+    fs::write(lab.srv("node1", "job.py"), JOB).expect("written");
+    fs::write(lab.srv("node1", "move"), MOVE).expect("written");
+    lab
+}
+
+#[test]
+fn a_job_stays_that_enters_a_sandbox_or_shares_memory_during_its_move() {
+    require_labs!();
+    let lab = lab(2);
+    let shift = "libc.unshare(0x80); open('/proc/self/timens_offsets', 'w').write('monotonic 1 0'); \
+                 new = os.open('/proc/self/ns/time_for_children', 0); libc.setns(new, 0); os.close(new)";
+    for (first, then, words) in [
+        ("", "libc.unshare(0x40000000)", "another net namespace"),
+        ("", "os.chroot('.'); top = ''", "(chroot)"),
+        ("", shift, "just entered another time namespace"),
+        ("", "os.setsid()", "another parent or session"),
+        ("outside(lambda: after('go') or mapped()); own = mapped()", "", "maps as well"),
+        ("outside(mapped); after('done')", "own = mapped()", "maps as well"),
+        ("own = mmap.mmap(-1, 4096)", "outside()", "with process"),
+        ("own = os.memfd_create('own')", "outside()", "has open as well"),
+    ] {
+        let ran = lab.sh("node1", &format!("sh /srv/move \"{first}\" \"{then}\""));
+        assert!(ran.stdout.contains(words) && ran.stderr.is_empty() && ran.status == 0, "{then}: {ran:?}");
+    }
+}
+
+#[test]
+fn the_next_host_knows_the_name_that_a_guest_has_given_its_directory() {
+    require_labs!();
+    let then = "os.rename('../old', '../new'); after('end'); print(os.getcwd())";
+    let said = lab(3)
+        .sh("node1", &format!("sh /srv/move \"os.mkdir('old'); os.chdir('old')\" \"{then}\" node3"))
+        .ok();
+    assert!(said.contains("node3 -> node2") && said.ends_with("/new\n"), "{said}");
+}
