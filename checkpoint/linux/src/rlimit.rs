@@ -62,6 +62,11 @@ impl Lifted {
         };
         Lifted { pid, before: resources.iter().filter_map(lift).collect() }
     }
+
+    /// Leaves the limits as they are, since they have been set anew meanwhile.
+    pub fn are_replaced(mut self) {
+        self.before.clear();
+    }
 }
 
 /// The default value of `fs.nr_open` (fs/file.c).

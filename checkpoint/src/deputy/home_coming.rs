@@ -1,8 +1,9 @@
 //! Prepares a deputy for its guest's image.
 
 use super::{Deputy, SigInfo, signal_number};
+use crate::image::ProcessImage;
 use crate::inspect::tree::has_ended;
-use crate::tracee::{Tracee, TraceeError, stub};
+use crate::tracee::{Call, Tracee, TraceeError, stub};
 use linux::proc::status::Status;
 use linux::ptrace::SIGINFO_LEN;
 
@@ -20,6 +21,27 @@ pub fn reconcile_threads(tracee: &mut Tracee, wanted: &[i32]) -> Result<(), Trac
         }
     }
     Ok(())
+}
+
+/// Takes from a deputy, whose state was `known`, the settings that its guest has given up or changed. A rebuild only adds such.
+pub fn drop_settings(
+    tracee: &mut Tracee,
+    known: &ProcessImage,
+    image: &ProcessImage,
+) -> Result<(), TraceeError> {
+    let (before, now) = (known.misc.oom_score_adj, image.misc.oom_score_adj);
+    // A host may have been unable to give the guest a negative score.
+    if before != now && (before >= 0 || now > 0) {
+        let _ = std::fs::write(format!("/proc/{}/oom_score_adj", tracee.pid()), now.to_string());
+    }
+    let clear = |name, option: i32| Call::may(name, libc::SYS_prctl, [option as u64, 0, 0, 0, 0, 0]);
+    let calls = [
+        (known.mm.thp_disable && !image.mm.thp_disable)
+            .then(|| clear("PR_SET_THP_DISABLE", libc::PR_SET_THP_DISABLE)),
+        (known.creds.securebits & !image.creds.securebits != 0)
+            .then(|| clear("PR_SET_KEEPCAPS", libc::PR_SET_KEEPCAPS)),
+    ];
+    tracee.must_all(0, &calls.into_iter().flatten().collect::<Vec<_>>()).map(drop)
 }
 
 fn steer(tracee: &mut Tracee, tid: i32) -> Result<(), TraceeError> {

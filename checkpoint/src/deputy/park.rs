@@ -161,6 +161,10 @@ fn empty_but(
     image: &ProcessImage,
     mut keep: Vec<(u64, u64)>,
 ) -> Result<(), TraceeError> {
+    if image.traits.lock_future != 0 {
+        // The mappings of a guest that comes home would be locked too early, and stale pages could not be dropped from them.
+        tracee.must(0, "munlockall", libc::SYS_munlockall, [0; 6])?;
+    }
     let is_kernels = |vma: &&Vma| matches!(vma.backing, Backing::Vdso | Backing::Vvar | Backing::Vsyscall);
     keep.extend(image.mm.vmas.iter().filter(is_kernels).map(|vma| (vma.start, vma.end)));
     if let Some((at, len)) = tracee.stub_range() {

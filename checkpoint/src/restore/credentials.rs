@@ -7,6 +7,9 @@ use linux::proc::status::Status;
 
 /// Highest capability there is (CAP_CHECKPOINT_RESTORE) plus one.
 const CAPABILITIES: u64 = 41;
+/// `CAP_SETPCAP` in a set, and `SECBIT_KEEP_CAPS`.
+const SETPCAP: u64 = 1 << 8;
+const KEEP_CAPS: u32 = 1 << 4;
 /// Most groups that a batch's arguments have room for.
 const MAX_GROUPS: usize = 16_384;
 
@@ -33,16 +36,17 @@ pub fn calls(creds: &CredsImage, allowed: u64) -> Result<Vec<Call>, RestoreError
     let [real, current, saved, files] = creds.uids.map(u64::from);
     calls.push(Call::must("setresuid", libc::SYS_setresuid, [real, current, saved, 0, 0, 0]));
     calls.push(Call::must("setfsuid", libc::SYS_setfsuid, [files, 0, 0, 0, 0, 0]));
-    if creds.securebits != 0 {
-        // This needs CAP_SETPCAP, which the thread still has.
-        calls.push(prctl("PR_SET_SECUREBITS", libc::PR_SET_SECUREBITS, creds.securebits.into()));
-    } else {
-        calls.push(prctl("PR_SET_KEEPCAPS", libc::PR_SET_KEEPCAPS, 0));
-    }
-    calls.push(capset(effective, permitted, inheritable));
+    // Other secure bits need CAP_SETPCAP, which a user has not in effect by now. They come last, as one forbids ambient capabilities.
+    let lent = if creds.securebits & !KEEP_CAPS == 0 { 0 } else { SETPCAP };
+    calls.push(prctl("PR_SET_KEEPCAPS", libc::PR_SET_KEEPCAPS, (creds.securebits & KEEP_CAPS != 0).into()));
+    calls.push(capset(effective | lent, permitted | lent, inheritable));
     for capability in (0..CAPABILITIES).filter(|n| ambient >> n & 1 == 1) {
         let args = [libc::PR_CAP_AMBIENT as u64, libc::PR_CAP_AMBIENT_RAISE as u64, capability, 0, 0, 0];
         calls.push(Call::must("PR_CAP_AMBIENT", libc::SYS_prctl, args));
+    }
+    if lent != 0 {
+        calls.push(prctl("PR_SET_SECUREBITS", libc::PR_SET_SECUREBITS, creds.securebits.into()));
+        calls.push(capset(effective, permitted, inheritable));
     }
     if creds.no_new_privs {
         calls.push(prctl("PR_SET_NO_NEW_PRIVS", libc::PR_SET_NO_NEW_PRIVS, 1));

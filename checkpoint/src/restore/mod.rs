@@ -365,14 +365,14 @@ impl<'a> Rebuild<'a> {
             layout::set_mm(tracee, image, options.exe, &program)?;
         }
         let directories = Directories::of(tracee.tid(0), &image.fs, options.place)?;
-        let mut calls = if options.misc { process_settings::lock_future(image) } else { Vec::new() };
+        let mut calls = process_settings::lock_future(image);
         calls.extend(layout::membarrier(image));
         calls.extend(signals::actions(image));
         directories.give(tracee, 0, calls)?;
         let order = threads::order(tracee, image)?;
         timers::set(tracee, &order, image, options.clocks)?;
         if options.limits {
-            threads::set_limits(tracee, image);
+            threads::set_limits(tracee, image)?;
         }
         for (&i, thread) in order.iter().zip(&image.threads) {
             if let Some(own) = &thread.apart.fs {

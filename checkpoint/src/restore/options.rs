@@ -16,7 +16,7 @@ pub struct RebuildOptions {
     pub limits: bool,
     /// Set CPU affinity.
     pub affinity: bool,
-    /// Set the subreaper flag, the OOM score, the locking of future memory, and each thread's settings of prctl(2),
+    /// Set the subreaper flag, the OOM score, and each thread's settings of prctl(2),
     /// such as its personality.
     pub misc: bool,
     /// The vDSO may have to be moved to where the image has it.

@@ -66,15 +66,20 @@ fn inner_tids(tracee: &mut Tracee) -> Result<BTreeMap<i32, usize>, RestoreError>
 }
 
 /// Sets the limits of the process. A limit that may not be raised stays as it is.
-pub fn set_limits(tracee: &Tracee, image: &ProcessImage) {
-    let pid = tracee.pid();
+pub fn set_limits(tracee: &mut Tracee, image: &ProcessImage) -> Result<(), RestoreError> {
+    let (pid, mut inside) = (tracee.pid(), Vec::new());
     for &(resource, soft, hard) in &image.limits {
-        if rlimit::set(pid, resource, soft, hard).is_err()
-            && let Ok((_, most)) = rlimit::get(pid, resource)
-        {
-            let _ = rlimit::set(pid, resource, soft.min(most), most.min(hard));
+        match rlimit::set(pid, resource, soft, hard).map_err(|_| rlimit::get(pid, resource)) {
+            Ok(()) => {}
+            Err(Ok((_, most))) => _ = rlimit::set(pid, resource, soft.min(most), most.min(hard)),
+            // Another user's limits need CAP_SYS_RESOURCE, which containers lack.
+            Err(Err(_)) => {
+                let call = Call::may("setrlimit", libc::SYS_setrlimit, [resource.into(), 0, 0, 0, 0, 0]);
+                inside.push(call.input(1, &[soft, hard].map(u64::to_le_bytes).concat()));
+            }
         }
     }
+    Ok(tracee.must_all(0, &inside).map(drop)?)
 }
 
 /// Sets all attributes of the threads but their registers, in one batch for each thread: first the thread's own

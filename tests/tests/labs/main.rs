@@ -51,6 +51,7 @@ mod rights;
 mod rounds;
 mod sandboxes;
 mod seen_at_home;
+mod settings;
 mod shared_memory;
 mod shelves;
 mod soak;

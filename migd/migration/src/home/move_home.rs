@@ -594,10 +594,11 @@ impl Home {
         } = frozen;
         let tids: Vec<i32> = image.threads.iter().map(|thread| thread.tid).collect();
         deputy::reconcile_threads(tracee, &tids)?;
+        deputy::drop_settings(tracee, known, image)?;
         queued.extend(take_signals(tracee)?);
         queued.retain(|info| !is_echo(info, family) && !is_own_cont(info, continued));
         // The process may have set its limits below what it had by then, and all of that has to come back.
-        let _lifted = Lifted::of(tracee.pid(), &rlimit::OF_MEMORY);
+        let lifted = Lifted::of(tracee.pid(), &rlimit::OF_MEMORY);
         let wanted: Vec<(u64, u64)> = image.mm.vmas.iter().map(|vma| (vma.start, vma.end)).collect();
         tracee.make_way(&wanted)?;
         let unknown: Vec<i32> = image.zombies.iter().map(|zombie| zombie.pid).collect();
@@ -629,6 +630,9 @@ impl Home {
         pull.attend(rebuild.tracee(), &image.mm.vmas, pages)?;
         rebuild.queue_after(queued.clone());
         rebuild.finish().map_err(MoveError::failed)?;
+        if options.limits {
+            lifted.are_replaced();
+        }
         *filled = true;
         Ok(next)
     }
