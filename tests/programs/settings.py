@@ -3,10 +3,10 @@
 settings.py WHEN HOW. WHEN: `before` step 0, `after` it, or before it and `undone` after it. HOW may have `fork` and `exec` in it, which
 follow step 0.
 """
-import ctypes, mmap, os, resource, signal, struct, sys, threading, time
+import ctypes, fcntl, mmap, os, resource, signal, struct, sys, threading, time
 
 libc = ctypes.CDLL(None)
-stack = ctypes.create_string_buffer(70000)
+stack, script = ctypes.create_string_buffer(70000), open(sys.argv[0])
 SIGALTSTACK, PERSONALITY, MLOCKALL, MUNLOCKALL, PRCTL, TIMER_CREATE, TIMER_DELETE, IOPRIO_SET, IOPRIO_GET = 131, 135, 151, 152, 157, 222, 226, 251, 252
 DUMPABLE, KEEPCAPS, SET_KEEPCAPS, SET_NAME, SET_TIMERSLACK, SET_SUBREAPER, SUBREAPER, SET_THP_DISABLE = 3, 7, 8, 15, 29, 36, 37, 41
 MCL_FUTURE, MCL_ONFAULT = 2, 4
@@ -68,6 +68,7 @@ def show():
     print('priorities', os.getpriority(os.PRIO_PROCESS, 0), call(IOPRIO_GET, 1), os.sched_getscheduler(0))
     print('prctl', call(PRCTL, DUMPABLE), call(PRCTL, KEEPCAPS), answer(PRCTL, SUBREAPER)[0])
     print('signals', answer(SIGALTSTACK, 0)[8:].hex(), signal.getitimer(signal.ITIMER_REAL)[1])
+    print('flags', fcntl.fcntl(script, fcntl.F_GETFL))
     # Locked pages cannot be dropped.
     with mmap.mmap(-1, 4096, mmap.MAP_PRIVATE) as new:
         try:

@@ -452,6 +452,10 @@ pub fn forget_marks(mm: &MmImage, is_used: impl Fn(&Vma) -> bool) -> Vec<Call> {
     // This ends the locking of future mappings too.
     calls.push(Call::may("unlocking", libc::SYS_munlockall, [0; 6]));
     for vma in used {
+        if vma.pkey != 0 {
+            let args = [vma.start, vma.end - vma.start, vma.prot.into(), 0, 0, 0];
+            calls.push(Call::may("protecting", libc::SYS_pkey_mprotect, args));
+        }
         let mut marks = vma.flags;
         if marks.contains(VmaFlags::DROPPABLE) {
             // Such memory has these for good. glibc keeps its random numbers in it since version 2.41.

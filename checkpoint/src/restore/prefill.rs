@@ -485,10 +485,17 @@ impl Prefill {
         self.drop_stale(tracee)?;
         self.end_filling();
         self.wanted.clone_from(&mm.vmas);
-        let kept = kept_of(&self.vmas, &mm.vmas);
+        let mut kept = kept_of(&self.vmas, &mm.vmas);
         self.save_unlike(&kept)?;
         super::cow::unmap_others(tracee, &kept)?;
         let keys = between(tracee)?;
+        // Mappings that were made ahead have no protection keys yet.
+        for part in &mut kept {
+            let vma = &mm.vmas[mm.vmas.partition_point(|vma| vma.end <= part.start)];
+            if vma.pkey != 0 || keys.come_later(vma) {
+                part.prot = Some((vma.prot, vma.pkey));
+            }
+        }
         let contents = super::cow::map_around(tracee, mm, &kept, files, keys)?;
         // The last round has seen the source's stub, which is not the process' memory. Neither is memory that stood in
         // for the kernel's own mappings at the source.

@@ -67,6 +67,7 @@ const MACHINE_FILES: &str = "tests/tests/labs/machine_files.rs";
 const PROC_FILES: &str = "checkpoint/src/inspect/proc_files.rs";
 const MAPPED_FILES: &str = "tests/tests/labs/mapped_files.rs";
 const PROGRAMS: &str = "tests/programs/list.rs";
+const MOVED: &str = "tests/tests/labs/victims.rs";
 const RIGHTS: &str = "tests/tests/labs/rights.rs";
 const SANDBOXES: &str = "tests/tests/labs/sandboxes.rs";
 const URINGS: &str = "checkpoint/tests/roundtrip/urings.rs";

@@ -65,6 +65,7 @@ mod trees;
 mod unix_sockets;
 mod urings;
 mod versions;
+mod victims;
 mod walkers;
 mod watching;
 mod ways_home;

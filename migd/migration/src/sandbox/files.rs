@@ -16,7 +16,7 @@ use linux::close_range::{close_range, place};
 use linux::proc::status::Owner;
 use linux::{fd, socket, socket_address};
 use nix::errno::Errno;
-use nix::fcntl::{FcntlArg, OFlag, fcntl, open};
+use nix::fcntl::{AT_FDCWD, FcntlArg, OFlag, OpenHow, ResolveFlag, fcntl, open, openat2};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::stat::Mode;
 use nix::unistd::{Whence, lseek};
@@ -375,7 +375,9 @@ fn open_by_name(file: &OpenFile, handle: u64, setup: &Setup) -> Option<OwnedFd> 
     let _ = fs::symlink_metadata(homefs::named_path(&setup.token, handle));
     let path = Path::new(OsStr::from_bytes(&file.link));
     // O_NONBLOCK: a FIFO may have got the name, and opening it must not wait.
-    let opened = open(path, flags | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK, Mode::empty()).ok()?;
+    // O_NOFOLLOW would stay among the file's flags.
+    let how = OpenHow::new().flags(flags | OFlag::O_NONBLOCK).resolve(ResolveFlag::RESOLVE_NO_SYMLINKS);
+    let opened = openat2(AT_FDCWD, path, how).ok()?;
     if homefs::handle_of(opened.as_fd()).ok()? != handle {
         return None;
     }

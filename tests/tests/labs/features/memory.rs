@@ -1,8 +1,8 @@
 //! Rows of the feature table about memory.
 
 use super::{
-    Feature, HUGE_PAGES, Instead, JOBS, LIMITS, MAPPED_FILES, MAPPINGS, MOVED_MEMORY, OBJECTS, PROGRAMS,
-    Refused, SHARED_MEMORY, Same, TRAITS, TREES_MEMORY, VICTIMS, Yes,
+    Feature, HUGE_PAGES, Instead, JOBS, LIMITS, MAPPED_FILES, MAPPINGS, MOVED, MOVED_MEMORY, OBJECTS,
+    PROGRAMS, Refused, SHARED_MEMORY, Same, TRAITS, TREES_MEMORY, VICTIMS, Yes,
 };
 
 pub const FEATURES: &[Feature] = &[
@@ -12,7 +12,12 @@ pub const FEATURES: &[Feature] = &[
         Yes(JOBS, "a_gibibyte_goes_out_and_comes_back"),
         "",
     ),
-    ("shared anonymous memory within the process", Yes(VICTIMS, "memory"), Same, ""),
+    (
+        "shared anonymous memory within the process",
+        Yes(VICTIMS, "memory"),
+        Yes(MOVED, "victims_check_themselves_after_all_ways"),
+        "",
+    ),
     (
         "anonymous memory shared by processes of a tree",
         Yes(OBJECTS, "memory_shared_by_a_tree"),
@@ -20,7 +25,12 @@ pub const FEATURES: &[Feature] = &[
         "with a process outside the tree it is refused",
     ),
     ("private file mappings with copied pages", Yes(VICTIMS, "memory"), Yes(PROGRAMS, "rustc"), ""),
-    ("guard pages, PROT_NONE, advice, names", Yes(VICTIMS, "memory"), Same, ""),
+    (
+        "guard pages, PROT_NONE, advice, names",
+        Yes(VICTIMS, "memory"),
+        Yes(MOVED, "victims_check_themselves_after_all_ways"),
+        "",
+    ),
     (
         "shared writable file mappings",
         Yes(OBJECTS, "files_mapped_shared"),
@@ -69,7 +79,7 @@ pub const FEATURES: &[Feature] = &[
     (
         "stacks that grow by themselves (MAP_GROWSDOWN), and the gap below them",
         Yes(VICTIMS, "stacks_that_grow"),
-        Same,
+        Yes(MOVED, "victims_check_themselves_after_all_ways"),
         "",
     ),
     (
@@ -87,14 +97,14 @@ pub const FEATURES: &[Feature] = &[
     (
         "protection keys, execute-only memory",
         Yes(VICTIMS, "protection_keys"),
-        Same,
+        Yes(MOVED, "protection_keys_go_along"),
         "in a family too (`protection_keys_of_a_family`); a CPU without them refuses what uses them",
     ),
     (
         "mlockall of what is to come, PR_SET_MEMORY_MERGE, PR_SET_THP_DISABLE, memory policies (mbind, set_mempolicy)",
         Yes(VICTIMS, "settings"),
         Same,
-        "a NUMA node that is not there is not asked for",
+        "a NUMA node that is not there is not asked for; a process from home has its old set_mempolicy again when it returns",
     ),
     (
         "no memory both written and executed (PR_SET_MDWE)",

@@ -1,7 +1,8 @@
 //! Rows of the feature table about signals and time.
 
 use super::{
-    CLOCKS, CPU_TIME, Feature, GROUP_SIGNALS, GUEST_VIEW, Instead, JOBS, Refused, Same, VICTIMS, WAITS, Yes,
+    CLOCKS, CPU_TIME, Feature, GROUP_SIGNALS, GUEST_VIEW, Instead, JOBS, MOVED, Refused, Same, VICTIMS,
+    WAITS, Yes,
 };
 
 pub const FEATURES: &[Feature] = &[
@@ -11,7 +12,12 @@ pub const FEATURES: &[Feature] = &[
         Yes(JOBS, "signals_sent_at_home_reach_the_job_away"),
         "",
     ),
-    ("a handler on an alternate stack", Yes(VICTIMS, "a_handler_on_an_alternate_stack"), Same, ""),
+    (
+        "a handler on an alternate stack",
+        Yes(VICTIMS, "a_handler_on_an_alternate_stack"),
+        Yes(MOVED, "victims_check_themselves_after_all_ways"),
+        "",
+    ),
     (
         "signals to a process group",
         Instead("nothing to carry"),

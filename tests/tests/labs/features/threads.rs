@@ -1,8 +1,8 @@
 //! Rows of the feature table about threads, registers and settings.
 
 use super::{
-    Feature, INSTALL, Instead, OTHER_CPUS, PROGRAMS, RIGHTS, Refused, SANDBOXES, SHARES, Same, TRAITS, TREE,
-    VDSO, VICTIMS, Yes,
+    Feature, INSTALL, Instead, MOVED, OTHER_CPUS, PROGRAMS, RIGHTS, Refused, SANDBOXES, SHARES, Same, TRAITS,
+    TREE, VDSO, VICTIMS, Yes,
 };
 
 pub const FEATURES: &[Feature] = &[
@@ -46,20 +46,20 @@ pub const FEATURES: &[Feature] = &[
     (
         "registers: general, x87, SSE, AVX, AVX-512",
         Yes(VICTIMS, "threads"),
-        Same,
+        Yes(MOVED, "victims_check_themselves_after_all_ways"),
         "laid out anew for a CPU that has it elsewhere; what is in use and missing there is named",
     ),
     (
         "registrations of membarrier(2)",
         Yes(VICTIMS, "registrations_for_barriers"),
-        Same,
+        Yes(MOVED, "victims_check_themselves_after_all_ways"),
         "on kernels before 6.3 without those for the global expedited barrier",
     ),
     ("rseq, robust mutexes, futexes with waiters", Yes(VICTIMS, "threads"), Yes(PROGRAMS, "java"), ""),
     (
         "locks in memory that processes share, with waiters: plain, with priority inheritance, robust; conditions",
         Yes(VICTIMS, "locks_shared_by_processes"),
-        Same,
+        Yes(MOVED, "victims_check_themselves_after_all_ways"),
         "",
     ),
     (
