@@ -364,3 +364,22 @@ fn a_signal_at_the_end_of_a_parent_is_asked_for_away_and_comes_once() {
     steps::tour(&lab, &["node2", "node3", "node1", "node2"]);
     assert_eq!(running.end().ok(), "1\n".repeat(4));
 }
+
+const LAST_WORDS: &str = r#"
+server = socket.create_server(("127.0.0.1", 0))
+near = socket.create_connection(server.getsockname()); far = server.accept()[0]
+far.send(b"bye"); near.shutdown(socket.SHUT_WR); far.recv(1); far.close()
+one, other = socket.socketpair(type=socket.SOCK_DGRAM); other.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1); one.send(b"signed")
+for step in "0123": wait(step)
+text, [(_, _, sender)], _, _ = other.recvmsg(9, 64)
+print(near.recv(9), near.recv(9), text, list(memoryview(sender).cast("i"))[1:] == [os.getuid(), os.getgid()])
+"#;
+
+#[test]
+fn an_ended_connection_and_a_message_with_its_sender_come_home_twice() {
+    require_labs!();
+    let lab = lab();
+    let running = steps::start(&lab, LAST_WORDS);
+    steps::tour(&lab, &["node2", "node1", "node3", "node1"]);
+    assert_eq!(running.end().ok(), "b'bye' b'' b'signed' True\n");
+}

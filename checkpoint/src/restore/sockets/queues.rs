@@ -82,7 +82,7 @@ fn fill_one(
         let Some(numbers) = numbers else {
             return Err(RestoreError::Unfit("the image lacks a file that is in flight".into()));
         };
-        send_one(sender.as_fd(), image, message, to, &numbers)?;
+        send_one(sender.as_fd(), image, message, to, &numbers, sockets.site.is_some())?;
     }
     Ok(())
 }
@@ -93,9 +93,12 @@ fn send_one(
     message: &Message,
     to: &[u8],
     descriptors: &[RawFd],
+    is_move: bool,
 ) -> Result<(), RestoreError> {
+    // A sender that moves lives, so nobody can act under its PID.
+    let named = |pid: i32| if is_move { std::process::id() } else { pid as u32 };
     let all = || -> Result<[i32; 2], Errno> {
-        let ids = message.ids.map(|Ids { pid, uid, gid }| [pid as u32, uid, gid]);
+        let ids = message.ids.map(|Ids { pid, uid, gid }| [named(pid), uid, gid]);
         if image.kind != libc::SOCK_STREAM {
             send(sender, &message.data, to, descriptors, ids)?;
             return Ok([0; 2]);
@@ -108,7 +111,7 @@ fn send_one(
         }
         Ok([0; 2])
     };
-    let done = match message.ids {
+    let done = match message.ids.filter(|_| !is_move) {
         // A process with that PID must be there (unix(7), SCM_CREDENTIALS).
         Some(ids) => match act_under(ids.pid, || act(&As { pid: Some(ids.pid), ..As::default() }, all)) {
             Err(Errno::EEXIST) => return Err(taken(ids.pid)),

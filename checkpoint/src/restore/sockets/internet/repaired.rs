@@ -58,15 +58,21 @@ pub fn pair(one: &SocketImage, other: &SocketImage) -> Result<(OwnedFd, OwnedFd)
 pub fn of_gone(image: &SocketImage, place: usize) -> Result<(OwnedFd, OwnedFd), RestoreError> {
     let unfit = || RestoreError::Unfit("the image is not consistent: the address of a TCP socket".into());
     let own = address::read(&image.name).ok_or_else(unfit)?;
-    let mut image = image.clone();
-    if image.peer_name.is_empty() {
-        // The kernel does not tell the peer of a connection that has ended.
-        let peer = SocketAddr::new(own.ip(), 1 + (place % 1000) as u16);
-        image.peer_name = address::write(image.family, peer).ok_or_else(unfit)?;
+    let with_peer = |name: Vec<u8>| {
+        let one = SocketImage { peer_name: name.clone(), ..image.clone() };
+        let peer_name = image.name.clone();
+        pair(&one, &SocketImage { name, peer_name, options: Vec::new(), peer: Peer::None, ..image.clone() })
+    };
+    if !image.peer_name.is_empty() {
+        return with_peer(image.peer_name.clone());
     }
-    let (name, peer_name) = (image.peer_name.clone(), image.name.clone());
-    let peer = SocketImage { name, peer_name, options: Vec::new(), peer: Peer::None, ..image.clone() };
-    pair(&image, &peer)
+    // The kernel does not tell the peer of a connection that has ended. The ports of earlier ways home are in TIME_WAIT.
+    const PORTS: usize = 1000;
+    let with_port = |turn: usize| {
+        let peer = SocketAddr::new(own.ip(), 1 + ((place + turn) % PORTS) as u16);
+        with_peer(address::write(image.family, peer).ok_or_else(unfit)?)
+    };
+    (1..PORTS).fold(with_port(0), |made, turn| made.or_else(|_| with_port(turn)))
 }
 
 fn set(made: BorrowedFd<'_>, name: i32, value: &[u8]) -> Result<(), Errno> {
