@@ -88,7 +88,7 @@ pub fn relate(tracee: &mut Tracee, pgid: i32, sid: i32) {
 }
 
 /// Waits for a child that has ended, which its parent never had.
-fn forget(parent: &mut Tracee, child: i32) -> Result<(), TraceeError> {
+pub(super) fn forget(parent: &mut Tracee, child: i32) -> Result<(), TraceeError> {
     let wait = [child as u64, 0, libc::__WALL as u64, 0, 0, 0];
     let set = 1u64 << (libc::SIGCHLD - 1);
     let calls = [

@@ -15,6 +15,7 @@ mod errands;
 mod home_coming;
 mod locks;
 mod park;
+pub mod program;
 pub mod rights;
 mod taken;
 mod witness;

@@ -152,7 +152,9 @@ fn unregister_rseq(tracee: &mut Tracee) -> Result<(), TraceeError> {
 /// Unmaps everything but the stub, the vDSO and its data, and the pages with the command line and the environment. So
 /// `ps` at home shows what it always showed.
 fn empty(tracee: &mut Tracee, image: &ProcessImage) -> Result<(), TraceeError> {
-    empty_but(tracee, image, Vec::new())
+    // A deputy that has executed a program has these elsewhere than its image says.
+    let kernels = tracee.ranges_of_vdso()?;
+    empty_but(tracee, image, kernels)
 }
 
 /// Unmaps what [`empty`] does, except for the ranges `keep`.

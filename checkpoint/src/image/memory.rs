@@ -31,6 +31,26 @@ pub struct MmImage {
     pub contexts: Vec<ContextImage>,
 }
 
+impl MmImage {
+    /// The mapped file of a program that has lost its name. A move names it by a handle of home's.
+    pub fn nameless_program(&self) -> Option<&MappedFile> {
+        let files = || {
+            self.vmas.iter().filter_map(|vma| match &vma.backing {
+                Backing::File(file) if !file.deleted => Some((vma, file)),
+                _ => None,
+            })
+        };
+        let [start_code, ..] = self.layout;
+        let (_, code) = files().find(|(vma, _)| (vma.start..vma.end).contains(&start_code))?;
+        files().all(|(_, file)| file.path != self.exe).then_some(code)
+    }
+
+    /// The path by which the program can be opened.
+    pub fn program(&self) -> &[u8] {
+        self.nameless_program().map_or(&self.exe, |file| &file.path)
+    }
+}
+
 /// An asynchronous I/O context (io_setup(2)). The size of its mapping tells how many events its ring can hold.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContextImage {

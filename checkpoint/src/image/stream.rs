@@ -344,11 +344,9 @@ impl<W: Write> StreamWriter<W> {
     }
 }
 
-/// Whether all bytes are zero; the compiler turns the words into vector code.
+/// Whether all bytes are zero. The C library compares them with vector code.
 fn is_zero(page: &[u8]) -> bool {
-    // Most pages that are not zero differ in these first bytes.
-    page[..64].iter().all(|&byte| byte == 0)
-        && page.chunks_exact(8).all(|word| u64::from_ne_bytes(word.try_into().expect("eight")) == 0)
+    page == [0; PAGE]
 }
 
 /// One item of a stream.

@@ -109,11 +109,11 @@ pub fn set_mm(
     }
     // The kernel refuses to replace a program that is mapped, even by itself.
     let is_set = !matches!(program, Program::At(_))
-        && linux::proc::link(tracee.pid(), "exe").is_ok_and(|now| now == image.mm.exe);
+        && linux::proc::link(tracee.pid(), "exe").is_ok_and(|now| now == image.mm.program());
     let exe_fd = match program {
         Program::Open(fd) => Some(*fd),
         Program::At(path) if exe => Some(open_inside(tracee, path, false)?),
-        Program::Named if exe && !is_set => Some(open_program(tracee, &image.mm.exe, &image.mm.vmas)?),
+        Program::Named if exe && !is_set => Some(open_program(tracee, image.mm.program(), &image.mm.vmas)?),
         _ => None,
     };
     tracee.write_mem(auxv, &image.mm.auxv)?;

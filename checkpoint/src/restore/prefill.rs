@@ -161,6 +161,11 @@ impl Prefill {
         }
     }
 
+    /// Whether the last round has been placed, so that this memory comes in no other way.
+    pub fn is_whole(&self) -> bool {
+        self.whole
+    }
+
     /// Unmaps all that was placed: the process runs another program, and nothing of it counts any more. The task stands
     /// in its stub.
     pub fn forget(&mut self, tracee: &mut Tracee) -> Result<(), RestoreError> {

@@ -363,6 +363,11 @@ impl Tracee {
         self.install_stub(&[])?;
         (0..self.thread_count()).try_for_each(|i| self.end_unseen(i))?;
         self.remove_stub()?;
+        self.kill()
+    }
+
+    /// Kills the process as it stands, and waits for its end as its tracer.
+    pub(crate) fn kill(self) -> Result<(), TraceeError> {
         let pid = self.pid;
         linux::wait::kill(pid, libc::SIGKILL).map_err(|e| TraceeError::kernel("kill", pid, e))?;
         let mut tids = self.into_tids();
@@ -396,6 +401,20 @@ impl Tracee {
     pub fn ranges(&self) -> Result<Vec<(u64, u64, String)>, TraceeError> {
         let range = |line| parse_range(line).map(|(start, end, perms)| (start, end, perms.to_string()));
         Ok(self.maps()?.lines().filter_map(range).collect())
+    }
+
+    /// Starts and ends of the vDSO and its data.
+    pub(crate) fn ranges_of_vdso(&self) -> Result<Vec<(u64, u64)>, TraceeError> {
+        let is_it = |line: &&str| {
+            matches!(line.split_whitespace().nth(5), Some("[vdso]" | "[vvar]" | "[vvar_vclock]"))
+        };
+        Ok(self
+            .maps()?
+            .lines()
+            .filter(is_it)
+            .filter_map(parse_range)
+            .map(|(start, end, _)| (start, end))
+            .collect())
     }
 
     pub(super) fn maps(&self) -> Result<String, TraceeError> {

@@ -14,7 +14,7 @@
 //! without `thaw` or `release` gives the process its registers back as well as it can.
 //!
 //! `PTRACE_O_EXITKILL` is never set on a user's process, which must not die with its tracer. Only a process that is
-//! being rebuilt has it ([`Tracee::end_with_tracer`]): half of a program must not be left.
+//! being rebuilt, or a deputy that executes a program, has it ([`Tracee::end_with_tracer`]): half of a program must not be left.
 
 pub mod aio;
 mod alongside;

@@ -66,12 +66,7 @@ impl Tracee {
     }
 
     /// Has a process that stands in its stub execute a program, before whose first instruction it then stands, without a
-    /// stub. Its other threads must be gone. An error leaves it as it was.
-    pub fn execute(self, program: &[u8]) -> (Tracee, Result<(), TraceeError>) {
-        self.execute_as(program, program)
-    }
-
-    /// Like [`Tracee::execute`], with `title` as the command line.
+    /// stub. Its other threads must be gone. `title` is the command line. An error mostly leaves the process as it was.
     pub fn execute_as(mut self, program: &[u8], title: &[u8]) -> (Tracee, Result<(), TraceeError>) {
         let scratch = self.scratch();
         // An empty environment, the only argument, and the texts.
@@ -90,6 +85,7 @@ impl Tracee {
                 self.live = false;
                 let mut tracee = Tracee::of(pid, mem);
                 (tracee.threads, tracee.options) = (vec![Thread::new(found)], self.options);
+                tracee.group_stop = self.group_stop;
                 (tracee, Ok(()))
             }
             Err(error) => (self, Err(error)),

@@ -116,6 +116,11 @@ impl Leaving {
         memory.run(out, lanes, attend).map_err(MoveError::failed)
     }
 
+    /// Leaves all memory of the other processes to the freeze. They are given by their PIDs on this node.
+    pub fn follow_only(&mut self, such: impl Fn(i32) -> bool) {
+        self.memory.follow_only(such);
+    }
+
     /// Sets after how long the sending is given up when the target takes nothing.
     pub fn set_stall_limit(&mut self, limit: Duration) {
         self.out.iter_mut().for_each(|out| out.set_stall_limit(limit));

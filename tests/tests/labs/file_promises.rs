@@ -213,3 +213,19 @@ fn a_restart_takes_back_files_that_were_made_and_renamed_ahead() {
     lab.sh("node2", "pkill -9 -f '[m]igd shepherd host'").ok();
     assert_eq!(job.end().ok(), "[]\n");
 }
+
+#[test]
+fn a_time_of_last_access_that_is_set_alone_shows_at_once() {
+    require_labs!();
+    let lab = crate::steps::lab();
+    let program = r#"
+os.system("mkdir -p rest/folder; touch rest/file; ln -s file rest/link"); wait("0")
+os.system("""for name in rest/file rest/folder rest/link new; do
+    echo >>new; cat new >/dev/null; sleep 0.5; stat $name $name $name >/dev/null
+    touch -h -a -d @1900000000 $name; stat -c %X $name
+done""")
+wait("1")"#;
+    let running = crate::steps::start(&lab, program);
+    crate::steps::tour(&lab, &["node2", "node1"]);
+    assert_eq!(running.end().ok(), "1900000000\n".repeat(4));
+}

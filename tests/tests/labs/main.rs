@@ -37,6 +37,7 @@ mod machine_files;
 mod mapped_files;
 mod natives;
 mod new_pids;
+mod new_programs;
 mod owners;
 mod package;
 mod page;

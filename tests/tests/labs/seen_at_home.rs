@@ -5,7 +5,7 @@ use systest::lab::{Lab, wait_for};
 use systest::require_labs;
 
 /// Waits until a command at home succeeds, and returns its output.
-fn eventually(lab: &Lab, command: &str) -> String {
+pub fn eventually(lab: &Lab, command: &str) -> String {
     wait_for(command, || Some(lab.sh("node1", command)).filter(|ran| ran.status == 0)).stdout
 }
 

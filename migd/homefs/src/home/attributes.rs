@@ -97,6 +97,9 @@ pub(super) fn setattr(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
         // that is followed.
         let follow = UtimensatFlags::FollowSymlink;
         nix::sys::stat::utimensat(all, name.as_str(), &atime, &mtime, follow)?;
+        if valid & fattr::MTIME == 0 {
+            call.shared.leases.was_touched(call.shared, node.id);
+        }
     }
     put_attributes(call, &node).map(drop)
 }

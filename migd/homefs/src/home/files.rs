@@ -180,9 +180,9 @@ pub(super) fn open(call: &mut Call<'_>, body: Request) -> Answer<Done> {
 }
 
 /// Repeats a change of a program's file for a moment while it is refused. The host's kernel has found that no guest runs the
-/// program, but the deputy of one that has just ended may still be here.
+/// program, but a deputy may have it for a second longer than its guest.
 pub(super) fn outwait_deputy<T>(change: impl Fn() -> Answer<T>) -> Answer<T> {
-    for pause_ms in [1, 2, 5, 12, 30, 100, 250, 600] {
+    for pause_ms in [1, 2, 5, 12, 30, 100, 250, 600, 500] {
         match change() {
             Err(Errno::ETXTBSY) => std::thread::sleep(std::time::Duration::from_millis(pause_ms)),
             done => return done,

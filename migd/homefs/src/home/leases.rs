@@ -523,6 +523,11 @@ impl Leases {
         self.end(shared, &mut state, changed);
     }
 
+    /// Ends the answers about a file of any kind whose time of last access was set. inotify(7) reports that like a read.
+    pub fn was_touched(&self, shared: &Shared, node: u64) {
+        self.end(shared, &mut self.lock(), [node, node | ITSELF].into());
+    }
+
     /// Ends all marks.
     pub fn end_all(&self, shared: &Shared) {
         shared.listings.end_all(shared);

@@ -489,6 +489,15 @@ impl HomeView {
         self.shared.handles.set_on_closed(Arc::new(call));
     }
 
+    /// The inode number under which hosts know the program of a process here.
+    pub fn inode_of_program(&self, pid: i32) -> Option<u64> {
+        let flags = nix::fcntl::OFlag::O_PATH | nix::fcntl::OFlag::O_CLOEXEC;
+        let file =
+            nix::fcntl::open(format!("/proc/{pid}/exe").as_str(), flags, nix::sys::stat::Mode::empty())
+                .ok()?;
+        self.shared.devices.find(file.as_fd()).ok().map(|found| found.device.inode(found.st.stx_ino))
+    }
+
     /// Ends all handles at once.
     pub fn release_all(&self) {
         self.shared.cancel_waits(|_| true);

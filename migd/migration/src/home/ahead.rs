@@ -49,9 +49,10 @@ impl Homewards {
             self.course.manner = Manner { stop: true, post_copy: PostCopy::Never, ..self.course.manner };
         }
         let mut kept = Vec::new();
+        home.give_back(|member| member.born && member.kept_until.is_some());
         let Place::Away(away) = &mut home.place else { return Ok(kept) };
         self.pull.pids = away.pids();
-        self.memory.arms = away.members.len() == 1
+        self.memory.arms = matches!(&away.members[..], [one] if !one.born)
             && self.course.manner.keep_ms > 0
             && !self.course.manner.stop
             && !self.course.dry_run
@@ -63,6 +64,7 @@ impl Homewards {
             // From here on, retained memory is treated like memory that was placed ahead, and goes with that.
             let prefill = Prefill::of_kept(&member.image.mm, self.memory.arms);
             self.memory.prefills.insert(member.deputy.pid(), Arc::new(Mutex::new(prefill)));
+            member.is_being_filled = true;
             kept.push(member.deputy.pid());
         }
         self.had_kept = !kept.is_empty();
@@ -95,7 +97,13 @@ impl Homewards {
                     let mut deputies = Deputies { members: &mut away.members, family: &away.family, view };
                     self.memory.place(&mut deputies, pid, told).inspect_err(|_| self.unfit = true)
                 }
-                Ok(Arrival::Whole(whole)) => self.note(whole),
+                Ok(Arrival::Whole(whole)) => {
+                    // The host may have asked for further deputies.
+                    if let Place::Away(away) = &home.place {
+                        self.pull.pids = away.pids();
+                    }
+                    self.note(whole)
+                }
                 Ok(Arrival::Nothing | Arrival::Image(_)) => Ok(()),
                 // The stream is broken. The source may say why in a message, which is awaited for a while.
                 Err(error) => {
@@ -187,6 +195,7 @@ impl Homewards {
                 Err(error) => tracing::warn!(pid, %error, "a deputy keeps memory that it does not need"),
             }
         }
+        deputies.members.iter_mut().for_each(|member| member.is_being_filled = false);
     }
 }
 
@@ -212,6 +221,7 @@ impl Tasks for Deputies<'_> {
     fn standing(&mut self, pid: i32, _: &[Vma], act: &mut Act<'_>) -> Result<(), MoveError> {
         let at = self.members.iter().position(|member| member.deputy.pid() == pid).ok_or(MoveError::Ended)?;
         let locks = Locks::of(pid, &self.members[at].carried.locked);
+        self.members[at].is_being_filled = true;
         let mut done = Ok(());
         let member = self.members.remove(at).with_deputy(|deputy, _| {
             let (mut tracee, caught) = deputy.freeze()?;

@@ -7,7 +7,7 @@ use super::{Away, Home, Member, MoveError, Place, record};
 use crate::messages::session::ToHost;
 use crate::rights::Users;
 use crate::sandbox::Kin;
-use checkpoint::deputy::{self, Deputy, births, rights};
+use checkpoint::deputy::{Deputy, births, rights};
 use checkpoint::image::{CredsImage, ProcessImage};
 use checkpoint::restore::RestoreError;
 use checkpoint::tracee::{Tracee, TraceeError};
@@ -157,35 +157,4 @@ impl Homewards {
         self.stand(tracee, known, carried, true);
         Ok(())
     }
-}
-
-/// Has the deputy of a process that was born away run the program that the process runs. Only so `/proc/PID/exe` is right
-/// for every user. The descriptors that the deputy then has are not known any more.
-pub(super) fn run_program(
-    mut tracee: Tracee,
-    image: &ProcessImage,
-    carried: &mut Carried,
-) -> Result<Tracee, TraceeError> {
-    if image.creds.no_new_privs {
-        rights::forbid_new(&mut tracee)?;
-    }
-    let has_it = linux::proc::link(tracee.pid(), "exe").is_ok_and(|now| now == image.mm.exe);
-    if has_it {
-        return Ok(tracee);
-    }
-    // A new program keeps the descriptors with locks, and perhaps others.
-    carried.fds.retain(|fd, _| carried.locked.contains(fd));
-    deputy::set_cloexec(&mut tracee, &carried.fds.keys().map(|&fd| (fd, false)).collect::<Vec<_>>())?;
-    let pid = tracee.pid();
-    deputy::reconcile_threads(&mut tracee, &[pid])?;
-    let before = rights::of(pid)?;
-    let (mut tracee, executed) = tracee.execute(&image.mm.exe);
-    if let Err(error) = executed {
-        let program = String::from_utf8_lossy(&image.mm.exe).into_owned();
-        tracing::warn!(pid = image.pid, program, %error, "/proc/PID/exe of a process names its parent's program");
-    }
-    let avoid: Vec<(u64, u64)> = image.mm.vmas.iter().map(|vma| (vma.start, vma.end)).collect();
-    let readied = tracee.install_stub(&avoid).and_then(|()| rights::take_back(&mut tracee, &before));
-    readied.inspect_err(|_| _ = linux::wait::kill(pid, libc::SIGKILL))?;
-    Ok(tracee)
 }

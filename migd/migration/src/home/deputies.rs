@@ -131,7 +131,7 @@ impl Home {
     }
 
     /// Somebody at home has killed a deputy: its guest dies too.
-    fn deputy_died(&mut self, pid: i32, detail: &str) -> bool {
+    pub(super) fn deputy_died(&mut self, pid: i32, detail: &str) -> bool {
         if let Place::Away(away) = &mut self.place {
             self.witnesses.pass_kills(away);
             away.members.retain(|member| member.deputy.pid() != pid);

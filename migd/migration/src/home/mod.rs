@@ -29,6 +29,7 @@ mod objects;
 mod order;
 mod outsiders;
 mod peer;
+mod programs;
 mod pull;
 mod push;
 mod questions;
@@ -172,6 +173,8 @@ struct Member {
     /// The process was born on a host, or runs a program that was started there: its deputy knows nothing of what the
     /// process has changed of itself.
     born: bool,
+    /// The process is coming home, and the deputy has some of its memory.
+    is_being_filled: bool,
     /// The signal by which guest and deputy are stopped.
     stopping: Option<u8>,
     /// The deputy was sent a SIGCONT because its guest goes on.
@@ -193,6 +196,7 @@ impl Member {
             image,
             carried,
             born,
+            is_being_filled: false,
             stopping,
             continued: false,
             looked: Instant::now(),

@@ -1,6 +1,5 @@
 //! The way home: the guest's image is rebuilt in the deputy, which then simply is the process again.
 
-use super::births::run_program;
 use super::carry::Carried;
 use super::listen::Parties;
 use super::objects::{self, AtHome, Kept};
@@ -15,7 +14,6 @@ use crate::commit::{HomeEvent, Outcome};
 use crate::messages::control::MoveFigures;
 use crate::messages::session::StepKind;
 use crate::preflight;
-use crate::rights::Users;
 use crate::target::arrivals::Arrivals;
 use crate::target::{Ahead, Filling, ImageInput, Pages, in_order};
 use api::move_options::{Manner, PostCopy};
@@ -396,7 +394,7 @@ impl Homewards {
         };
         record::commit(&home.args.record, &refilling)
             .map_err(|error| MoveError::Failed(format!("the record of it cannot be written: {error}")))?;
-        let result = self.freeze(images, &home.users);
+        let result = self.freeze(images, home);
         self.hear_witnesses(&mut home.witnesses);
         let result = result.and_then(|()| {
             let all = self.frozen.iter_mut().zip(&mut *images);
@@ -409,7 +407,7 @@ impl Homewards {
 
     /// Freezes the deputies of the processes that come, in the order of the images. A process without an
     /// image has ended on the host, and its deputy ends here.
-    fn freeze(&mut self, images: &[ProcessImage], users: &Users) -> Result<(), MoveError> {
+    fn freeze(&mut self, images: &[ProcessImage], home: &Home) -> Result<(), MoveError> {
         let mut members = std::mem::take(&mut self.members);
         let ended = members.extract_if(.., |member| {
             let pid = member.deputy.pid();
@@ -425,7 +423,7 @@ impl Homewards {
         let mut died = None;
         for image in images {
             let Some(at) = members.iter().position(|member| member.deputy.pid() == image.pid) else {
-                if let Err(error) = self.bear(image, users) {
+                if let Err(error) = self.bear(image, &home.users) {
                     died.get_or_insert(error);
                 }
                 continue;
@@ -465,7 +463,7 @@ impl Homewards {
         let others = std::mem::take(&mut self.frozen).into_iter().zip(images);
         for (mut frozen, image) in others {
             if frozen.born {
-                frozen.tracee = run_program(frozen.tracee, image, &mut frozen.carried)?;
+                frozen = self.run_program(frozen, image, home)?;
             }
             self.frozen.push(frozen);
         }
@@ -524,7 +522,8 @@ impl Homewards {
             // Memory that comes late is registered with another userfaultfd, so writes to it cannot be
             // tracked.
             let is_whole = !self.pull.has(image.pid);
-            if self.memory.arms && is_whole && image.zombies.is_empty() {
+            // The host holds the memory only of the program that came there.
+            if self.memory.arms && is_whole && !frozen.born && image.zombies.is_empty() {
                 self.tracking = frozen.prefill.as_ref().and_then(Prefill::tracking);
             }
             let late = (&mut self.pull, &self.memory.pages);

@@ -70,13 +70,9 @@ impl Home {
                     member.born = true;
                 }
             }
-            ToHome::Appears { pid, appearance } => {
-                if let Some(member) = away.member(pid).filter(|member| member.born)
-                    && let Err(error) = member.deputy.appear_as(&appearance, &member.image)
-                {
-                    tracing::debug!(pid, %error, "a deputy keeps its old name");
-                }
-                self.witnesses.look_again();
+            ToHome::Appears { pid, appearance } => return Ok(self.appears(pid, &appearance, None)),
+            ToHome::Runs { pid, program, appearance } => {
+                return Ok(self.appears(pid, &appearance, Some(&program)));
             }
             ToHome::Used { cpu_ms } => _ = self.control.send(&HomeEvent::Used { cpu_ms }),
             ToHome::Born { kins } => self.born(&kins.into_iter().map(|kin| (kin, None)).collect::<Vec<_>>()),

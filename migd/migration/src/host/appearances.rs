@@ -1,33 +1,60 @@
-//! Tells home the names, command lines and groups of guests whose deputies do not have them from birth, and applies
+//! Tells home the programs, names, command lines and groups of guests whose deputies do not have them from birth, and applies
 //! the settings that others have given to deputies.
 
 use super::{Host, lock};
-use crate::messages::session::ToHome;
+use crate::messages::session::{Program, ToHome, WITH_PROGRAMS};
 use crate::messages::settings::Setting;
 use checkpoint::deputy::Appearance;
 use linux::proc::{self, status::Stat};
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 
 /// Fields of `/proc/PID/stat` that change with the appearance: group, session, and the place of the command line.
 const FIELDS: [usize; 4] = [5, 6, 48, 49];
 /// Most bytes of a command line that home is told.
 const LONGEST: usize = 64 << 10;
 
-/// The name of a guest and its [`FIELDS`], as home was last told.
-pub(super) type Told = (Vec<u8>, [Option<u64>; 4]);
+/// A guest as home was last told of it.
+#[derive(Clone, PartialEq)]
+pub(super) struct Told {
+    name: Vec<u8>,
+    program: Program,
+    fields: [Option<u64>; FIELDS.len()],
+}
+
+impl Told {
+    fn of(pid: i32) -> Option<Told> {
+        let (mut name, stat) = (proc::read(pid, "comm").ok()?, Stat::read(pid).ok()?);
+        name.pop();
+        let program =
+            Program { inode: inode_of_program(pid)?, path: proc::link(proc::face(pid), "exe").ok()? };
+        Some(Told { name, program, fields: FIELDS.map(|field| stat.number(field)) })
+    }
+
+    /// Whether the guest still runs this program.
+    pub fn is_run_by(&self, pid: i32) -> bool {
+        inode_of_program(pid) == Some(self.program.inode)
+    }
+}
+
+fn inode_of_program(pid: i32) -> Option<u64> {
+    linux::file_identity::of(format!("/proc/{}/exe", proc::face(pid)).as_ref()).ok().map(|found| found.ino)
+}
 
 impl Host {
+    /// Whether home's deputies take on the programs of their guests.
+    pub(super) fn names_programs(&self) -> bool {
+        self.wiring.link.get().is_some_and(|link| link.version() >= WITH_PROGRAMS)
+    }
+
     /// Tells home of guests that have begun another program, or have changed their name or group.
     pub(super) fn tell_appearances(&mut self) {
         let mut before = std::mem::take(&mut self.appearances);
         let known = lock(&self.wiring.guests).clone();
         let mut changed = Vec::new();
         for (inside, (pid, _)) in known.into_iter().filter(|(_, (_, is_native))| *is_native) {
-            let (Ok(mut name), Ok(stat)) = (proc::read(pid, "comm"), Stat::read(pid)) else { continue };
-            name.pop();
-            let now = (name.clone(), FIELDS.map(|field| stat.number(field)));
+            let Some(now) = Told::of(pid) else { continue };
             if before.remove(&pid).as_ref() != Some(&now) {
-                changed.push((inside, pid, name, self.relation_of(pid)));
+                changed.push((inside, pid, now.clone(), self.relation_of(pid)));
             }
             self.appearances.insert(pid, now);
         }
@@ -35,18 +62,24 @@ impl Host {
             return;
         }
         changed.sort_by_key(|(inside, .., (pgid, _))| inside != pgid);
-        let wiring = Arc::clone(&self.wiring);
+        let (wiring, names_programs) = (Arc::clone(&self.wiring), self.names_programs());
+        let (done, telling) = mpsc::channel::<()>();
+        let earlier = self.telling.replace(telling);
         // The command line is in the guest's memory, which is locked while the guest waits for some answers of home's.
         let tell = move || {
-            for (inside, pid, name, (pgid, sid)) in changed {
+            // The newest word has to come last.
+            earlier.inspect(|earlier| _ = earlier.recv());
+            for (inside, pid, Told { name, program, .. }, (pgid, sid)) in changed {
                 let Ok(mut command) = proc::read(pid, "cmdline") else { continue };
                 command.truncate(LONGEST);
+                let appearance = Appearance { name, command, pgid, sid };
                 // A lost link is reported by the link itself.
-                let _ = wiring.tell(&ToHome::Appears {
-                    pid: inside,
-                    appearance: Appearance { name, command, pgid, sid },
+                let _ = wiring.tell(&match names_programs {
+                    true => ToHome::Runs { pid: inside, program, appearance },
+                    false => ToHome::Appears { pid: inside, appearance },
                 });
             }
+            drop(done);
         };
         if std::thread::Builder::new().name("appearances".into()).spawn(tell).is_err() {
             self.appearances.clear();

@@ -7,6 +7,7 @@
 //! supervisor has its own. These trace a guest's thread only until the end of one call.
 
 mod appearances;
+mod candidates;
 mod checkpoints;
 mod cpu_time;
 mod file_sources;
@@ -155,6 +156,10 @@ struct Host {
     natives: HashMap<i32, natives::Native>,
     /// The appearances that home knows, by PIDs on this node.
     appearances: HashMap<i32, appearances::Told>,
+    /// Is closed when these have been sent.
+    telling: Option<std::sync::mpsc::Receiver<()>>,
+    /// The appearances that home knew when the memory began to be sent on.
+    named: HashMap<i32, appearances::Told>,
     /// CPU time that was told of children that have ended, by their parents' PIDs at home, ms.
     told_ms: HashMap<i32, u64>,
     /// Natives for which home has made deputies, by their PIDs there. They are taken in when no move is under way.

@@ -148,7 +148,13 @@ impl Host {
     }
 
     fn build_failed(&mut self, error: &anyhow::Error) -> TargetEvent {
-        self.why = format!("{error:#}");
+        self.why = error.to_string();
+        for cause in error.chain().skip(1).map(ToString::to_string) {
+            // Some errors have their cause in their own text.
+            if !self.why.ends_with(&cause) {
+                self.why = format!("{}: {cause}", self.why);
+            }
+        }
         TargetEvent::BuildFailed
     }
 

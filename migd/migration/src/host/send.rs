@@ -5,9 +5,7 @@ use super::{Host, Next, STEP_LIMIT};
 use crate::commit::{Order, SourceAction, SourceEvent};
 use crate::messages::session::{SendFigures, StepKind};
 use crate::move_error::MoveError;
-use crate::preflight;
-use crate::sandbox::Kin;
-use crate::source::precopy::{Candidate, Followable};
+use crate::source::precopy::Followable;
 use crate::source::{Leaving, SourceNode};
 use crate::transport::link::ImageWriter;
 use crate::transport::page_streams::TlsStream;
@@ -141,6 +139,8 @@ impl Host {
     fn run_on(&mut self) -> anyhow::Result<()> {
         self.handles.let_go();
         self.wiring.leaving.store(false, Ordering::Release);
+        // Deputies that were being filled have missed changes.
+        self.appearances.clear();
         let result = self.standing.take().map_or(Ok(()), FrozenTree::thaw);
         self.thawed();
         if let Some(leaving) = self.leaving.take() {
@@ -155,9 +155,11 @@ impl Host {
         let out = ImageWriter::new(link, Arc::clone(&self.wiring.credits), epoch, STEP_LIMIT);
         // Home would close these files in the freeze.
         self.wiring.view.get().inspect(|view| view.give_up_closed());
+        self.take_in_programs();
+        self.name_programs()
+            .map_err(|error| MoveError::while_("telling home the guests' programs", error))?;
         // Calls that wait at home are interrupted for a moment.
         self.wiring.freezing.store(true, Ordering::Release);
-        self.take_in_programs();
         let candidates = self.candidates();
         let kept = std::mem::take(&mut self.known);
         let known = self.guests.iter_mut().filter_map(|guest| {
@@ -190,26 +192,6 @@ impl Host {
         Ok(())
     }
 
-    /// The guests, as they are related at home.
-    fn candidates(&self) -> Vec<Candidate> {
-        let candidate = |guest: &super::Guest| {
-            let parent = if guest.top { None } else { preflight::parent(guest.pid) };
-            let parent = parent.and_then(|pid| self.guests.iter().find(|other| other.pid == pid));
-            let &(pgid, sid) = self.relations.get(&guest.inside)?;
-            let kin = Kin { pid: guest.inside, ppid: parent.map_or(0, |parent| parent.inside), pgid, sid };
-            // A guest whose parent has ended just now is told in the freeze.
-            let is_known = guest.top || parent.is_some();
-            is_known.then_some(Candidate { pid: guest.pid, kin, parent: parent.map(|parent| parent.pid) })
-        };
-        // The deputy of a process that was born here may have to run another program first. One whose first thread has
-        // ended goes whole, in the freeze.
-        self.guests
-            .iter()
-            .filter(|guest| !guest.born && linux::proc::face(guest.pid) == guest.pid)
-            .filter_map(candidate)
-            .collect()
-    }
-
     fn freeze_and_send(&mut self, epoch: u64) -> Result<SendFigures, MoveError> {
         self.tell_cpu_time();
         let begun = Instant::now();
@@ -233,6 +215,8 @@ impl Host {
                 return Err(MoveError::Failed("the guests were not followed in this move".into()));
             }
         };
+        // A deputy that has to execute another program loses what was placed in it.
+        leaving.follow_only(|pid| self.named.get(&pid).is_none_or(|told| told.is_run_by(pid)));
         let sent = leaving.send_frozen(&mut tree, &mut FromHost { host: self, epoch });
         (self.standing, self.leaving) = (Some(tree), Some(leaving));
         Ok(SendFigures { stop_us, ..sent?.figures })
@@ -256,10 +240,7 @@ impl Host {
 
     /// Replaces groups and sessions by those at home.
     fn name_relations(&self, pid: i32, image: &mut ProcessImage) {
-        let known = self.guests.iter().any(|guest| guest.inside == image.pid && !guest.born);
-        let known = known && !super::lock(&self.wiring.staff).regrouped.contains(&image.pid);
-        let known = self.relations.get(&image.pid).copied().filter(|_| known);
-        (image.pgid, image.sid) = known.unwrap_or_else(|| self.relation_of(pid));
+        (image.pgid, image.sid) = self.relation_at_home(pid, image.pid);
         for zombie in &mut image.zombies {
             if let Some(&(pgid, sid)) = self.relations.get(&zombie.pid) {
                 (zombie.pgid, zombie.sid) = (pgid, sid);

@@ -109,15 +109,12 @@ impl Coming {
                 tracee.suspend_filters().context("suspending the filter")?;
             }
             let opened = std::mem::take(&mut self.readied.entry(image.pid).or_default().opened);
-            programs.push(opened.complete(
-                tracee,
-                &image.files,
-                &image.mm.exe,
-                &mut |rest| match is_alone {
+            programs.push(opened.complete(tracee, &image.files, image.mm.program(), &mut |rest| {
+                match is_alone {
                     true => house.open(rest, image.creds.owner()),
                     false => house.open_of(who, rest),
-                },
-            )?);
+                }
+            })?);
         }
         Ok(programs)
     }

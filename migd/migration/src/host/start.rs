@@ -125,6 +125,8 @@ impl Host {
             told_ms: HashMap::new(),
             tops: Vec::new(),
             appearances: HashMap::new(),
+            telling: None,
+            named: HashMap::new(),
             new_deputies: Vec::new(),
             supervisors: Vec::new(),
             has_confined: false,

@@ -27,7 +27,9 @@ use std::collections::BTreeSet;
 
 /// Version of these messages. Two shepherds speak the newest that both know ([`crate::transport::link::Link::version`]).
 /// So a new version adds messages at the ends of the lists, and changes none.
-pub const VERSION: u32 = 34;
+pub const VERSION: u32 = 35;
+/// The first version that has [`ToHome::Runs`], and whose homes take memory ahead of processes that were born away.
+pub const WITH_PROGRAMS: u32 = 35;
 /// The first version that has [`ToHome::BornAs`].
 pub const WITH_USERS: u32 = 34;
 /// The first version that has [`ToHost::MayStay`] and [`ToHome::Stays`].
@@ -231,6 +233,24 @@ pub enum ToHome {
     Stays,
     /// Like [`ToHome::Born`], with the user and the group of each process.
     BornAs(Vec<(Kin, (u32, u32))>),
+    /// Like [`ToHome::Appears`], with the guest's program.
+    Runs {
+        /// PID at home of the guest.
+        pid: i32,
+        /// The program.
+        program: Program,
+        /// Its name, command line, group and session.
+        appearance: checkpoint::deputy::Appearance,
+    },
+}
+
+/// The file of a guest's program.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Program {
+    /// `/proc/PID/exe`. The host may not know yet that the name is another file's by now.
+    pub path: Vec<u8>,
+    /// Its inode number in the home view.
+    pub inode: u64,
 }
 
 /// The files of guests that stand for a checkpoint.

@@ -312,6 +312,11 @@ impl PreCopy {
         (late, lanes)
     }
 
+    /// Takes no last look at the other processes, so the target drops what it has of them.
+    pub(crate) fn follow_only(&mut self, such: impl Fn(i32) -> bool) {
+        self.sources.retain(|followed| such(followed.source.pid()));
+    }
+
     /// Whether there is any memory to be sent before the freeze.
     pub fn is_wanted(&self) -> bool {
         !self.sources.is_empty()

@@ -41,8 +41,11 @@ pub const FEATURES: &[Feature] = &[
     (
         "a program whose file is deleted or replaced, or that runs from a memfd",
         Yes(GONE_PROGRAMS, "a_program_in_memory"),
-        Instead("stays at home"),
-        "migckpt dump --with-programs has programs and libraries in the image in any case",
+        Yes(
+            "tests/tests/labs/new_programs.rs",
+            "a_program_that_is_removed_or_replaced_moves_and_stays_itself",
+        ),
+        "one from a memfd stays at home; migckpt dump --with-programs has programs and libraries in the image in any case",
     ),
     (
         "a program or library that is replaced after the dump: built anew, upgraded",

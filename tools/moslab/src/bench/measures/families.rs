@@ -40,7 +40,26 @@ pub fn measure(session: &Session<'_>) -> Result<Measure> {
     let mapped = visits(session, 1, "a process with a file mapped shared", &mut measure)?;
     measure.want("freeze with a mapped file on the way home, ms", mapped.freezes_ms[1], 15.0);
     measure.want("second visit ÷ first, with a mapped file", mapped.second_to_first, 0.15);
+    started_away(session, &mut measure)?;
     Ok(measure)
+}
+
+/// Brings a script home with a large program that it has started away.
+fn started_away(session: &Session<'_>, measure: &mut Measure) -> Result<()> {
+    const SCRIPT: &str = r#"echo; read go; python3 -c "$0" 1 $1; exit"#;
+    let (size, mut frozen, mut took) = (session.plan.size_mib.to_string(), Vec::new(), Vec::new());
+    for _ in 0..session.plan.repeat {
+        let mut job = Worker::start(session.cluster, &["sh", "-c", SCRIPT, FAMILY, &size])?;
+        job.move_to(2)?;
+        job.ask("")?;
+        let moved = job.move_to(1)?;
+        frozen.extend(moved.report.get("freeze_ms"));
+        took.push(moved.ms);
+    }
+    let mut row = Row::new("a script with a program that it has started away, home");
+    row.value("move_ms", median(&took)).value("freeze_ms", median(&frozen));
+    measure.rows.push(row);
+    Ok(())
 }
 
 /// Times the moves of small programs of a job that is spread, one after the other. Only the first needs a new house.
