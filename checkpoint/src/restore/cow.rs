@@ -22,6 +22,8 @@ pub struct Inherited {
     stale: Ranges,
     /// The image tells which pages are the parent's: no need to compare.
     told: bool,
+    /// The parent had only a part of its memory at the fork.
+    pub is_partial: bool,
 }
 
 /// Unmaps what `tracee`, a fresh child with its parent's memory, does not keep. Gives the parts that it keeps.
@@ -41,7 +43,7 @@ pub fn fit(
 ) -> Result<(Contents, Inherited), RestoreError> {
     let contents = map_around(tracee, &image.mm, &kept, files, keys)?;
     let stale = present(tracee, image, &kept)?;
-    Ok((contents, Inherited { kept, stale, told: false }))
+    Ok((contents, Inherited { kept, stale, told: false, is_partial: false }))
 }
 
 /// Protects the kept parts as the image says, and makes the other mappings.
@@ -109,6 +111,12 @@ impl Inherited {
         Ok(())
     }
 
+    /// Keeps the inherited pages of a range, and gives the parts that have none.
+    pub fn keep_some(&mut self, start: u64, end: u64) -> Vec<(u64, u64)> {
+        self.told = true;
+        crate::ranges::without((start, end), &self.stale.remove(start, end))
+    }
+
     /// The parts of `bytes`, which belong at `addr`, that differ from the inherited pages.
     pub fn different<'a>(&mut self, tracee: &Tracee, addr: u64, bytes: &'a [u8]) -> Vec<(u64, &'a [u8])> {
         let end = addr + bytes.len() as u64;
@@ -170,6 +178,7 @@ mod tests {
             kept: vec![Kept { start: 0x1000, end: 0x9000, prot: None }],
             stale: Ranges::from_iter([(0x1000, 0x4000), (0x6000, 0x8000)]),
             told: false,
+            is_partial: false,
         };
         inherited.written(0x2000, 0x5000);
         assert_eq!(inherited.stale, Ranges::from_iter([(0x1000, 0x2000), (0x7000, 0x8000)]));

@@ -182,15 +182,39 @@ impl<'a> Rebuild<'a> {
         files: &mut dyn FileSource,
         options: RebuildOptions,
     ) -> Result<Rebuild<'a>, RestoreError> {
+        Rebuild::begin_forked(tracee, image, (&parent.mm, Some(parent)), files, options)
+    }
+
+    /// Begins the rebuild of a new child that has the part of the parent's memory that was placed ahead. [`Rebuild::set_parent`] tells
+    /// where the rest is.
+    pub fn begin_heir(
+        tracee: &'a mut Tracee,
+        image: &'a ProcessImage,
+        heritage: &prefill::Heritage,
+        files: &mut dyn FileSource,
+        options: RebuildOptions,
+    ) -> Result<Rebuild<'a>, RestoreError> {
+        Rebuild::begin_forked(tracee, image, (&heritage.0, None), files, options)
+    }
+
+    /// Begins with a task that has these mappings, and the settings of its parent if that was rebuilt before.
+    fn begin_forked(
+        tracee: &'a mut Tracee,
+        image: &'a ProcessImage,
+        (inherited, parent): (&crate::image::MmImage, Option<&ProcessImage>),
+        files: &mut dyn FileSource,
+        options: RebuildOptions,
+    ) -> Result<Rebuild<'a>, RestoreError> {
         check_all(image, tracee, options)?;
         threads::unregister_rseq(tracee)?;
-        let kept = cow::empty(tracee, image, &parent.mm)?;
+        let kept = cow::empty(tracee, image, inherited)?;
         if options.place_vdso {
             vdso::place(tracee, image, options.copies_vdso)?;
         }
         let keys = Keys::arrange(tracee, &image.mm)?;
-        let (contents, inherited) = cow::fit(tracee, image, kept, files, keys)?;
-        process_settings::set_policies(tracee, &image.traits, Some(&parent.traits))?;
+        let (contents, mut inherited) = cow::fit(tracee, image, kept, files, keys)?;
+        inherited.is_partial = parent.is_none();
+        process_settings::set_policies(tracee, &image.traits, parent.map(|parent| &parent.traits))?;
         let filled =
             Filled::with(contents, Some(inherited), program_of(image, files)?).wiping(image, options);
         Ok(Rebuild { tracee, image, options, filled })
@@ -287,6 +311,11 @@ impl<'a> Rebuild<'a> {
     pub fn same(&mut self, addr: u64, len: u64) -> Result<(), RestoreError> {
         for (from, to) in crate::ranges::without((addr, addr.saturating_add(len)), &self.filled.wiped) {
             match &mut self.filled.inherited {
+                Some(inherited) if inherited.is_partial => {
+                    for (from, to) in inherited.keep_some(from, to) {
+                        self.copy_from_parent(from, to - from)?;
+                    }
+                }
                 Some(inherited) => inherited.same(from, to - from)?,
                 None => self.copy_from_parent(from, to - from)?,
             }
@@ -324,7 +353,7 @@ impl<'a> Rebuild<'a> {
     }
 
     /// Drops inherited pages that are not the child's. All contents have been placed.
-    pub(crate) fn end_of_contents(&mut self) -> Result<(), RestoreError> {
+    pub fn end_of_contents(&mut self) -> Result<(), RestoreError> {
         match &mut self.filled.inherited {
             Some(inherited) => inherited.drop_stale(self.tracee),
             None => Ok(()),

@@ -9,8 +9,11 @@
 //! Pages without a place are kept aside: those where the task has memory of its own, and those of files that could
 //! not be opened. So are read-only pages that the kernel lets only the tracer write.
 
+mod heritage;
 mod told_mappings;
 mod writer;
+
+pub use heritage::Heritage;
 
 use super::super::ranges::Ranges;
 use super::mappings::{self, Contents};

@@ -13,7 +13,7 @@ use crate::transport::shared_memory::{SharedAhead, is_number};
 use arrivals::Told;
 use checkpoint::image::stream::{Item, StreamReader};
 use checkpoint::image::{ProcessImage, Vma};
-use checkpoint::restore::prefill::{self, Prefill};
+use checkpoint::restore::prefill::{self, Heritage, Prefill};
 use checkpoint::restore::{FileSource, Rebuild, RebuildOptions, RestoreError};
 use checkpoint::series::Merged;
 use checkpoint::tracee::Tracee;
@@ -38,6 +38,8 @@ pub(crate) trait Tasks {
 pub(crate) struct Ahead {
     /// The memory of each process, by PIDs at home.
     pub prefills: BTreeMap<i32, prefill::Shared>,
+    /// The memory that new tasks have from their parents' tasks, by their own PIDs at home.
+    pub heritages: BTreeMap<i32, Heritage>,
     pub pages: Pages,
     /// Whether later writes of the processes are to be tracked.
     pub arms: bool,
@@ -48,7 +50,7 @@ pub(crate) struct Ahead {
 impl Ahead {
     pub fn new(inbound: Arc<Inbound>, arms: bool) -> Ahead {
         let pages = Pages { inbound, round: 1, awaited: None };
-        Ahead { prefills: BTreeMap::new(), pages, arms, shared: Arc::default() }
+        Ahead { prefills: BTreeMap::new(), heritages: BTreeMap::new(), pages, arms, shared: Arc::default() }
     }
 
     /// Places a change of the memory of one process.
@@ -98,6 +100,26 @@ impl Ahead {
         let shared = self.prefills.remove(&pid)?;
         let prefill = std::mem::take(&mut *prefill::lock(&shared));
         Some(prefill)
+    }
+
+    /// Makes the task of a process ready for new children. Those in `heirs` keep its memory. Without any, no page table is
+    /// copied for them. [`Ahead::after_births`] has to follow.
+    pub fn before_births(
+        &mut self,
+        pid: i32,
+        tracee: &mut Tracee,
+        heirs: &[i32],
+    ) -> Result<(), RestoreError> {
+        let Some(mut prefill) = self.prefills.get(&pid).map(prefill::lock) else { return Ok(()) };
+        let heritage = if heirs.is_empty() { None } else { prefill.heritage(tracee)? };
+        prefill.set_inherited(tracee, heritage.is_some())?;
+        self.heritages.extend(heirs.iter().filter_map(|&heir| Some((heir, heritage.clone()?))));
+        Ok(())
+    }
+
+    /// Lets later children of a process have its memory, as usual.
+    pub fn after_births(&self, pid: i32, tracee: &mut Tracee) -> Result<(), RestoreError> {
+        self.prefills.get(&pid).map_or(Ok(()), |prefill| prefill::lock(prefill).set_inherited(tracee, true))
     }
 
     /// Ends the tracking of a process' writes. Memory that comes late is registered with another userfaultfd.
@@ -170,6 +192,8 @@ pub(crate) struct Filling {
     pub options: RebuildOptions,
     /// Memory that was placed in the task ahead.
     pub prefill: Option<Prefill>,
+    /// Memory that the task has from its parent's.
+    pub heritage: Option<Heritage>,
     /// The task of the parent, if the parent comes too: memory in common is there.
     pub parent: Option<i32>,
 }
@@ -186,29 +210,32 @@ impl Filling {
         goes_on: &dyn Fn() -> Result<(), MoveError>,
     ) -> Result<(Rebuild<'a>, Option<usize>), MoveError> {
         let mut files = WithShared { files, ahead: &stream.input().shared_ahead() };
-        let rebuild = match self.prefill {
-            Some(prefill) => Rebuild::begin_prefilled(tracee, image, prefill, &mut files, self.options),
-            None => Rebuild::begin(tracee, image, &mut files, self.options),
+        let rebuild = match (self.prefill, self.heritage) {
+            (Some(prefill), _) => Rebuild::begin_prefilled(tracee, image, prefill, &mut files, self.options),
+            (None, Some(heritage)) => Rebuild::begin_heir(tracee, image, &heritage, &mut files, self.options),
+            (None, None) => Rebuild::begin(tracee, image, &mut files, self.options),
         };
         let mut rebuild = rebuild.map_err(|error| MoveError::while_("mapping its memory", error))?;
         if let Some(parent) = self.parent {
             rebuild.set_parent(parent);
         }
-        loop {
+        let next = loop {
             goes_on()?;
             let item = stream.next().map_err(|error| MoveError::while_("receiving memory", error))?;
             let placed = match item {
                 Item::Data { addr, bytes } => rebuild.data(addr, bytes),
                 Item::Zero { addr, len } => rebuild.zero(addr, len),
                 Item::Same { addr, len } => rebuild.same(addr, len),
-                Item::Process(next) => return Ok((rebuild, Some(next))),
-                Item::End => return Ok((rebuild, None)),
+                Item::Process(next) => break Some(next),
+                Item::End => break None,
                 Item::State(_) | Item::Object(_) => {
                     return Err(MoveError::Failed("a state among the memory".into()));
                 }
             };
             placed.map_err(|error| MoveError::while_("placing memory", error))?;
-        }
+        };
+        rebuild.end_of_contents().map_err(|error| MoveError::while_("dropping its parent's pages", error))?;
+        Ok((rebuild, next))
     }
 }
 

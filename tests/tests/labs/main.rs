@@ -30,6 +30,7 @@ mod job_control;
 mod jobs;
 mod lab;
 mod late_changes;
+mod late_children;
 mod late_pages;
 mod lookers;
 mod loopback;

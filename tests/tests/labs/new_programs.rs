@@ -28,7 +28,7 @@ fn started_away(lab: &Lab, script: &str, large: &str) -> Running {
 
 /// Moves the job, and checks that the large memory has gone before the freeze.
 #[track_caller]
-fn moves_ahead(lab: &Lab, to: &str) {
+pub fn moves_ahead(lab: &Lab, to: &str) {
     let said = lab.sh("node1", &format!("migrate --json --no-post-copy job:away {to}")).ok();
     let said: Value = serde_json::from_str(&said).expect("JSON");
     let report = said.get(0).unwrap_or(&said);
@@ -135,4 +135,15 @@ for step in range(6):
         running.end().ok();
         lab.sh("node1", "rm /srv/jobs/*").ok();
     }
+}
+
+#[test]
+fn one_that_its_script_has_left_in_the_background_moves_on() {
+    require_labs!();
+    let lab = lab();
+    started_away(&lab, "./own large.py >said 2>&1 &", LARGE).end().ok();
+    eventually(&lab, "mosps | grep 'node2.*large.py'");
+    ["node3", "node2", "home"].iter().for_each(|to| moves_ahead(&lab, to));
+    go_on(&lab, "end");
+    assert_eq!(eventually(&lab, "grep . /srv/jobs/said"), "True /srv/jobs/own\n");
 }

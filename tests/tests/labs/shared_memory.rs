@@ -238,3 +238,21 @@ fn a_home_coming_of_shared_memory_takes_too_long() {
     lab.migrate("much", "node2");
     stop_well(&lab, running);
 }
+
+/// Python's `mmap` makes such memory unless it is told otherwise.
+#[test]
+fn shared_memory_of_a_single_process_moves_before_the_freeze() {
+    require_labs!();
+    let lab = crate::steps::lab();
+    let program = "import mmap, zlib
+memory = mmap.mmap(-1, 40 << 20); memory.write(os.urandom(len(memory)))
+for step in range(5):
+    memory[step << 20] ^= 1; before = zlib.crc32(memory); wait(str(step)); assert zlib.crc32(memory) == before";
+    let running = crate::steps::start(&lab, program);
+    for (step, to) in ["node2", "home", "node2", "node3", "home"].into_iter().enumerate() {
+        crate::steps::await_step(&lab, &step.to_string());
+        crate::new_programs::moves_ahead(&lab, to);
+        crate::steps::go_on(&lab, &step.to_string());
+    }
+    running.end().ok();
+}

@@ -10,6 +10,7 @@ use crate::sandbox::Kin;
 use checkpoint::deputy::{Deputy, births, rights};
 use checkpoint::image::{CredsImage, ProcessImage};
 use checkpoint::restore::RestoreError;
+use checkpoint::restore::prefill::Heritage;
 use checkpoint::tracee::{Tracee, TraceeError};
 use linux::proc::status::Owner;
 use std::collections::BTreeSet;
@@ -143,18 +144,26 @@ fn of_child(maker: &ProcessImage, kin: Kin) -> ProcessImage {
 
 impl Homewards {
     /// Makes the deputy of a process that comes home without having one. Its parent's is frozen.
-    pub(super) fn bear(&mut self, image: &ProcessImage, users: &Users) -> Result<(), MoveError> {
+    pub(super) fn bear(
+        &mut self,
+        image: &ProcessImage,
+        all: &[ProcessImage],
+        users: &Users,
+    ) -> Result<(), MoveError> {
         let kin = Kin { pid: image.pid, ppid: image.ppid, pgid: image.pgid, sid: image.sid };
         let deputies: Vec<i32> = self.frozen.iter().map(|frozen| frozen.image.pid).collect();
         // A host's image lacks some capabilities, but a standby has nothing else.
         let maker = Maker::among(&deputies, kin, users.find(image.creds.owner()).or(Some(&image.creds)))?;
         let relative = &mut self.frozen[maker.at];
-        let tracee = maker
-            .make(&mut relative.tracee, image.exit_signal, &mut self.family)
-            .map_err(MoveError::failed)?;
+        let of = relative.tracee.pid();
+        let is_heir = all.iter().any(|parent| parent.pid == of && Heritage::is_for(image, parent));
+        let heir = (is_heir && maker.other_user.is_none()).then_some(image.pid);
+        self.memory.before_births(of, &mut relative.tracee, heir.as_slice()).map_err(MoveError::failed)?;
+        let made = maker.make(&mut relative.tracee, image.exit_signal, &mut self.family);
+        let restored = self.memory.after_births(of, &mut relative.tracee);
         let carried = maker.passes_on(&relative.carried);
         let known = of_child(&relative.image, kin);
-        self.stand(tracee, known, carried, true);
-        Ok(())
+        self.stand(made.map_err(MoveError::failed)?, known, carried, true);
+        restored.map_err(MoveError::failed)
     }
 }

@@ -22,6 +22,13 @@ impl Home {
         Ok(self.attend_witnesses())
     }
 
+    /// The first process of the subtree. If that has ended away, it is the oldest one that it has left in the background.
+    pub(super) fn first_pid(&self) -> i32 {
+        let Place::Away(away) = &self.place else { return self.args.pid };
+        let pids = away.pids();
+        pids.first().copied().filter(|_| !pids.contains(&self.args.pid)).unwrap_or(self.args.pid)
+    }
+
     /// The deputies whose parents are no deputies.
     pub(super) fn tops(&self) -> Vec<i32> {
         let Place::Away(away) = &self.place else { return Vec::new() };

@@ -23,7 +23,7 @@ use checkpoint::image::{FileKind, OpenFile, ProcessImage, ThreadImage};
 use checkpoint::restore::MovingSockets;
 use checkpoint::restore::objects::Objects;
 use checkpoint::restore::pipes::Pipes;
-use checkpoint::restore::prefill::Prefill;
+use checkpoint::restore::prefill::{Heritage, Prefill};
 use checkpoint::restore::{self, RebuildOptions};
 use checkpoint::tracee::{Tracee, TraceeError};
 use linux::rlimit::{self, Lifted};
@@ -148,6 +148,8 @@ pub(super) struct Frozen {
     continued: bool,
     /// Memory that was placed in the deputy ahead.
     prefill: Option<Prefill>,
+    /// Memory that a new deputy has from its parent's.
+    heritage: Option<Heritage>,
     /// The deputy has all that its guest had.
     filled: bool,
 }
@@ -236,7 +238,8 @@ impl Phases for Homewards {
         if !self.filled {
             return vec![HomeEvent::TargetFailed];
         }
-        preflight::await_clock(self.seen_ns, || preflight::clocks_of_ns(home.args.pid).0);
+        let first = self.frozen.first().map_or(home.args.pid, |frozen| frozen.tracee.pid());
+        preflight::await_clock(self.seen_ns, || preflight::clocks_of_ns(first).0);
         home.stand_down();
         self.keep_cpu_times(home);
         // A file that a process closes must be closed: a program that was just written could not be run otherwise.
@@ -423,7 +426,7 @@ impl Homewards {
         let mut died = None;
         for image in images {
             let Some(at) = members.iter().position(|member| member.deputy.pid() == image.pid) else {
-                if let Err(error) = self.bear(image, &home.users) {
+                if let Err(error) = self.bear(image, images, &home.users) {
                     died.get_or_insert(error);
                 }
                 continue;
@@ -456,9 +459,13 @@ impl Homewards {
                 }
             }
         }
-        for (frozen, image) in self.frozen.iter_mut().zip(images) {
+        for (frozen, image) in
+            self.frozen.iter_mut().zip(images).filter(|(_, image)| !image.zombies.is_empty())
+        {
             self.family.extend(image.zombies.iter().map(|zombie| zombie.pid));
-            births::leave_zombies(&mut frozen.tracee, &image.zombies).map_err(MoveError::failed)?;
+            self.memory.before_births(image.pid, &mut frozen.tracee, &[]).map_err(MoveError::failed)?;
+            let left = births::leave_zombies(&mut frozen.tracee, &image.zombies);
+            self.memory.after_births(image.pid, &mut frozen.tracee).and(left).map_err(MoveError::failed)?;
         }
         let others = std::mem::take(&mut self.frozen).into_iter().zip(images);
         for (mut frozen, image) in others {
@@ -482,6 +489,7 @@ impl Homewards {
             stopped: false,
             continued: false,
             prefill: None,
+            heritage: None,
             filled: false,
         });
     }
@@ -519,6 +527,7 @@ impl Homewards {
             let parent =
                 images[..who].iter().find(|parent| parent.pid == image.ppid).map(|parent| parent.pid);
             frozen.prefill = self.memory.take(image.pid);
+            frozen.heritage = self.memory.heritages.remove(&image.pid);
             // Memory that comes late is registered with another userfaultfd, so writes to it cannot be
             // tracked.
             let is_whole = !self.pull.has(image.pid);
@@ -589,7 +598,17 @@ impl Home {
         stream: &mut StreamReader<impl ImageInput>,
     ) -> Result<Option<usize>, MoveError> {
         let Frozen {
-            tracee, image: known, carried, born, queued, stopped, continued, prefill, filled, ..
+            tracee,
+            image: known,
+            carried,
+            born,
+            queued,
+            stopped,
+            continued,
+            prefill,
+            heritage,
+            filled,
+            ..
         } = frozen;
         let tids: Vec<i32> = image.threads.iter().map(|thread| thread.tid).collect();
         deputy::reconcile_threads(tracee, &tids)?;
@@ -615,7 +634,8 @@ impl Home {
             pdeathsig: *born && image.ppid != 0,
             ..RebuildOptions::deputy()
         };
-        let filling = Filling { options, prefill: prefill.take(), parent: files.parent };
+        let filling =
+            Filling { options, prefill: prefill.take(), heritage: heritage.take(), parent: files.parent };
         let ((pull, pages), takes_locks) = (&mut files.late, files.takes_locks);
         let view = self.view.clone().ok_or_else(no_view)?;
         let mut files = AtHome { objects: files.objects, view: &view, locks: &locks };

@@ -149,7 +149,7 @@ impl Home {
     /// The controlling terminal of the process, if it has one: its path, and the handle of a file that is
     /// opened here and stands for `/dev/tty` on the host.
     pub(super) fn terminal(&self, view: &HomeView) -> Option<(Vec<u8>, u64)> {
-        let path = linux::pty::controlling(self.args.pid)?;
+        let path = linux::pty::controlling(self.first_pid())?;
         let flags = libc::O_NOCTTY | libc::O_CLOEXEC;
         let file = fs::OpenOptions::new().read(true).write(true).custom_flags(flags).open(&path).ok()?;
         let handle = view.add_handle(OwnedFd::from(file), homefs::HandleKind::Stream).ok()?;
@@ -162,14 +162,14 @@ impl Home {
         terminal: Option<(Vec<u8>, u64)>,
         keeps_memory: bool,
     ) -> Result<Welcome, MoveError> {
-        let pid = self.args.pid;
+        let pid = self.first_pid();
         let pid_max = preflight::pid_max();
         let (root, ancestors) = preflight::relations(pid).ok_or(MoveError::Ended)?;
         let (hostname, domainname) = preflight::utsname();
         Ok(Welcome {
             version: session::VERSION,
             home: self.args.name.clone(),
-            pid,
+            pid: self.args.pid,
             uid: preflight::owner(pid).ok_or(MoveError::Ended)?,
             command: preflight::command_line(pid),
             clocks_ns: preflight::clocks_of_ns(pid),

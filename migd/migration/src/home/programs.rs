@@ -74,6 +74,7 @@ impl Homewards {
             return Ok(frozen);
         }
         self.memory.take(image.pid);
+        self.memory.heritages.remove(&image.pid);
         frozen.tracee =
             program::execute(frozen.tracee, &image.mm.exe, &image.mm.exe, &mut frozen.image, &avoid)?;
         Ok(frozen)

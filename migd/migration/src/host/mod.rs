@@ -143,6 +143,8 @@ struct Host {
     wiring: Arc<Wiring>,
     control: ControlServer<HostEvent>,
     welcome: Option<Welcome>,
+    /// This node's clocks when the welcome came. Home may take long until its first step, as it gives back retained memory.
+    welcomed_ns: (u64, u64),
     house: Option<GuestHouse>,
     /// The house, before it is known who comes.
     begun: Option<anyhow::Result<receive::Begun>>,
@@ -292,7 +294,7 @@ impl Host {
         match event {
             Event::Message(ToHost::Welcome(welcome)) => {
                 *lock(&self.wiring.new_pids) = welcome.setup.tid_base..welcome.setup.pid_max;
-                self.welcome = Some(*welcome);
+                (self.welcome, self.welcomed_ns) = (Some(*welcome), linux::time_namespace::clocks_ns());
                 self.tell_daemon("arriving");
             }
             Event::Message(ToHost::Move(step)) => return self.step(step),

@@ -28,7 +28,7 @@ use checkpoint::inspect::mapped_files::named_and_written;
 use checkpoint::live::in_use;
 use checkpoint::restore::memory_holder::Keeper;
 use checkpoint::restore::objects::Objects;
-use checkpoint::restore::prefill::{self, Prefill};
+use checkpoint::restore::prefill::{self, Heritage, Prefill};
 use checkpoint::restore::{NativeVdso, RebuildOptions};
 use checkpoint::tracee::{Alongside, Tracee, TraceeError};
 use homefs::host::DiskCache;
@@ -73,7 +73,7 @@ impl Host {
             self.wiring.queue.reset();
             return house.settle(&welcome.setup).context("readying a vacant place");
         }
-        let here = clocks_ns();
+        let here = self.welcomed_ns;
         let (mut house, device) = self.begun.take().context("there is no place")??;
         let wire = Arc::clone(&self.wiring);
         let hooks = Arc::clone(&self.wiring);
@@ -280,9 +280,8 @@ impl Host {
         let numbers = house.give(&given).context("handing on what they share")?;
         let numbers = objects.files().map(|(_, file)| file.as_raw_fd()).zip(numbers).collect();
         let mut files = InHouse { by_path: coming.tasks.files.clone(), objects: &objects, numbers };
-        // Some tasks make children, which must not inherit the memory that was placed in their parents.
         let is_new = |image: &ProcessImage| !coming.tasks.pids.contains_key(&image.pid);
-        let inherits = images.iter().any(|image| is_new(image) || !image.zombies.is_empty());
+        let makes_children = images.iter().any(|image| is_new(image) || !image.zombies.is_empty());
         // Dropping the tracees on an error would let them go. Here they stay, and die with their house.
         let mut family = Shells(Vec::with_capacity(images.len()));
         let mut programs = vec![Program::Unknown; images.len()];
@@ -296,7 +295,7 @@ impl Host {
         } else if coming.is_back || coming.stands {
             bail!("the image has other processes than were announced");
         } else {
-            coming.let_run(inherits)?;
+            coming.let_run(&images, makes_children)?;
             house.spawn(&images).context("starting the guests' processes")?
         };
         let _alongside =
@@ -306,8 +305,8 @@ impl Host {
             let avoid: Vec<(u64, u64)> = image.mm.vmas.iter().map(|vma| (vma.start, vma.end)).collect();
             tracee.install_stub(&avoid).context("mapping the stub")?;
             outlive_parent(&mut tracee)?;
-            if inherits && let Some(prefill) = coming.memory.prefills.get(&image.pid) {
-                prefill::lock(prefill).set_inherited(&mut tracee, true).context("readying a guest")?;
+            if makes_children {
+                coming.memory.after_births(image.pid, &mut tracee).context("readying a guest")?;
             }
             family.0.push(tracee);
         }
@@ -582,14 +581,15 @@ impl Coming {
         in_use::read_ahead(tracee.pid(), in_use);
     }
 
-    /// Lets the tasks return to their program, where they are told what they have. Children that they make
-    /// must not inherit the memory that was placed.
-    fn let_run(&mut self, makes_children: bool) -> anyhow::Result<()> {
+    /// Lets the tasks return to their program, where they are told what they have.
+    fn let_run(&mut self, images: &[ProcessImage], makes_children: bool) -> anyhow::Result<()> {
         for (pid, mut tracee) in std::mem::take(&mut self.tasks.tracees) {
-            if let Some(prefill) = self.memory.prefills.get(&pid).filter(|_| makes_children) {
-                prefill::lock(prefill)
-                    .set_inherited(&mut tracee, false)
-                    .context("readying a guest's process")?;
+            if let Some(parent) = images.iter().find(|image| image.pid == pid && makes_children) {
+                let is_heir = |child: &&ProcessImage| {
+                    !self.tasks.pids.contains_key(&child.pid) && Heritage::is_for(child, parent)
+                };
+                let heirs: Vec<i32> = images.iter().filter(is_heir).map(|child| child.pid).collect();
+                self.memory.before_births(pid, &mut tracee, &heirs).context("readying a guest's process")?;
             }
             tracee.thaw().context("readying a guest's process")?;
         }
@@ -626,8 +626,12 @@ fn fill(
     // A returning guest has the memory of its program already.
     let exe = !coming.is_back && program != Program::IsSet;
     let pdeathsig = image.ppid != 0 && coming.link.0.version() >= WITH_DEATH_SIGNALS;
-    let filling =
-        Filling { options: RebuildOptions { exe, pdeathsig, ..RebuildOptions::guest() }, prefill, parent };
+    let filling = Filling {
+        options: RebuildOptions { exe, pdeathsig, ..RebuildOptions::guest() },
+        prefill,
+        heritage: coming.memory.heritages.remove(&image.pid),
+        parent,
+    };
     // If home calls the move off, the stream ends.
     let (mut rebuild, next) = filling.fill(tracee, image, files, stream, &|| Ok(()))?;
     if let Program::Open(program) = program {

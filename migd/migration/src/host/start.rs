@@ -116,6 +116,7 @@ impl Host {
             wiring,
             control,
             welcome: None,
+            welcomed_ns: (0, 0),
             house: None,
             begun: None,
             clock_ahead_ns: 0,

@@ -488,7 +488,7 @@ impl PreCopy {
 
     /// Sends what has changed of the memory that several processes share. Returns the number of pages.
     fn shared_round(&mut self, out: &mut ImageWriter, attend: &Attend<'_>) -> Result<u64, SourceError> {
-        let Some(lanes) = self.lanes.as_mut().filter(|_| self.sources.len() > 1) else { return Ok(0) };
+        let Some(lanes) = self.lanes.as_mut() else { return Ok(0) };
         let mut trackers = trackers(&mut self.sources);
         self.shared
             .round(&mut trackers, &mut Attending { out, attend }, lanes, &mut || (attend.borrow_mut())())

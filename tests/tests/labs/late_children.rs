@@ -1,0 +1,60 @@
+//! Tests children that are forked while their parent's memory is on its way.
+
+use crate::steps::{await_step, go_on, lab, start};
+use std::fs;
+use systest::require_labs;
+
+/// Always has a young child. After each fork, both change and drop other pages. The child checks all of its memory, and
+/// tells if it has moved and still has the pages in common.
+const FORKER: &str = r#"
+import mmap, random, re
+PAGES = 8192
+memory = mmap.mmap(-1, PAGES << 12, flags=mmap.MAP_PRIVATE)
+wiped = mmap.mmap(-1, 1 << 16, flags=mmap.MAP_PRIVATE); wiped.madvise(18); wiped[0] = 1
+memory.write(os.urandom(len(memory)))
+first = lambda page: memory[page << 12:(page << 12) + 8]
+known = [first(page) for page in range(PAGES)]
+def change():
+    for page in random.sample(range(PAGES), 20): known[page] = memory[page << 12:(page << 12) + 8] = os.urandom(8)
+    for page in random.sample(range(PAGES), 10): known[page] = bytes(8); memory.madvise(mmap.MADV_DONTNEED, page << 12, 4096)
+is_right = lambda: all(first(page) == known[page] for page in range(PAGES))
+where = lambda: os.readlink("/proc/self/ns/pid")
+wait("0")
+while not os.path.exists("end.on"):
+    if os.fork() == 0:
+        born = where(); change(); time.sleep(0.25)
+        common = int(re.search(r"Shared_Dirty: +(\d+)", open("/proc/self/smaps_rollup").read())[1])
+        if where() != born and common > 16 << 10: open("kept", "w").close()
+        os._exit(not is_right() or wiped[0])
+    change()
+    assert os.wait()[1] == 0 and is_right() and wiped[0] == 1
+    open("turn", "w").close()
+"#;
+
+#[test]
+fn they_keep_their_parents_pages_in_common_and_have_their_own() {
+    require_labs!();
+    let lab = lab();
+    lab.sh("node1", "mosctl policy set migration_bandwidth=60000000 && mosctl policy set keep_memory_ms=0")
+        .ok();
+    let running = start(&lab, FORKER);
+    await_step(&lab, "0");
+    go_on(&lab, "0");
+    let take = |name: &str| fs::remove_file(lab.srv("node1", &format!("jobs/{name}"))).is_ok();
+    // The freeze may come between two children.
+    let mut unproven = vec!["node2", "node3", "home"];
+    for to in unproven.clone().into_iter().cycle().take(30) {
+        lab.migrate("away", to);
+        take("turn");
+        await_step(&lab, "turn");
+        if take("kept") {
+            unproven.retain(|other| *other != to);
+        }
+        if unproven.is_empty() {
+            break;
+        }
+    }
+    go_on(&lab, "end");
+    running.end().ok();
+    assert!(unproven.is_empty(), "{unproven:?}");
+}
