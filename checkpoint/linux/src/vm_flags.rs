@@ -70,11 +70,18 @@ pub fn hint(tid: i32, vmas: &mut [Vma]) {
     }
     let known = known();
     for vma in vmas {
-        if let Some(meaning) = words.get(&(vma.start, vma.end)).and_then(|word| known.get(word)) {
+        if let Some(meaning) = word_of(&words, vma).and_then(|word| known.get(word)) {
             maps::apply_flags(vma, &meaning.text);
             vma.pkey = meaning.pkey;
         }
     }
+}
+
+/// The word of a mapping, which may have grown or shrunk at one end, as heaps and stacks do.
+fn word_of<'a>(words: &'a BTreeMap<(u64, u64), u64>, vma: &Vma) -> Option<&'a u64> {
+    let by_start = words.range((vma.start, 0)..=(vma.start, u64::MAX)).next();
+    let by_end = || words.range(..(vma.end, 0)).next_back().filter(|((_, end), _)| *end == vma.end);
+    by_start.or_else(by_end).map(|(_, word)| word)
 }
 
 /// Words by the range of their mapping.
@@ -113,6 +120,17 @@ pub fn prepare_beside<T>(pid: i32, work: impl FnOnce() -> T) -> T {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_mapping_that_has_grown_keeps_its_word() {
+        let words = BTreeMap::from([((0x1000, 0x4000), 1), ((0x7000, 0xa000), 2)]);
+        let vmas =
+            maps::parse(b"1000-2000 rw-p 0 00:00 0 \n5000-6000 rw-p 0 00:00 0 \n9000-a000 rw-p 0 00:00 0 \n");
+        assert_eq!(
+            vmas.iter().map(|vma| word_of(&words, vma)).collect::<Vec<_>>(),
+            [Some(&1), None, Some(&2)]
+        );
+    }
 
     #[test]
     fn what_is_not_known_is_told() {

@@ -1,6 +1,6 @@
 //! Pages that the freeze leaves behind, for post-copy.
 
-use super::mapping_kind::can_come_late;
+use super::mapping_kind::{Kind, can_come_late, kind};
 use crate::image::Vma;
 use crate::page_set::PageSet;
 
@@ -38,11 +38,16 @@ impl Later {
         self.hot = hot;
     }
 
-    /// Adds to the hot pages those that were left behind in mappings which cannot be read any more. Some kernels let only
-    /// the tracing thread read such memory (`CONFIG_PROC_MEM_FORCE_PTRACE`), and late pages are sent by others.
-    pub fn keep_unreadable(&mut self, vmas: &[Vma]) {
-        let closed =
-            vmas.iter().filter(|vma| !is_readable(vma)).flat_map(|vma| self.pages.parts(vma.start, vma.end));
+    /// Adds to the hot pages those that were left behind, and cannot come late by the mappings of the frozen process.
+    ///
+    /// - Some kernels let only the tracing thread read memory without `PROT_READ` (`CONFIG_PROC_MEM_FORCE_PTRACE`), and late
+    ///   pages are sent by others.
+    /// - A round may have taken a stack for plain memory, as the flags of a running process are only a hint.
+    pub fn keep_unfit(&mut self, vmas: &[Vma]) {
+        let is_unfit = |vma: &&Vma| {
+            !is_readable(vma) || kind(vma, vma.is_huge()) == Kind::Anonymous && !can_come_late(vma)
+        };
+        let closed = vmas.iter().filter(is_unfit).flat_map(|vma| self.pages.parts(vma.start, vma.end));
         self.hot.extend(closed.flat_map(|(start, end)| (start..end).step_by(PAGE as usize)));
         self.hot.sort_unstable();
         self.hot.dedup();
@@ -101,6 +106,17 @@ impl Later {
 mod tests {
     use super::*;
     use linux::proc;
+
+    #[test]
+    fn pages_of_a_stack_that_were_left_behind_are_sent_after_all() {
+        let mut later = Later::default();
+        later.leave((0x1000, 0x4000), &mut Vec::new(), &mut Vec::new());
+        let mut vmas = proc::maps::parse(b"1000-2000 rw-p 0 00:00 0 \n2000-4000 rw-p 0 00:00 0 \n");
+        vmas[1].flags |= crate::image::VmaFlags::GROWSDOWN;
+        later.keep_unfit(&vmas);
+        assert_eq!(later.kept().collect::<Vec<_>>(), [(0x2000, 0x3000), (0x3000, 0x4000)]);
+        assert_eq!(later.of(&vmas), PageSet::from_iter([(0x1000, 0x2000)]));
+    }
 
     #[test]
     fn what_is_left_behind_is_not_hot() {

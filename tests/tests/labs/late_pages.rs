@@ -40,3 +40,30 @@ fn huge_pages_do_not_fill_their_places_with_zeros() {
     assert_eq!(running.end().ok(), "");
     assert_eq!(collapser.end().ok(), "True\n");
 }
+
+/// Puts a further page on its stack every 0.2 ms, and checks all of them when it is told to end.
+const GROWING: &str = r#"
+#include <alloca.h>
+#include <unistd.h>
+static volatile long *pages[1 << 15];
+int main(void) {
+    long count = 0;
+    for (; access("end", F_OK); usleep(200))
+        if (count < 1 << 15) pages[count] = alloca(4096), *pages[count] = count + 1, count++;
+    while (count--)
+        if (*pages[count] != count + 1) return 1;
+}
+"#;
+
+#[test]
+fn a_stack_that_grows_during_the_move_arrives_whole() {
+    require_labs!();
+    let lab = crate::steps::lab();
+    std::fs::write(lab.srv("node1", "growing.c"), GROWING).expect("written");
+    let script = "set -e; cd /srv; cc -o growing growing.c; ulimit -s 200000
+        for turn in $(seq 10); do
+            mosrun ./growing & until grep -q growing /proc/$!/comm; do sleep 0.02; done
+            migrate --post-copy $! node2 || kill $!; touch end; wait $!; rm end
+        done";
+    lab.sh("node1", script).ok();
+}

@@ -563,7 +563,7 @@ impl PreCopy {
                 _ if leaves => {
                     let mut later = std::mem::take(later);
                     later.keep(hot::pages(image.1));
-                    later.keep_unreadable(&image.1.mm.vmas);
+                    later.keep_unfit(&image.1.mm.vmas);
                     let sent = source.last_but(&mut *out, &mut later)?;
                     let pages = later.of(&image.1.mm.vmas);
                     if !pages.is_empty() {
