@@ -5,6 +5,7 @@ use crate::mapping::PAGE_SHIFT;
 use nix::errno::Errno;
 use std::fs::{File, OpenOptions};
 use std::io;
+use std::os::fd::AsRawFd;
 use std::ptr::{null, null_mut};
 
 /// Makes `MAP_SHARED|MAP_ANONYMOUS` memory of `size` bytes, in pages of this size, and opens the kernel's file behind
@@ -28,6 +29,46 @@ pub fn anonymous(size: u64, page_shift: u8) -> io::Result<File> {
     // SAFETY: the mapping made above, to which nothing points.
     unsafe { libc::munmap(at, length) };
     file
+}
+
+/// A private mapping of others' memory that this process never reads. Only its page table is of use.
+#[derive(Debug)]
+pub struct Unread {
+    start: u64,
+    length: u64,
+}
+
+impl Unread {
+    /// Maps the first bytes of a file, without any page.
+    pub fn of(file: &File, length: u64) -> io::Result<Unread> {
+        // SAFETY: a new mapping where the kernel finds room: no memory of ours is touched.
+        let at = unsafe {
+            libc::mmap(null_mut(), length as usize, libc::PROT_READ, libc::MAP_PRIVATE, file.as_raw_fd(), 0)
+        };
+        if at == libc::MAP_FAILED {
+            return Err(io::Error::last_os_error());
+        }
+        Ok(Unread { start: at as u64, length })
+    }
+
+    /// The first address.
+    pub fn start(&self) -> u64 {
+        self.start
+    }
+
+    /// Puts the pages between two offsets into the page table, as far as possible. The kernel may add their neighbours.
+    pub fn populate(&self, from: u64, to: u64) {
+        let length = to.min(self.length).saturating_sub(from) as usize;
+        // SAFETY: this advice changes no contents.
+        unsafe { libc::madvise((self.start + from) as *mut libc::c_void, length, libc::MADV_POPULATE_READ) };
+    }
+}
+
+impl Drop for Unread {
+    fn drop(&mut self) {
+        // SAFETY: mapped by `of`, and nothing points into it.
+        unsafe { libc::munmap(self.start as *mut libc::c_void, self.length as usize) };
+    }
 }
 
 /// Makes a System V segment with this id (by `kernel.shm_next_id`, sysctl(2)) and this key. Both must be free.

@@ -177,7 +177,12 @@ impl Family {
                 if !text.windows(9).any(is_shown) {
                     continue;
                 }
-                let ids: BTreeSet<u64> = maps::parse(&text).iter().filter_map(Vma::anonymous_id).collect();
+                // A private mapping is that of a shepherd which follows the memory.
+                let ids: BTreeSet<u64> = maps::parse(&text)
+                    .iter()
+                    .filter(|vma| vma.shared)
+                    .filter_map(Vma::anonymous_id)
+                    .collect();
                 ids.into_iter().for_each(|id| found.entry(id).or_default().push(pid));
             }
             found

@@ -15,6 +15,8 @@ use super::{LiveError, Tracker};
 use crate::image::{Backing, Vma};
 use crate::inspect::tree;
 use crate::ranges::Ranges;
+use linux::pagemap_scan::Scanner;
+use linux::shared_memory::Unread;
 use linux::task_events::TaskEvents;
 use linux::{proc, sched};
 use nix::errno::Errno;
@@ -67,6 +69,8 @@ pub struct SharedMemory {
 struct Memory {
     file: File,
     size: u64,
+    /// A mapping in this process, with all pages of the last look.
+    own: Unread,
     /// Mappings of the memory in the last look, each with its process' PID, in rising order.
     mappings: Vec<(i32, SharedMapping)>,
     /// Offsets of the pages that existed in the last look.
@@ -101,6 +105,7 @@ impl SharedMemory {
             let data =
                 data_of(&memory.file, memory.size, &memory.data).map_err(|errno| failed(trackers, errno))?;
             let (mut dirty, is_whole) = memory.written(trackers, &data, frozen.is_some());
+            let is_whole = memory.add_removed(&data, frozen.is_some(), &mut dirty).is_some() && is_whole;
             let is_sure = is_whole && is_known && !has_strangers;
             if !is_sure {
                 dirty = data.clone();
@@ -162,7 +167,33 @@ impl Memory {
         let (pid, mapping) = mappings.first()?;
         let file = File::open(format!("/proc/{pid}/map_files/{:x}-{:x}", mapping.start, mapping.end)).ok()?;
         let meta = file.metadata().ok().filter(|meta| meta.ino() == id && meta.len() >= SMALLEST)?;
-        Some(Memory { file, size: meta.len(), mappings: Vec::new(), data: Ranges::default() })
+        let own = Unread::of(&file, meta.len().next_multiple_of(PAGE)).ok()?;
+        Some(Memory { file, own, size: meta.len(), mappings: Vec::new(), data: Ranges::default() })
+    }
+
+    /// Adds the offsets of pages that may have been removed since the last look (`MADV_REMOVE`). A process that reads such a
+    /// page gets one of zeros, armed like the old one. It stays missing only in the page table of a process that reads nothing.
+    fn add_removed(&self, data: &Ranges, only_looks: bool, dirty: &mut Ranges) -> Option<()> {
+        /// The range of one page table, within which the kernel maps a page's neighbours (`do_fault_around`, mm/memory.c).
+        const TABLE: u64 = 2 << 20;
+        let base = self.own.start();
+        let mut scanner = Scanner::open(std::process::id() as i32).ok()?;
+        let there = scanner.occupied(base, base + self.size.next_multiple_of(PAGE), false).ok()?;
+        let there: Ranges = there.iter().map(|region| (region.start - base, region.end - base)).collect();
+        let mut doubtful = Ranges::default();
+        for (start, end) in data.iter().flat_map(|(start, end)| others(&there, start, end)) {
+            if only_looks {
+                doubtful.add(start, end);
+            } else {
+                self.own.populate(start, end);
+                doubtful.add(start.saturating_sub(TABLE), end + TABLE);
+            }
+        }
+        doubtful
+            .iter()
+            .flat_map(|(start, end)| data.parts(start, end))
+            .for_each(|(start, end)| dirty.add(start, end));
+        Some(())
     }
 
     /// Offsets of pages that the processes may have written since they were armed, and whether the page tables tell of

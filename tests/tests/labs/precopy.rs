@@ -147,6 +147,33 @@ fn what_changes_all_the_time_arrives_whole() {
     }
 }
 
+#[test]
+fn mappings_of_all_kinds_that_change_at_random_arrive_whole() {
+    require_labs!();
+    let (lab, _) = lab();
+    fs::write(lab.srv("node1", "mappings.c"), include_str!("../../programs/mappings.c")).expect("written");
+    lab.sh("node1", "cd /srv && cc -o mappings mappings.c").ok();
+    let mut random = Random(setting("LIVE_SEED").unwrap_or(7) | 1);
+    for steps_of_children in [0, 200] {
+        let job = format!("m{steps_of_children}");
+        let running = lab.start(
+            "node1",
+            &format!("cd /srv; rm -f end; exec mosrun -J {job} ./mappings {steps_of_children}"),
+        );
+        lab.await_job("node1", &job);
+        let nodes = ["node2", "home", "node2", "node3", "home"].into_iter().cycle();
+        let moves = 2 * setting("LIVE_MOVES").unwrap_or(6) as usize;
+        let refused: Vec<String> = nodes
+            .take(moves)
+            .filter_map(|to| migrate(&lab, &job, to, random.below(6) as usize).err())
+            .collect();
+        fs::write(lab.srv("node1", "end"), b"").expect("written");
+        running.end().ok();
+        // A child may end during the look at it.
+        assert!(refused.len() <= moves / 4, "{refused:#?}");
+    }
+}
+
 /// A program that asks for huge pages, writes all over them until it is told to stop, and then checks them.
 const HUGE: &str = "
 import mmap, os, random, time
