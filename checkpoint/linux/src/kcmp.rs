@@ -14,6 +14,8 @@ pub enum Shared {
     Fs = 3,
     /// Signal handlers.
     Handlers = 4,
+    /// The list of what is undone on semaphores at the end (`SEM_UNDO`). Two tasks without one are equal.
+    Undo = 6,
 }
 
 /// `struct kcmp_epoll_slot`.

@@ -16,6 +16,7 @@ mod home_coming;
 mod locks;
 mod park;
 pub mod program;
+pub mod refork;
 pub mod rights;
 mod taken;
 mod witness;

@@ -52,7 +52,7 @@ fn rehearse(deputy: &mut Tracee, program: &[u8]) -> Result<(), TraceeError> {
 }
 
 /// Has a frozen deputy execute a program. It keeps its descriptors and locks, and gets a stub outside of the ranges `avoid`.
-/// If the program is gone, it keeps its old one. After an error it is killed.
+/// If the program is gone, it keeps its old one. An error behind the execve(2) kills it.
 pub fn execute(
     mut tracee: Tracee,
     program: &[u8],

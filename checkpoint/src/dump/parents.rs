@@ -90,6 +90,12 @@ impl Frames {
         Ok(Frames { pid, own: Table { ahead: 0, ..Table::open(pid)? }, parent: None })
     }
 
+    /// Opens the tables of a task and its parent, for ranges that both have mapped alike.
+    pub fn of_fork(pid: i32, parent: i32) -> std::io::Result<Frames> {
+        let all = vec![Kept { start: 0, end: u64::MAX, prot: None }];
+        Ok(Frames { parent: Some((all, Frames::of_running(parent)?.own)), ..Frames::of_running(pid)? })
+    }
+
     /// Drops the entries that were read, because they are out of date.
     pub fn forget(&mut self) {
         self.own.entries.clear();

@@ -13,7 +13,7 @@ mod heritage;
 mod told_mappings;
 mod writer;
 
-pub use heritage::Heritage;
+pub use heritage::{Heritage, WORTH_A_FORK, keep_common};
 
 use super::super::ranges::Ranges;
 use super::mappings::{self, Contents};
@@ -33,7 +33,7 @@ use told_mappings::{
     Mapped, end_of, has, is_plain, is_same_memory, kept_of, map, memory_of, of_file, protecting, told,
     unmapping, wants_huge_pages, without_lost,
 };
-use writer::{Piece, Refused, Writer, write_parts};
+use writer::{Before, Piece, Refused, Writer, write_parts};
 
 const PAGE: u64 = 4096;
 /// A transparent huge page (x86-64).
@@ -52,6 +52,8 @@ pub struct Prefill {
     fits: bool,
     /// Pages that are there, and are to be dropped when the task stands in its stub again.
     stale: Ranges,
+    /// Memory that the task has from its parent's, and of which nothing was told yet.
+    inherited: Ranges,
     aside: BTreeMap<u64, Box<[u8]>>,
     /// The last round, taken at the frozen process, has been placed.
     whole: bool,
@@ -359,9 +361,15 @@ impl Prefill {
             self.put_aside(at, part(at, from))?;
             self.forget_aside(from, to);
             let fresh = self.fresh.remove(from, to);
-            let there = super::super::ranges::without((from, to), &fresh);
-            parts.extend(there.into_iter().map(|(start, end)| Piece { start, end, fresh: false }));
-            parts.extend(fresh.into_iter().map(|(start, end)| Piece { start, end, fresh: true }));
+            for (start, end) in super::super::ranges::without((from, to), &fresh) {
+                let is_own = self.inherited.remove(start, end).is_empty();
+                parts.push(Piece {
+                    start,
+                    end,
+                    before: if is_own { Before::Own } else { Before::Inherited },
+                });
+            }
+            parts.extend(fresh.into_iter().map(|(start, end)| Piece { start, end, before: Before::Nothing }));
             if self.wants_huge_pages(from) && self.untouched.remove(from, to) != [(from, to)] {
                 self.hot.add(from / HUGE_PAGE * HUGE_PAGE, to.next_multiple_of(HUGE_PAGE));
             }
@@ -490,6 +498,7 @@ impl Prefill {
         if !self.whole {
             self.forget(tracee)?;
         }
+        self.end_inheritance();
         self.drop_stale(tracee)?;
         self.end_filling();
         self.wanted.clone_from(&mm.vmas);

@@ -4,7 +4,7 @@
 //! all else that fork inherits. It is seized by the kernel before it runs an instruction (ptrace(2),
 //! `PTRACE_O_TRACEFORK`), and stands in its own copy of the stub, in the hold loop.
 
-use super::{Thread, Tracee, TraceeError, tasks};
+use super::{Thread, ThreadState, Tracee, TraceeError, tasks};
 use linux::ptrace;
 use std::time::Instant;
 
@@ -90,6 +90,12 @@ impl Tracee {
             }
             Err(error) => (self, Err(error)),
         }
+    }
+
+    /// Has a new child go on where its parent was found, when it is thawed.
+    pub fn thaw_like(&mut self, parent: &Tracee) {
+        let found = &mut self.threads[0].found;
+        *found = ThreadState { tid: found.tid, rseq: found.rseq, ..parent.original(0).clone() };
     }
 
     fn take_over(&self, pid: i32) -> Result<Tracee, TraceeError> {

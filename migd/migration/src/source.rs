@@ -1,6 +1,7 @@
 //! The source's side of a move, which is the same at home and at a host: memory goes ahead while the processes run,
 //! and the rest follows when they are frozen.
 
+pub mod candidates;
 pub mod precopy;
 mod push;
 mod shared_memory;
@@ -15,6 +16,7 @@ use crate::transport::link::ImageWriter;
 use crate::transport::page_streams::TlsStream;
 use crate::transport::page_streams::outbound::Outbound;
 use api::move_options::Manner;
+use candidates::Candidate;
 use checkpoint::dump::Run;
 use checkpoint::dump::objects::{self, Object};
 use checkpoint::dump::tree::FrozenTree;
@@ -23,7 +25,7 @@ use checkpoint::image::objects::{ObjectKey, ObjectKind};
 use checkpoint::image::stream::{Options, StreamWriter};
 use checkpoint::inspect::Rules;
 use checkpoint::page_set::PageSet;
-use precopy::{Candidate, Followable, PreCopy};
+use precopy::{Followable, PreCopy};
 use push::Push;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -32,6 +32,10 @@ pub(crate) trait Tasks {
     fn has_ended(&self, pid: i32) -> Result<bool, MoveError>;
     /// Has the task of a process stand in its stub, outside of these mappings, while `act` works on it.
     fn standing(&mut self, pid: i32, vmas: &[Vma], act: &mut Act<'_>) -> Result<(), MoveError>;
+    /// The process whose task is the parent of this one's.
+    fn parent(&self, pid: i32) -> Option<i32>;
+    /// Replaces the task of a process with these mappings by a fork of its parent's, and returns whether that was possible.
+    fn refork(&mut self, pid: i32, parent: i32, vmas: &[Vma]) -> Result<bool, MoveError>;
 }
 
 /// Memory that is placed before the processes are frozen.
@@ -69,6 +73,14 @@ impl Ahead {
             self.pages.inbound.open(pid, self.pages.round, Place::Nowhere);
             return Ok(());
         }
+        if let Told::Mappings(vmas) = &told {
+            match self.prefills.get(&pid) {
+                Some(prefill) => prefill::lock(prefill).end_inheritance(),
+                // A source leaves a child out of the first round if it has much in common with its parent.
+                None if self.pages.round > 1 => self.inherit(tasks, pid, vmas)?,
+                None => {}
+            }
+        }
         let arms = self.arms;
         let new = || if arms { Arc::new(Mutex::new(Prefill::arming())) } else { prefill::Shared::default() };
         let shared = self.prefills.entry(pid).or_insert_with(new);
@@ -95,6 +107,26 @@ impl Ahead {
         placed.map_err(MoveError::failed)
     }
 
+    /// Has a process with these mappings begin with the memory that was placed for its parent, if that is much.
+    fn inherit(&mut self, tasks: &mut dyn Tasks, pid: i32, vmas: &[Vma]) -> Result<(), MoveError> {
+        let Some(parent) = tasks.parent(pid).filter(|&parent| self.is_worth_a_fork(parent, vmas)) else {
+            return Ok(());
+        };
+        if !tasks.refork(pid, parent, vmas)? {
+            return Ok(());
+        }
+        tasks.standing(pid, vmas, &mut |fork, _| {
+            let own = prefill::lock(&self.prefills[&parent]).for_fork(fork, vmas)?;
+            self.prefills.insert(pid, Arc::new(Mutex::new(own)));
+            Ok(())
+        })
+    }
+
+    /// Whether much memory was placed for a process that its child with these mappings may have too.
+    pub fn is_worth_a_fork(&self, parent: i32, vmas: &[Vma]) -> bool {
+        self.prefills.get(&parent).is_some_and(|prefill| prefill::lock(prefill).is_worth_a_fork(vmas))
+    }
+
     /// Takes the memory that was placed for a process.
     pub fn take(&mut self, pid: i32) -> Option<Prefill> {
         let shared = self.prefills.remove(&pid)?;
@@ -115,6 +147,11 @@ impl Ahead {
         prefill.set_inherited(tracee, heritage.is_some())?;
         self.heritages.extend(heirs.iter().filter_map(|&heir| Some((heir, heritage.clone()?))));
         Ok(())
+    }
+
+    /// The memory that a fork of a process' task would keep, after the last round.
+    pub fn heritage(&self, pid: i32, tracee: &mut Tracee) -> Result<Option<Heritage>, RestoreError> {
+        self.prefills.get(&pid).map_or(Ok(None), |prefill| prefill::lock(prefill).heritage(tracee))
     }
 
     /// Lets later children of a process have its memory, as usual.

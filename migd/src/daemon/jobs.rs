@@ -175,6 +175,7 @@ impl Jobs {
     /// Takes in a look at `/proc`. New descendants join their parent's job, and processes that have ended are removed.
     /// Returns the PIDs that are new or have called exec: their command line and owner should be looked up.
     pub fn scanned(&mut self, home: &str, stats: &BTreeMap<i32, Stat>, now: Instant) -> Vec<i32> {
+        self.follow_new_deputies(stats);
         let alive = |process: &Process| {
             let found = stats.get(&process.kept.pid);
             match found.filter(|stat| stat.start_time == process.kept.start_time) {
@@ -230,6 +231,25 @@ impl Jobs {
         self.jobs.retain(|number, _| used.contains(number));
         self.changed |= before != self.processes.len() || !look.is_empty();
         look
+    }
+
+    /// Keeps the history and the pin of children that have got another task on their way home ([`checkpoint::deputy::refork`]).
+    fn follow_new_deputies(&mut self, stats: &BTreeMap<i32, Stat>) {
+        let is_renewed = |process: &Process, stat: &Stat| {
+            stat.start_time > process.kept.start_time
+                && (process.with.is_some() || process.moved_at.is_some())
+                && stat.parent == process.parent
+                && self.processes.get(&stat.parent).is_some_and(|parent| parent.kept.job == process.kept.job)
+        };
+        let renewed: Vec<&Stat> = self
+            .processes
+            .iter()
+            .filter_map(|(pid, one)| stats.get(pid).filter(|stat| is_renewed(one, stat)))
+            .collect();
+        for stat in renewed {
+            self.processes.entry(stat.pid).and_modify(|process| process.kept.start_time = stat.start_time);
+            self.changed = true;
+        }
     }
 
     /// Whether there is no process of a job, not even one that has just ended.

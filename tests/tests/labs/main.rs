@@ -42,6 +42,7 @@ mod new_programs;
 mod owners;
 mod package;
 mod page;
+mod pools;
 mod posix_locks;
 mod precopy;
 mod programs;

@@ -144,7 +144,10 @@ fn what_a_family_writes_while_it_moves_arrives_whole() {
             (ran.status == 0).then_some(ran.stdout)
         });
         let said: serde_json::Value = serde_json::from_str(&said).expect("JSON");
-        let first = said[0]["round_list"][0]["pages"].as_u64().unwrap_or_else(|| panic!("no rounds: {said}"));
+        let rounds = said[0]["round_list"].as_array().unwrap_or_else(|| panic!("no rounds: {said}"));
+        // The children sit out the first round, and the last one is in the freeze.
+        let first: u64 =
+            rounds[..rounds.len() - 1].iter().take(2).filter_map(|round| round["pages"].as_u64()).sum();
         // Later on, a node may have some of the memory from an earlier visit.
         assert!(turn > 0 || first >= PAGES_AHEAD, "memory is copied in the freeze: {said}");
         std::thread::sleep(Duration::from_millis(300));

@@ -23,8 +23,16 @@ pub(super) struct Writer {
 pub(super) struct Piece {
     pub start: u64,
     pub end: u64,
-    /// The part has no pages yet.
-    pub fresh: bool,
+    pub before: Before,
+}
+
+/// The pages that a task has where others are to be placed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Before {
+    Nothing,
+    Own,
+    /// Its parent has some of them too.
+    Inherited,
 }
 
 /// Ranges that are not written. Some kernels let only a task's tracer write its read-only pages
@@ -44,7 +52,10 @@ impl Writer {
     }
 
     fn place(&self, part: &Piece, bytes: &[u8], refused: &mut Refused) -> Result<(), RestoreError> {
-        let Some(filling) = self.filling.as_ref().filter(|_| part.fresh) else {
+        if part.before == Before::Inherited {
+            return self.write_different(part.start, bytes, refused);
+        }
+        let Some(filling) = self.filling.as_ref().filter(|_| part.before == Before::Nothing) else {
             return self.write(part.start, bytes, refused);
         };
         let page = PAGE as usize;
@@ -65,6 +76,26 @@ impl Writer {
                     return Err(RestoreError::file(format!("making pages at {:#x}", part.start), errno));
                 }
             }
+        }
+        Ok(())
+    }
+
+    /// Writes the pages that differ, so that the others stay in common.
+    fn write_different(&self, addr: u64, bytes: &[u8], refused: &mut Refused) -> Result<(), RestoreError> {
+        let (mut there, page) = (vec![0; bytes.len()], PAGE as usize);
+        // For process_vm_readv(2), the kernel would make copies.
+        if self.mem.read_exact_at(&mut there, addr).is_err() {
+            return self.write(addr, bytes, refused);
+        }
+        let differs: Vec<bool> =
+            there.chunks(page).zip(bytes.chunks(page)).map(|(old, new)| old != new).collect();
+        let mut at = 0;
+        for run in differs.chunk_by(|one, next| one == next) {
+            let end = at + run.len() * page;
+            if run[0] {
+                self.write(addr + at as u64, &bytes[at..end], refused)?;
+            }
+            at = end;
         }
         Ok(())
     }

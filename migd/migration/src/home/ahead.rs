@@ -2,6 +2,7 @@
 
 use super::move_home::{Homewards, no_view};
 use super::objects::AtHome;
+use super::peer::Host;
 use super::{Home, Member, MoveError, Place, STALL_LIMIT, STEP_LIMIT};
 use crate::commit::HomeEvent;
 use crate::messages::rounds::Piece;
@@ -94,7 +95,8 @@ impl Homewards {
                 Ok(Arrival::Of(pid, told)) => {
                     let Place::Away(away) = &mut home.place else { continue };
                     let Some(view) = &home.view else { continue };
-                    let mut deputies = Deputies { members: &mut away.members, family: &away.family, view };
+                    let mut deputies =
+                        Deputies { members: &mut away.members, family: &away.family, view, host: &self.host };
                     self.memory.place(&mut deputies, pid, told).inspect_err(|_| self.unfit = true)
                 }
                 Ok(Arrival::Whole(whole)) => {
@@ -155,8 +157,12 @@ impl Homewards {
         loop {
             match self.next_arrival(ANSWER_WITHIN)? {
                 Arrival::Of(pid, told) => {
-                    let mut deputies =
-                        Deputies { members: &mut self.members, family: &self.family, view: &view };
+                    let mut deputies = Deputies {
+                        members: &mut self.members,
+                        family: &self.family,
+                        view: &view,
+                        host: &self.host,
+                    };
                     let placed = self.memory.place(&mut deputies, pid, told);
                     self.unfit |= placed.is_err();
                     placed?;
@@ -186,7 +192,7 @@ impl Homewards {
             Place::Away(away) => (&mut away.members, &away.family),
             Place::Home | Place::Gone => (&mut self.members, &self.family),
         };
-        let mut deputies = Deputies { members, family, view: &view };
+        let mut deputies = Deputies { members, family, view: &view, host: &self.host };
         for (pid, prefill) in std::mem::take(&mut self.memory.prefills) {
             let forget = deputies.standing(pid, &[], &mut |tracee, _| prefill::lock(&prefill).forget(tracee));
             match forget {
@@ -205,6 +211,8 @@ struct Deputies<'a> {
     /// All processes that ever were in the subtree.
     family: &'a BTreeSet<i32>,
     view: &'a HomeView,
+    /// Is told to end a guest whose deputy is gone.
+    host: &'a Host,
 }
 
 impl Tasks for Deputies<'_> {
@@ -232,7 +240,29 @@ impl Tasks for Deputies<'_> {
             .and_then(|()| Ok(locks.renew(&mut tracee)?));
             Deputy::park_prefilled(tracee, caught)
         });
-        self.members.insert(at, member?);
+        self.members.insert(at, member.inspect_err(|_| self.host.kill_guest(Some(pid)))?);
         done.map_err(MoveError::failed)
+    }
+
+    fn parent(&self, pid: i32) -> Option<i32> {
+        crate::preflight::parent(pid)
+    }
+
+    fn refork(&mut self, pid: i32, parent: i32, _: &[Vma]) -> Result<bool, MoveError> {
+        let place = |pid: i32| self.members.iter().position(|member| member.deputy.pid() == pid);
+        let Some((above, at)) = place(parent).zip(place(pid)).filter(|(above, at)| above < at) else {
+            return Ok(false);
+        };
+        let mut done = Ok(false);
+        let member = self.members.remove(above).with_deputy(|deputy, image| {
+            let (mut tracee, caught) = deputy.freeze()?;
+            done = self.members.remove(at - 1).refork(&mut tracee, image).map(|(child, is_new)| {
+                self.members.insert(at - 1, child);
+                is_new
+            });
+            Deputy::park_prefilled(tracee, caught)
+        });
+        self.members.insert(above, member.inspect_err(|_| self.host.kill_guest(Some(parent)))?);
+        Ok(done.inspect_err(|_| self.host.kill_guest(Some(pid)))?)
     }
 }

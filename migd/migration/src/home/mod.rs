@@ -15,6 +15,7 @@ mod descriptors;
 mod directories;
 mod errands;
 mod flush;
+mod frozen;
 mod groups;
 mod limit;
 mod listen;
@@ -35,6 +36,8 @@ mod push;
 mod questions;
 mod queues;
 pub mod record;
+mod refill;
+mod refork;
 mod retained_memory;
 mod run;
 mod serve;
@@ -170,8 +173,8 @@ struct Member {
     /// The state last read of the process, which says what the deputy must keep.
     image: ProcessImage,
     carried: carry::Carried,
-    /// The process was born on a host, or runs a program that was started there: its deputy knows nothing of what the
-    /// process has changed of itself.
+    /// The process was born on a host, runs a program that was started there, or has got a new deputy ([`refork`]): its deputy
+    /// knows nothing of what the process has changed of itself.
     born: bool,
     /// The process is coming home, and the deputy has some of its memory.
     is_being_filled: bool,

@@ -1,6 +1,7 @@
 //! Keeps deputies in step with the programs that their guests start away ([`checkpoint::deputy::program`]).
 
-use super::move_home::{Frozen, Homewards};
+use super::frozen::Frozen;
+use super::move_home::Homewards;
 use super::{Home, Member, MoveError, Place};
 use crate::messages::session::Program;
 use checkpoint::deputy::{Appearance, program, rights};

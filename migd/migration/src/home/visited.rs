@@ -7,7 +7,8 @@
 use super::peer::Host;
 use super::{Home, How};
 use crate::messages::control::TargetNode;
-use crate::source::precopy::{Candidate, Followable};
+use crate::source::candidates::Candidate;
+use crate::source::precopy::Followable;
 use api::move_options::Manner;
 use checkpoint::inspect::tree;
 use checkpoint::live::{self, Identity};

@@ -5,7 +5,7 @@
 use super::{Guest, Host, lock};
 use crate::preflight;
 use crate::sandbox::Kin;
-use crate::source::precopy::Candidate;
+use crate::source::candidates::Candidate;
 use std::io;
 use std::time::{Duration, Instant};
 

@@ -19,6 +19,7 @@ mod listen;
 mod machine_files;
 mod mapped_rights;
 mod natives;
+mod new_tasks;
 mod objects;
 mod pause;
 mod receive;

@@ -3,6 +3,7 @@
 use super::file_sources::{ByPath, InHouse};
 use super::files::{Program, enter_directory, note_directory};
 use super::natives::Staff;
+use super::new_tasks::NewTasks;
 use super::objects::{self, Known};
 use super::retained_memory::Kept;
 use super::standing::Readied;
@@ -10,19 +11,18 @@ use super::{Event, Guest, Host, Next, STEP_LIMIT, lock};
 use crate::commit::{Order, TargetAction, TargetEvent};
 use crate::messages::rounds::{MAX_FOLLOWED, Piece};
 use crate::messages::session::{StepKind, WITH_DEATH_SIGNALS, Welcome};
-use crate::move_error::MoveError;
 use crate::preflight;
 use crate::sandbox::{self, GuestHouse, Kin, Setup};
 use crate::syscalls::{self, Supervisor};
 use crate::target::arrivals::{Arrival, Arrivals, Told};
 use crate::target::pull::Late;
-use crate::target::{Act, Ahead, Filling, Pages, Tasks, in_order};
+use crate::target::{Ahead, Filling, Pages, in_order};
 use crate::transport::link::{ImageReader, Link};
 use crate::transport::page_streams::inbound::Inbound;
 use anyhow::{Context, bail};
 use checkpoint::image::objects::ObjectKey;
 use checkpoint::image::stream::StreamReader;
-use checkpoint::image::{Backing, ProcessImage, Vma};
+use checkpoint::image::{Backing, ProcessImage};
 use checkpoint::inspect;
 use checkpoint::inspect::mapped_files::named_and_written;
 use checkpoint::live::in_use;
@@ -37,8 +37,7 @@ use linux::fd::pidfd_open;
 use linux::sched;
 use linux::time_namespace::{Offsets, clocks_ns};
 use linux::userfaultfd::Tracking;
-use std::collections::btree_map::{BTreeMap, Entry};
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::sync::Arc;
@@ -431,41 +430,6 @@ pub(super) struct Coming {
     pub stands: bool,
 }
 
-/// Tasks of the house that are to become guests.
-pub(super) struct NewTasks {
-    files: ByPath,
-    /// PIDs on this node of the tasks that are there, by their PIDs at home.
-    pub pids: BTreeMap<i32, i32>,
-    /// The tasks that stand in their stubs, by their PIDs at home.
-    pub tracees: BTreeMap<i32, Tracee>,
-}
-
-impl Drop for NewTasks {
-    fn drop(&mut self) {
-        for tracee in std::mem::take(&mut self.tracees).into_values() {
-            tracee.into_tids();
-        }
-    }
-}
-
-impl Tasks for NewTasks {
-    fn has_ended(&self, _: i32) -> Result<bool, MoveError> {
-        Ok(false)
-    }
-
-    fn standing(&mut self, pid: i32, vmas: &[Vma], act: &mut Act<'_>) -> Result<(), MoveError> {
-        let tracee = match self.tracees.entry(pid) {
-            Entry::Occupied(there) => there.into_mut(),
-            Entry::Vacant(place) => {
-                let unknown = || MoveError::Failed("memory of a process that is not there".into());
-                let outside = *self.pids.get(&pid).ok_or_else(unknown)?;
-                place.insert(adopt(outside, vmas).map_err(MoveError::failed)?)
-            }
-        };
-        act(tracee, &mut self.files).map_err(MoveError::failed)
-    }
-}
-
 impl Coming {
     fn new(inbound: Arc<Inbound>, link: (Link, u64), late: Late, welcome: &Welcome, files: ByPath) -> Coming {
         Coming {
@@ -526,7 +490,11 @@ impl Coming {
                     if matches!(told, Told::Anew) {
                         self.readied.entry(pid).or_default().opened.forget_program();
                     }
+                    let before = self.tasks.pids.get(&pid).copied();
                     self.memory.place(&mut self.tasks, pid, told).context("placing memory ahead")?;
+                    if let Some((old, &new)) = before.zip(self.tasks.pids.get(&pid)).filter(|_| maps) {
+                        house.replace_guest(old, new);
+                    }
                     if maps && let Some(ranges) = self.in_use.remove(&pid) {
                         self.open_ahead(house, pid, &ranges);
                     }
@@ -595,14 +563,6 @@ impl Coming {
         }
         Ok(())
     }
-}
-
-/// Traces a task, so that memory can be placed in it.
-fn adopt(outside: i32, vmas: &[Vma]) -> anyhow::Result<Tracee> {
-    let mut tracee = Tracee::adopt(outside).context("adopting the guest's process")?;
-    let avoid: Vec<(u64, u64)> = vmas.iter().map(|vma| (vma.start, vma.end)).collect();
-    tracee.install_stub(&avoid).context("mapping the stub")?;
-    Ok(tracee)
 }
 
 /// Clears the task's parent-death signal: until this call it would die with its parent.

@@ -189,6 +189,11 @@ impl GuestHouse {
         self.find(kins.iter().map(|kin| (kin.pid, kin.ppid)))
     }
 
+    /// Notes that another task has taken the place of one that was expected. The PIDs are those that the caller sees.
+    pub fn replace_guest(&mut self, old: i32, new: i32) {
+        self.guests.iter_mut().filter(|guest| **guest == old).for_each(|guest| *guest = new);
+    }
+
     /// Finds processes by their PIDs in the house and those of their parents, which come first.
     fn find(&mut self, wanted: impl Iterator<Item = (i32, i32)>) -> Result<Vec<i32>, HouseError> {
         let wanted: Vec<(i32, i32)> = wanted.collect();

@@ -5,6 +5,7 @@
 //! has placed the one before. So it is known how fast pages get there, and the freeze waits for no backlog. Everything
 //! else of a round is told by [`crate::messages::rounds`].
 
+use super::candidates::{Candidate, with_own_memory};
 use super::shared_memory::{Frozen, SharedSource};
 use super::side_by_side::write_parts;
 use crate::messages::rounds::{self, MAX_FOLLOWED};
@@ -18,16 +19,13 @@ use checkpoint::dump::{self, DumpError};
 use checkpoint::image::ProcessImage;
 use checkpoint::image::objects::ObjectKey;
 use checkpoint::image::stream::{self, Options, StreamError};
-use checkpoint::inspect::family::sort_sharers;
-use checkpoint::inspect::relations::Relation;
 use checkpoint::inspect::{self, tree};
 use checkpoint::live::convergence::{Costs, Measured, Rule, Verdict};
 use checkpoint::live::source::{Carried, Sent, Source, SourceError};
-use checkpoint::live::{Later, LiveError, Parent, Tracker, Untracked, hot, in_use, is_copy_of};
+use checkpoint::live::{Later, LiveError, Parent, Tracker, Untracked, hot, in_use};
 use checkpoint::page_set::PageSet;
 use checkpoint::ranges::Ranges;
 use checkpoint::tracee::Tracee;
-use linux::kcmp::Shared;
 use linux::userfaultfd::Tracking;
 use linux::vm_flags;
 use std::cell::{Cell, RefCell};
@@ -73,65 +71,14 @@ impl Write for Attending<'_, '_> {
     }
 }
 
-/// A process of the subtree, before the move.
-#[derive(Debug, Clone, Copy)]
-pub struct Candidate {
-    /// The process' PID on this node.
-    pub pid: i32,
-    /// How the process is related at home.
-    pub kin: Kin,
-    /// The parent's PID on this node, if the parent is of the subtree.
-    pub parent: Option<i32>,
-}
-
-impl Candidate {
-    /// The candidates among a process at home and its descendants.
-    pub fn at_home(root: i32) -> Vec<Candidate> {
-        Candidate::among(root, tree::relations(&tree::descendants(root)))
-    }
-
-    /// Like [`Candidate::at_home`]. `None`: some descendant is no candidate, such as one that has ended, or needs
-    /// another filter than the one that a host makes ahead.
-    pub fn all_at_home(root: i32) -> Option<Vec<Candidate>> {
-        let pids = tree::descendants(root);
-        if pids.iter().any(|&pid| crate::preflight::is_confined(pid)) {
-            return None;
-        }
-        Some(Candidate::among(root, tree::relations(&pids))).filter(|all| all.len() == pids.len())
-    }
-
-    fn among(root: i32, relations: Vec<Relation>) -> Vec<Candidate> {
-        let living = relations.into_iter().filter(|relation| !relation.ended).take(MAX_FOLLOWED);
-        let candidate = |relation: Relation| {
-            let Relation { pid, pgid, sid, .. } = relation;
-            let ppid = if pid == root { 0 } else { relation.ppid };
-            Candidate { pid, kin: Kin { pid, ppid, pgid, sid }, parent: (ppid != 0).then_some(ppid) }
-        };
-        let all: Vec<Candidate> = living.map(candidate).collect();
-        // Processes whose parent has just ended are left out.
-        let known = |one: &&Candidate| one.kin.ppid == 0 || all.iter().any(|up| up.pid == one.kin.ppid);
-        all.iter().filter(known).copied().collect()
-    }
-
-    /// The parent, if the process began as a copy of it and still runs the same program. Both have pages in common.
-    fn original(&self) -> Option<i32> {
-        self.parent.filter(|&parent| is_copy_of(self.pid, parent))
-    }
-}
-
-/// The candidates that can be followed: of processes with one memory (vfork(2)), only the first.
-fn with_own_memory(candidates: &[Candidate]) -> impl Iterator<Item = &Candidate> {
-    let pids: Vec<i32> = candidates.iter().map(|candidate| candidate.pid).collect();
-    let sharers = sort_sharers(&pids, Shared::Memory);
-    candidates.iter().filter(move |one| !sharers.iter().any(|set| set[1..].contains(&one.pid)))
-}
-
 /// A process whose memory is followed.
 struct Followed {
     /// The process' PID at home.
     inside: i32,
     /// PID on this node of the parent of which the process is a copy.
     original: Option<i32>,
+    /// The process is left out of the first round ([`Candidate::is_heir`]).
+    waits: bool,
     source: Source,
     /// The pages of the process that come late.
     later: Later,
@@ -204,13 +151,15 @@ impl PreCopy {
         let candidates = &candidates[..candidates.len().min(MAX_FOLLOWED)];
         let mut start = |candidate: &Candidate| {
             let (pid, inside, original) = (candidate.pid, candidate.kin.pid, candidate.original());
+            let is_known = known.get(&pid).is_some_and(|followable| followable.is_known);
+            let waits = original.is_some() && !is_known && candidate.is_heir(candidates);
             let source = match known.remove(&pid) {
                 Some(followable) => followable.follow(pid),
                 None => Source::start(pid, Options::default()),
             };
             let source =
                 source.inspect_err(|error| tracing::info!(pid, %error, "it is copied while it stands"));
-            source.ok().map(|source| Followed { inside, original, source, later: Later::default() })
+            source.ok().map(|source| Followed { inside, original, waits, source, later: Later::default() })
         };
         // Whatever has to be loaded once is loaded before the freeze.
         vm_flags::prepare();
@@ -345,8 +294,15 @@ impl PreCopy {
             attend()
         };
         let attend: Attend<'_> = RefCell::new(&mut attend);
+        if self.sources.iter().any(|followed| followed.waits) {
+            self.round(out, &attend, false)?;
+        }
+        let mut first_half = self.measured.pop();
         while !self.sources.is_empty() {
             self.round(out, &attend, self.manner.post_copy == PostCopy::AtOnce)?;
+            if let Some((half, whole)) = first_half.take().zip(self.measured.last_mut()) {
+                (whole.pages, whole.took) = (whole.pages + half.pages, whole.took + half.took);
+            }
             if self.is_enough() {
                 if self.will_leave_pages() {
                     self.leave_behind(out, &attend)?;
@@ -412,7 +368,12 @@ impl PreCopy {
         let mut given: BTreeMap<i32, (i32, Ranges)> = BTreeMap::new();
         let mut untracked: Vec<(i32, Vec<Untracked>)> = Vec::new();
         let mut sent_pages = 0;
+        let is_whole = self.sources.iter().all(|followed| !followed.waits);
         for mut followed in std::mem::take(&mut self.sources) {
+            if std::mem::take(&mut followed.waits) {
+                self.sources.push(followed);
+                continue;
+            }
             if leave {
                 self.lanes.iter_mut().for_each(Outbound::send_whole);
                 rounds::late(out, followed.inside, &PageSet::default())?;
@@ -455,6 +416,8 @@ impl PreCopy {
                     out.await_placed(round, &mut || (attend.borrow_mut())()).map_err(StreamError::from)?;
                     rounds::round(out, followed.inside)?;
                     followed.source.take_back(&mut *out)?;
+                    // The target takes a parent's pages only from the same round.
+                    given.clear();
                     continue;
                 }
                 Err(error) => return Err(error),
@@ -466,7 +429,7 @@ impl PreCopy {
             figures.pages += sent.round.pages() + sent.round.common_pages;
             figures.wire_bytes += sent.stats.wire_bytes;
         }
-        let shared = self.shared_round(out, attend)?;
+        let shared = if is_whole { self.shared_round(out, attend)? } else { 0 };
         (sent_pages, figures.pages) = (sent_pages + shared, figures.pages + shared);
         self.bytes += figures.pages * PAGE;
         let left = |(pid, all): &(i32, Vec<Untracked>)| {

@@ -86,9 +86,9 @@ impl Place {
 
     /// Places the pages that another process has at the same addresses. Where that process has no page, it has zeros.
     fn copy(&self, range: &Range, other: &Place) -> io::Result<()> {
-        let other = match (self, other) {
+        let (own, other) = match (self, other) {
             (Place::Nowhere, _) => return Ok(()),
-            (Place::Ahead(_), Place::Ahead(other)) => other,
+            (Place::Ahead(own), Place::Ahead(other)) => (own, other),
             // The other process has ended here, while this one lives on.
             _ => {
                 return Err(io::Error::new(
@@ -97,9 +97,13 @@ impl Place {
                 ));
             }
         };
-        let mut buffer = vec![0; range.len().min(CONTENTS)];
-        let end = range.addr + range.len() as u64;
-        for at in (range.addr..end).step_by(buffer.len()) {
+        let rest = prefill::keep_common(own, other, range.addr, range.addr + range.len() as u64);
+        rest.into_iter().try_for_each(|(start, end)| self.copy_part(other, start, end))
+    }
+
+    fn copy_part(&self, other: &Prefill, start: u64, end: u64) -> io::Result<()> {
+        let mut buffer = vec![0; CONTENTS.min((end - start) as usize)];
+        for at in (start..end).step_by(buffer.len()) {
             let length = buffer.len().min((end - at) as usize);
             let pages = &mut buffer[..length];
             if prefill::read(other, at, pages).is_ok() {

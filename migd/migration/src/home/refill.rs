@@ -1,0 +1,332 @@
+//! Fills the deputies with the images of their guests.
+
+use super::carry::Carried;
+use super::frozen::Frozen;
+use super::move_home::{Homewards, no_view};
+use super::objects::{self, AtHome};
+use super::pull::Pull;
+use super::record::{self, Record};
+use super::serve::{end_deputy, is_echo};
+use super::{Home, Member, MoveError, addresses, descriptors};
+use crate::target::{Filling, ImageInput, Pages, in_order};
+use checkpoint::deputy::{self, SigInfo, births};
+use checkpoint::image::stream::StreamReader;
+use checkpoint::image::{FileKind, OpenFile, ProcessImage, ThreadImage};
+use checkpoint::restore::objects::Objects;
+use checkpoint::restore::pipes::Pipes;
+use checkpoint::restore::prefill::Prefill;
+use checkpoint::restore::{self, MovingSockets, RebuildOptions};
+use checkpoint::tracee::Tracee;
+use linux::rlimit::{self, Lifted};
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::fd::OwnedFd;
+
+impl Homewards {
+    /// Makes the deputies the processes of these images, whose memory is in the stream.
+    pub(super) fn fill(
+        &mut self,
+        home: &mut Home,
+        images: &mut [ProcessImage],
+        stream: &mut StreamReader<impl ImageInput>,
+    ) -> Result<(), MoveError> {
+        self.seen_ns = images.iter().map(|image| image.misc.clocks_ns.0).max().unwrap_or(0);
+        let node = self.host.name.clone();
+        let deputies = self.members.iter().map(|member| member.deputy.pid()).collect();
+        let pids = record::with_new(deputies, images.iter().map(|image| image.pid));
+        let refilling = Record {
+            pid: home.args.pid,
+            epoch: self.course.epoch - 1,
+            node,
+            refilling: true,
+            pids,
+            lost: None,
+        };
+        record::commit(&home.args.record, &refilling)
+            .map_err(|error| MoveError::Failed(format!("the record of it cannot be written: {error}")))?;
+        let result = self.freeze(images, home);
+        self.hear_witnesses(&mut home.witnesses);
+        let result = result.and_then(|()| {
+            let all = self.frozen.iter_mut().zip(&mut *images);
+            all.into_iter().try_for_each(|(frozen, image)| home.enter_directory(&mut frozen.tracee, image))
+        });
+        let result = result.and_then(|()| self.refill(home, images, stream));
+        (self.filled, self.unfit) = (result.is_ok(), self.unfit || result.is_err());
+        result
+    }
+
+    /// Freezes the deputies of the processes that come, in the order of the images. A process without an
+    /// image has ended on the host, and its deputy ends here.
+    fn freeze(&mut self, images: &[ProcessImage], home: &Home) -> Result<(), MoveError> {
+        let mut members = std::mem::take(&mut self.members);
+        let ended = members.extract_if(.., |member| {
+            let pid = member.deputy.pid();
+            !images.iter().any(|image| image.pid == pid)
+        });
+        let zombies = || images.iter().flat_map(|image| &image.zombies);
+        for member in ended {
+            let pid = member.deputy.pid();
+            // If its parent has waited for the process already, any status will do.
+            let status = zombies().find(|zombie| zombie.pid == pid).map_or(0, |zombie| zombie.status);
+            end_deputy(member.deputy, status);
+        }
+        let mut died = None;
+        for image in images {
+            let Some(at) = members.iter().position(|member| member.deputy.pid() == image.pid) else {
+                if let Err(error) = self.bear(image, images, &home.users) {
+                    died.get_or_insert(error);
+                }
+                continue;
+            };
+            let mut member = match self.inherit(members.remove(at), image, images) {
+                Ok(member) => member,
+                Err(error) => {
+                    died.get_or_insert(error);
+                    continue;
+                }
+            };
+            let stopped = member.stopping.is_some();
+            if image.signals.stopped_by.is_none() {
+                member.continue_deputy();
+            }
+            let Member { deputy, image, carried, born, continued, .. } = member;
+            match deputy.freeze() {
+                Ok((tracee, queued)) => {
+                    self.stand(tracee, image, carried, false);
+                    if let Some(frozen) = self.frozen.last_mut() {
+                        (frozen.queued, frozen.born) = (queued, born);
+                        (frozen.stopped, frozen.continued) = (stopped, continued);
+                    }
+                }
+                Err(error) => drop(died.get_or_insert(error.into())),
+            }
+        }
+        if let Some(error) = died {
+            return Err(error);
+        }
+        // A group can be joined once its leader has made it.
+        for leaders in [true, false] {
+            for (frozen, image) in self.frozen.iter_mut().zip(images) {
+                if frozen.born && leaders == (image.pgid == image.pid) {
+                    births::relate(&mut frozen.tracee, image.pgid, image.sid);
+                }
+            }
+        }
+        for (frozen, image) in
+            self.frozen.iter_mut().zip(images).filter(|(_, image)| !image.zombies.is_empty())
+        {
+            self.family.extend(image.zombies.iter().map(|zombie| zombie.pid));
+            self.memory.before_births(image.pid, &mut frozen.tracee, &[]).map_err(MoveError::failed)?;
+            let left = births::leave_zombies(&mut frozen.tracee, &image.zombies);
+            self.memory.after_births(image.pid, &mut frozen.tracee).and(left).map_err(MoveError::failed)?;
+        }
+        let others = std::mem::take(&mut self.frozen).into_iter().zip(images);
+        for (mut frozen, image) in others {
+            if frozen.born {
+                frozen = self.run_program(frozen, image, home)?;
+            }
+            self.frozen.push(frozen);
+        }
+        Ok(())
+    }
+
+    /// Adds a frozen deputy. `is_new`: it was made just now.
+    pub(super) fn stand(&mut self, tracee: Tracee, image: ProcessImage, carried: Carried, is_new: bool) {
+        self.frozen.push(Frozen {
+            tracee,
+            image,
+            carried,
+            born: is_new,
+            is_new,
+            queued: Vec::new(),
+            stopped: false,
+            continued: false,
+            prefill: None,
+            heritage: None,
+            filled: false,
+        });
+    }
+
+    fn refill(
+        &mut self,
+        home: &mut Home,
+        images: &[ProcessImage],
+        stream: &mut StreamReader<impl ImageInput>,
+    ) -> Result<(), MoveError> {
+        let mut shared = BTreeMap::new();
+        let mut pipes = Pipes::make(images.iter().map(|image| (&image.files, image.creds.owner())))
+            .map_err(MoveError::failed)?;
+        for Frozen { tracee, image, carried, .. } in &mut self.frozen {
+            // The old sockets have the addresses that the new ones are to have. A file that was locked may be open under the
+            // number of one.
+            for fd in addresses::old_sockets(image).filter(|fd| !carried.fds.contains_key(fd)) {
+                tracee.syscall(0, libc::SYS_close, [fd as u64, 0, 0, 0, 0, 0])?;
+            }
+        }
+        let sockets = MovingSockets::make(
+            images.iter().map(|image| &image.files),
+            restore::Site::Home(&*home.addresses),
+        )
+        .map_err(MoveError::failed)?;
+        let objects = Objects::receive_with(stream, &mut |image| self.objects.give(image));
+        let objects = objects.map_err(MoveError::failed)?;
+        let mut next = Some(0);
+        while let Some(who) = next {
+            let (Some(frozen), Some(image)) = (self.frozen.get_mut(who), images.get(who)) else {
+                return Err(MoveError::Failed("the image has more processes than deputies".into()));
+            };
+            // The parent must be one of those that come: whatever the image says, the memory of no other
+            // process is read.
+            let parent =
+                images[..who].iter().find(|parent| parent.pid == image.ppid).map(|parent| parent.pid);
+            frozen.prefill = self.memory.take(image.pid);
+            frozen.heritage = self.memory.heritages.remove(&image.pid);
+            // Memory that comes late is registered with another userfaultfd, so writes to it cannot be
+            // tracked.
+            let is_whole = !self.pull.has(image.pid);
+            // The host holds the memory only of the program that came there.
+            if self.memory.arms && is_whole && !frozen.born && image.zombies.is_empty() {
+                self.tracking = frozen.prefill.as_ref().and_then(Prefill::tracking);
+            }
+            let late = (&mut self.pull, &self.memory.pages);
+            let (shared, pipes) = (&mut shared, &mut pipes);
+            let takes_locks = self.takes_locks;
+            let mut files =
+                Files { parent, shared, pipes, sockets: &sockets, objects: &objects, late, takes_locks };
+            let then = home.refill(frozen, image, &self.family, &mut files, stream)?;
+            next = in_order(then, who, images.len())?;
+        }
+        objects.seal().map(|segments| segments.keep()).map_err(MoveError::failed)
+    }
+}
+
+/// The sources from which the descriptors and the memory of deputies are made.
+struct Files<'a> {
+    /// The parent, if it comes home too: memory in common is there.
+    parent: Option<i32>,
+    /// Files that were made here and that several deputies share, by the image's numbers.
+    shared: &'a mut BTreeMap<u32, OwnedFd>,
+    /// Pipes that the processes have among themselves.
+    pipes: &'a mut Pipes,
+    /// Sockets that go along.
+    sockets: &'a MovingSockets,
+    objects: &'a Objects,
+    /// Memory that comes when the processes run.
+    late: (&'a mut Pull, &'a Pages),
+    /// See [`Homewards::takes_locks`].
+    takes_locks: bool,
+}
+
+impl Files<'_> {
+    fn make(&mut self, file: &OpenFile, deputy: i32) -> Result<OwnedFd, MoveError> {
+        let mut make = || match file.kind {
+            FileKind::Memfd | FileKind::Regular { .. } => objects::open(self.objects, file),
+            FileKind::Pipe { .. } => self.pipes.open(file).map_err(MoveError::failed),
+            FileKind::MovingSocket => self.sockets.open(file).map_err(MoveError::failed),
+            FileKind::Proc { .. } => descriptors::open_of_proc(file, deputy),
+            FileKind::Directory | FileKind::Path { .. } => descriptors::open_by_path(file, deputy),
+            _ => restore::make_local(file).map_err(MoveError::failed),
+        };
+        if file.shared == 0 {
+            return make();
+        }
+        let made = match self.shared.remove(&file.shared) {
+            Some(made) => made,
+            None => make()?,
+        };
+        let copy = made.try_clone().map_err(MoveError::failed)?;
+        self.shared.insert(file.shared, made);
+        Ok(copy)
+    }
+}
+
+impl Home {
+    /// Fills one deputy. Returns the index of the next one.
+    fn refill(
+        &mut self,
+        frozen: &mut Frozen,
+        image: &ProcessImage,
+        family: &BTreeSet<i32>,
+        files: &mut Files<'_>,
+        stream: &mut StreamReader<impl ImageInput>,
+    ) -> Result<Option<usize>, MoveError> {
+        let Frozen {
+            tracee,
+            image: known,
+            carried,
+            born,
+            queued,
+            stopped,
+            continued,
+            prefill,
+            heritage,
+            filled,
+            ..
+        } = frozen;
+        let tids: Vec<i32> = image.threads.iter().map(|thread| thread.tid).collect();
+        deputy::reconcile_threads(tracee, &tids)?;
+        deputy::drop_settings(tracee, known, image)?;
+        queued.extend(take_signals(tracee)?);
+        queued.retain(|info| !is_echo(info, family) && !is_own_cont(info, continued));
+        // The process may have set its limits below what it had by then, and all of that has to come back.
+        let lifted = Lifted::of(tracee.pid(), &rlimit::OF_MEMORY);
+        let wanted: Vec<(u64, u64)> = image.mm.vmas.iter().map(|vma| (vma.start, vma.end)).collect();
+        tracee.make_way(&wanted)?;
+        let unknown: Vec<i32> = image.zombies.iter().map(|zombie| zombie.pid).collect();
+        deputy::reap_ended_children(tracee, &unknown)?;
+        let locks = self.place_files(tracee, image, carried, &mut |file| files.make(file, image.pid))?;
+        // Only a guest that stopped a moment ago has a deputy that is not stopped yet.
+        let stop = image.signals.stopped_by.is_some() && !*stopped;
+        let options = RebuildOptions {
+            stop,
+            // Nothing of these is kept by the deputy of a process that was born away.
+            place_vdso: *born,
+            copies_vdso: *born,
+            limits: *born || has_new_settings(known, image),
+            misc: *born,
+            pdeathsig: *born && image.ppid != 0,
+            ..RebuildOptions::deputy()
+        };
+        let filling =
+            Filling { options, prefill: prefill.take(), heritage: heritage.take(), parent: files.parent };
+        let ((pull, pages), takes_locks) = (&mut files.late, files.takes_locks);
+        let view = self.view.clone().ok_or_else(no_view)?;
+        let mut files = AtHome { objects: files.objects, view: &view, locks: &locks };
+        known.clone_from(image);
+        let goes_on = || self.limit.check();
+        let (mut rebuild, next) = filling.fill(tracee, image, &mut files, stream, &goes_on)?;
+        locks.renew(rebuild.tracee())?;
+        if takes_locks {
+            deputy::copy_locks(rebuild.tracee(), &image.files)?;
+        }
+        pull.attend(rebuild.tracee(), &image.mm.vmas, pages)?;
+        rebuild.queue_after(queued.clone());
+        rebuild.finish().map_err(MoveError::failed)?;
+        if options.limits {
+            lifted.are_replaced();
+        }
+        *filled = true;
+        Ok(next)
+    }
+}
+
+/// Whether a process has set its limits or priorities while it was away.
+fn has_new_settings(known: &ProcessImage, image: &ProcessImage) -> bool {
+    let is_changed = |thread: &ThreadImage| {
+        let before = known.threads.iter().find(|before| before.tid == thread.tid);
+        before.is_some_and(|before| (&before.sched, before.ioprio) != (&thread.sched, thread.ioprio))
+    };
+    known.limits != image.limits || image.threads.iter().any(is_changed)
+}
+
+/// Takes the signals that wait in the deputy: the one in the slot, then those in the kernel's queue. They
+/// come after the signals that are pending in the guest, which are older.
+fn take_signals(tracee: &mut Tracee) -> Result<Vec<SigInfo>, MoveError> {
+    let mut out: Vec<SigInfo> = deputy::take_slot(tracee)?.into_iter().collect();
+    out.extend(deputy::drain_pending(tracee)?);
+    Ok(out)
+}
+
+/// Whether a signal is the SIGCONT that was sent to continue a deputy after its guest. There is only one.
+fn is_own_cont(info: &SigInfo, continued: &mut bool) -> bool {
+    deputy::signal_number(info) == libc::SIGCONT && std::mem::take(continued)
+}

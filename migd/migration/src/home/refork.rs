@@ -1,0 +1,65 @@
+//! Gives a child that comes home a new deputy, which has the memory of its parent's ([`checkpoint::deputy::refork`]).
+
+use super::move_home::Homewards;
+use super::{Member, MoveError};
+use checkpoint::deputy::refork::Fork;
+use checkpoint::deputy::{self, Deputy, Locks};
+use checkpoint::image::ProcessImage;
+use checkpoint::restore::prefill::Heritage;
+use checkpoint::tracee::{Tracee, TraceeError};
+
+impl Member {
+    /// Replaces the deputy by a fork of its parent's, whose state is `above`. Also returns whether that was possible.
+    pub(super) fn refork(
+        mut self,
+        parent: &mut Tracee,
+        above: &ProcessImage,
+    ) -> Result<(Member, bool), TraceeError> {
+        let is_confined = self.image.supplement.is_confined || above.supplement.is_confined;
+        let has_locks = !Locks::of(self.deputy.pid(), &self.carried.locked).is_empty();
+        let is_plain = !has_locks && self.stopping.is_none() && !is_confined;
+        let has_signals = !self.deputy.threads_with_signals(usize::MAX).is_empty();
+        if !is_plain || has_signals || self.image.creds.securebits != above.creds.securebits {
+            return Ok((self, false));
+        }
+        let (old, mut caught) = self.deputy.freeze()?;
+        let Some(fork) = Fork::prepare(parent, &old) else {
+            return Ok((Member { deputy: Deputy::park_prefilled(old, caught)?, ..self }, false));
+        };
+        let tids: Vec<i32> = (0..old.thread_count()).map(|i| old.tid(i)).collect();
+        let mut new = fork.replace(parent, old, &mut caught)?;
+        new.outlive()?;
+        if let Err(error) = deputy::reconcile_threads(&mut new, &tids) {
+            tracing::debug!(%error, "a new deputy gets its threads in the freeze");
+        }
+        self.image.mm.clone_from(&above.mm);
+        Ok((Member { deputy: Deputy::park_prefilled(new, caught)?, born: true, ..self }, true))
+    }
+}
+
+impl Homewards {
+    /// Lets a child of which no memory has come ahead inherit its parent's, if that is much. The parent's deputy is frozen.
+    pub(super) fn inherit(
+        &mut self,
+        member: Member,
+        image: &ProcessImage,
+        all: &[ProcessImage],
+    ) -> Result<Member, MoveError> {
+        let ProcessImage { pid, ppid, .. } = *image;
+        let is_heir = !self.memory.prefills.contains_key(&pid)
+            && all.iter().any(|parent| Heritage::is_for(image, parent))
+            && self.memory.is_worth_a_fork(ppid, &image.mm.vmas)
+            && crate::preflight::parent(pid) == Some(ppid);
+        let Some(parent) = self.frozen.iter_mut().find(|frozen| is_heir && frozen.image.pid == ppid) else {
+            return Ok(member);
+        };
+        let Some(heritage) = self.memory.heritage(ppid, &mut parent.tracee).ok().flatten() else {
+            return Ok(member);
+        };
+        let (member, is_new) = member
+            .refork(&mut parent.tracee, &parent.image)
+            .inspect_err(|_| self.host.kill_guest(Some(pid)))?;
+        self.memory.heritages.extend(is_new.then_some((pid, heritage)));
+        Ok(member)
+    }
+}
