@@ -1,4 +1,4 @@
-// Maps, resizes, protects, advises and writes memory of four kinds at random, until there is a file `end`. It knows what
+// Maps, resizes, protects, advises and writes memory of five kinds at random, until there is a file `end`. It knows what
 // each page must hold. With an argument above 0, it always has a child that does the same for up to so many steps.
 #define _GNU_SOURCE
 #include <stdio.h>
@@ -9,11 +9,12 @@
 #include <unistd.h>
 
 enum { PAGE = 4096, MAPPINGS = 12, FEWEST = 70, MOST = 600 };
-static const int KINDS[] = {MAP_PRIVATE, MAP_PRIVATE | MAP_NORESERVE, MAP_PRIVATE | MAP_GROWSDOWN, MAP_SHARED};
+static const int KINDS[] = {MAP_PRIVATE, MAP_PRIVATE | MAP_NORESERVE, MAP_PRIVATE | MAP_GROWSDOWN, MAP_SHARED, MAP_SHARED};
 
 static struct mapping {
     char *start;
     int pages, kind, is_wiped, is_protected;
+    int memfd;  // 0: the memory is anonymous
     long first_words[MOST];
 } all[MAPPINGS];
 static int is_child;
@@ -26,7 +27,9 @@ static long *word(struct mapping *it, int page) {
 }
 
 static void put(struct mapping *it, int page) {
-    *word(it, page) = it->first_words[page] = rand() % 8 ? steps << 16 | page : 0;
+    it->first_words[page] = rand() % 8 ? steps << 16 | page : 0;
+    if (it->memfd && rand() % 2) pwrite(it->memfd, &it->first_words[page], sizeof(long), page * PAGE);
+    else *word(it, page) = it->first_words[page];
 }
 
 static int is_parents(struct mapping *it) {
@@ -43,16 +46,18 @@ static void check(struct mapping *it, int from, int to) {
 }
 
 static void make(struct mapping *it) {
-    *it = (struct mapping){.kind = KINDS[rand() % 4], .pages = FEWEST + rand() % (MOST - FEWEST)};
-    it->start = mmap(0, it->pages * PAGE, PROT_READ | PROT_WRITE, MAP_ANONYMOUS | it->kind, -1, 0);
+    *it = (struct mapping){.kind = KINDS[rand() % 5], .pages = FEWEST + rand() % (MOST - FEWEST)};
+    if (it->kind == MAP_SHARED && rand() % 2) ftruncate(it->memfd = memfd_create("pages", 0), it->pages * PAGE - 5);
+    it->start = mmap(0, it->pages * PAGE, PROT_READ | PROT_WRITE, (it->memfd ? 0 : MAP_ANONYMOUS) | it->kind, it->memfd, 0);
     for (int page = 0; page < it->pages; page += 2) put(it, page);
 }
 
 static void resize(struct mapping *it, int pages) {
-    if (it->kind & (MAP_SHARED | MAP_GROWSDOWN)) return;
+    if (it->kind & (MAP_SHARED | MAP_GROWSDOWN) && !it->memfd) return;
     char *start = mremap(it->start, it->pages * PAGE, pages * PAGE, MREMAP_MAYMOVE);
     if (start == MAP_FAILED) return;
     memset(it->first_words + pages, 0, (MOST - pages) * sizeof(long));
+    if (it->memfd) ftruncate(it->memfd, pages * PAGE - 5);
     it->start = start, it->pages = pages;
 }
 
@@ -64,7 +69,10 @@ static void step(void) {
     if (!it->start) make(it);
     int length = it->pages * PAGE, page = rand() % it->pages;
     switch (rand() % 40) {
-    case 0: check(it, 0, it->pages), munmap(it->start, length), it->start = 0; break;
+    case 0:
+        check(it, 0, it->pages), munmap(it->start, length), it->start = 0;
+        if (it->memfd) close(it->memfd);
+        break;
     case 1: resize(it, 1 + rand() % MOST); break;
     case 2: mprotect(it->start, length, rand() % 2 ? PROT_READ : PROT_NONE), it->is_protected = 1; break;
     case 3: madvise(it->start, length, rand() % 2 ? MADV_HUGEPAGE : MADV_NOHUGEPAGE); break;
@@ -99,6 +107,8 @@ static void be_child(int most_steps) {
 int main(int count, char **words) {
     int most_steps = count > 1 ? atoi(words[1]) : 0, child = 0, status = 0;
     srand(getpid());
+    // With so much in common, the task of a child is a fork of its parent's.
+    if (most_steps) memset(malloc(20 << 20), 1, 20 << 20);
     while (access("end", F_OK)) {
         for (int turn = 0; turn < 40; turn++) step(), usleep(400);
         if (child && waitpid(child, &status, WNOHANG)) child = 0;

@@ -1,4 +1,4 @@
-//! Follows the shared anonymous memory of several running processes.
+//! Follows the shared memory of several running processes.
 //!
 //! A write shows in the page table of the writer only. So each page is armed in the page tables of all processes that
 //! map the memory, and counts as dirty if it is not armed in one of them. For this, each process first gets all pages
@@ -8,11 +8,13 @@
 //! not be followed yet. The kernel reports births ([`TaskEvents`]), and the mappings are compared with those of the last
 //! look. If anybody may have written unseen, the look says so ([`Seen::is_sure`]), and the caller compares the contents.
 //!
-//! Memory that has a descriptor (memfds, deleted files) is not followed: nothing reports a write(2).
+//! Memory that has a descriptor (memfds, deleted files) may also be changed by write(2), which nothing reports. So the last
+//! look at it is never sure. It is given up when its length changes.
 
 use super::tracker::SharedMapping;
 use super::{LiveError, Tracker};
-use crate::image::{Backing, Vma};
+use crate::image::Vma;
+use crate::image::objects::ObjectKey;
 use crate::inspect::tree;
 use crate::ranges::Ranges;
 use linux::pagemap_scan::Scanner;
@@ -21,10 +23,11 @@ use linux::task_events::TaskEvents;
 use linux::{proc, sched};
 use nix::errno::Errno;
 use nix::sys::stat::fstat;
+use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use nix::unistd::{Whence, lseek};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
-use std::os::unix::fs::MetadataExt;
+use std::fs::{self, File};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::sync::{Mutex, PoisonError};
 use std::thread;
 
@@ -40,8 +43,8 @@ const MOST: usize = 64;
 /// A look at one memory.
 #[derive(Debug)]
 pub struct Seen<'a> {
-    /// Inode number of the memory, by which mappings name it.
-    pub id: u64,
+    /// Device and inode number; the device is 0 for anonymous memory.
+    pub id: ObjectKey,
     /// The kernel's file with the contents.
     pub file: &'a File,
     /// Length, bytes.
@@ -57,7 +60,11 @@ pub struct Seen<'a> {
 /// The shared memory of the processes that several trackers follow.
 #[derive(Debug, Default)]
 pub struct SharedMemory {
-    memories: BTreeMap<u64, Memory>,
+    memories: BTreeMap<ObjectKey, Memory>,
+    /// Memfds and deleted files are followed too.
+    with_files: bool,
+    /// Memory whose length has changed, or that nobody had mapped at a look: pages may have gone unseen since then.
+    given_up: BTreeSet<ObjectKey>,
     /// `None`: the kernel does not report births.
     births: Option<TaskEvents>,
     /// Processes that may have the memory, and are not followed.
@@ -69,8 +76,8 @@ pub struct SharedMemory {
 struct Memory {
     file: File,
     size: u64,
-    /// A mapping in this process, with all pages of the last look.
-    own: Unread,
+    /// A mapping in this process, with all pages of the last look. `None`: the memory is a memfd or a deleted file.
+    own: Option<Unread>,
     /// Mappings of the memory in the last look, each with its process' PID, in rising order.
     mappings: Vec<(i32, SharedMapping)>,
     /// Offsets of the pages that existed in the last look.
@@ -78,6 +85,11 @@ struct Memory {
 }
 
 impl SharedMemory {
+    /// Follows memfds and deleted files too, if they are mapped shared and lie in memory.
+    pub fn follow_files(&mut self) {
+        self.with_files = true;
+    }
+
     /// Looks at all shared memory after a round of each tracker, and arms its pages again. If the processes are frozen
     /// (`frozen`: the PIDs of all of them), nothing is armed.
     pub fn look(
@@ -86,12 +98,18 @@ impl SharedMemory {
         frozen: Option<&[i32]>,
     ) -> Result<Vec<Seen<'_>>, LiveError> {
         let has_strangers = self.has_strangers(trackers, frozen);
-        let mut mappings: BTreeMap<u64, Vec<(i32, SharedMapping)>> = BTreeMap::new();
+        let is_resized = |memory: &Memory| memory.file.metadata().is_ok_and(|meta| meta.len() != memory.size);
+        self.given_up
+            .extend(self.memories.iter().filter(|(_, memory)| is_resized(memory)).map(|(id, _)| *id));
+        let is_wanted =
+            |it: &&SharedMapping| (it.id.0 == 0 || self.with_files) && !self.given_up.contains(&it.id);
+        let mut mappings: BTreeMap<ObjectKey, Vec<(i32, SharedMapping)>> = BTreeMap::new();
         for tracker in trackers.iter() {
-            for mapping in tracker.shared_mappings() {
+            for mapping in tracker.shared_mappings().iter().filter(is_wanted) {
                 mappings.entry(mapping.id).or_default().push((tracker.pid(), *mapping));
             }
         }
+        self.given_up.extend(self.memories.keys().filter(|id| !mappings.contains_key(id)));
         self.memories.retain(|id, _| mappings.contains_key(id));
         for (id, now) in &mappings {
             if !self.memories.contains_key(id) && self.memories.len() < MOST && frozen.is_none() {
@@ -106,7 +124,8 @@ impl SharedMemory {
                 data_of(&memory.file, memory.size, &memory.data).map_err(|errno| failed(trackers, errno))?;
             let (mut dirty, is_whole) = memory.written(trackers, &data, frozen.is_some());
             let is_whole = memory.add_removed(&data, frozen.is_some(), &mut dirty).is_some() && is_whole;
-            let is_sure = is_whole && is_known && !has_strangers;
+            let is_sure =
+                is_whole && is_known && !has_strangers && (memory.own.is_some() || frozen.is_none());
             if !is_sure {
                 dirty = data.clone();
             }
@@ -163,11 +182,22 @@ impl SharedMemory {
 
 impl Memory {
     /// Opens the kernel's file behind the mappings. `None`: the memory is small, or cannot be opened.
-    fn open(id: u64, mappings: &[(i32, SharedMapping)]) -> Option<Memory> {
+    fn open(id: ObjectKey, mappings: &[(i32, SharedMapping)]) -> Option<Memory> {
         let (pid, mapping) = mappings.first()?;
-        let file = File::open(format!("/proc/{pid}/map_files/{:x}-{:x}", mapping.start, mapping.end)).ok()?;
-        let meta = file.metadata().ok().filter(|meta| meta.ino() == id && meta.len() >= SMALLEST)?;
-        let own = Unread::of(&file, meta.len().next_multiple_of(PAGE)).ok()?;
+        let link = format!("/proc/{pid}/map_files/{:x}-{:x}", mapping.start, mapping.end);
+        // A file with another name stays where it is, and to open one of home's would ask there.
+        if id.0 != 0
+            && (statfs(link.as_str()).ok()?.filesystem_type() != TMPFS_MAGIC
+                || fs::metadata(&link).ok()?.nlink() > 0)
+        {
+            return None;
+        }
+        // This neither waits for a lease, nor changes the file's times.
+        let file =
+            File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOATIME).open(link).ok()?;
+        let meta = file.metadata().ok().filter(|meta| meta.ino() == id.1 && meta.len() >= SMALLEST)?;
+        let own =
+            (id.0 == 0).then(|| Unread::of(&file, meta.len().next_multiple_of(PAGE))).transpose().ok()?;
         Some(Memory { file, own, size: meta.len(), mappings: Vec::new(), data: Ranges::default() })
     }
 
@@ -176,7 +206,8 @@ impl Memory {
     fn add_removed(&self, data: &Ranges, only_looks: bool, dirty: &mut Ranges) -> Option<()> {
         /// The range of one page table, within which the kernel maps a page's neighbours (`do_fault_around`, mm/memory.c).
         const TABLE: u64 = 2 << 20;
-        let base = self.own.start();
+        let Some(own) = &self.own else { return Some(()) };
+        let base = own.start();
         let mut scanner = Scanner::open(std::process::id() as i32).ok()?;
         let there = scanner.occupied(base, base + self.size.next_multiple_of(PAGE), false).ok()?;
         let there: Ranges = there.iter().map(|region| (region.start - base, region.end - base)).collect();
@@ -185,7 +216,7 @@ impl Memory {
             if only_looks {
                 doubtful.add(start, end);
             } else {
-                self.own.populate(start, end);
+                own.populate(start, end);
                 doubtful.add(start.saturating_sub(TABLE), end + TABLE);
             }
         }
@@ -235,10 +266,9 @@ impl Memory {
 }
 
 /// Whether a process maps one of the memories, or is still being made.
-fn may_have(pid: i32, memories: &BTreeMap<u64, Memory>) -> bool {
+fn may_have(pid: i32, memories: &BTreeMap<ObjectKey, Memory>) -> bool {
     let Ok(maps) = proc::read(pid, "maps") else { return true };
-    let is_one =
-        |vma: &Vma| matches!(&vma.backing, Backing::SharedAnon { id, .. } if memories.contains_key(id));
+    let is_one = |vma: &Vma| SharedMapping::of(vma, false).is_some_and(|it| memories.contains_key(&it.id));
     maps.is_empty() || memories.is_empty() || proc::maps::parse(&maps).iter().any(is_one)
 }
 
@@ -246,13 +276,15 @@ fn may_have(pid: i32, memories: &BTreeMap<u64, Memory>) -> bool {
 /// there `before` are searched only if the file's number of blocks says that some have gone. A page that is taken for present
 /// in error is missing in the page tables, and so is sent as zeros.
 fn data_of(file: &File, size: u64, before: &Ranges) -> Result<Ranges, Errno> {
-    let mut data = before.clone();
+    let (mut data, size) = (before.clone(), size.next_multiple_of(PAGE));
     others(before, 0, size).try_for_each(|hole| add_data(file, hole, &mut data))?;
     let bytes: u64 = data.iter().map(|(start, end)| end - start).sum();
     if bytes > fstat(file)?.st_blocks as u64 * 512 {
         data = Ranges::default();
         add_data(file, (0, size), &mut data)?;
     }
+    // The file may be growing.
+    data.remove(size, u64::MAX);
     Ok(data)
 }
 

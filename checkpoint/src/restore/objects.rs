@@ -45,8 +45,8 @@ struct Made {
     is_given: Cell<bool>,
 }
 
-/// Gives the embedder's file for an object that is no System V segment: an empty file, open to read and write. `None`:
-/// the object is made here.
+/// Gives the embedder's file for an object that is no System V segment: open to read and write, and with no contents but the
+/// object's. `None`: the object is made here.
 pub type Giver<'a> = dyn FnMut(&ObjectImage) -> std::io::Result<Option<File>> + 'a;
 
 #[derive(Debug)]

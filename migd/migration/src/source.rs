@@ -158,12 +158,13 @@ impl Leaving {
         checkpoint::inspect::shared_epolls::divide(&mut images);
         let objects = objects::collect(&pids, &mut images, Rules::Homed, &memory.shared_sent());
         let mut objects = objects.map_err(|error| MoveError::while_("looking at what they share", error))?;
-        let here: Vec<ObjectKey> = objects.iter().map(|object| object.image.key).collect();
+        let name_here = |Object { image, .. }: &Object| match image.kind {
+            ObjectKind::SharedAnon => (0, image.key.1),
+            _ => image.key,
+        };
+        let here: Vec<ObjectKey> = objects.iter().map(name_here).collect();
         node.name_files(&mut images, &mut objects)?;
-        // Memory that processes share, by inode numbers, under the names that the images have for it.
-        let shared =
-            here.iter().zip(&objects).filter(|(_, object)| object.image.kind == ObjectKind::SharedAnon);
-        let shared = shared.map(|(&(_, id), object)| (id, object.image.key)).collect();
+        let shared = here.into_iter().zip(objects.iter().map(|object| object.image.key)).collect();
         drop(beating);
 
         // Dirty pages are collected only after the state was read, as reading it may change memory (time-outs

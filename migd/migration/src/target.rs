@@ -11,15 +11,18 @@ use crate::transport::page_streams::LANES;
 use crate::transport::page_streams::inbound::{Inbound, Place};
 use crate::transport::shared_memory::{SharedAhead, is_number};
 use arrivals::Told;
+use checkpoint::image::objects::ObjectKey;
 use checkpoint::image::stream::{Item, StreamReader};
 use checkpoint::image::{ProcessImage, Vma};
+use checkpoint::restore::objects::{Giver, Objects};
 use checkpoint::restore::prefill::{self, Heritage, Prefill};
 use checkpoint::restore::{FileSource, Rebuild, RebuildOptions, RestoreError};
 use checkpoint::series::Merged;
 use checkpoint::tracee::Tracee;
 use shared_memory::WithShared;
 use std::collections::BTreeMap;
-use std::io::Read;
+use std::fs::File;
+use std::io::{self, Read};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -32,6 +35,10 @@ pub(crate) trait Tasks {
     fn has_ended(&self, pid: i32) -> Result<bool, MoveError>;
     /// Has the task of a process stand in its stub, outside of these mappings, while `act` works on it.
     fn standing(&mut self, pid: i32, vmas: &[Vma], act: &mut Act<'_>) -> Result<(), MoveError>;
+    /// The emptied file of an object that this node has kept.
+    fn kept_file(&self, _: ObjectKey) -> io::Result<Option<File>> {
+        Ok(None)
+    }
     /// The process whose task is the parent of this one's.
     fn parent(&self, pid: i32) -> Option<i32>;
     /// Replaces the task of a process with these mappings by a fork of its parent's, and returns whether that was possible.
@@ -64,7 +71,7 @@ impl Ahead {
             return Ok(());
         }
         if is_number(pid) {
-            if let Some(memory) = shared_memory::place(&self.shared, pid, told)? {
+            if let Some(memory) = shared_memory::place(&self.shared, tasks, pid, told)? {
                 self.pages.inbound.open(pid, self.pages.round, Place::Shared(memory));
             }
             return Ok(());
@@ -222,6 +229,17 @@ impl ImageInput for Merged {
     fn shared_ahead(&self) -> Arc<SharedAhead> {
         Arc::default()
     }
+}
+
+/// Makes the objects that come next in a stream. `give` is asked for those whose contents have not come ahead.
+pub(crate) fn receive_objects(
+    stream: &mut StreamReader<impl ImageInput>,
+    give: &mut Giver<'_>,
+) -> Result<Objects, RestoreError> {
+    let ahead = stream.input().shared_ahead();
+    Objects::receive_with(stream, &mut |image| {
+        ahead.take_file(image.key)?.map_or_else(|| give(image), |file| Ok(Some(file)))
+    })
 }
 
 /// How a task is to be filled.

@@ -36,6 +36,7 @@ mod lookers;
 mod loopback;
 mod machine_files;
 mod mapped_files;
+mod memory_files;
 mod natives;
 mod new_pids;
 mod new_programs;

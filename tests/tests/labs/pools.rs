@@ -6,7 +6,7 @@ use systest::require_labs;
 
 /// All processes change and drop other pages all the time. `ask` has a worker check its memory and whatever `own` has given
 /// it, and returns whether most of that memory is in common.
-const POOL: &str = r#"
+pub const POOL: &str = r#"
 import ctypes, fcntl, mmap, random, re, select, signal, threading
 PAGES = 8192
 memory = mmap.mmap(-1, PAGES << 12, flags=mmap.MAP_PRIVATE)

@@ -4,6 +4,7 @@
 //! OLDER_MIGD=/path/to/migd cargo test --release -p systest --test labs versions:: -- --ignored
 //! ```
 
+use crate::{memory_files, pools, steps};
 use systest::lab::Lab;
 use systest::{require_labs, worker};
 
@@ -42,5 +43,25 @@ fn jobs_move_between_two_versions_and_outlive_an_upgrade() {
     for (home, job) in nodes.into_iter().zip(jobs) {
         lab.sh(home, "touch /srv/end").ok();
         assert_eq!(job.end().ok(), wanted);
+    }
+}
+
+#[test]
+#[ignore = "needs an older migd in OLDER_MIGD"]
+fn pools_and_memfds_pass_through_an_older_host() {
+    require_labs!();
+    let older = std::env::var("OLDER_MIGD").expect("OLDER_MIGD names an older build of migd");
+    let pool =
+        format!("{}\none = worker()\nfor step in range(4): work(step); ask(one)\nend([one])", pools::POOL);
+    for program in [&pool, memory_files::WRITER] {
+        let lab = steps::lab();
+        std::fs::copy(&older, lab.srv("node2", "older")).expect("copied");
+        lab.sh("node2", "mount --bind /srv/older /run/mos/bin/migd").ok();
+        lab.verb("restart", &["--daemon", "node2"]).ok();
+        lab.await_up("node1", 3);
+        let running = steps::start(&lab, program);
+        steps::tour(&lab, &["node3", "node2", "node1", "node2"]);
+        steps::go_on(&lab, "closed");
+        running.end().ok();
     }
 }

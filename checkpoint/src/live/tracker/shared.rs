@@ -1,8 +1,10 @@
-//! Dirty pages of shared anonymous memory, as far as the page table of one process tells ([`crate::live::SharedMemory`]).
+//! Dirty pages of shared memory, as far as the page table of one process tells ([`crate::live::SharedMemory`]).
 
 use super::table::Table;
 use super::{PAGE, Tracker};
+use crate::image::objects::ObjectKey;
 use crate::image::{Backing, Vma};
+use crate::inspect::objects::writes_to_deleted;
 use crate::ranges::{Ranges, without};
 use linux::pagemap_scan::{Part, Region};
 use linux::{proc, process_vm};
@@ -11,11 +13,11 @@ use nix::errno::Errno;
 /// Most written ranges for which a look at each is quicker than a search for guard pages in all of a mapping.
 const FEW: usize = 16;
 
-/// A mapping of shared anonymous memory.
+/// A shared mapping of anonymous memory, of a memfd, or of a deleted file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SharedMapping {
-    /// Inode number of the memory.
-    pub id: u64,
+    /// Device and inode number; the device is 0 for anonymous memory.
+    pub id: ObjectKey,
     /// First address.
     pub start: u64,
     /// One past the last address.
@@ -30,7 +32,12 @@ impl SharedMapping {
         let &Vma { start, end, .. } = vma;
         match vma.backing {
             Backing::SharedAnon { id, offset } if vma.shared && !huge => {
-                Some(SharedMapping { id, start, end, offset })
+                Some(SharedMapping { id: (0, id), start, end, offset })
+            }
+            Backing::File(ref file)
+                if writes_to_deleted(vma) || vma.shared && file.path.starts_with(b"/memfd:") =>
+            {
+                Some(SharedMapping { id: (file.dev, file.ino), start, end, offset: file.offset })
             }
             _ => None,
         }
@@ -44,7 +51,7 @@ impl SharedMapping {
 }
 
 impl Tracker {
-    /// The mappings of shared anonymous memory that the last look has seen, in rising order.
+    /// The mappings of shared memory that the last look has seen, in rising order.
     pub fn shared_mappings(&self) -> &[SharedMapping] {
         &self.shared
     }

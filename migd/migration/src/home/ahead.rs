@@ -1,7 +1,7 @@
 //! Places the rounds of pre-copy in the deputies when guests come home. The deputies stay parked meanwhile.
 
 use super::move_home::{Homewards, no_view};
-use super::objects::AtHome;
+use super::objects::{AtHome, Kept};
 use super::peer::Host;
 use super::{Home, Member, MoveError, Place, STALL_LIMIT, STEP_LIMIT};
 use crate::commit::HomeEvent;
@@ -14,10 +14,13 @@ use api::move_options::{Manner, PostCopy};
 use checkpoint::deputy::Deputy;
 use checkpoint::deputy::Locks;
 use checkpoint::image::Vma;
+use checkpoint::image::objects::ObjectKey;
 use checkpoint::restore::objects::Objects;
 use checkpoint::restore::prefill::{self, Prefill};
 use homefs::HomeView;
 use std::collections::BTreeSet;
+use std::fs::File;
+use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -95,8 +98,13 @@ impl Homewards {
                 Ok(Arrival::Of(pid, told)) => {
                     let Place::Away(away) = &mut home.place else { continue };
                     let Some(view) = &home.view else { continue };
-                    let mut deputies =
-                        Deputies { members: &mut away.members, family: &away.family, view, host: &self.host };
+                    let mut deputies = Deputies {
+                        members: &mut away.members,
+                        objects: &away.objects,
+                        family: &away.family,
+                        view,
+                        host: &self.host,
+                    };
                     self.memory.place(&mut deputies, pid, told).inspect_err(|_| self.unfit = true)
                 }
                 Ok(Arrival::Whole(whole)) => {
@@ -159,6 +167,7 @@ impl Homewards {
                 Arrival::Of(pid, told) => {
                     let mut deputies = Deputies {
                         members: &mut self.members,
+                        objects: &self.objects,
                         family: &self.family,
                         view: &view,
                         host: &self.host,
@@ -185,14 +194,17 @@ impl Homewards {
         }
     }
 
-    /// Removes from the deputies what was placed in them ahead.
+    /// Removes from the deputies and the kept files what was placed in them ahead.
     pub(super) fn empty_ahead(&mut self, home: &mut Home) {
         let Some(view) = home.view.clone() else { return };
-        let (members, family) = match &mut home.place {
-            Place::Away(away) => (&mut away.members, &away.family),
-            Place::Home | Place::Gone => (&mut self.members, &self.family),
+        let (members, objects, family) = match &mut home.place {
+            Place::Away(away) => {
+                away.objects.empty();
+                (&mut away.members, &away.objects, &away.family)
+            }
+            Place::Home | Place::Gone => (&mut self.members, &self.objects, &self.family),
         };
-        let mut deputies = Deputies { members, family, view: &view, host: &self.host };
+        let mut deputies = Deputies { members, objects, family, view: &view, host: &self.host };
         for (pid, prefill) in std::mem::take(&mut self.memory.prefills) {
             let forget = deputies.standing(pid, &[], &mut |tracee, _| prefill::lock(&prefill).forget(tracee));
             match forget {
@@ -208,6 +220,7 @@ impl Homewards {
 /// The deputies, as tasks in which memory is placed. They are parked again whenever something was done in them.
 struct Deputies<'a> {
     members: &'a mut Vec<Member>,
+    objects: &'a Kept,
     /// All processes that ever were in the subtree.
     family: &'a BTreeSet<i32>,
     view: &'a HomeView,
@@ -242,6 +255,10 @@ impl Tasks for Deputies<'_> {
         });
         self.members.insert(at, member.inspect_err(|_| self.host.kill_guest(Some(pid)))?);
         done.map_err(MoveError::failed)
+    }
+
+    fn kept_file(&self, key: ObjectKey) -> io::Result<Option<File>> {
+        self.objects.emptied(key)
     }
 
     fn parent(&self, pid: i32) -> Option<i32> {

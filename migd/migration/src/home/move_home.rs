@@ -10,7 +10,7 @@ use super::run::{Course, Phases};
 use super::{Away, Home, How, Member, MoveError, Place, STEP_LIMIT};
 use crate::commit::{HomeEvent, Outcome};
 use crate::messages::control::MoveFigures;
-use crate::messages::session::StepKind;
+use crate::messages::session::{StepKind, VERSION};
 use crate::preflight;
 use crate::target::arrivals::Arrivals;
 use crate::target::{Ahead, ImageInput};
@@ -34,11 +34,11 @@ impl Home {
         let mut homewards = Homewards::new(Course::new(id, epoch, How { manner, ..how }), host.clone());
         let outcome = self.run_move(&mut homewards);
         self.keeping.set_unfit(homewards.had_kept && homewards.unfit);
-        homewards.empty_ahead(self);
         let pulls = outcome == Outcome::Moved && homewards.pull.is_needed();
         if !pulls {
             homewards.memory.pages.inbound.end("the move is over");
         }
+        homewards.empty_ahead(self);
         let Homewards { course, members, family, objects, released, tracking, memory, pull, .. } = homewards;
         drop(hold);
         match outcome {
@@ -173,6 +173,7 @@ impl Phases for Homewards {
         home.progress(self.course.id, "pre-copy", 0, 0);
         match self.begin_to_read(home) {
             Ok(kept) => {
+                self.host.name_target(self.course.epoch, VERSION);
                 let step = StepKind::PreCopy { manner: self.course.manner, kept };
                 self.course.tell_source(home, &self.host, step)
             }

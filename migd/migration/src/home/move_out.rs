@@ -342,6 +342,9 @@ impl Out {
         let out = ImageWriter::new(link, credits, epoch, SILENCE_LIMIT);
         let candidates = Candidate::at_home(pid);
         let mut leaving = Leaving::begin(epoch, out, &candidates, manner, std::mem::take(&mut self.known));
+        if self.host.link.version() >= crate::messages::session::WITH_FILES_AHEAD {
+            leaving.parts()?.0.follow_files(BTreeMap::new());
+        }
         let sent = match leaving.goes_ahead() {
             true => self.send_rounds(home, &mut leaving, &candidates),
             false => Ok(()),

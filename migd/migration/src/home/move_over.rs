@@ -168,6 +168,7 @@ impl Phases for Over<'_> {
             self.course.explain(error);
             return vec![HomeEvent::TargetFailed];
         }
+        self.source.name_target(self.course.epoch, self.target.link.version());
         let step = StepKind::PreCopy { manner: self.course.manner, kept: Vec::new() };
         self.course.tell_source(home, self.source, step)
     }

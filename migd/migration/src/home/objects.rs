@@ -54,10 +54,15 @@ impl Kept {
     /// The emptied file that is to take the contents of an object that comes home. `None`: the object was
     /// made on a host, or cannot be written.
     pub fn give(&self, image: &ObjectImage) -> io::Result<Option<File>> {
-        let Some((kind, file)) = self.0.get(&image.key) else { return Ok(None) };
-        if discriminant(kind) != discriminant(&image.kind) {
-            return Ok(None);
+        match self.0.get(&image.key) {
+            Some((kind, _)) if discriminant(kind) == discriminant(&image.kind) => self.emptied(image.key),
+            _ => Ok(None),
         }
+    }
+
+    /// Like [`Kept::give`], for an object of which only the name is known yet.
+    pub fn emptied(&self, key: ObjectKey) -> io::Result<Option<File>> {
+        let Some((kind, file)) = self.0.get(&key) else { return Ok(None) };
         if matches!(kind, ObjectKind::Memfd { .. }) {
             let seals = SealFlag::from_bits_retain(fcntl(file, FcntlArg::F_GET_SEALS)?);
             if !seals.is_empty() {

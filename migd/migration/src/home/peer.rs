@@ -380,6 +380,13 @@ impl Host {
         *lock(&self.relay.image_to) = None;
         *lock(&target.relay.credit_to) = None;
     }
+
+    /// Tells the source of a move which version its target speaks. A link that is lost shows in the next step.
+    pub fn name_target(&self, epoch: u64, version: u32) {
+        if self.link.version() >= crate::messages::session::WITH_FILES_AHEAD {
+            let _ = self.tell(&ToHost::TargetSpeaks { epoch, version });
+        }
+    }
 }
 
 fn parse_token(text: &str) -> Option<[u8; 16]> {

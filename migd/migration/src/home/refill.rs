@@ -8,7 +8,7 @@ use super::pull::Pull;
 use super::record::{self, Record};
 use super::serve::{end_deputy, is_echo};
 use super::{Home, Member, MoveError, addresses, descriptors};
-use crate::target::{Filling, ImageInput, Pages, in_order};
+use crate::target::{Filling, ImageInput, Pages, in_order, receive_objects};
 use checkpoint::deputy::{self, SigInfo, births};
 use checkpoint::image::stream::StreamReader;
 use checkpoint::image::{FileKind, OpenFile, ProcessImage, ThreadImage};
@@ -167,7 +167,7 @@ impl Homewards {
             restore::Site::Home(&*home.addresses),
         )
         .map_err(MoveError::failed)?;
-        let objects = Objects::receive_with(stream, &mut |image| self.objects.give(image));
+        let objects = receive_objects(stream, &mut |image| self.objects.give(image));
         let objects = objects.map_err(MoveError::failed)?;
         let mut next = Some(0);
         while let Some(who) = next {

@@ -185,6 +185,8 @@ struct Host {
     manner: Manner,
     /// PIDs at home of guests whose memory the next target has as it was when they came here.
     known: Vec<i32>,
+    /// The number of the next move away, and the version that its target speaks.
+    target_speaks: Option<(u64, u32)>,
     /// The result of post-copy, of which home is to hear when the guests run.
     pulled: Option<Result<PulledFigures, String>>,
     /// The frozen guests.
@@ -305,6 +307,9 @@ impl Host {
             }
             Event::Message(ToHost::Kill { pid, signal }) => self.kill(pid, signal),
             Event::Message(ToHost::Set { pid, setting }) => self.set(pid, &setting),
+            Event::Message(ToHost::TargetSpeaks { epoch, version }) => {
+                self.target_speaks = Some((epoch, version))
+            }
             Event::Message(ToHost::NothingKept) => self.forget_writes(),
             Event::Message(ToHost::HaveDeputies { pids }) => self.new_deputies.extend(pids),
             Event::Message(ToHost::Names { host, domain }) => {

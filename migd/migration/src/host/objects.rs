@@ -37,6 +37,11 @@ impl Known {
         known.collect::<io::Result<_>>().map(Known)
     }
 
+    /// The names that the objects have at home, by their names here.
+    pub fn names_at_home(&self) -> BTreeMap<ObjectKey, ObjectKey> {
+        self.0.iter().map(|(here, image)| (*here, image.key)).collect()
+    }
+
     /// Gives objects that were found in the guests the names and kinds that they have at home.
     pub fn rename(&self, images: &mut [ProcessImage], objects: &mut [Object]) {
         let mut names: BTreeMap<ObjectKey, ObjectKey> = BTreeMap::new();

@@ -16,7 +16,7 @@ use crate::sandbox::{self, GuestHouse, Kin, Setup};
 use crate::syscalls::{self, Supervisor};
 use crate::target::arrivals::{Arrival, Arrivals, Told};
 use crate::target::pull::Late;
-use crate::target::{Ahead, Filling, Pages, in_order};
+use crate::target::{Ahead, Filling, Pages, in_order, receive_objects};
 use crate::transport::link::{ImageReader, Link};
 use crate::transport::page_streams::inbound::Inbound;
 use anyhow::{Context, bail};
@@ -27,7 +27,6 @@ use checkpoint::inspect;
 use checkpoint::inspect::mapped_files::named_and_written;
 use checkpoint::live::in_use;
 use checkpoint::restore::memory_holder::Keeper;
-use checkpoint::restore::objects::Objects;
 use checkpoint::restore::prefill::{self, Heritage, Prefill};
 use checkpoint::restore::{NativeVdso, RebuildOptions};
 use checkpoint::tracee::{Alongside, Tracee, TraceeError};
@@ -246,6 +245,7 @@ impl Host {
         let mut coming = Coming::new(self.wiring.lanes.inbound(epoch), (link, epoch), late, welcome, files);
         coming.lacks_sockets = self.wiring.lacks_sockets.load(Ordering::Acquire);
         let reader = coming.receive(house, &arrivals, self.kept.take(), keeper_pid)?;
+        coming.memory.pages.inbound.close_shared();
         self.keeper = coming.keeper.take();
         self.wiring.lacks_memory.store(!coming.late.pages.is_empty(), Ordering::Release);
         if !coming.late.pages.is_empty() {
@@ -272,7 +272,7 @@ impl Host {
             self.relations.extend(zombies);
         }
         let objects =
-            Objects::receive_with(&mut stream, &mut objects::give).context("receiving what they share")?;
+            receive_objects(&mut stream, &mut objects::give).context("receiving what they share")?;
         self.objects = Known::of(&objects).context("looking at what they share")?;
         let given: Vec<(ObjectKey, BorrowedFd<'_>)> =
             objects.files().map(|(image, file)| (image.key, file.as_fd())).collect();

@@ -3,7 +3,7 @@
 use super::listen::NoStep;
 use super::{Host, Next, STEP_LIMIT};
 use crate::commit::{Order, SourceAction, SourceEvent};
-use crate::messages::session::{SendFigures, StepKind};
+use crate::messages::session::{SendFigures, StepKind, WITH_FILES_AHEAD};
 use crate::move_error::MoveError;
 use crate::source::precopy::Followable;
 use crate::source::{Leaving, SourceNode};
@@ -168,6 +168,9 @@ impl Host {
         });
         let mut leaving = Leaving::begin(epoch, out, &candidates, self.manner, known.collect());
         self.thawed();
+        if self.target_speaks.take().is_some_and(|(of, version)| of == epoch && version >= WITH_FILES_AHEAD) {
+            leaving.parts()?.0.follow_files(self.objects.names_at_home());
+        }
         let sent = if leaving.goes_ahead() { self.send_rounds(&mut leaving) } else { Ok(()) };
         self.leaving = Some(leaving);
         sent

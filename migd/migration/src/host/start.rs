@@ -137,6 +137,7 @@ impl Host {
             leaving: None,
             manner: Manner::default(),
             known: Vec::new(),
+            target_speaks: None,
             pulled: None,
             standing: None,
             keeper: None,

@@ -27,7 +27,9 @@ use std::collections::BTreeSet;
 
 /// Version of these messages. Two shepherds speak the newest that both know ([`crate::transport::link::Link::version`]).
 /// So a new version adds messages at the ends of the lists, and changes none.
-pub const VERSION: u32 = 35;
+pub const VERSION: u32 = 36;
+/// The first version that has [`ToHost::TargetSpeaks`], and whose targets take memfds and deleted files ahead.
+pub const WITH_FILES_AHEAD: u32 = 36;
 /// The first version that has [`ToHome::Runs`], and whose homes take memory ahead of processes that were born away.
 pub const WITH_PROGRAMS: u32 = 35;
 /// The first version that has [`ToHome::BornAs`].
@@ -134,6 +136,13 @@ pub enum ToHost {
     Narrow,
     /// The house may stay for another program of the job when these guests have ended. This follows the welcome.
     MayStay,
+    /// Tells the source of a move what it may send. This comes before [`StepKind::PreCopy`].
+    TargetSpeaks {
+        /// The number of the move.
+        epoch: u64,
+        /// The newest version that the target and home know.
+        version: u32,
+    },
 }
 
 /// The processes that come, and what their place must look like.

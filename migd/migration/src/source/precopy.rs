@@ -457,7 +457,12 @@ impl PreCopy {
             .round(&mut trackers, &mut Attending { out, attend }, lanes, &mut || (attend.borrow_mut())())
     }
 
-    /// Inode numbers of the shared memory that was sent ahead.
+    /// See [`SharedSource::follow_files`].
+    pub fn follow_files(&mut self, at_home: BTreeMap<ObjectKey, ObjectKey>) {
+        self.shared.follow_files(at_home);
+    }
+
+    /// Inode numbers of the shared anonymous memory that was sent ahead.
     pub fn shared_sent(&self) -> BTreeSet<u64> {
         self.shared.sent()
     }
@@ -488,14 +493,14 @@ impl PreCopy {
     }
 
     /// Sends what is still missing of the frozen processes in `pids`. Returns the ranges of each that the
-    /// target has, or gets later, by their PIDs on this node. `shared`: the names of the objects that are memory in
-    /// common, by inode numbers.
+    /// target has, or gets later, by their PIDs on this node. `shared`: the names of the objects in the
+    /// image, by their names here.
     pub fn last(
         &mut self,
         out: &mut ImageWriter,
         pids: &[i32],
         images: &[ProcessImage],
-        shared: &BTreeMap<u64, ObjectKey>,
+        shared: &BTreeMap<ObjectKey, ObjectKey>,
     ) -> Result<BTreeMap<i32, Vec<(u64, u64)>>, SourceError> {
         let mut carried = BTreeMap::new();
         let pulse = out.pulse();

@@ -8,14 +8,16 @@ use crate::transport::page_streams::outbound::Outbound;
 use crate::transport::shared_memory::{self, MOST};
 use checkpoint::image::objects::ObjectKey;
 use checkpoint::image::stream::{Options, StreamError};
-use checkpoint::image::{Backing, Vma, VmaFlags};
+use checkpoint::image::{Backing, MappedFile, Vma, VmaFlags};
 use checkpoint::live::source::SourceError;
 use checkpoint::live::stream::SectionWriter;
 use checkpoint::live::{Change, Contents, Seen, SharedMemory, Tracker};
 use checkpoint::ranges::Ranges;
+use linux::proc;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use twox_hash::XxHash3_64;
@@ -32,8 +34,9 @@ pub type Attend<'a> = dyn FnMut() -> io::Result<()> + 'a;
 /// The shared memory of the processes that leave.
 pub struct SharedSource {
     memory: SharedMemory,
-    /// By inode numbers.
-    sent: BTreeMap<u64, Sent>,
+    sent: BTreeMap<ObjectKey, Sent>,
+    /// The names at home of files that have others here.
+    at_home: BTreeMap<ObjectKey, ObjectKey>,
     /// The digests are made with a secret, so that nobody finds two pages with one digest.
     secret: [u8; 192],
 }
@@ -42,6 +45,8 @@ pub struct SharedSource {
 struct Sent {
     number: i32,
     sections: u32,
+    /// What the target makes the memory of; `None`: it is anonymous.
+    file: Option<MappedFile>,
     /// Digests of the pages that the target has; 0: none.
     digests: Vec<u64>,
 }
@@ -50,20 +55,31 @@ struct Sent {
 pub struct Frozen<'a> {
     /// PIDs on this node of all processes that leave.
     pub pids: &'a [i32],
-    /// The memory that becomes objects of the image: inode numbers, and the names that the image has for them.
-    pub objects: &'a BTreeMap<u64, ObjectKey>,
+    /// The memory that becomes objects of the image: its names here ([`Seen::id`]), and those that the image has for it.
+    pub objects: &'a BTreeMap<ObjectKey, ObjectKey>,
 }
 
 impl Default for SharedSource {
     fn default() -> SharedSource {
-        SharedSource { memory: SharedMemory::default(), sent: BTreeMap::new(), secret: rand::random() }
+        SharedSource {
+            memory: SharedMemory::default(),
+            sent: BTreeMap::new(),
+            at_home: BTreeMap::new(),
+            secret: rand::random(),
+        }
     }
 }
 
 impl SharedSource {
-    /// Inode numbers of the memory that was sent.
+    /// Sends memfds and deleted files ahead too. `at_home`: the names of those that have come from there, by their names here.
+    pub fn follow_files(&mut self, at_home: BTreeMap<ObjectKey, ObjectKey>) {
+        self.memory.follow_files();
+        self.at_home = at_home;
+    }
+
+    /// Inode numbers of the anonymous memory that was sent.
     pub fn sent(&self) -> BTreeSet<u64> {
-        self.sent.keys().copied().collect()
+        self.sent.keys().filter(|id| id.0 == 0).map(|id| id.1).collect()
     }
 
     /// Whether a mapping is of memory that goes ahead.
@@ -90,7 +106,7 @@ impl SharedSource {
             if place == MOST && !self.sent.contains_key(&seen.id) {
                 continue;
             }
-            let new = || Sent { number: shared_memory::number(place), sections: 0, digests: Vec::new() };
+            let new = || Sent::new(place, &seen, self.at_home.get(&seen.id).copied().unwrap_or_default());
             let sent = self.sent.entry(seen.id).or_insert_with(new);
             pages += sent.send(&seen, &self.secret, None, &mut *out, Some(&mut *lanes), attend)?;
         }
@@ -127,6 +143,16 @@ impl SharedSource {
 }
 
 impl Sent {
+    fn new(place: usize, seen: &Seen<'_>, (dev, ino): ObjectKey) -> Sent {
+        let file = (seen.id.0 != 0).then(|| {
+            let link = proc::link(std::process::id() as i32, &format!("fd/{}", seen.file.as_raw_fd()))
+                .unwrap_or_default();
+            let path = link.strip_suffix(b" (deleted)").unwrap_or(&link).to_vec();
+            MappedFile { path, deleted: true, dev, ino, offset: 0, may_write: true }
+        });
+        Sent { number: shared_memory::number(place), sections: 0, file, digests: Vec::new() }
+    }
+
     /// Sends the pages that have changed. `last`: the name of the object, after the last look.
     fn send(
         &mut self,
@@ -141,7 +167,9 @@ impl Sent {
         self.sections += 1;
         rounds::round(&mut *out, self.number)?;
         let mut section = SectionWriter::new(out, self.sections, last.is_some(), Options::default());
-        section.change(&Change::Mappings(&[mapping(seen.size, last.unwrap_or_default())]))?;
+        let object = Backing::Object { key: last.unwrap_or_default(), offset: 0, may_write: true };
+        let backing = self.file.clone().filter(|_| last.is_none()).map_or(object, Backing::File);
+        section.change(&Change::Mappings(&[mapping(seen.size, backing)]))?;
         for (start, end) in seen.gone.iter() {
             self.digests[start as usize / PAGE..end as usize / PAGE].fill(0);
             lanes.iter_mut().for_each(|lanes| lanes.forget(self.number, start, end));
@@ -151,7 +179,7 @@ impl Sent {
         for (start, end) in seen.dirty.iter() {
             for at in (start..end).step_by(PART) {
                 let bytes = &mut buffer[..PART.min((end - at) as usize)];
-                seen.file.read_exact_at(bytes, at).map_err(StreamError::from)?;
+                read_pages(seen.file, bytes, at).map_err(StreamError::from)?;
                 let first = at as usize / PAGE;
                 for (from, to) in changed(bytes, &mut self.digests[first..], secret) {
                     let (addr, part) = (at + from as u64, &bytes[from..to]);
@@ -180,7 +208,7 @@ impl Sent {
             let (mut buffer, mut found) = (vec![0; PART], Vec::new());
             while let Some(&(start, end)) = parts.get(next.fetch_add(1, Ordering::Relaxed)) {
                 let bytes = &mut buffer[..(end - start) as usize];
-                file.read_exact_at(bytes, start)?;
+                read_pages(file, bytes, start)?;
                 for (page, at) in bytes.chunks_exact(PAGE).zip((start..).step_by(PAGE)) {
                     if self.digests.get(at as usize / PAGE) != Some(&digest(page, secret)) {
                         found.push((at, at + PAGE as u64));
@@ -199,6 +227,17 @@ impl Sent {
             Ok(found.into_iter().collect())
         })
     }
+}
+
+/// Reads whole pages. Bytes behind the file's end are zero.
+fn read_pages(file: &File, mut bytes: &mut [u8], mut at: u64) -> io::Result<()> {
+    while !bytes.is_empty()
+        && let got @ 1.. = file.read_at(bytes, at)?
+    {
+        (bytes, at) = (&mut bytes[got..], at + got as u64);
+    }
+    bytes.fill(0);
+    Ok(())
 }
 
 /// Notes the digests of pages. Returns the ranges whose pages have another digest than before.
@@ -221,13 +260,13 @@ fn digest(page: &[u8], secret: &[u8]) -> u64 {
     XxHash3_64::oneshot_with_secret(secret, page).expect("as long as XXH3 wants it") | 1
 }
 
-/// A mapping that tells the target the length of the memory, and the name of its object.
-fn mapping(size: u64, key: ObjectKey) -> Vma {
+/// A mapping that tells the target the length of the memory, and the name of its file or object.
+fn mapping(size: u64, backing: Backing) -> Vma {
     Vma {
         start: 0,
         end: size.next_multiple_of(PAGE as u64),
         prot: (libc::PROT_READ | libc::PROT_WRITE) as u32,
-        backing: Backing::Object { key, offset: 0, may_write: true },
+        backing,
         shared: true,
         flags: VmaFlags::empty(),
         name: None,
@@ -257,7 +296,7 @@ mod tests {
         let size = 3 * PART + PAGE;
         file.write_all_at(&vec![5; size], 0).expect("written");
         let digests = vec![digest(&[5; PAGE], &secret); size / PAGE];
-        let sent = Sent { number: 1, sections: 1, digests };
+        let sent = Sent { number: 1, sections: 1, file: None, digests };
         let all: Ranges = [(0, size as u64)].into_iter().collect();
         assert!(sent.differing(&file, &all, &secret).expect("reads").is_empty());
         file.write_all_at(&[6], 2 * PART as u64 + 5).expect("written");

@@ -1,13 +1,14 @@
 //! Shared memory of a family at the target. It is made and filled while the processes run at their source, and takes
 //! the place of an object of the image.
 
+use super::Tasks;
 use super::arrivals::Told;
 use crate::move_error::MoveError;
 use crate::sandbox::send_files;
 use crate::transport::shared_memory::{Memory, SharedAhead};
 use checkpoint::image::objects::ObjectKey;
 use checkpoint::image::{Backing, MappedFile, Vma};
-use checkpoint::restore::objects::Source;
+use checkpoint::restore::objects::{Source, memfd};
 use checkpoint::restore::{FileSource, RestoreError};
 use checkpoint::tracee::{Call, Tracee, TraceeError};
 use linux::fd::{pidfd_getfd, pidfd_open};
@@ -18,12 +19,26 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
 /// Applies a change of shared memory. Returns the memory if its pages may come from here on.
-pub fn place(ahead: &SharedAhead, number: i32, told: Told) -> Result<Option<Arc<Memory>>, MoveError> {
+pub fn place(
+    ahead: &SharedAhead,
+    tasks: &dyn Tasks,
+    number: i32,
+    told: Told,
+) -> Result<Option<Arc<Memory>>, MoveError> {
     if let Told::Mappings(vmas) = told {
-        let [Vma { start: 0, end, backing: Backing::Object { key, .. }, .. }] = vmas[..] else {
-            return Err(MoveError::Failed("shared memory of unknown length".into()));
+        let memory = match (&vmas[..], ahead.get(number)) {
+            ([Vma { start: 0, end, backing: Backing::Object { key, .. }, .. }], _) => {
+                ahead.make(number, *end, *key)
+            }
+            ([Vma { backing: Backing::File(_), .. }], Some(memory)) => Ok(memory),
+            ([Vma { start: 0, end, backing: Backing::File(file), .. }], None) => {
+                let new = || memfd(file.path.strip_prefix(b"/memfd:").unwrap_or(&file.path));
+                let kept = tasks.kept_file((file.dev, file.ino));
+                kept.and_then(|kept| ahead.add_file(number, *end, kept.map_or_else(new, Ok)?))
+            }
+            _ => return Err(MoveError::Failed("shared memory of unknown length".into())),
         };
-        return ahead.make(number, end, key).map(Some).map_err(MoveError::failed);
+        return memory.map(Some).map_err(MoveError::failed);
     }
     let memory = ahead.get(number);
     let memory = memory.ok_or(MoveError::Failed("pages of shared memory that was not announced".into()))?;

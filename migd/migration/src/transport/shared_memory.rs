@@ -79,6 +79,8 @@ struct Came {
     memory: Arc<Memory>,
     /// The name that the image has for the memory, as told with the last look.
     key: ObjectKey,
+    /// The memory is a memfd or a deleted file.
+    is_file: bool,
     /// The last look has come.
     is_whole: bool,
 }
@@ -100,8 +102,29 @@ impl SharedAhead {
             return Ok(Arc::clone(&came.memory));
         }
         let memory = Arc::new(Memory { file: shared_memory::anonymous(size, PAGE_SHIFT)?, size });
-        all.insert(number, Came { memory: Arc::clone(&memory), key, is_whole: false });
+        all.insert(number, Came { memory: Arc::clone(&memory), key, is_file: false, is_whole: false });
         Ok(memory)
+    }
+
+    /// Takes an empty file as a memory of this length.
+    pub fn add_file(&self, number: i32, size: u64, file: File) -> io::Result<Arc<Memory>> {
+        file.set_len(size)?;
+        let memory = Arc::new(Memory { file, size });
+        self.lock().insert(
+            number,
+            Came { memory: Arc::clone(&memory), key: (0, 0), is_file: true, is_whole: false },
+        );
+        Ok(memory)
+    }
+
+    /// Hands over the file that has all contents of an object.
+    pub fn take_file(&self, key: ObjectKey) -> io::Result<Option<File>> {
+        let mut all = self.lock();
+        let number = all
+            .iter()
+            .find(|(_, came)| came.is_file && came.is_whole && came.key == key)
+            .map(|(number, _)| *number);
+        number.and_then(|number| all.remove(&number)).map(|came| came.memory.file.try_clone()).transpose()
     }
 
     /// The memory with this number.

@@ -215,6 +215,11 @@ impl Inbound {
         self.changed.notify_all();
     }
 
+    /// Lets go of shared memory, whose pages have all come. It is freed when its processes are done with it.
+    pub fn close_shared(&self) {
+        self.lock().places.retain(|_, (_, place)| !matches!(place, Place::Shared(_)));
+    }
+
     /// Whether so many page streams have placed all pages of a round.
     pub fn is_through(&self, round: u32, lanes: usize) -> io::Result<bool> {
         let state = self.lock();

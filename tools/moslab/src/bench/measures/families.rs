@@ -41,7 +41,28 @@ pub fn measure(session: &Session<'_>) -> Result<Measure> {
     measure.want("freeze with a mapped file on the way home, ms", mapped.freezes_ms[1], 15.0);
     measure.want("second visit ÷ first, with a mapped file", mapped.second_to_first, 0.15);
     started_away(session, &mut measure)?;
+    pool(session, &mut measure)?;
     Ok(measure)
+}
+
+/// Moves workers whose memory is their parent's and a memfd.
+fn pool(session: &Session<'_>, measure: &mut Measure) -> Result<()> {
+    let size = session.plan.size_mib.to_string();
+    let [mut grown, mut frozen, mut took]: [Vec<f64>; 3] = Default::default();
+    for _ in 0..session.plan.repeat {
+        let mut job = Worker::start(session.cluster, &["python3", "-c", include_str!("../pool.py"), &size])?;
+        let before: f64 = job.ask("")?.parse()?;
+        let moved = job.move_to(2)?;
+        grown.push(job.ask("")?.parse::<f64>()? / before);
+        frozen.extend(moved.report.get("freeze_ms"));
+        took.push(moved.ms);
+    }
+    let mut row = Row::new("a pool of 5 with a memfd, out");
+    row.value("move_ms", median(&took))
+        .value("freeze_ms", median(&frozen))
+        .value("memory_to_before", median(&grown));
+    measure.rows.push(row);
+    Ok(())
 }
 
 /// Brings a script home with a large program that it has started away.
