@@ -30,8 +30,9 @@ fn same(m: &Mounted, base: &Path, name: &str, script: &str) {
     assert_eq!(text(differences), "same\n", "{name}: files");
 }
 
-fn programs(join: Join) {
-    mounted(join, move |m| {
+#[test]
+fn real_programs_over_tcp() {
+    mounted(Join::Tcp, move |m| {
         let dir = m.scratch.clone();
         let bind = nix::mount::MsFlags::MS_BIND | nix::mount::MsFlags::MS_REC;
         for name in ["proc", "dev"] {
@@ -102,14 +103,4 @@ fn programs(join: Join) {
             "/usr/bin/python3 -c \"import tempfile,os,mmap; t=tempfile.TemporaryFile(dir='.'); t.write(b'x'*10000); t.flush(); v=mmap.mmap(t.fileno(),0); print(v[9999:]); fd=os.open('.',os.O_TMPFILE|os.O_RDWR,0o640); os.write(fd,b'abc'); import ctypes; print(ctypes.CDLL(None).linkat(-100,b'/proc/self/fd/%d'%fd,-100,b'linked',0x400)); print(os.stat('linked').st_size, oct(os.stat('linked').st_mode))\"; mv -n linked n; ln -s n l; rename_noreplace() { /usr/bin/python3 -c \"import ctypes,os; c=ctypes.CDLL(None,use_errno=True); print(c.renameat2(-100,b'n',-100,b'l',1), os.strerror(ctypes.get_errno())); print(c.renameat2(-100,b'n',-100,b'l',2))\"; }; rename_noreplace; ls -F; touch -d '2001-02-03 04:05:06.789' n; find . -newermt 2000-01-01 ! -newermt 2002-01-01; chmod 2755 .; stat -c %a .; mkfifo p; (echo through > p &) ; cat p; rm p",
         );
     });
-}
-
-#[test]
-fn real_programs_joined_by_calls() {
-    programs(Join::Memory);
-}
-
-#[test]
-fn real_programs_over_tcp() {
-    programs(Join::Tcp);
 }

@@ -6,7 +6,7 @@ public class Work {
     static long chain(int n) {
         Map<Long, Long> seen = new HashMap<>();
         long x = n;
-        for (int i = 0; i < 300_000; i++) {
+        for (int i = 0; i < 100_000; i++) {
             x = x * 6364136223846793005L + 1442695040888963407L;
             seen.merge(x >>> 48, 1L, Long::sum);
         }

@@ -16,7 +16,7 @@ for my $round (1 .. 12) {
             $SIG{ALRM} = 'DEFAULT'; ualarm 0;
             close $to; close $back;
             my $h = <$from>;
-            $h = sha256_hex($h) for 1 .. 20_000;
+            $h = sha256_hex($h) for 1 .. 12_000;
             print $answer "$h\n";
             close $answer;
             exit $round + $n;

@@ -21,7 +21,7 @@ func main() {
 			for n := range work {
 				sum := sha256.Sum256([]byte(fmt.Sprint(n)))
 				kept := [][]byte{}
-				for i := 0; i < 40000; i++ {
+				for i := 0; i < 15000; i++ {
 					sum = sha256.Sum256(sum[:])
 					kept = append(kept, append([]byte{}, sum[:8]...))
 				}

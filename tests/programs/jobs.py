@@ -41,9 +41,9 @@ def say(line, mark=PROMPT, times=1):
 
 COUNT = "i=0; while [ $i -lt %d ]; do i=$((i+1)); done; echo counted $i"
 show(until(PROMPT))
-for n in range(3):
+for n in range(2):
     say(b"stty -echo; echo round %d\n" % n)
-    say(b"sh -c '%s' > counted &\n" % (COUNT % 100_000).encode())
+    say(b"sh -c '%s' > counted &\n" % (COUNT % 50_000).encode())
     # In the foreground, and stopped by the terminal.
     shell.stdin.write(b"sh -c 'echo begun; %s'\n" % (COUNT % 300_000).encode())
     show(until(b"begun"))

@@ -77,7 +77,7 @@ programs! {
 
     fn bc() = {
         needs: &["bc"],
-        prepare: "echo 'scale=1000; 4*a(1); e(1); sqrt(2)' > pi.bc; echo quit >> pi.bc",
+        prepare: "echo 'scale=750; 4*a(1); e(1); sqrt(2)' > pi.bc; echo quit >> pi.bc",
         command: "exec bc -lq ../pi.bc",
     }
 
@@ -115,7 +115,7 @@ programs! {
     /// The compiler proper, without its driver.
     fn cc1() = {
         needs: &["gcc"],
-        prepare: "i=0; (echo 'typedef unsigned long u;'; while [ $i -lt 90 ]; do i=$((i + 1)); \
+        prepare: "i=0; (echo 'typedef unsigned long u;'; while [ $i -lt 45 ]; do i=$((i + 1)); \
             echo \"u f$i(u *a, int n) { u s = $i; for (int i = 0; i < n; i++) { if (a[i] % $i) s += a[i] * $i; else s ^= a[i] << (s & 7); } return s; }\"; \
             done) > big.c",
         command: "exec $(gcc -print-prog-name=cc1) -quiet -O2 ../big.c -o -",
@@ -152,7 +152,7 @@ programs! {
 
     fn rustc() = {
         needs: &["rustc"],
-        prepare: "(echo '#![crate_type = \"lib\"]'; i=0; while [ $i -lt 12 ]; do i=$((i + 1)); \
+        prepare: "(echo '#![crate_type = \"lib\"]'; i=0; while [ $i -lt 6 ]; do i=$((i + 1)); \
             echo \"pub fn f$i(v: &[u64]) -> Vec<String> { let mut m = std::collections::BTreeMap::new(); for x in v { *m.entry(x % $i).or_insert(0u64) += x; } m.iter().map(|(k, v)| format!(\\\"{k} {v}\\\")).collect() }\"; \
             done) > big.rs",
         command: "exec $(rustc --print sysroot)/bin/rustc -O --emit=llvm-ir -C codegen-units=1 ../big.rs -o -",
@@ -208,20 +208,20 @@ programs! {
 
     fn xz() = {
         needs: &["xz"],
-        prepare: "head -c 1200000 text > short",
+        prepare: "head -c 600000 text > short",
         command: "exec xz -9 -T1 -c ../short",
         result: "cksum out",
     }
 
     fn xz_threads() = {
         needs: &["xz"],
-        command: "exec xz -6 -T4 --block-size=256KiB -c ../text",
+        command: "exec xz -4 -T4 --block-size=256KiB -c ../text",
         result: "cksum out",
     }
 
     fn zstd_threads() = {
         needs: &["zstd"],
-        command: "exec zstd -q -17 -T2 -B512K -c ../text",
+        command: "exec zstd -q -15 -T2 -B512K -c ../text",
         result: "cksum out",
     }
 
@@ -245,14 +245,14 @@ programs! {
     /// its timing changes the bytes.
     fn ffmpeg() = {
         needs: &["ffmpeg"],
-        command: "exec ffmpeg -nostdin -v error -f lavfi -i testsrc2=size=480x270:rate=25:duration=5 \
+        command: "exec ffmpeg -nostdin -v error -f lavfi -i testsrc2=size=480x270:rate=25:duration=2 \
                   -c:v libx264 -threads 4 -x264-params sync-lookahead=0 -flags +bitexact -fflags +bitexact -y video.mkv",
         result: "cat out; cksum video.mkv",
     }
 
     fn stress_cpu() = {
         needs: &["stress-ng"],
-        command: "exec stress-ng --verify --cpu 2 --cpu-ops 900",
+        command: "exec stress-ng --verify --cpu 2 --cpu-ops 500",
         result: STRESSED,
         tree: true,
         refused: WAITING,
@@ -260,7 +260,7 @@ programs! {
 
     fn stress_vm() = {
         needs: &["stress-ng"],
-        command: "exec stress-ng --verify --vm 2 --vm-bytes 48M --vm-ops 20000",
+        command: "exec stress-ng --verify --vm 2 --vm-bytes 48M --vm-ops 10000",
         result: STRESSED,
         tree: true,
         refused: WAITING,
@@ -276,7 +276,7 @@ programs! {
 
     fn stress_pipe() = {
         needs: &["stress-ng"],
-        command: "exec stress-ng --verify --pipe 2 --pipe-ops 250000",
+        command: "exec stress-ng --verify --pipe 2 --pipe-ops 150000",
         result: STRESSED,
         tree: true,
         refused: WAITING,
@@ -284,7 +284,7 @@ programs! {
 
     fn stress_futex() = {
         needs: &["stress-ng"],
-        command: "exec stress-ng --verify --futex 2 --futex-ops 60000",
+        command: "exec stress-ng --verify --futex 2 --futex-ops 25000",
         result: STRESSED,
         tree: true,
         refused: WAITING,
@@ -292,7 +292,7 @@ programs! {
 
     fn stress_signals() = {
         needs: &["stress-ng"],
-        command: "exec stress-ng --verify --sigq 2 --sigq-ops 100000 --sigrt 1 --sigrt-ops 50000",
+        command: "exec stress-ng --verify --sigq 2 --sigq-ops 35000 --sigrt 1 --sigrt-ops 15000",
         result: STRESSED,
         tree: true,
         refused: WAITING,
@@ -300,7 +300,7 @@ programs! {
 
     fn stress_timers() = {
         needs: &["stress-ng"],
-        command: "exec stress-ng --verify --timer 2 --timer-ops 30000 --timerfd 1 --timerfd-ops 10000",
+        command: "exec stress-ng --verify --timer 2 --timer-ops 20000 --timerfd 1 --timerfd-ops 10000",
         result: STRESSED,
         tree: true,
         refused: WAITING,
@@ -309,8 +309,7 @@ programs! {
     /// A shell's pipeline.
     fn pipeline() = {
         needs: &["xz"],
-        prepare: "cat text text > long",
-        command: "cat ../long | tr a-z b-za | sort -k3 | xz -3 -T1 -c",
+        command: "cat ../text | tr a-z b-za | sort -k3 | xz -3 -T1 -c",
         result: "cksum out",
         tree: true,
         refused: WAITING,

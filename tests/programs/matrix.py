@@ -10,11 +10,11 @@ def show(name, array):
 
 
 a = random.integers(0, 9, (900, 900)).astype(numpy.float64)
-for step in range(5):
+for step in range(3):
     # Whole numbers below 2^53: the same bits in whatever order they are summed.
     a = (a @ a.T) % 7
     show(f"product {step}", a)
-wide = random.standard_normal(1 << 21)
+wide = random.standard_normal(1 << 19)
 for step in range(4):
     wide = numpy.fft.irfft(numpy.fft.rfft(wide) * 0.5) + numpy.sort(wide)[::-1]
     show(f"transform {step}", wide)

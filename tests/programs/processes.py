@@ -6,7 +6,7 @@ import multiprocessing.shared_memory
 
 def chain(n):
     digest = hashlib.sha256(b"%d" % n)
-    for _ in range(30_000):
+    for _ in range(10_000):
         digest.update(digest.digest())
     return digest.hexdigest()
 

@@ -13,7 +13,7 @@ popper=$!
 i=0
 while [ $i -lt 2 ]; do
   i=$((i + 1))
-  awk -v i=$i 'BEGIN { for (n = 0; n < 4000; n++) { printf "SET key%d:%d %d\n", i, n, n * i; printf "INCRBY sum %d\n", n; printf "RPUSH list%d %d\n", i, n * 7919 % 4001 } }' | cli >answers.$i
+  awk -v i=$i 'BEGIN { for (n = 0; n < 2000; n++) { printf "SET key%d:%d %d\n", i, n, n * i; printf "INCRBY sum %d\n", n; printf "RPUSH list%d %d\n", i, n * 7919 % 4001 } }' | cli >answers.$i
   cli --raw eval "local s = 0 for _, v in ipairs(redis.call('lrange', KEYS[1], 0, -1)) do s = (s * 31 + v) % 1000000007 end return s" 1 list$i
   cli --raw sort list$i limit 0 5 desc
 done

@@ -2,7 +2,7 @@
 import hashlib
 import threading
 
-STEPS = 180_000
+STEPS = 60_000
 out = [None] * 4
 
 

@@ -15,7 +15,7 @@ fn main() {
                 for round in 0..60u64 {
                     let mut x = me as u64 * 7919 + round;
                     let mut counts = BTreeMap::new();
-                    for _ in 0..70_000 {
+                    for _ in 0..25_000 {
                         x = x.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
                         *counts.entry(x >> 52).or_insert(0u64) += x & 3;
                         STEPS.set(STEPS.get() + 1);

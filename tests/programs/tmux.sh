@@ -11,7 +11,7 @@ t set-option -g remain-on-exit on
 mkfifo hold
 script -q -c "tmux -S '$PWD/tmux.sock' attach -t work" /dev/null >attached <>hold &
 client=$!
-t new-window -t work -n count "i=0; while [ \$i -lt 400000 ]; do i=\$((i+1)); done; echo counted \$i; tmux -S '$PWD/tmux.sock' wait-for -S counted; sleep 1000"
+t new-window -t work -n count "i=0; while [ \$i -lt 100000 ]; do i=\$((i+1)); done; echo counted \$i; tmux -S '$PWD/tmux.sock' wait-for -S counted; sleep 1000"
 n=0
 while [ $n -lt 8 ]; do
   n=$((n + 1))

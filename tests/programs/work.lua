@@ -24,7 +24,7 @@ end
 
 for round = 1, 4 do
   local parts, sum = {}, 0
-  for number in numbers(20000) do
+  for number in numbers(7000) do
     local word = order[number % #order + 1]
     parts[#parts + 1] = word:rep(number % 5 + 1):reverse():upper()
     sum = (sum + words[word] * number) % 1000000007

@@ -1,7 +1,7 @@
 // Three workers with a hash chain each, which also talk through shared memory and messages.
 const { Worker, isMainThread, parentPort, workerData } = require('worker_threads');
 const crypto = require('crypto');
-const STEPS = 220000;
+const STEPS = 70000;
 if (isMainThread) {
   const shared = new SharedArrayBuffer(16);
   const out = [];

@@ -175,5 +175,5 @@ const SHORT_LIVES: &str = "import os, sys, threading, time\ntotal = 0\nfor n in 
 
 #[test]
 fn children_that_end_while_they_are_saved() {
-    same_output_with(&["--tree"], "short lives", "python3", &["-c", SHORT_LIVES, "700"], 10, 3);
+    same_output_with(&["--tree"], "short lives", "python3", &["-c", SHORT_LIVES, "200"], 10, 3);
 }

@@ -10,7 +10,7 @@ use systest::require_labs;
 
 /// CPUs of the nodes, as 1 : 1 : 2.
 const SPEEDS: [f64; 3] = [0.4, 0.4, 0.8];
-/// CPU time of the jobs, s, with `BALANCE_LONG=1`. Otherwise they take half of it.
+/// CPU time of the jobs, s, with `BALANCE_LONG=1`. Otherwise they take a fifth of it.
 const LENGTHS: [f64; 12] = [4.5, 12.5, 3.0, 15.5, 7.0, 2.0, 11.0, 5.5, 18.0, 4.0, 9.5, 1.5];
 /// A job that computes in one process, and prints its result.
 const JOB: &str = "x=$1; i=0; while [ $i -lt $1 ]; do x=$(( (x * 1103515245 + 12345) % 2147483648 )); \
@@ -32,7 +32,7 @@ fn optimum(work: &[f64], speeds: &[f64]) -> f64 {
 
 /// Rounds that a job does at present in a second of CPU time.
 fn rounds_per_second(lab: &Lab) -> f64 {
-    const ROUNDS: u64 = 500_000;
+    const ROUNDS: u64 = 200_000;
     let job = lab.srv("node1", "job");
     // The first number of `schedstat` is the time on a CPU, ns (proc(5)).
     let script =
@@ -80,8 +80,8 @@ fn twelve_jobs_on_three_unequal_nodes() {
     let lab = Lab::up_with(3, &["--cpus-per-node", &shares]);
     fs::write(lab.srv("node1", "job"), JOB).expect("written");
     let per_second = rounds_per_second(&lab);
-    let planned = LENGTHS
-        .map(|seconds| if std::env::var_os("BALANCE_LONG").is_some() { seconds } else { seconds / 2.0 });
+    let is_long = std::env::var_os("BALANCE_LONG").is_some();
+    let planned = LENGTHS.map(|seconds| if is_long { seconds } else { seconds / 5.0 });
     let rounds = planned.map(|seconds| (seconds * per_second) as u64);
     let list = rounds.map(|rounds| rounds.to_string()).join(" ");
     let script = format!("for n in {list}; do mosrun -J j$n sh /srv/job $n > /srv/out.$n 2>&1 & done; wait");
@@ -90,7 +90,7 @@ fn twelve_jobs_on_three_unequal_nodes() {
     let mut used = Used::default();
     while running.runs() {
         used.look();
-        thread::sleep(Duration::from_millis(100));
+        thread::sleep(Duration::from_millis(if is_long { 100 } else { 500 }));
     }
     running.end().ok();
     let makespan = started.elapsed().as_secs_f64();

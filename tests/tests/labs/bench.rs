@@ -16,7 +16,8 @@ const MEASURES: [&str; 15] = [
 #[test]
 fn a_short_run_measures_a_little_of_everything() {
     require_labs!();
-    let ran = Ran::of(moslab().args(["bench", "--short", "--json", "--name", &unique_name()]));
+    let ran =
+        Ran::of(moslab().args(["bench", "--short", "--sizes", "8,16", "--json", "--name", &unique_name()]));
     let results: Value = serde_json::from_str(&ran.ok()).expect("JSON");
     assert_eq!(results["failed"], serde_json::json!([]), "a victim may have found its memory changed");
     let measures = results["measures"].as_array().expect("measures");

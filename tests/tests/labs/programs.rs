@@ -11,6 +11,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::LazyLock;
 use systest::lab::{Lab, Ran, Running};
 use systest::{can_run_labs, skip};
 use works::{Attempt, Ended, Moments, Place, Program};
@@ -41,8 +42,10 @@ impl Away {
 /// Adds the compiler to the script's PATH. The compiler that builds these tests is mostly in a user's home, and not on
 /// the PATH of a login.
 fn with_compiler(script: &str) -> String {
-    let sysroot = Command::new("rustc").args(["--print", "sysroot"]).output();
-    match sysroot.ok().and_then(|asked| String::from_utf8(asked.stdout).ok()) {
+    static SYSROOT: LazyLock<Option<String>> = LazyLock::new(|| {
+        String::from_utf8(Command::new("rustc").args(["--print", "sysroot"]).output().ok()?.stdout).ok()
+    });
+    match &*SYSROOT {
         Some(sysroot) if !sysroot.trim().is_empty() => {
             format!("PATH=\"$PATH:{}/bin\"; {script}", sysroot.trim())
         }

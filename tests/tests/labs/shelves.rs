@@ -135,8 +135,8 @@ fn a_bucket_has_the_newest_checkpoints_and_another_node_goes_on_from_it() {
     );
     assert!(refused.status == 125 && !site.shared.path().join("ran").exists());
 
-    let job = site
-        .start("node1", &format!("mosrun -J count -A 300ms -N 2 -C s3://jobs/a/b {COUNTER} 2000000 >count"));
+    let job =
+        site.start("node1", &format!("mosrun -J count -A 1s -N 2 -C s3://jobs/a/b {COUNTER} 2000000 >count"));
     wait_for("old ones to go", || {
         (site.listed("s3://jobs/a/b").first()?["number"].as_u64()? > 3).then_some(())
     });

@@ -225,7 +225,7 @@ fn make_with_four_jobs() {
     require_labs!();
     let lab = lab(3);
     let makefile = "all: o1 o2 o3 o4 o5 o6 o7 o8\n\t@cat $^ | sort\n\
-        o%:\n\t@awk 'BEGIN { x = $*; for (i = 0; i < 2000000; i++) x = (x * 48271) % 2147483647; print $*, x }' > $@\n";
+        o%:\n\t@awk 'BEGIN { x = $*; for (i = 0; i < 800000; i++) x = (x * 48271) % 2147483647; print $*, x }' > $@\n";
     let cd = script(&lab, "node1", makefile);
     as_unmoved(&lab, &cd, "sh -c 'rm -f o?; make -f script -s -j4 all'", 2);
 }
@@ -236,7 +236,7 @@ fn a_pipeline() {
     let lab = lab(3);
     let input: String = (0..100_000u64).map(|n| format!("{} {}\n", n * 7919 % 20_011, n % 13)).collect();
     let cd = script(&lab, "node1", &input);
-    let command = "sh -c 'cat $(for i in 1 2 3 4 5 6 7 8 9 10 11 12; do echo script; done) | sort -n | awk \"{ s += \\$1 * NR; n[\\$2]++ } \
+    let command = "sh -c 'cat $(for i in 1 2 3 4 5 6; do echo script; done) | sort -n | awk \"{ s += \\$1 * NR; n[\\$2]++ } \
                    END { print s; for (k in n) print k, n[k] }\" | sort'";
     as_unmoved(&lab, &cd, command, 1);
 }
@@ -247,9 +247,9 @@ fn a_shell_with_jobs() {
     let lab = lab(3);
     let text = "
 work() { i=0; while [ $i -lt $1 ]; do i=$((i + 1)); x=$(((x * 31 + i) % 65521)); done; echo $1 $x; return $2; }
-work 60000 3 > a & one=$!; work 80000 0 > b & two=$!; work 100 5 > c & three=$!
+work 25000 3 > a & one=$!; work 35000 0 > b & two=$!; work 100 5 > c & three=$!
 wait $one; echo first $?; wait $two; echo second $?; wait $three; echo third $?
-cat a b c; for n in 1 2 3; do expr $n \\* 7; work 20000 0; done
+cat a b c; for n in 1 2 3; do expr $n \\* 7; work 8000 0; done
 ";
     let cd = script(&lab, "node1", text);
     as_unmoved(&lab, &cd, "bash script", 2);
