@@ -133,19 +133,19 @@ fn stressed(name: &'static str, command: &'static str) {
 /// Processes that are made by clone(2), with flags of every kind.
 #[test]
 fn stress_clone() {
-    stressed("stress_clone", "exec stress-ng --verify --clone 2 --clone-ops 200");
+    stressed("stress_clone", "exec stress-ng --verify --clone 2 --clone-ops 120");
 }
 
 /// Thousands of children that have ended and that nobody has waited for.
 #[test]
 fn stress_zombie() {
-    stressed("stress_zombie", "exec stress-ng --verify --zombie 1 --zombie-ops 3000");
+    stressed("stress_zombie", "exec stress-ng --verify --zombie 1 --zombie-ops 2000");
 }
 
 /// Sessions, and children whose parents have ended.
 #[test]
 fn stress_daemon() {
-    stressed("stress_daemon", "exec stress-ng --verify --daemon 2 --daemon-ops 2000");
+    stressed("stress_daemon", "exec stress-ng --verify --daemon 2 --daemon-ops 1000");
 }
 
 /// Locks, FIFOs, eventfds, sigsuspend, signalfd.

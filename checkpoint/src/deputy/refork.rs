@@ -37,7 +37,7 @@ pub struct Fork {
 
 impl Fork {
     /// Forks `parent` for its child `old`. Both stand in their stubs. `None`: the child has something that a fork would lack, or
-    /// none can be made, and both are as they were. The caller sees to POSIX locks and Landlock, which this cannot see.
+    /// none can be made, and both are as they were. The caller sees to POSIX locks, Landlock and `PR_SET_PDEATHSIG`.
     pub fn prepare(parent: &mut Tracee, old: &Tracee) -> Option<Fork> {
         let pid = old.pid();
         Fork::make(parent, old)

@@ -204,6 +204,7 @@ fn shared_by_several(images: &[ProcessImage]) -> BTreeSet<u64> {
 }
 
 /// Files without any name that processes write through memory. Nobody else can open them, so they go along as memory.
+/// One that is locked, or may yet be given a name, stays at home like a named file.
 fn written_through_memory(pids: &[i32], images: &[ProcessImage]) -> Result<BTreeSet<ObjectKey>, DumpError> {
     let mut keys = BTreeSet::new();
     for (image, &pid) in images.iter().zip(pids) {
@@ -213,6 +214,11 @@ fn written_through_memory(pids: &[i32], images: &[ProcessImage]) -> Result<BTree
             if meta.nlink() == 0 {
                 keys.insert((meta.dev(), meta.ino()));
             }
+        }
+    }
+    for file in images.iter().flat_map(|image| &image.files.files) {
+        if is_temporary(file) || !file.locks.is_empty() {
+            keys.remove(&(file.stat.0, file.stat.1));
         }
     }
     Ok(keys)

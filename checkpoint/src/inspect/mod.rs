@@ -217,14 +217,6 @@ fn inspect_family(family: &Family, rules: Rules) -> Result<Vec<(i32, Inventory)>
             inventory.blockers.push(blocker);
         }
     }
-    if rules == Rules::Homed {
-        let tables: Vec<(&FilesImage, &[Vma])> =
-            found.iter().map(|(_, one)| (&one.files, one.vmas.as_slice())).collect();
-        let more = objects::open_as_well(&tables);
-        for ((_, inventory), more) in found.iter_mut().zip(more) {
-            inventory.blockers.extend(more);
-        }
-    }
     let mut of_tree = Vec::new();
     // At home the processes keep their sessions and groups.
     if rules == Rules::Standalone {

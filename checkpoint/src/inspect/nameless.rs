@@ -1,6 +1,6 @@
 //! Open files whose name is gone, as far as an image can hold them.
 
-use super::family::{Family, is_ours};
+use super::family::Family;
 use super::{Blocker, Rules};
 use crate::image::{FileKind, FilesImage, LockKind, OpenFile};
 use std::ffi::OsStr;
@@ -94,6 +94,5 @@ fn kind(file: &OpenFile) -> &'static str {
 
 /// A process outside the family that has the file open. It would not see what the family writes to a copy.
 pub(super) fn holder_outside(family: &Family, id: (u64, u64)) -> Option<i32> {
-    // This program may still know the file from serving it to a host.
-    family.open_outside().get(&id)?.iter().map(|&(pid, _)| pid).find(|&pid| !is_ours(pid))
+    family.open_outside().get(&id)?.first().map(|&(pid, _)| pid)
 }

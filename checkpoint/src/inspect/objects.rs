@@ -5,7 +5,7 @@ use super::family::Family;
 use super::nameless::{self, is_nameless};
 use super::{Blocker, Rules};
 use crate::image::objects::{ObjectKey, SYSV};
-use crate::image::{Backing, FileKind, FilesImage, MappedFile, OpenFile, Vma};
+use crate::image::{Backing, FileKind, MappedFile, OpenFile, Vma};
 use linux::proc::{self, maps};
 use std::collections::BTreeSet;
 use std::fs;
@@ -87,8 +87,8 @@ fn without_name(vma: &Vma) -> Option<(u64, u64, &[u8])> {
     }
 }
 
-/// Whether writes to a mapping go to a deleted file. Where files stay at home, such a file is an object, and any other
-/// deleted file is not.
+/// Whether writes to a mapping go to a deleted file. Where files stay at home, only such a deleted file may be an
+/// object.
 pub fn writes_to_deleted(vma: &Vma) -> bool {
     let of_its_own = |path: &[u8]| path.starts_with(b"/memfd:") || path.starts_with(b"/SYSV");
     let writes = |file: &MappedFile| file.deleted && file.may_write && !of_its_own(&file.path);
@@ -141,33 +141,6 @@ fn why_not_deleted(pid: i32, family: &Family, vma: &Vma) -> Option<Blocker> {
     let name = String::from_utf8_lossy(&file.path);
     let what = format!("mapping {:x}-{:x} of {name}: {why}", vma.start, vma.end);
     Some(Blocker { kind: "mapping", what })
-}
-
-/// For each process, the blockers of its open deleted files that one of the processes writes through memory. They are
-/// open in a way that only the file at home supports.
-pub fn open_as_well(tables: &[(&FilesImage, &[Vma])]) -> Vec<Vec<Blocker>> {
-    let vmas = tables.iter().flat_map(|(_, vmas)| *vmas).filter(|vma| writes_to_deleted(vma));
-    let written: BTreeSet<(u64, &[u8])> =
-        vmas.filter_map(without_name).map(|(_, ino, path)| (ino, path)).collect();
-    let of_one = |files: &FilesImage| {
-        let open = files.files.iter().enumerate().filter(|(_, file)| {
-            let path = file.link.strip_suffix(b" (deleted)").unwrap_or(&file.link);
-            is_object(file) && !file.kind.is_memfd() && written.contains(&(file.stat.1, path))
-        });
-        open.filter_map(|(index, file)| {
-            let fd = files.fds.iter().find(|fd| fd.file as usize == index)?;
-            let how = match (is_temporary(file), file.locks.is_empty()) {
-                (true, _) => "opened without a name (O_TMPFILE)",
-                (false, false) => "with a lock",
-                (false, true) => return None,
-            };
-            let name = String::from_utf8_lossy(&file.link);
-            let what = format!("fd {}: the file {name}, {how}, is mapped shared and writable", fd.fd);
-            Some(Blocker { kind: "fd", what })
-        })
-        .collect()
-    };
-    tables.iter().map(|(files, _)| of_one(files)).collect()
 }
 
 /// Names shared anonymous memory that a process outside the family maps as well.

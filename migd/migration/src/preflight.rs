@@ -110,13 +110,9 @@ pub fn blockers_of_images(images: &[ProcessImage]) -> Vec<Blocker> {
         }
         out.extend(blockers.into_iter().map(|blocker| of_one(root, image.pid, blocker)));
     }
-    let tables: Vec<_> = images.iter().map(|image| (&image.files, image.mm.vmas.as_slice())).collect();
     let mut strangers = Vec::new();
     inspect::owners::not_in_image(images, Rules::Homed, &mut strangers);
     out.extend(named(strangers));
-    for (image, blockers) in images.iter().zip(inspect::objects::open_as_well(&tables)) {
-        out.extend(named(blockers).into_iter().map(|blocker| of_one(root, image.pid, blocker)));
-    }
     out
 }
 

@@ -35,6 +35,7 @@ mod confined;
 mod descriptors;
 mod device;
 mod errands;
+mod fd_paths;
 mod file_system;
 mod filter;
 mod freezing;
@@ -257,6 +258,7 @@ impl Shared {
             _ if rule.names_socket() && self.hooks.lacks_sockets() && descriptors::concerns_home(&call) => {
                 self.ask(call, What::HomeSocket)
             }
+            What::Link => self.settle(call, fd_paths::link(&call)),
             What::HomeSocket => self.settle(call, Outcome::NATIVE),
             What::SetOption if network::carries_option(&call) => self.settle(call, Outcome::NATIVE),
             What::Control if settings::follows_parent_here(&call, &*self.hooks) => {

@@ -17,6 +17,7 @@ mod daemon;
 mod descriptors;
 mod fault_matrix;
 mod faults;
+mod fd_paths;
 mod features;
 mod file_cache;
 mod file_promises;

@@ -1,6 +1,6 @@
-//! Tests memfds and deleted files that are mapped shared: their contents move while the job runs.
+//! Tests memfds and deleted files that are mapped shared.
 
-use crate::steps::{await_step, go_on, lab, start};
+use crate::steps::{await_step, go_on, lab, start, tour};
 use serde_json::Value;
 use systest::lab::wait_for;
 use systest::require_labs;
@@ -8,7 +8,8 @@ use systest::require_labs;
 /// Changes three files in all ways, and knows what each must hold. The second is sealed, and the third is as those of
 /// Python's `multiprocessing.Array`.
 pub const WRITER: &str = r#"
-import fcntl, mmap, random
+import ctypes, fcntl, mmap, random
+ctypes.CDLL(None).prctl(41, 1, 0, 0, 0)  # PR_SET_THP_DISABLE: a write would make all of a huge page dirty
 SIZE = (8 << 20) + 100
 fds = [os.memfd_create("plain"), os.memfd_create("sealed", os.MFD_ALLOW_SEALING), os.open("/dev/shm/gone", os.O_RDWR | os.O_CREAT, 0o640)]
 os.unlink("/dev/shm/gone")
@@ -57,5 +58,30 @@ fn they_go_ahead_and_arrive_with_all_changes() {
         (!lab.sh("node2", "ls -l /proc/*/fd").stdout.contains("memfd:plain")).then_some(())
     });
     go_on(&lab, "closed");
+    running.end().ok();
+}
+
+#[test]
+fn one_that_is_locked_or_may_get_a_name_stays_the_same_file() {
+    require_labs!();
+    const KEEPER: &str = r#"
+import fcntl, mmap
+fds = [os.open(folder, os.O_TMPFILE | os.O_RDWR) for folder in (".", "/dev/shm")] + [os.open("gone", os.O_RDWR | os.O_CREAT)]
+rival = open("gone"); os.unlink("gone"); fcntl.flock(fds[2], fcntl.LOCK_EX)
+for fd in fds: os.write(fd, bytes(1 << 20))
+maps = [mmap.mmap(fd, 0) for fd in fds]
+for step in range(6):
+    for memory in maps: memory[step << 12] = 1 + step
+    wait(str(step))
+    wanted = bytes(range(1, step + 2))
+    assert all(memory[::4096].rstrip(b"\0") == wanted == os.pread(fd, 1 << 20, 0)[::4096].rstrip(b"\0") for fd, memory in zip(fds, maps))
+    try: fcntl.flock(rival, fcntl.LOCK_SH | fcntl.LOCK_NB); sys.exit("the lock is lost")
+    except BlockingIOError: pass
+os.link(f"/proc/self/fd/{fds[0]}", "named", src_dir_fd=0, follow_symlinks=True)
+assert open("named", "rb").read() == maps[0][:]
+"#;
+    let lab = lab();
+    let running = start(&lab, KEEPER);
+    tour(&lab, &["node2", "node1", "node2", "node3", "node1", "node2"]);
     running.end().ok();
 }

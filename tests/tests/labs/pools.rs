@@ -57,7 +57,10 @@ def settled():
     name = str(os.getpid()); os.mkdir(name); os.chdir(name); os.umask(0o77)
     log = open("log", "wb", 0); fcntl.flock(log, fcntl.LOCK_EX)
     thread = threading.Thread(target=time.sleep, args=[1000]); thread.start()
+    libc, timer, times = ctypes.CDLL(None), ctypes.c_void_p(), (ctypes.c_long * 4)(0, 0, 1000, 0)
+    libc.timer_create(1, None, ctypes.byref(timer)); libc.timer_settime(timer, 0, times, None)
     def is_kept():
+        assert libc.timer_gettime(timer, times) == 0 and times[2] > 0
         log.write(b"x")
         try: fcntl.flock(open("log"), fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -110,7 +113,10 @@ def undoer():
 def bound():
     cpu = {min(os.sched_getaffinity(0))}; os.sched_setaffinity(0, cpu)
     return lambda: os.sched_getaffinity(0) == cpu
-workers = [worker(own) for own in (locker, leader, undoer, bound)]
+def follower():
+    number = ctypes.c_int(); libc.prctl(1, signal.SIGHUP)
+    return lambda: libc.prctl(2, ctypes.byref(number)) == 0 and number.value == signal.SIGHUP
+workers = [worker(own) for own in (follower, locker, leader, undoer, bound)]
 work(0); work(1)
 for one in workers: ask(one)
 try: fcntl.lockf(open("locked", "w"), fcntl.LOCK_EX | fcntl.LOCK_NB); sys.exit("the lock is lost")

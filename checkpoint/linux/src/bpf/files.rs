@@ -74,6 +74,11 @@ pub fn look(tid: i32) -> Option<Vec<Descriptor>> {
     (read.is_ok() && is_its && !found.is_empty()).then_some(found)
 }
 
+/// Loads the programs, so that a later look is quick.
+pub fn prepare() {
+    programs();
+}
+
 /// All descriptors of all processes that are visible to this one. `None` if the kernel's structures cannot be looked
 /// at.
 pub fn holders() -> Option<Vec<Holder>> {

@@ -34,6 +34,12 @@ impl SharedMapping {
             Backing::SharedAnon { id, offset } if vma.shared && !huge => {
                 Some(SharedMapping { id: (0, id), start, end, offset })
             }
+            // The kernel names a file of `O_TMPFILE` so, which mostly stays at home.
+            Backing::File(ref file)
+                if file.deleted && file.path.ends_with(format!("/#{}", file.ino).as_bytes()) =>
+            {
+                None
+            }
             Backing::File(ref file)
                 if writes_to_deleted(vma) || vma.shared && file.path.starts_with(b"/memfd:") =>
             {

@@ -76,7 +76,10 @@ fn add_to(tracee: &Tracee, one: &Moved<'_>, all: &[Moved<'_>]) -> Option<()> {
     let is_there = bytes.starts_with(MAGIC);
     let mut added = if is_there { Added::read(&bytes, image.pid) } else { Added::default() };
     added.follow(one, all, most);
-    if !is_there && added.children.is_empty() && added.usage.iter().all(|&us| us < TICK_US) {
+    if !is_there
+        && added.children.is_empty()
+        && added.usage.into_iter().fold(0, u64::saturating_add) < TICK_US
+    {
         return Some(());
     }
     let jumps = if is_there { Vec::new() } else { link(&library, &mut bytes)? };

@@ -162,7 +162,7 @@ impl Kept {
     }
 
     /// Closes the descriptor if nobody uses it and it can be found again.
-    fn close(&self) -> bool {
+    pub fn close(&self) -> bool {
         let mut file = self.lock();
         let Some(open) = file.as_ref().filter(|f| Arc::strong_count(f) == 1) else { return false };
         let handle = self.handle.get_or_init(|| file_handle::of(open.as_fd()).ok());

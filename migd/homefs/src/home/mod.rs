@@ -522,6 +522,11 @@ impl HomeView {
         self.shared.leases.with_delegations(|all| all.recall_all(&self.shared));
     }
 
+    /// Lets go of the files that a host only remembers, as far as they can be found again. One that is removed then frees its room.
+    pub fn close_nodes(&self) {
+        self.shared.nodes.close_all();
+    }
+
     /// Keeps about `limit` descriptors of nodes open, instead of half of those that the process may have.
     pub fn set_descriptor_limit(&self, limit: usize) {
         self.shared.nodes.keeper.set_limit(limit);

@@ -295,6 +295,17 @@ impl Nodes {
     pub fn len(&self) -> usize {
         self.lock().nodes.len()
     }
+
+    /// Closes all descriptors whose files can be found again.
+    pub fn close_all(&self) {
+        let table = self.lock();
+        // The files of a mount can be found again once one of its folders has been closed.
+        for entry in table.nodes.values().chain(table.nodes.values()) {
+            if let Body::File(kept) = &entry.node.body {
+                kept.close();
+            }
+        }
+    }
 }
 
 impl Entry {

@@ -372,6 +372,10 @@ impl Out {
                 .map_err(MoveError::failed)?;
             self.ahead.extend(ahead);
         }
+        if all.len() > 1 {
+            // The freeze looks for others that hold the family's files, such as a shell's script.
+            linux::bpf::files::prepare();
+        }
         let Course { epoch, manner, .. } = self.course;
         let lanes = self.host.lanes(epoch, page_streams::Sender::Home)?;
         if manner.may_leave_pages() {

@@ -6,7 +6,7 @@ use checkpoint::deputy::refork::Fork;
 use checkpoint::deputy::{self, Deputy, Locks};
 use checkpoint::image::ProcessImage;
 use checkpoint::restore::prefill::Heritage;
-use checkpoint::tracee::{Tracee, TraceeError};
+use checkpoint::tracee::{Call, Tracee, TraceeError};
 
 impl Member {
     /// Replaces the deputy by a fork of its parent's, whose state is `above`. Also returns whether that was possible.
@@ -22,8 +22,9 @@ impl Member {
         if !is_plain || has_signals || self.image.creds.securebits != above.creds.securebits {
             return Ok((self, false));
         }
-        let (old, mut caught) = self.deputy.freeze()?;
-        let Some(fork) = Fork::prepare(parent, &old) else {
+        let (mut old, mut caught) = self.deputy.freeze()?;
+        let Some(fork) = (!awaits_parents_end(&mut old)?).then(|| Fork::prepare(parent, &old)).flatten()
+        else {
             return Ok((Member { deputy: Deputy::park_prefilled(old, caught)?, ..self }, false));
         };
         let tids: Vec<i32> = (0..old.thread_count()).map(|i| old.tid(i)).collect();
@@ -35,6 +36,15 @@ impl Member {
         self.image.mm.clone_from(&above.mm);
         Ok((Member { deputy: Deputy::park_prefilled(new, caught)?, born: true, ..self }, true))
     }
+}
+
+/// Whether a thread has asked for a signal at its parent's end. Only the deputy has that setting.
+fn awaits_parents_end(deputy: &mut Tracee) -> Result<bool, TraceeError> {
+    let ask =
+        [Call::must("PR_GET_PDEATHSIG", libc::SYS_prctl, [libc::PR_GET_PDEATHSIG as u64, 0, 0, 0, 0, 0])
+            .output(1, 8)];
+    (0..deputy.thread_count())
+        .try_fold(false, |any, i| Ok(any || deputy.must_all(i, &ask)?[0].answer(0)[..4] != [0; 4]))
 }
 
 impl Homewards {

@@ -30,6 +30,7 @@ impl Home {
     pub(super) fn remember(&mut self, host: Host, tracking: Tracking, manner: Manner) {
         let pid = self.args.pid;
         host.link.set_patience(super::SILENCE_LIMIT);
+        self.view.iter().for_each(|view| view.close_nodes());
         let until = Instant::now() + Duration::from_millis(manner.keep_ms);
         match Identity::of(pid) {
             Ok(program) => self.visited = Some(Visited { host, tracking, program, until }),

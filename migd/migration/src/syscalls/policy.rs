@@ -63,6 +63,8 @@ pub enum What {
     Splice,
     /// sendfile(2) and copy_file_range(2): see [`super::descriptors::copy`].
     CopyBytes,
+    /// linkat(2): see [`super::fd_paths::link`].
+    Link,
     /// pkey_alloc(2): native if the process can come home with a protection key.
     ProtectionKey,
     /// inotify_init(2): see [`super::watches`].
@@ -199,6 +201,9 @@ const ARCH_PRCTL: &[u32] = &[0x1012, 0x1022, 0x1023, 0x1024, 0x1025, 0x5001, 0x5
 /// UNSHARE_RANGE (with KEEP_SIZE too), WRITE_ZEROES.
 const FALLOCATE: &[u32] = &[8, 32, 64, 65, 128];
 
+/// Flags with which linkat(2) can name an open file: AT_SYMLINK_FOLLOW, AT_EMPTY_PATH, and both.
+const LINKAT: &[u32] = &[0x400, 0x1000, 0x1400];
+
 /// Options of sockets that go along, by their levels (`checkpoint/src/dump/sockets/options.rs`). From asm-generic/socket.h:
 /// 2 REUSEADDR, 5 DONTROUTE, 6 BROADCAST, 7 SNDBUF, 8 RCVBUF, 9 KEEPALIVE, 10 OOBINLINE, 12 PRIORITY, 13 LINGER, 15
 /// REUSEPORT, 16 PASSCRED, 18 RCVLOWAT, 20 and 66 RCVTIMEO, 21 and 67 SNDTIMEO. From linux/tcp.h: 1 NODELAY, 2 MAXSEG, 3 CORK, 4 to 6
@@ -253,7 +258,7 @@ macro_rules! rules {
 }
 
 use What::{
-    Clone3, Control, CopyBytes, Exec, FileSystem, Flush, Fork, HomeSocket, Ids, Ioctl, Ipc, Lock, Map,
+    Clone3, Control, CopyBytes, Exec, FileSystem, Flush, Fork, HomeSocket, Ids, Ioctl, Ipc, Link, Lock, Map,
     Network, NewWatcher, Own, OwnSelf, OwnThread, ParentPid, ProcessGroup, ProtectionKey, Queue, Relative,
     Retreat, Session, SetOption, Settings, Splice, Uring, Watch,
 };
@@ -270,6 +275,7 @@ impl Rule {
             self.what,
             What::Ioctl
                 | What::Exec
+                | What::Link
                 | What::Splice
                 | What::Network
                 | What::Settings
@@ -401,6 +407,7 @@ pub const RULES: &[Rule] = rules! {
     "inotify_rm_watch" libc::SYS_inotify_rm_watch, Always, Watch;
     "migrate_pages" libc::SYS_migrate_pages, UnlessSelfOrZero(0), OwnThread(0);
     "mknodat" libc::SYS_mknodat, Device(2), Retreat;
+    "linkat" libc::SYS_linkat, In(4, LINKAT), Link;
     "unshare" libc::SYS_unshare, Always, Retreat;
     "get_robust_list" libc::SYS_get_robust_list, UnlessSelfOrZero(0), OwnThread(0);
     "splice" libc::SYS_splice, Always, Splice;

@@ -1,13 +1,15 @@
 //! execve(2) of a guest that was born on its host. Its program runs here, unless it would get other rights by that: the
 //! house's files give none, so such a program is started at home.
 
+use super::fd_paths::descriptor_in;
 use linux::path_call::path_at;
 use linux::proc::status::Status;
 use linux::seccomp::Call;
 use linux::statx;
 use linux::{apart, file_identity};
 use nix::errno::Errno;
-use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
+use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2};
+use nix::sys::stat::Mode;
 use std::collections::HashMap;
 use std::ffi::CString;
 use std::fs::File;
@@ -71,7 +73,14 @@ pub fn runs_here(call: &Call) -> bool {
 /// Home's handle of a file in the house of a thread. `None`: the file is not home's.
 pub fn place_of(tid: i32, path: &Path, follows: bool) -> Result<Option<u64>, Errno> {
     apart::ask(|| {
-        let file = in_house(tid, path, follows)?;
+        let file = match descriptor_in(path).filter(|_| follows) {
+            Some(fd) => open(
+                format!("/proc/{tid}/fd/{fd}").as_str(),
+                OFlag::O_PATH | OFlag::O_CLOEXEC,
+                Mode::empty(),
+            )?,
+            None => in_house(tid, path, follows)?,
+        };
         if !is_homes(tid, file.as_fd()) {
             return Ok(None);
         }

@@ -92,7 +92,7 @@ fn name_in(call: &Call) -> Result<Vec<u8>, Errno> {
 }
 
 /// Whether a path leads elsewhere here than at home.
-fn is_of_host(path: &Path) -> bool {
+pub fn is_of_host(path: &Path) -> bool {
     path.starts_with("/proc") || path.starts_with("/dev") && !path.starts_with("/dev/shm")
 }
 

@@ -1,6 +1,7 @@
 //! The inotifies of guests (inotify(7)). Each one is at home, where all changes of home's files happen, whoever makes
 //! them. The guest reads its events like those of a pipe.
 
+use super::unix_sockets::is_of_host;
 use super::{Outcome, SupervisorHooks, descriptors, person_of, program};
 use crate::messages::session::Question;
 use linux::path_call::{path_at, string_at};
@@ -66,8 +67,8 @@ pub fn decide(call: &Call, name: &str, guest: BorrowedFd<'_>, hooks: &dyn Superv
         };
         match program::place_of(call.tid, &path, mask & libc::IN_DONT_FOLLOW == 0) {
             Ok(Some(place)) => WatchRequest::Add { handle, place, mask },
-            Ok(None) => return Outcome::Retreat(format!("{name} of a file that is not home's")),
-            Err(errno) => return Outcome::Answer(Answer::Error(errno)),
+            Err(errno) if !is_of_host(&path) => return Outcome::Answer(Answer::Error(errno)),
+            _ => return Outcome::Retreat(format!("{name} of a file that is not home's")),
         }
     };
     Outcome::of(hooks.ask(Question::Watch { request, person: person_of(call.tid) }))
