@@ -364,6 +364,12 @@ impl Faults {
         Ok(())
     }
 
+    /// Whether the process forks or changes its mappings, and the event of that has not been read.
+    pub fn is_changing(&self) -> bool {
+        // The kernel says so before it looks at the range (`userfaultfd_zeropage`, fs/userfaultfd.c).
+        self.zero(0, 0) == Err(Errno::EAGAIN)
+    }
+
     /// Wakes the threads that wait for pages of a range. They touch the pages again.
     pub fn wake(&self, start: u64, len: u64) -> Result<(), Errno> {
         let mut range = [start, len];

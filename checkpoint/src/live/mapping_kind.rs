@@ -71,9 +71,9 @@ pub fn huge_starts(maps: &[u8]) -> Vec<u64> {
 
 /// Whether post-copy may fill the pages of a mapping when the process runs at the target already. This needs private
 /// anonymous memory, which the kernel lets others fill (`vma_can_userfault`). Stacks that grow are excluded, as they
-/// are needed at once.
+/// are needed at once. So is memory that a child must not get.
 pub fn can_come_late(vma: &Vma) -> bool {
-    let special = VmaFlags::GROWSDOWN | VmaFlags::DROPPABLE;
+    let special = VmaFlags::GROWSDOWN | VmaFlags::DROPPABLE | VmaFlags::WIPEONFORK;
     kind(vma, vma.is_huge()) == Kind::Anonymous && !vma.is_huge() && !vma.flags.intersects(special)
 }
 

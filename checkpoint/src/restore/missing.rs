@@ -8,11 +8,13 @@
 
 use super::super::page_set::PageSet;
 use super::{RestoreError, mappings};
-use crate::image::Vma;
+use crate::image::{Vma, VmaFlags};
+use crate::inspect;
 use crate::tracee::Tracee;
 use crate::tracee::fds::pass_one;
 use linux::fd::{pidfd_getfd, pidfd_open};
 use linux::pagemap_scan::Scanner;
+use linux::proc;
 use linux::rlimit::Lifted;
 use linux::userfaultfd::{self, Event, FAULTS_FLAGS, Faults, USERFAULTFD_IOC_NEW};
 use nix::errno::Errno;
@@ -125,6 +127,8 @@ impl Missed {
 /// Memory with missing pages: the process' own, or that of a child which it has forked since.
 #[derive(Debug)]
 struct Memory {
+    /// The process; `None`: a child, whose PID no event tells.
+    pid: Option<i32>,
     missed: Missed,
     faults: Faults,
     /// Pages that threads wait for, and that have not been reported yet.
@@ -157,7 +161,9 @@ impl State {
     /// after that.
     fn hear(&mut self, at: usize) -> Result<bool, Errno> {
         for _ in 0..AT_ONCE {
-            let Memory { missed, faults, asked } = &mut self.memories[at];
+            let Memory { pid, missed, faults, asked } = &mut self.memories[at];
+            // A thread that forks goes on when its event is read, and may change the advice then.
+            let wiped = pid.filter(|&pid| faults.is_changing() && is_forking(pid)).map(wiped_on_fork);
             match faults.next()? {
                 Some(Event::Missing(addr)) => asked.push(addr & !(PAGE - 1)),
                 Some(Event::Dropped(start, end)) => drop(missed.remove(start, end)),
@@ -166,8 +172,11 @@ impl State {
                 // event is read.
                 Some(Event::Forked(faults)) => {
                     (self.witness)(faults.as_fd());
-                    let missed = missed.clone();
-                    self.memories.push(Memory { missed, faults, asked: Vec::new() });
+                    let mut missed = missed.clone();
+                    for (start, end) in wiped.or_else(|| pid.map(wiped_on_fork)).unwrap_or_default() {
+                        missed.remove(start, end);
+                    }
+                    self.memories.push(Memory { pid: None, missed, faults, asked: Vec::new() });
                 }
                 Some(Event::Other) => {}
                 None => return Ok(true),
@@ -215,7 +224,7 @@ impl Missing {
         }
         witness(faults.as_fd());
         let missed = Missed { same: pages, moved: Vec::new() };
-        let memories = vec![Memory { missed, faults, asked: Vec::new() }];
+        let memories = vec![Memory { pid: Some(tracee.process()), missed, faults, asked: Vec::new() }];
         Ok(Missing { state: Mutex::new(State { memories, witness }) })
     }
 
@@ -357,6 +366,25 @@ impl Memory {
         }
         Ok(())
     }
+}
+
+/// Whether a thread of the process waits in a fork. Threads that run are not waited for.
+fn is_forking(pid: i32) -> bool {
+    let call =
+        |tid: i32| String::from_utf8(proc::read(tid, "syscall").ok()?).ok()?.split(' ').next()?.parse().ok();
+    let mut calls = proc::tids(pid).into_iter().flatten().filter_map(call);
+    calls.any(|call| [libc::SYS_fork, libc::SYS_clone, libc::SYS_clone3].contains(&call))
+}
+
+/// The ranges that are empty in a child of the process (`MADV_WIPEONFORK`).
+fn wiped_on_fork(pid: i32) -> Vec<(u64, u64)> {
+    let face = proc::face(pid);
+    let vmas = proc::read(face, "maps").and_then(|maps| inspect::mappings::read_passing(face, &maps));
+    vmas.iter()
+        .flatten()
+        .filter(|vma| vma.flags.contains(VmaFlags::WIPEONFORK))
+        .map(|vma| (vma.start, vma.end))
+        .collect()
 }
 
 /// The ranges of `pages` that are present, although they were dropped or never placed. When the kernel makes a huge page, at

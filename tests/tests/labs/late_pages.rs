@@ -1,6 +1,6 @@
 //! Tests that nothing takes the place of pages that come late (post-copy).
 
-use crate::steps::{expect_at, go_on, lab, start};
+use crate::steps::{expect_at, go_on, lab, start, tour};
 use systest::require_labs;
 
 /// Writes every other page on each node, so that the memory which the last node has retained gets holes.
@@ -66,4 +66,29 @@ fn a_stack_that_grows_during_the_move_arrives_whole() {
             migrate --post-copy $! node2 || kill $!; touch end; wait $!; rm end
         done";
     lab.sh("node1", script).ok();
+}
+
+#[test]
+fn a_child_gets_none_of_memory_that_a_fork_wipes() {
+    require_labs!();
+    const FORKER: &str = r#"
+import mmap
+home = os.readlink("/proc/self/ns/pid")
+wait("0")
+early, late, plain = [mmap.mmap(-1, 4 << 20, mmap.MAP_PRIVATE) for _ in range(3)]
+for memory in early, late, plain: memory.write(os.urandom(4 << 20)); memory[::4096] = b"x" * 1024
+early.madvise(18)
+open("filled", "w").close()
+while os.readlink("/proc/self/ns/pid") != home: time.sleep(0.01)
+late.madvise(18)
+if os.fork(): os.wait()
+print([memory[::4096].count(b"x") for memory in (early, late, plain)])
+"#;
+    let lab = lab();
+    let running = start(&lab, FORKER);
+    tour(&lab, &["node2"]);
+    expect_at(&lab, "filled", "node2");
+    lab.sh("node1", "mosctl policy set migration_bandwidth=5000000 && migrate --post-copy job:away home")
+        .ok();
+    assert_eq!(running.end().ok(), "[0, 0, 1024]\n[1024, 1024, 1024]\n");
 }

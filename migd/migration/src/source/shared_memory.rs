@@ -45,7 +45,7 @@ pub struct SharedSource {
 struct Sent {
     number: i32,
     sections: u32,
-    /// What the target makes the memory of; `None`: it is anonymous.
+    /// The file that the target makes or takes for the memory; `None`: it is anonymous.
     file: Option<MappedFile>,
     /// Digests of the pages that the target has; 0: none.
     digests: Vec<u64>,
