@@ -34,10 +34,19 @@ pub fn bear(parent: &mut Tracee, pid: i32, exit_signal: i32) -> Result<Tracee, R
 pub fn bear_orphan(relative: &mut Tracee, pid: i32, exit_signal: i32) -> Result<(Tracee, i32), RestoreError> {
     let mut between = relative.make_child(0, Offspring { pid: 0, flags: 0, exit_signal: 0 })?;
     let passing = between.pid();
-    let born = bear(&mut between, pid, exit_signal);
-    finish_off(between, 0)?;
-    forget(relative, passing)?;
-    Ok((born?, passing))
+    // Whoever kills the job may hit either maker at any moment, and must not leave the new process behind.
+    let born = between
+        .end_with_tracer()
+        .map_err(RestoreError::from)
+        .and_then(|()| bear(&mut between, pid, exit_signal));
+    let passed = finish_off(between, 0).and_then(|()| Ok(forget(relative, passing)?));
+    let mut born = born?;
+    if let Err(error) = passed {
+        born.kill()?;
+        return Err(error);
+    }
+    born.outlive()?;
+    Ok((born, passing))
 }
 
 /// Makes an orphan under any PID that uses the memory of `relative`, and is to execute a program at once. That takes the

@@ -54,8 +54,12 @@ impl Tracee {
         ptrace::set_options(maker, options).map_err(at("PTRACE_SETOPTIONS"))?;
         self.made = None;
         let got = self.must(i, "making a child", libc::SYS_clone3, [scratch, 88, 0, 0, 0, 0]);
-        ptrace::set_options(maker, self.options).map_err(at("PTRACE_SETOPTIONS"))?;
-        got?;
+        if let Err(error) = ptrace::set_options(maker, self.options).map_err(at("PTRACE_SETOPTIONS")).and(got)
+        {
+            // The child of a maker that was killed would wait for ever.
+            let _ = self.made.take().map(|pid| self.take_over(pid).and_then(Tracee::kill));
+            return Err(error);
+        }
         // The PID as this tracer knows it, which may be in another namespace.
         let Some(pid) = self.made.take() else {
             return Err(TraceeError::Unfit { pid: self.pid, what: "the child just made is not there" });

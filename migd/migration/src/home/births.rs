@@ -61,7 +61,10 @@ impl Away {
             made = Some(born.and_then(|born| Deputy::park_again(born, image).map_err(RestoreError::from)));
             Deputy::park_prefilled(tracee, caught)
         });
-        let relative: Member = relative.map_err(|error: TraceeError| MoveError::from(error))?;
+        // Nobody would attend to the new deputy if its maker has been killed.
+        let relative: Member = relative.inspect_err(|_: &TraceeError| {
+            made.take().into_iter().flatten().for_each(Deputy::kill_and_reap)
+        })?;
         let deputy = made.unwrap_or(Err(RestoreError::Unfit("nobody has made it".into())));
         let born = deputy.map(|deputy| Member {
             stopping: None,
