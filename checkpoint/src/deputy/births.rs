@@ -34,7 +34,7 @@ pub fn bear(parent: &mut Tracee, pid: i32, exit_signal: i32) -> Result<Tracee, R
 pub fn bear_orphan(relative: &mut Tracee, pid: i32, exit_signal: i32) -> Result<(Tracee, i32), RestoreError> {
     let mut between = relative.make_child(0, Offspring { pid: 0, flags: 0, exit_signal: 0 })?;
     let passing = between.pid();
-    // Whoever kills the job may hit either maker at any moment, and must not leave the new process behind.
+    // The new process must not stay behind if either of its makers is killed meanwhile.
     let born = between
         .end_with_tracer()
         .map_err(RestoreError::from)
