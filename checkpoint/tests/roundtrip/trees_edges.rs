@@ -5,6 +5,7 @@ use super::harness::{Case, can_run, exists, migckpt, run};
 use super::programs::same_output_with;
 use super::trees_memory::child_of;
 use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 use std::fs;
 use std::process::Stdio;
@@ -82,39 +83,47 @@ fn a_killed_restorer_leaves_nothing() {
     let mut pids: Vec<i32> =
         descendants.iter().filter_map(|one| one["pid"].as_i64()).map(|pid| pid as i32).collect();
     pids.push(pid);
-    let gone = || pids.iter().all(|&pid| !exists(pid));
-    let mut made = 0;
-    for step in 0..60u64 {
+    let there = || pids.iter().copied().filter(|&pid| exists(pid));
+    let is_traced = |pid: i32| {
+        fs::read_to_string(format!("/proc/{pid}/status"))
+            .is_ok_and(|status| !status.contains("TracerPid:\t0\n"))
+    };
+    // The moments follow the restorer's progress, which depends on the machine: each new process, then ever later.
+    let moments = (0..pids.len()).map(|count| (count, 0)).chain((0..).map(|step| (pids.len(), step * step)));
+    let mut killed_at_work = 0;
+    for (count, ms) in moments {
         let mut restore = migckpt();
         restore.arg("restore").arg(&image).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let mut restore = restore.spawn().expect("runs");
-        let begun = Instant::now();
-        while begun.elapsed() < Duration::from_millis(step * 4) {
-            std::thread::sleep(Duration::from_micros(500));
+        while there().count() < count {
+            assert_eq!(restore.try_wait().expect("is a child"), None, "the restore has failed");
+            std::thread::sleep(Duration::from_micros(200));
         }
-        let traced = fs::read_to_string(format!("/proc/{pid}/status"))
-            .is_ok_and(|status| !status.contains("TracerPid:\t0\n"));
-        made += usize::from(traced && pids.iter().filter(|&&pid| exists(pid)).count() > 1);
+        std::thread::sleep(Duration::from_millis(ms));
+        let restorer = Pid::from_raw(restore.id() as i32);
+        kill(restorer, Signal::SIGSTOP).expect("is stopped");
+        waitpid(restorer, Some(WaitPidFlag::WUNTRACED)).expect("stands");
+        let runs = |pid: i32| {
+            !is_traced(pid)
+                && fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|exe| !exe.ends_with("migckpt"))
+        };
+        let is_let_go = there().any(runs);
+        killed_at_work += usize::from(!is_let_go && there().count() > 1);
         restore.kill().expect("is killed");
         restore.wait().expect("ends");
-        let is_let_go = fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|exe| !exe.ends_with("migckpt"))
-            && fs::read_to_string(format!("/proc/{pid}/status"))
-                .is_ok_and(|status| status.contains("TracerPid:\t0\n"));
-        let deadline = Instant::now() + Duration::from_secs(10);
-        while !gone() && !is_let_go && Instant::now() < deadline {
+        if is_let_go {
+            there().for_each(|pid| _ = kill(Pid::from_raw(pid), Signal::SIGKILL));
+        }
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while let Some(left) = there().next() {
+            assert!(Instant::now() < deadline, "killed {ms} ms after {count} processes, it leaves {left}");
             std::thread::sleep(Duration::from_millis(2));
         }
-        let left: Vec<&i32> = pids.iter().filter(|&&pid| exists(pid)).collect();
-        if !left.is_empty() && begun.elapsed() < Duration::from_secs(10) {
-            // The restorer had finished, and the processes run by themselves.
+        if is_let_go && count == pids.len() {
             break;
         }
-        assert!(left.is_empty(), "killed after {} ms it leaves {left:?}", step * 4);
     }
-    for &pid in &pids {
-        let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
-    }
-    assert!(made > 0, "no restorer was killed while it was at it");
+    assert!(killed_at_work > 0, "no restorer was killed while it was at it");
 }
 
 const VFORK: &str = r#"

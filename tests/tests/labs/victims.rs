@@ -11,10 +11,12 @@ fn survive(cases: &str) {
     let lab = crate::steps::lab();
     std::fs::copy(program("examples/victim"), lab.srv("node1", "victim")).expect("copied");
     for case in cases.split(' ') {
+        // Home follows writes until it hears that the last host retains nothing. That shows in the flags of mappings.
         let script = format!(
             "mkdir /srv/{case}; cd /srv/{case}; mosrun ../victim {case} $PWD &
              until [ -e ready ]; do kill -0 $! || exit; sleep 0.02; done
-             for node in {ALL_WAYS}; do migrate $! $node >&2 || kill -9 $!; done; touch go; wait $!"
+             for node in {ALL_WAYS}; do migrate $! $node >&2 || kill -9 $!; done
+             while grep -qs '^VmFlags.* uw' /proc/$!/smaps; do sleep 0.02; done; touch go; wait $!"
         );
         assert!(lab.sh("node1", &script).ok().contains(&format!("PASS {case}")));
     }
