@@ -39,6 +39,13 @@ impl Limit {
         all.all(|pid| fs::write(limit.folder.join("cgroup.procs"), pid).is_ok()).then_some(limit)
     }
 
+    /// Puts a further process and its descendants under the limit.
+    pub fn add_tree(&self, pid: i32) {
+        fs::write(self.folder.join("cgroup.procs"), pid.to_string()).expect("it joins");
+        let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
+        children.split_whitespace().flat_map(str::parse).for_each(|child| self.add_tree(child));
+    }
+
     /// Takes memory in the group until the kernel kills the taker. Processes with the highest OOM score die before it.
     pub fn exhaust(&self) {
         let take = r#"echo $$ > "$1/cgroup.procs" && exec perl -e 'push @all, "x" x 1e6 for 1 .. 4000'"#;

@@ -69,18 +69,20 @@ pub enum Source {
 impl Objects {
     /// Makes the objects that come next in the stream, up to the memory of the first process.
     pub fn receive<R: Read>(stream: &mut StreamReader<R>) -> Result<Objects, RestoreError> {
-        let mut objects = Objects::receive_all(stream, &mut |_| Ok(None))?;
+        let mut objects = Objects::receive_all(stream, &|_| Ok(()), &mut |_| Ok(None))?;
         objects.made.values_mut().try_for_each(Made::end_writing)?;
         Ok(objects)
     }
 
     /// Makes the objects with the files that the embedder has for them. Objects of huge pages are refused, as such
     /// pages are the node's.
+    /// `take` is asked before so many bytes are written.
     pub fn receive_with<R: Read>(
         stream: &mut StreamReader<R>,
+        take: &dyn Fn(u64) -> std::io::Result<()>,
         give: &mut Giver<'_>,
     ) -> Result<Objects, RestoreError> {
-        Objects::receive_all(stream, &mut |image| match image.is_huge() {
+        Objects::receive_all(stream, take, &mut |image| match image.is_huge() {
             true => Err(Errno::EOPNOTSUPP.into()),
             false => give(image),
         })
@@ -88,6 +90,7 @@ impl Objects {
 
     fn receive_all<R: Read>(
         stream: &mut StreamReader<R>,
+        take: &dyn Fn(u64) -> std::io::Result<()>,
         give: &mut Giver<'_>,
     ) -> Result<Objects, RestoreError> {
         let mut objects = Objects::default();
@@ -113,7 +116,10 @@ impl Objects {
                     current = Some(made);
                 }
                 Item::Data { addr, bytes } => match &current {
-                    Some(made) => made.write(addr, bytes)?,
+                    Some(made) => {
+                        take(bytes.len() as u64).map_err(|full| RestoreError::Unfit(full.to_string()))?;
+                        made.write(addr, bytes)?;
+                    }
                     None => return Err(unfit("contents without an object")),
                 },
                 Item::Zero { addr, len } => {

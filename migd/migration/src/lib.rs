@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 pub mod commit;
+pub mod common_pages;
 pub mod cpu_limit;
 pub mod files;
 pub mod fork_server;

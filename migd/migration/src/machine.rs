@@ -37,6 +37,16 @@ pub struct Offer {
     pub psi_io_pct: f64,
 }
 
+/// The room in a machine or control group.
+pub(crate) struct Headroom {
+    /// Its memory, bytes.
+    pub total: u64,
+    /// Bytes that it still takes before the kernel kills, with swap.
+    pub free: u64,
+    /// This process is in it.
+    pub is_ours: bool,
+}
+
 /// The control groups whose limits hold for this daemon, and the sizes that the settings give.
 #[derive(Debug, Clone, Default)]
 pub struct Machine {
@@ -50,7 +60,13 @@ pub struct Machine {
 impl Machine {
     /// Finds the control groups with limits. `cpus` and `mem` override what is found.
     pub fn find(cpus: Option<f64>, mem: Option<u64>) -> Machine {
-        let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+        Machine { told_cpus: cpus, told_mem: mem, ..Machine::of(None) }
+    }
+
+    /// Finds the control groups of another process, or of this one.
+    pub(crate) fn of(pid: Option<i32>) -> Machine {
+        let theirs = pid.and_then(|pid| fs::read_to_string(format!("/proc/{pid}/cgroup")).ok());
+        let groups = theirs.or_else(|| fs::read_to_string("/proc/self/cgroup").ok()).unwrap_or_default();
         let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
         let folders = |controller: &str| {
             let path = group_path(&groups, controller)?;
@@ -61,9 +77,26 @@ impl Machine {
             cpu_groups: folders("cpu").unwrap_or_default(),
             memory_groups: folders("memory").unwrap_or_default(),
             unified: folders("").unwrap_or_default(),
-            told_cpus: cpus,
-            told_mem: mem,
+            ..Machine::default()
         }
+    }
+
+    /// The room in the machine and in each limited group.
+    pub(crate) fn headrooms(&self) -> Vec<Headroom> {
+        let memory = Memory::parse(&fs::read_to_string("/proc/meminfo").unwrap_or_default());
+        let own = std::cell::LazyCell::new(|| Machine::of(None));
+        let of_groups = self.memory_limits().map(|(folder, total, used)| {
+            // Version 1 does not tell how much of this is caches of names and inodes. After a walk, nearly all is.
+            let used = used.saturating_sub(number(folder, "memory.kmem.usage_in_bytes").unwrap_or(0));
+            Headroom {
+                total,
+                free: total.saturating_sub(used) + memory.swap_free.min(swap_left(folder, total)),
+                is_ours: own.unified.iter().chain(&own.memory_groups).any(|ours| ours == folder),
+            }
+        });
+        let whole =
+            Headroom { total: memory.total, free: memory.available + memory.swap_free, is_ours: true };
+        of_groups.chain((memory.total > 0).then_some(whole)).collect()
     }
 
     /// The resources that are offered at this moment. `own_rss` are bytes that this node's processes use,
@@ -71,7 +104,7 @@ impl Machine {
     pub fn offer(&self, own_rss: u64) -> Offer {
         let memory = Memory::parse(&fs::read_to_string("/proc/meminfo").unwrap_or_default());
         let (mut total, mut available) = (memory.total, memory.available);
-        for (limit, used) in self.memory_limits() {
+        for (_, limit, used) in self.memory_limits() {
             total = total.min(limit);
             available = available.min(limit.saturating_sub(used));
         }
@@ -106,14 +139,16 @@ impl Machine {
         cpus
     }
 
-    /// Limit and use of each control group whose memory limit holds for this daemon.
-    fn memory_limits(&self) -> impl Iterator<Item = (u64, u64)> {
-        let limit = |folder: &Path, name: &str| read(folder, name).trim().parse::<u64>().ok();
+    /// Folder, limit and use of each control group whose memory limit holds for this daemon.
+    fn memory_limits(&self) -> impl Iterator<Item = (&Path, u64, u64)> {
+        // Version 1 tells a number close to 2^63 for no limit.
+        let limit = |folder: &Path, name: &str| number(folder, name).filter(|bytes| *bytes < 1 << 62);
         let v2 = self.unified.iter().filter_map(move |folder| {
-            Some((limit(folder, "memory.max")?, in_use(folder, "memory.current", "")?))
+            Some((folder.as_path(), limit(folder, "memory.max")?, in_use(folder, "memory.current", "")?))
         });
         let v1 = self.memory_groups.iter().filter_map(move |folder| {
             Some((
+                folder.as_path(),
                 limit(folder, "memory.limit_in_bytes")?,
                 in_use(folder, "memory.usage_in_bytes", "total_")?,
             ))
@@ -127,13 +162,37 @@ impl Machine {
 /// (Documentation/admin-guide/cgroup-v2.rst, `memory.current`). `whole`: the prefix of figures that count the
 /// groups below as well.
 fn in_use(folder: &Path, name: &str, whole: &str) -> Option<u64> {
-    let used: u64 = read(folder, name).trim().parse().ok()?;
+    let used = number(folder, name)?;
     let stat = read(folder, "memory.stat");
     let bytes = |name: &str| -> u64 {
         let value = stat.lines().find_map(|line| line.strip_prefix(whole)?.strip_prefix(name));
         value.and_then(|value| value.trim().parse().ok()).unwrap_or(0)
     };
-    Some(used.saturating_sub(bytes("active_file ").saturating_add(bytes("inactive_file "))))
+    Some(
+        ["active_file ", "inactive_file ", "slab_reclaimable "]
+            .map(bytes)
+            .into_iter()
+            .fold(used, u64::saturating_sub),
+    )
+}
+
+/// The most that a group with this limit of memory may still put into swap, bytes.
+fn swap_left(folder: &Path, limit: u64) -> u64 {
+    let told = |name| number(folder, name);
+    if told("memory.swappiness") == Some(0) {
+        return 0;
+    }
+    let v2 = || Some(told("memory.swap.max")?.saturating_sub(told("memory.swap.current")?));
+    // The figures of version 1 are sums of memory and swap.
+    let v1 = || {
+        let used = told("memory.memsw.usage_in_bytes")?.saturating_sub(told("memory.usage_in_bytes")?);
+        Some(told("memory.memsw.limit_in_bytes")?.saturating_sub(limit + used))
+    };
+    v2().or_else(v1).unwrap_or(u64::MAX)
+}
+
+fn number(folder: &Path, name: &str) -> Option<u64> {
+    read(folder, name).trim().parse().ok()
 }
 
 /// The daemon's own control group in the hierarchy that has this controller. An empty name stands for the
@@ -299,6 +358,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_group_has_the_swap_that_its_limits_leave() {
+        let left = |files: &[(&str, &str)]| {
+            let folder = tempfile::tempdir().expect("a folder");
+            for (name, text) in files {
+                fs::write(folder.path().join(format!("memory.{name}")), text).expect("written");
+            }
+            swap_left(folder.path(), 100)
+        };
+        assert_eq!(left(&[("swap.max", "max"), ("swap.current", "5")]), u64::MAX);
+        assert_eq!(left(&[("swap.max", "20"), ("swap.current", "5")]), 15);
+        assert_eq!(left(&[("swappiness", "0")]), 0);
+        let both =
+            [("memsw.limit_in_bytes", "150"), ("memsw.usage_in_bytes", "90"), ("usage_in_bytes", "80")];
+        assert_eq!(left(&both), 40);
+    }
+
+    #[test]
     fn groups_of_both_versions_are_found() {
         let groups = "4:memory:/a/b\n3:cpu,cpuacct:/lab/node1\n0::/x\n";
         assert_eq!(group_path(groups, "cpu").as_deref(), Some("/lab/node1"));
@@ -335,14 +411,20 @@ mod tests {
             "anon 100000000\nfile 890000000\nactive_file 300000000\ninactive_file 500000000\n",
         );
         let machine = Machine { unified: vec![folder.path().into()], ..Machine::default() };
-        assert_eq!(machine.memory_limits().collect::<Vec<_>>(), [(1 << 30, 200_000_000)]);
+        assert_eq!(
+            machine.memory_limits().map(|(_, limit, used)| (limit, used)).collect::<Vec<_>>(),
+            [(1 << 30, 200_000_000)]
+        );
         let all = machine.offer(0);
         assert!(all.mem_total_bytes <= 1 << 30 && all.mem_available_bytes > 0);
         write("memory.limit_in_bytes", "5000\n");
         write("memory.usage_in_bytes", "4000\n");
         write("memory.stat", "inactive_file 1\ntotal_inactive_file 1000\ntotal_active_file 500\n");
         let machine = Machine { memory_groups: vec![folder.path().into()], ..Machine::default() };
-        assert_eq!(machine.memory_limits().collect::<Vec<_>>(), [(5000, 2500)]);
+        assert_eq!(
+            machine.memory_limits().map(|(_, limit, used)| (limit, used)).collect::<Vec<_>>(),
+            [(5000, 2500)]
+        );
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Reasons why a move fails, and what the user is told about them.
 
 use crate::preflight;
+use crate::target::intake::NO_ROOM;
 use api::{ApiError, Blocker, ErrorKind};
 use checkpoint::inspect::tree;
 use checkpoint::tracee::TraceeError;
@@ -56,10 +57,16 @@ impl MoveError {
         }
     }
 
+    /// Whether the target's memory has run out.
+    pub(crate) fn is_lack_of_room(&self) -> bool {
+        matches!(self, MoveError::Failed(why) if why.contains(NO_ROOM))
+    }
+
     /// The reason in words.
     pub(crate) fn why(&self) -> String {
         match self {
             MoveError::Blocked(blockers) => reasons(blockers),
+            _ if self.is_lack_of_room() => NO_ROOM.into(),
             other => other.to_string(),
         }
     }
@@ -73,6 +80,10 @@ impl MoveError {
             ),
             MoveError::Node(_) => {
                 (ErrorKind::NodeDown, format!("see `mosctl nodes`; is {to} up and reachable?"), Vec::new())
+            }
+            _ if self.is_lack_of_room() => {
+                let next = format!("it runs on where it was; free memory on {to}, or choose another node");
+                (ErrorKind::Refused, next, Vec::new())
             }
             MoveError::Failed(_) | MoveError::Unsettled => {
                 (ErrorKind::Failed, "it runs on where it was; try again, or see the log".into(), Vec::new())

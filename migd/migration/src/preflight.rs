@@ -282,6 +282,12 @@ pub struct Usage {
     pub children_ms: u64,
     /// Resident bytes.
     pub rss_bytes: u64,
+    /// The parent's PID.
+    pub parent: i32,
+    /// The start of the stack.
+    pub stack: u64,
+    /// The part of the resident bytes that is counted for a parent too, once somebody has found that out.
+    pub common_bytes: u64,
     /// `R`, `S`, `T`, …
     pub state: char,
     /// Number of processes that want to run, counting those that are summed up here.
@@ -295,7 +301,17 @@ pub fn usage(pid: i32) -> Option<Usage> {
     let ms = |first: usize| Some((stat.number(first)? + stat.number(first + 1)?) * 10);
     let state = stat.field(3)?.chars().next()?;
     let (rss_bytes, runnable) = (stat.number(24)? * 4096, u32::from(state == 'R'));
-    Some(Usage { cpu_ms: ms(14)?, children_ms: ms(16)?, rss_bytes, state, runnable })
+    let (parent, stack) = (stat.number(4)? as i32, stat.number(28)?);
+    Some(Usage {
+        cpu_ms: ms(14)?,
+        children_ms: ms(16)?,
+        rss_bytes,
+        parent,
+        stack,
+        common_bytes: 0,
+        state,
+        runnable,
+    })
 }
 
 /// Index of the thread that has this TID in its own PID namespace.

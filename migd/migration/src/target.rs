@@ -2,6 +2,7 @@
 //! become the processes, and each task is filled when its state has come.
 
 pub mod arrivals;
+pub(crate) mod intake;
 pub(crate) mod pull;
 mod shared_memory;
 
@@ -19,6 +20,7 @@ use checkpoint::restore::prefill::{self, Heritage, Prefill};
 use checkpoint::restore::{FileSource, Rebuild, RebuildOptions, RestoreError};
 use checkpoint::series::Merged;
 use checkpoint::tracee::Tracee;
+use intake::Intake;
 use shared_memory::WithShared;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -69,6 +71,9 @@ impl Ahead {
         if let Told::Shared(shared) = told {
             self.shared = shared;
             return Ok(());
+        }
+        if let Told::Data(_, bytes) = &told {
+            self.pages.inbound.intake.take(bytes.len() as u64).map_err(MoveError::failed)?;
         }
         if is_number(pid) {
             if let Some(memory) = shared_memory::place(&self.shared, tasks, pid, told)? {
@@ -234,10 +239,11 @@ impl ImageInput for Merged {
 /// Makes the objects that come next in a stream. `give` is asked for those whose contents have not come ahead.
 pub(crate) fn receive_objects(
     stream: &mut StreamReader<impl ImageInput>,
+    intake: &Intake,
     give: &mut Giver<'_>,
 ) -> Result<Objects, RestoreError> {
     let ahead = stream.input().shared_ahead();
-    Objects::receive_with(stream, &mut |image| {
+    Objects::receive_with(stream, &|bytes| intake.take(bytes), &mut |image| {
         ahead.take_file(image.key)?.map_or_else(|| give(image), |file| Ok(Some(file)))
     })
 }
@@ -262,6 +268,7 @@ impl Filling {
         image: &'a ProcessImage,
         files: &mut dyn FileSource,
         stream: &mut StreamReader<impl ImageInput>,
+        intake: &Intake,
         goes_on: &dyn Fn() -> Result<(), MoveError>,
     ) -> Result<(Rebuild<'a>, Option<usize>), MoveError> {
         let mut files = WithShared { files, ahead: &stream.input().shared_ahead() };
@@ -274,13 +281,19 @@ impl Filling {
         if let Some(parent) = self.parent {
             rebuild.set_parent(parent);
         }
+        let take = |bytes| intake.take(bytes).map_err(|full| RestoreError::Unfit(full.to_string()));
         let next = loop {
             goes_on()?;
             let item = stream.next().map_err(|error| MoveError::while_("receiving memory", error))?;
             let placed = match item {
-                Item::Data { addr, bytes } => rebuild.data(addr, bytes),
+                Item::Data { addr, bytes } => {
+                    take(bytes.len() as u64).and_then(|()| rebuild.data(addr, bytes))
+                }
                 Item::Zero { addr, len } => rebuild.zero(addr, len),
-                Item::Same { addr, len } => rebuild.same(addr, len),
+                Item::Same { addr, len } => (0..len).step_by(intake::STEP as usize).try_for_each(|done| {
+                    let part = intake::STEP.min(len - done);
+                    take(part).and_then(|()| rebuild.same(addr.saturating_add(done), part))
+                }),
                 Item::Process(next) => break Some(next),
                 Item::End => break None,
                 Item::State(_) | Item::Object(_) => {

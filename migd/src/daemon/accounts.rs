@@ -69,7 +69,7 @@ impl Account {
             }
             self.alive_unix_ms = now_ms;
         }
-        let rss_bytes = members.iter().map(|(process, _)| process.rss_bytes).sum();
+        let rss_bytes = members.iter().map(|(process, _)| process.own_bytes()).sum();
         self.info.max_rss_bytes = self.info.max_rss_bytes.max(rss_bytes);
         if !self.living.contains(&self.info.pid) {
             self.wait_status = self.exit().wait_status().or(self.wait_status);

@@ -15,6 +15,10 @@ const MAX_ANNOUNCED: usize = 64;
 /// The part of its memory that a node keeps free for itself.
 const KEEP_FREE: f64 = 0.05;
 
+/// The kind of a refusal for the node's memory or its owner's limits. Home may then ask again with common pages counted once.
+/// Older nodes name other kinds, and must not be asked so: they would make copies until their memory is full.
+pub const LIMITED: &str = "limits";
+
 /// A guest that may come in an announced session.
 #[derive(Debug, Clone)]
 pub struct Announced {
@@ -140,7 +144,7 @@ pub fn answer(daemon: &Daemon, from: &str, guest: Coming) -> Answer {
         bytes: state.guests.values().map(|guest| guest.rss_bytes()).fold(coming, u64::saturating_add),
     };
     if let Some(why) = state.limits.refuse(present, bytes, is_named) {
-        return refused("policy", why);
+        return refused(LIMITED, why);
     }
     let keep = (state.own.mem_total_bytes as f64 * KEEP_FREE) as u64;
     let free = state.own.mem_available_bytes.saturating_sub(coming).saturating_sub(keep);
@@ -155,7 +159,7 @@ pub fn answer(daemon: &Daemon, from: &str, guest: Coming) -> Answer {
         let mib = |bytes: u64| bytes >> 20;
         if !is_enough {
             let why = format!("it needs {} MiB and {} MiB are free there", mib(bytes), mib(free));
-            return refused("memory", why);
+            return refused(LIMITED, why);
         }
     }
     if by_balancer && !is_first(&mut state, from) {

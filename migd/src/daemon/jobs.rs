@@ -66,6 +66,15 @@ pub struct Burden {
     pub cpu_ms: u64,
     /// Resident memory, bytes.
     pub rss_bytes: u64,
+    /// Resident memory if each process had its own copy of common pages, bytes.
+    pub apart_bytes: u64,
+}
+
+impl Burden {
+    /// Corrects a sum over the processes, which has their common pages once for each.
+    pub fn once(&self, sum: u64) -> u64 {
+        if self.rss_bytes < self.apart_bytes { sum.min(self.rss_bytes) } else { sum }
+    }
 }
 
 /// A process that has ended. The load averages of its node still contain it.
@@ -222,7 +231,7 @@ impl Jobs {
             // While a process is away, `/proc` tells of its deputy. The shepherd tells of the guest.
             if process.node == home {
                 process.state = stat.state;
-                process.rss_bytes = stat.rss_bytes;
+                (process.rss_bytes, process.common_bytes) = (stat.rss_bytes, stat.common_bytes);
                 process.used(stat.cpu_ms, now);
             }
         }
@@ -454,7 +463,12 @@ impl Jobs {
             None => first.whole_demand(),
         };
         let cpu_ms = members().map(Process::whole_cpu_ms).fold(0, u64::saturating_add);
-        Some(Burden { demand, cpu_ms, rss_bytes: members().map(|process| process.rss_bytes).sum() })
+        // A worker that leaves its parent takes the common pages along.
+        let is_parting = |one: &Process| one.with.is_none() && one.kept.pid == pid;
+        let rss_bytes =
+            members().map(|one| if is_parting(one) { one.rss_bytes } else { one.own_bytes() }).sum();
+        let apart_bytes = members().map(|one| one.rss_bytes).sum();
+        Some(Burden { demand, cpu_ms, rss_bytes, apart_bytes })
     }
 
     /// Whether the processes that move with `pid` have run for long enough to show what they do. The busiest of them

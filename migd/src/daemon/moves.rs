@@ -505,26 +505,23 @@ fn hand_over(
 /// Looks for blockers, and asks the target whether it takes the process.
 async fn prepare(daemon: &Arc<Daemon>, wish: &Wish, what: &str) -> Result<TargetNode, ApiError> {
     let address = address_of(daemon, &wish.to, what)?;
-    let (from, rss, worked_ms, wanted, is_named) = {
+    let (from, burden, worked_ms, wanted, is_named) = {
         let state = daemon.lock();
         match state.jobs.processes.get(&wish.pid) {
             Some(process) => {
-                let with = state.jobs.moves_with(wish.pid);
-                let others = with.iter().filter(|pid| **pid != wish.pid);
-                let others = others.filter_map(|pid| state.jobs.processes.get(pid)).map(|p| p.rss_bytes);
-                let bytes = others.sum::<u64>() + process.rss_bytes;
+                let burden = state.jobs.burden(wish.pid).unwrap_or_default();
                 let spec = state.jobs.jobs.get(&process.kept.job).map(|job| &job.spec);
                 let wanted = spec.and_then(|spec| spec.mem_bytes).unwrap_or(0);
                 let is_named =
                     wish.cause == Cause::User || spec.is_some_and(|spec| state.names(spec, &wish.to));
-                (process.node.clone(), bytes, process.total_cpu_ms, wanted, is_named)
+                (process.node.clone(), burden, process.total_cpu_ms, wanted, is_named)
             }
             None => {
                 return Err(error(ErrorKind::Failed, what, "it has ended", "nothing; see `mosps`"));
             }
         }
     };
-    let mut bytes = rss;
+    let mut bytes = burden.apart_bytes;
     if from == daemon.config.name {
         let found = look(daemon, wish.pid, &wish.to).await?;
         bytes = found.predicted_bytes;
@@ -533,7 +530,7 @@ async fn prepare(daemon: &Arc<Daemon>, wish: &Wish, what: &str) -> Result<Target
         }
     }
     let token: [u8; 16] = rand::random();
-    let question = Question::PrepareGuest(Coming {
+    let coming = Coming {
         token,
         home: daemon.config.name.clone(),
         pid: wish.pid,
@@ -543,11 +540,18 @@ async fn prepare(daemon: &Arc<Daemon>, wish: &Wish, what: &str) -> Result<Target
         cpu: admission::needed_by(wish.pid),
         is_named,
         by_balancer: wish.cause == Cause::Balancer,
-    });
+    };
     if wish.cause == Cause::Balancer {
         may_leave(daemon, &from, what).await?;
     }
-    match daemon.peers.ask(address, question, ASK_LIMIT).await {
+    let ask = |coming| daemon.peers.ask(address, Question::PrepareGuest(coming), ASK_LIMIT);
+    let mut answer = ask(coming.clone()).await;
+    let least = burden.once(bytes).max(wanted);
+    let is_too_large = matches!(&answer, Ok(Answer::Refused { kind, .. }) if kind == admission::LIMITED);
+    if is_too_large && least < coming.bytes && !wish.manner.stop {
+        answer = ask(Coming { bytes: least, ..coming }).await;
+    }
+    match answer {
         Ok(Answer::Refused { kind, reason }) if kind == "cpu" || kind == "kernel" => {
             daemon.lock().policy.refusals.node_cannot(&wish.to, &reason);
             let blocker = Blocker { kind, what: format!("node {}: {reason}", wish.to) };

@@ -42,6 +42,10 @@ pub struct Stat {
     pub children_faults: u64,
     /// Resident memory, bytes.
     pub rss_bytes: u64,
+    /// The part of it that the parent has too. Only the sampler finds that out.
+    pub common_bytes: u64,
+    /// The start of the stack.
+    pub stack: u64,
     /// Number of threads.
     pub threads: u32,
     /// The name of the program.
@@ -145,6 +149,8 @@ fn parse(bytes: &[u8], units: Units) -> Option<Stat> {
         children_system_ms: ms(number(17)?),
         children_faults: number(11)?,
         rss_bytes: number(24)?.saturating_mul(units.page),
+        common_bytes: 0,
+        stack: number(28).unwrap_or(0),
         threads: number(20)?.min(u64::from(u32::MAX)) as u32,
         comm,
         session: field(6)?.parse().ok()?,

@@ -123,7 +123,7 @@ pub enum Answer {
     Figures(Box<NodeInfo>),
     /// No, for this reason.
     Refused {
-        /// The kind of reason: `cpu`, `memory`, `policy`, `kernel`, `drain` or `version`.
+        /// The kind of reason: `cpu`, `limits`, `policy`, `kernel`, `drain` or `version`; `memory` from older nodes.
         kind: String,
         /// The reason in words.
         reason: String,

@@ -9,6 +9,7 @@ use super::jobs::Process;
 use super::processes::{self, Stat};
 use super::state::State;
 use loadsched::Average;
+use migration::common_pages::{CommonPages, Resident};
 use migration::machine::{Machine, Offer, STANDARD_SPEED};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs;
@@ -104,6 +105,7 @@ impl Seen {
 }
 
 fn run(daemon: &Weak<Daemon>, machine: &Machine) {
+    let common_pages = CommonPages::default();
     let mut before = Before {
         at: Instant::now(),
         cpu_ms: HashMap::new(),
@@ -123,10 +125,11 @@ fn run(daemon: &Weak<Daemon>, machine: &Machine) {
                 break;
             }
             let started = Instant::now();
-            let stats = processes::scan(daemon.units).unwrap_or_default();
+            let mut stats = processes::scan(daemon.units).unwrap_or_default();
             seen.look(&stats, &daemon, &before);
             let is_cheap = started.elapsed() <= CHEAP;
             if before.is_idle || !is_cheap || seen.looks >= LOOKS {
+                note_common_pages(&daemon, &common_pages, &mut stats);
                 sample(&daemon, machine, &stats, &seen, &mut before);
                 if daemon.lock().jobs.has_unsaved() {
                     daemon.save_now.notify_one();
@@ -137,6 +140,20 @@ fn run(daemon: &Weak<Daemon>, machine: &Machine) {
             std::thread::sleep(EVERY / LOOKS);
         }
         std::thread::sleep(EVERY.saturating_sub(begun.elapsed()).max(Duration::from_millis(50)));
+    }
+}
+
+/// Fills in [`Stat::common_bytes`] for the children of jobs' processes and of guests. Other programs are left alone.
+fn note_common_pages(daemon: &Daemon, pages: &CommonPages, stats: &mut BTreeMap<i32, Stat>) {
+    let ours: HashSet<i32> = {
+        let state = daemon.lock();
+        state.guest_processes().map(|(pid, _)| pid).chain(state.jobs.processes.keys().copied()).collect()
+    };
+    let all = stats.values().filter(|stat| ours.contains(&stat.pid) || ours.contains(&stat.parent));
+    let all = all
+        .map(|stat| (stat.pid, Resident { parent: stat.parent, bytes: stat.rss_bytes, stack: stat.stack }));
+    for (pid, bytes) in pages.among(&all.collect()) {
+        stats.entry(pid).and_modify(|stat| stat.common_bytes = bytes);
     }
 }
 
@@ -167,7 +184,7 @@ fn sample(
     let used_ms: u64 =
         cpu_ms.iter().map(|(id, ms)| ms.saturating_sub(before.cpu_ms.get(id).copied().unwrap_or(*ms))).sum();
     (before.at, before.cpu_ms) = (now, cpu_ms);
-    let rss: u64 = stats.values().map(|stat| stat.rss_bytes).sum();
+    let rss: u64 = stats.values().map(|stat| stat.rss_bytes - stat.common_bytes).sum();
     let offer = machine.offer(rss);
     let fallen = before.available.replace(offer.mem_available_bytes);
     let fallen = fallen.map_or(0.0, |bytes| bytes as f64 - offer.mem_available_bytes as f64);

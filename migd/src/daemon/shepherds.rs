@@ -85,6 +85,8 @@ pub struct Guest {
     command: String,
     cpu_pct: f64,
     rss_bytes: u64,
+    /// The part of its memory that its parent has too.
+    common_bytes: u64,
     cpu_ms: Option<(Instant, u64)>,
     /// The time at which the guest's session arrived.
     pub since: Instant,
@@ -139,6 +141,7 @@ impl Guest {
             command: String::new(),
             cpu_pct: 0.0,
             rss_bytes: 0,
+            common_bytes: 0,
             cpu_ms: None,
             since: Instant::now(),
             others: Vec::new(),
@@ -175,7 +178,7 @@ impl Guest {
 
     /// Resident memory of the whole subtree, bytes.
     pub fn rss_bytes(&self) -> u64 {
-        self.others.iter().map(|other| other.rss_bytes).sum::<u64>() + self.rss_bytes
+        self.others.iter().map(|other| other.rss_bytes - other.common_bytes).sum::<u64>() + self.rss_bytes
     }
 
     /// Number of the subtree's threads that want to run, as far as its use of the CPU shows.
@@ -190,7 +193,7 @@ impl Guest {
             other.sampled(stats);
         }
         let Some(stat) = self.pid.and_then(|pid| stats.get(&pid)) else { return };
-        self.rss_bytes = stat.rss_bytes;
+        (self.rss_bytes, self.common_bytes) = (stat.rss_bytes, stat.common_bytes);
         let now = Instant::now();
         if let Some((at, before)) = self.cpu_ms {
             let elapsed = now.saturating_duration_since(at).as_secs_f64().max(0.001);
@@ -553,6 +556,8 @@ fn home_event(daemon: &Arc<Daemon>, pid: i32, event: HomeEvent) {
             pid: guest,
             cpu_ms,
             rss_bytes,
+            common_bytes,
+            is_joined,
             state: letter,
             runnable,
             home_calls,
@@ -560,8 +565,8 @@ fn home_event(daemon: &Arc<Daemon>, pid: i32, event: HomeEvent) {
         } => {
             state.jobs.runs_with(guest, pid, now);
             if let Some(process) = state.jobs.processes.get_mut(&guest) {
-                process.rss_bytes = rss_bytes;
-                (process.state, process.runnable) = (letter, runnable);
+                (process.rss_bytes, process.common_bytes) = (rss_bytes, common_bytes);
+                (process.state, process.runnable, process.is_joined) = (letter, runnable, is_joined);
                 process.used(cpu_ms, now);
                 process.home_calls.away(now, cpu_ms, home_calls, home_bytes);
                 // Several threads show in the CPU time only.

@@ -170,7 +170,7 @@ pub fn time_to_stop(daemon: &Daemon) -> Duration {
         let state = daemon.lock();
         let own = state.jobs.processes.values().filter(|one| one.node != daemon.config.name);
         let bytes =
-            own.map(|one| one.rss_bytes).chain(state.guests.values().map(Guest::rss_bytes)).sum::<u64>();
+            own.map(|one| one.own_bytes()).chain(state.guests.values().map(Guest::rss_bytes)).sum::<u64>();
         LEAST + Duration::from_secs_f64((MARGIN * bytes as f64 / state.policy.slowest_rate()).min(MOST_SECS))
     };
     daemon.config.stop_deadline_secs.map_or_else(fitting, Duration::from_secs)

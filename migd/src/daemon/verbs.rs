@@ -359,7 +359,7 @@ async fn explain(daemon: &Arc<Daemon>, caller: Caller, what: &str, to: &str) -> 
         process.map(|process| {
             let pids = state.jobs.together(process.with.unwrap_or(pid));
             let all = pids.iter().filter_map(|pid| state.jobs.processes.get(pid));
-            (all.map(|process| process.rss_bytes).sum::<u64>(), pids)
+            (all.map(|process| process.own_bytes()).sum::<u64>(), pids)
         })
     };
     let at_home = away.is_none();
@@ -375,7 +375,11 @@ async fn explain(daemon: &Arc<Daemon>, caller: Caller, what: &str, to: &str) -> 
             predicted_ms: preflight::predicted_ms(bytes),
             predicted_freeze_ms: preflight::predicted_freeze_ms(bytes),
         },
-        None => moves::look(daemon, pid, &to).await?,
+        None => {
+            let found = moves::look(daemon, pid, &to).await?;
+            let bytes = daemon.lock().jobs.burden(pid).unwrap_or_default().once(found.predicted_bytes);
+            Explanation { predicted_bytes: bytes, predicted_ms: preflight::predicted_ms(bytes), ..found }
+        }
     };
     if let Some(process) = daemon.lock().jobs.processes.get_mut(&pid)
         && at_home

@@ -153,25 +153,22 @@ fn who_needs_its_home_stays_on_a_busy_one_and_who_computes_leaves() {
     assert!(moved.iter().all(|job| **job == "loop" || **job == "script"), "{history}");
 }
 
-/// A pool whose workers share a semaphore with their parent.
-const POOL: &str = "from multiprocessing import Pool\n\
-                    def work(n):\n    x = n\n    while True: x = (x * 31 + 7) % 65521\n\
-                    if __name__ == '__main__':\n    Pool(3).map(work, range(3))\n";
+/// A pool whose workers share a semaphore with their parent. They run for long enough to be worth a node each.
+const POOL: &str = "import multiprocessing, time
+def work(n):
+    while time.process_time() < 4: sum(range(9999))
+if __name__ == '__main__': multiprocessing.Pool(2).map(work, range(2))";
 
 #[test]
-fn a_pool_moves_as_a_whole_and_its_workers_are_not_tried_again_and_again() {
+fn a_pool_moves_as_a_whole_and_does_not_come_home_to_part() {
     require_labs!();
-    let lab = Lab::up(2);
+    let lab = Lab::up_with(3, &["--cpus-per-node", "0.3,0.5,0.5"]);
     fs::write(lab.srv("node1", "pool.py"), POOL).expect("written");
-    let _busy = [(); 4].map(|()| lab.start("node1", "exec perl -e '1 while 1'"));
-    let _pool = lab.start("node1", "exec mosrun -J pool python3 /srv/pool.py");
-    let is_away = |process: &Value| process["job"] == "pool" && process["node"] == "node2";
-    wait_for("all four to be away", || {
-        (lab.processes("node1").iter().filter(|process| is_away(process)).count() == 4).then_some(())
-    });
-    let history: Value = serde_json::from_str(&lab.sh("node1", "mosctl history --json").ok()).expect("JSON");
-    let refused = history.as_array().expect("a list").iter().filter(|one| one["phase"] == "failed").count();
-    assert!(refused <= 3, "each worker is asked about once: {history}");
+    let _busy = [(); 2].map(|()| lab.start("node1", "exec perl -e '1 while 1'"));
+    lab.sh("node1", "mosrun python3 /srv/pool.py").ok();
+    let history = lab.sh("node1", "mosctl history; mosctl history --decisions").ok();
+    assert!(history.contains("node1 -> ") && !history.contains("come home to part"), "{history}");
+    assert!(history.matches("failed: it shares").count() <= 2, "each worker is asked about once: {history}");
 }
 
 /// Short programs, three at a time, that begin and end together.

@@ -53,6 +53,7 @@ mod readme;
 mod refusals;
 mod revisits;
 mod rights;
+mod room;
 mod rounds;
 mod sandboxes;
 mod seen_at_home;

@@ -165,6 +165,22 @@ impl Home {
         }
     }
 
+    /// Listens for the target's own reason when the source could not send. Processes that stand do not wait for that.
+    pub(super) fn reason_of_target(
+        &mut self,
+        parties: Parties,
+        error: &MoveError,
+        stand: bool,
+    ) -> Option<Heard> {
+        if !matches!(error, MoveError::Failed(_)) || self.limit.check().is_err() {
+            return None;
+        }
+        let limit = Duration::from_millis(if stand { 0 } else { 500 });
+        let heard =
+            self.hear(Parties { source: None, are_frozen: true, ..parties }, Some(Instant::now() + limit));
+        matches!(heard.event, HomeEvent::TargetFailed | HomeEvent::TargetLost).then_some(heard)
+    }
+
     /// Whether a host has reported the ends of all guests. It closes its link after that.
     fn all_have_ended(&self, host: u64) -> bool {
         let told = |pid: &i32| {

@@ -17,6 +17,7 @@ mod errands;
 mod flush;
 mod frozen;
 mod groups;
+mod held_away;
 mod limit;
 mod listen;
 mod locks;
@@ -188,6 +189,8 @@ struct Member {
     kept_until: Option<Instant>,
     /// The deputy's settings when they were last looked at.
     settings: Vec<Setting>,
+    /// Bytes in common with the parent, until they are passed on with the guest's other figures.
+    common_bytes: u64,
 }
 
 impl Member {
@@ -200,6 +203,7 @@ impl Member {
             carried,
             born,
             is_being_filled: false,
+            common_bytes: 0,
             stopping,
             continued: false,
             looked: Instant::now(),
@@ -277,6 +281,9 @@ pub(super) struct Home {
     queues: queues::Queues,
     /// The user has been told that it cannot.
     is_held: bool,
+    /// The processes that share writable memory, and the connection of the host that has told so.
+    joined: (u64, BTreeSet<i32>),
+    no_room: Option<held_away::NoRoom>,
     vacancy: vacancy::Vacancy,
 }
 
@@ -370,6 +377,8 @@ impl Home {
             users: Default::default(),
             queues: Default::default(),
             is_held: false,
+            joined: Default::default(),
+            no_room: None,
             checkpoints,
             vacancy: Default::default(),
         }

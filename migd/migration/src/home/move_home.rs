@@ -13,6 +13,7 @@ use crate::messages::control::MoveFigures;
 use crate::messages::session::{StepKind, VERSION};
 use crate::preflight;
 use crate::target::arrivals::Arrivals;
+use crate::target::intake::NO_ROOM;
 use crate::target::{Ahead, ImageInput};
 use api::move_options::{Manner, PostCopy};
 use checkpoint::deputy::births;
@@ -32,7 +33,13 @@ impl Home {
         let epoch = self.next_epoch();
         let hold = self.view.as_ref().map(|view| view.hold());
         let mut homewards = Homewards::new(Course::new(id, epoch, How { manner, ..how }), host.clone());
+        homewards.memory.pages.inbound.intake.charge_to(self.pids.first().copied());
         let outcome = self.run_move(&mut homewards);
+        if homewards.memory.pages.inbound.intake.is_full()
+            && matches!(homewards.course.why, Some(MoveError::Failed(_)))
+        {
+            homewards.course.why = Some(MoveError::failed(NO_ROOM));
+        }
         self.keeping.set_unfit(homewards.had_kept && homewards.unfit);
         let pulls = outcome == Outcome::Moved && homewards.pull.is_needed();
         if !pulls {
@@ -105,6 +112,7 @@ impl Home {
         let course = Course::new(0, self.next_epoch(), How::default());
         let mut homewards =
             Homewards { members, family, objects, takes_locks: true, ..Homewards::new(course, host) };
+        homewards.memory.pages.inbound.intake.charge_to(images.first().map(|image| image.pid));
         if let Err(error) = homewards.fill(self, images, stream) {
             homewards.abort_target(self);
             let Homewards { host, members, family, objects, .. } = homewards;

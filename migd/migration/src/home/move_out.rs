@@ -240,17 +240,14 @@ impl Phases for Out {
     fn pre_copy(&mut self, home: &mut Home) -> Vec<HomeEvent> {
         match self.send_ahead(home) {
             Ok(()) => vec![HomeEvent::Converged],
-            Err(error) => match self.last_words(home, &error) {
-                Some(event) => vec![event],
-                None => self.failed(error),
-            },
+            Err(error) => self.failed(home, error),
         }
     }
 
     fn freeze(&mut self, home: &mut Home) -> Vec<HomeEvent> {
         match self.freeze_and_send(home) {
             Ok(()) => vec![HomeEvent::Sent],
-            Err(error) => self.failed(error),
+            Err(error) => self.failed(home, error),
         }
     }
 
@@ -311,25 +308,16 @@ impl Out {
         Parties { epoch: self.course.epoch, source: None, target: Some(self.host.number), are_frozen: true }
     }
 
-    fn failed(&mut self, error: MoveError) -> Vec<HomeEvent> {
+    fn failed(&mut self, home: &mut Home, error: MoveError) -> Vec<HomeEvent> {
+        if let Some(heard) = home.reason_of_target(self.parties(), &error, self.course.is_frozen()) {
+            return vec![self.course.heard(heard)];
+        }
         let event = match error {
             MoveError::Ended => HomeEvent::SourceLost,
             _ => HomeEvent::SourceFailed,
         };
         self.course.explain(error);
         vec![event]
-    }
-
-    /// Asks the target for its reason when nothing can be sent any more. `None`: it gives none.
-    fn last_words(&mut self, home: &mut Home, error: &MoveError) -> Option<HomeEvent> {
-        const LAST_WORDS: Duration = Duration::from_millis(500);
-        if !matches!(error, MoveError::Failed(_)) || home.limit.check().is_err() {
-            return None;
-        }
-        let heard = home.hear(self.parties(), Some(Instant::now() + LAST_WORDS));
-        let told = matches!(heard.event, HomeEvent::TargetFailed | HomeEvent::TargetLost);
-        self.course.why = heard.error.filter(|_| told);
-        self.course.why.as_ref().map(|_| heard.event)
     }
 
     /// Sends the memory while the process runs.

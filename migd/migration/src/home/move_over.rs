@@ -213,7 +213,12 @@ impl Phases for Over<'_> {
         // While the image flows, no step comes for a long time.
         let limit = if self.course.sent.wire_bytes == 0 { COPY_LIMIT } else { STEP_LIMIT };
         let deadline = are_frozen.then(|| Instant::now() + limit);
-        let heard = home.hear(Parties { epoch: self.course.epoch, source, target, are_frozen }, deadline);
+        let parties = Parties { epoch: self.course.epoch, source, target, are_frozen };
+        let mut heard = home.hear(parties, deadline);
+        if let (HomeEvent::SourceFailed, Some(error)) = (heard.event, &heard.error) {
+            heard.error =
+                home.reason_of_target(parties, error, are_frozen).map_or(heard.error, |told| told.error);
+        }
         if let Some(sent) = &heard.figures {
             home.progress(self.course.id, "copying", sent.bytes, sent.wire_bytes);
         }

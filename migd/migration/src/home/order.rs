@@ -1,17 +1,11 @@
 //! Orders of the daemon: moves the process to its target, tries once more where that helps, and reports the outcome.
 
 use super::limit::Limit;
-use super::listen::Parties;
-use super::peer::Host;
 use super::{Event, Home, How, MoveError, Place};
-use crate::commit;
 use crate::messages::control::{Fate, HomeEvent, MoveFigures, TargetNode};
 use api::move_options::{Manner, PostCopy};
 use checkpoint::inspect::tree;
 use std::time::{Duration, Instant};
-
-/// The time within which most of what keeps a job from coming home passes.
-const PASSES_WITHIN: Duration = Duration::from_secs(10);
 
 impl Home {
     /// Carries out an order to move; `true`: the shepherd's work is done.
@@ -49,7 +43,9 @@ impl Home {
                     // Something of an earlier stay may have caused the failure. The announced session has not been
                     // used yet.
                     (Err(error @ (MoveError::Failed(_) | MoveError::Node(_))), Some(_))
-                        if matches!(self.place, Place::Home) && self.limit.check().is_ok() =>
+                        if matches!(self.place, Place::Home)
+                            && self.limit.check().is_ok()
+                            && !error.is_lack_of_room() =>
                     {
                         tracing::warn!(%error, "it leaves for a new house, with all of its memory");
                         let (place, result) = self.move_out(id, &node, how, None);
@@ -76,28 +72,7 @@ impl Home {
             (Place::Away(away), None) => {
                 let (source, pids) = (away.host.clone(), away.pids());
                 self.pids = pids;
-                let mut result = self.move_home(id, source.clone(), how);
-                while matches!(&result, Err(MoveError::Blocked(_))) && self.passes(&source, started) {
-                    result = self.move_home(id, source.clone(), how);
-                }
-                if let (Err(error), Place::Away(_)) = (&result, &self.place) {
-                    self.tell_what_holds(error);
-                    // The guest asks again as soon as it runs.
-                    if self.is_held {
-                        self.passes(&source, started);
-                    }
-                }
-                match &result {
-                    Err(error)
-                        if self.keeping.take_unfit()
-                            && self.limit.check().is_ok()
-                            && matches!(self.place, Place::Away(_)) =>
-                    {
-                        tracing::warn!(%error, "it comes home with all of its memory");
-                        self.move_home(id, source, how)
-                    }
-                    _ => result,
-                }
+                self.bring_home(id, &source, how)
             }
             (Place::Home, None) if !tree::lives(self.args.pid) => Err(MoveError::Ended),
             (Place::Home, None) => Err(MoveError::Failed("it is at home already".into())),
@@ -105,7 +80,7 @@ impl Home {
         };
         match result.map_err(|error| self.in_truth(error)) {
             Ok(mut figures) => {
-                (self.needs_home, self.is_held) = (None, false);
+                (self.needs_home, self.is_held, self.no_room) = (None, false, None);
                 let is_whole = match &self.place {
                     Place::Away(away) => away.rest.is_none(),
                     Place::Home | Place::Gone => self.pulling.is_none(),
@@ -156,38 +131,6 @@ impl Home {
                 true
             }
             _ => false,
-        }
-    }
-
-    /// Waits a moment for what keeps a job from coming home, while the job is served; `false`: no longer. Most of it
-    /// passes, such as a client that has sent something before its server has accepted it.
-    fn passes(&mut self, source: &Host, since: Instant) -> bool {
-        // Each attempt freezes the job, and copies its memory.
-        let pause = Duration::from_millis(if self.is_held { 1000 } else { 50 });
-        let parties =
-            Parties { epoch: self.epoch, source: Some(source.number), target: None, are_frozen: false };
-        let heard = self.hear(parties, Some(Instant::now() + pause));
-        matches!(heard.event, commit::HomeEvent::TimedOut)
-            && since.elapsed() < PASSES_WITHIN
-            && matches!(self.place, Place::Away(_))
-            && self.limit.check().is_ok()
-    }
-
-    /// Tells the user, once, that a guest waits in a call that needs home.
-    fn tell_what_holds(&mut self, error: &MoveError) {
-        let Some((reason, since)) = &self.needs_home else { return };
-        let why = match error {
-            MoveError::Blocked(blockers) if !blockers.is_empty() => &blockers[0].what,
-            MoveError::Failed(why) if since.elapsed() >= PASSES_WITHIN => why,
-            _ => return,
-        };
-        if !std::mem::replace(&mut self.is_held, true) {
-            tracing::warn!(pid = self.args.pid, reason, why, "a guest is held away");
-            let news = format!(
-                "waits, as it needs its home node ({reason}) and cannot come home\n  why:  {why}\n  next: it goes on \
-                 when that has passed; if it does not, end it and start it with `mosrun --home`"
-            );
-            super::notice::tell(self.args.pid, self.args.stderr, &news);
         }
     }
 

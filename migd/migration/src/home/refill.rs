@@ -167,7 +167,8 @@ impl Homewards {
             restore::Site::Home(&*home.addresses),
         )
         .map_err(MoveError::failed)?;
-        let objects = receive_objects(stream, &mut |image| self.objects.give(image));
+        let objects =
+            receive_objects(stream, &self.memory.pages.inbound.intake, &mut |image| self.objects.give(image));
         let objects = objects.map_err(MoveError::failed)?;
         let mut next = Some(0);
         while let Some(who) = next {
@@ -293,7 +294,8 @@ impl Home {
         let mut files = AtHome { objects: files.objects, view: &view, locks: &locks };
         known.clone_from(image);
         let goes_on = || self.limit.check();
-        let (mut rebuild, next) = filling.fill(tracee, image, &mut files, stream, &goes_on)?;
+        let (mut rebuild, next) =
+            filling.fill(tracee, image, &mut files, stream, &pages.inbound.intake, &goes_on)?;
         locks.renew(rebuild.tracee())?;
         if takes_locks {
             deputy::copy_locks(rebuild.tracee(), &image.files)?;

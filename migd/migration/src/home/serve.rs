@@ -43,7 +43,12 @@ impl Home {
                     member.continue_deputy();
                 }
             }
+            ToHome::Joined(pids) => self.joined = (connection, pids),
+            ToHome::Common { pid, bytes } => {
+                away.member(pid).into_iter().for_each(|one| one.common_bytes = bytes)
+            }
             ToHome::Stat { pid, cpu_ms, rss_bytes, state, runnable } => {
+                let common_bytes = away.member(pid).map_or(0, |one| std::mem::take(&mut one.common_bytes));
                 // The counts do not say which guest of a subtree has asked, so each gets an equal part.
                 let count = away.members.len().max(1) as u64;
                 let traffic = &away.host.traffic;
@@ -53,6 +58,8 @@ impl Home {
                     pid,
                     cpu_ms,
                     rss_bytes,
+                    common_bytes,
+                    is_joined: self.joined.0 == connection && self.joined.1.contains(&pid),
                     state,
                     runnable,
                     home_calls,

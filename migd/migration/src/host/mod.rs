@@ -15,6 +15,7 @@ mod files;
 mod groups;
 mod handles;
 mod interrupts;
+mod joined;
 mod listen;
 mod machine_files;
 mod mapped_rights;
@@ -35,6 +36,7 @@ mod wiring;
 
 pub use start::main;
 
+use super::common_pages::CommonPages;
 use super::inbox::Inbox;
 use super::messages::control::{HostEvent, HostOrder, PulledFigures};
 use super::messages::control_socket::ControlServer;
@@ -200,6 +202,8 @@ struct Host {
     /// The memory of a guest that has gone home.
     kept: Option<retained_memory::Kept>,
     room: Room,
+    common_pages: CommonPages,
+    joined: Option<joined::Look>,
     /// Process group and session at home of each process that came, zombies included.
     relations: HashMap<i32, (i32, i32)>,
     /// The vDSOs that the guests have at home, by their addresses there.

@@ -6,6 +6,7 @@
 //! as long as it has a relative of theirs.
 
 use super::{Event, Guest, Host, Wiring, lock};
+use crate::common_pages::Resident;
 use crate::messages::session::{ToHome, WITH_USERS};
 use crate::preflight::{self, Usage};
 use crate::sandbox::{self, Kin};
@@ -305,8 +306,19 @@ impl Host {
             usage.cpu_ms += std::mem::take(&mut usage.children_ms);
             all.push((guest.inside, guest.pid, guest.top, usage));
         }
-        for found in &natives {
-            let Some(usage) = preflight::usage(found.pid) else { continue };
+        let of_natives: Vec<_> =
+            natives.iter().filter_map(|found| Some((found, preflight::usage(found.pid)?))).collect();
+        let each = all
+            .iter()
+            .map(|(_, pid, _, usage)| (*pid, usage))
+            .chain(of_natives.iter().map(|(found, usage)| (found.pid, usage)));
+        let each = each.map(|(pid, &Usage { parent, rss_bytes, stack, .. })| {
+            (pid, Resident { parent, bytes: rss_bytes, stack })
+        });
+        let common = self.common_pages.among(&each.collect());
+        let common = |pid| common.get(&pid).copied().unwrap_or(0);
+        all.iter_mut().for_each(|(_, pid, _, usage)| usage.common_bytes = common(*pid));
+        for (found, usage) in of_natives {
             let mut above = found.kin.ppid;
             while let Some(parent) = natives.iter().find(|other| other.kin.pid == above) {
                 above = parent.kin.ppid;
@@ -315,7 +327,7 @@ impl Host {
             let at = all.iter().position(|(inside, ..)| *inside == above).unwrap_or(0);
             let Some((.., sum)) = all.get_mut(at) else { continue };
             sum.cpu_ms += usage.cpu_ms + usage.children_ms;
-            sum.rss_bytes += usage.rss_bytes;
+            sum.rss_bytes += usage.rss_bytes - common(found.pid);
             sum.runnable += usage.runnable;
             sum.state = if usage.state == 'R' { 'R' } else { sum.state };
         }

@@ -15,6 +15,7 @@ use crate::preflight;
 use crate::sandbox::{self, GuestHouse, Kin, Setup};
 use crate::syscalls::{self, Supervisor};
 use crate::target::arrivals::{Arrival, Arrivals, Told};
+use crate::target::intake::NO_ROOM;
 use crate::target::pull::Late;
 use crate::target::{Ahead, Filling, Pages, in_order, receive_objects};
 use crate::transport::link::{ImageReader, Link};
@@ -271,8 +272,8 @@ impl Host {
             let zombies = image.zombies.iter().map(|zombie| (zombie.pid, (zombie.pgid, zombie.sid)));
             self.relations.extend(zombies);
         }
-        let objects =
-            receive_objects(&mut stream, &mut objects::give).context("receiving what they share")?;
+        let objects = receive_objects(&mut stream, &coming.memory.pages.inbound.intake, &mut objects::give)
+            .context("receiving what they share")?;
         self.objects = Known::of(&objects).context("looking at what they share")?;
         let given: Vec<(ObjectKey, BorrowedFd<'_>)> =
             objects.files().map(|(image, file)| (image.key, file.as_fd())).collect();
@@ -473,8 +474,11 @@ impl Coming {
         mut kept: Option<Kept>,
         keeper_pid: i32,
     ) -> anyhow::Result<ImageReader> {
+        const LOOK_EVERY: std::time::Duration = std::time::Duration::from_millis(20);
         loop {
-            match arrivals.next(STEP_LIMIT).context("receiving memory")? {
+            let arrival = arrivals.next(LOOK_EVERY);
+            anyhow::ensure!(!self.memory.pages.inbound.intake.is_full(), NO_ROOM);
+            match arrival.context("receiving memory")? {
                 Arrival::Whole(Piece::Family(kins)) if self.tasks.pids.is_empty() => match kept.take() {
                     Some(kept) => self.take_up(house, kept, &kins).context("taking up what was kept")?,
                     None => {
@@ -593,7 +597,8 @@ fn fill(
         parent,
     };
     // If home calls the move off, the stream ends.
-    let (mut rebuild, next) = filling.fill(tracee, image, files, stream, &|| Ok(()))?;
+    let (mut rebuild, next) =
+        filling.fill(tracee, image, files, stream, &coming.memory.pages.inbound.intake, &|| Ok(()))?;
     if let Program::Open(program) = program {
         rebuild.set_program(program);
     }

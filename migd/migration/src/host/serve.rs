@@ -1,7 +1,7 @@
 //! Serves a running guest: signals from home, questions and retreats.
 
 use super::{Host, Wiring, lock};
-use crate::messages::session::{IdentityQuestion, OLDEST, Question, Reply, ToHome};
+use crate::messages::session::{IdentityQuestion, OLDEST, Question, Reply, ToHome, WITH_COMMON_PAGES};
 use crate::preflight::Usage;
 use crate::sandbox::HouseEvent;
 use crate::syscalls::{IS_TERMINAL, LockRequest, OwnAddresses, OwnLocks, SupervisorHooks};
@@ -75,6 +75,7 @@ impl Host {
             self.watch_shortage();
             self.tell_natives(false);
             self.tell_appearances();
+            self.tell_joined();
             self.tell_cpu_time();
             self.cpu_time.enforce_limits();
             if let Some(view) = self.wiring.view.get() {
@@ -85,7 +86,12 @@ impl Host {
                 own.release_closed(|question| self.ask_without_waiting(question));
             }
         }
-        for (pid, .., Usage { cpu_ms, rss_bytes, state, runnable, .. }) in self.usage_of_all() {
+        for (pid, .., Usage { cpu_ms, rss_bytes, common_bytes, state, runnable, .. }) in self.usage_of_all() {
+            if common_bytes > 0
+                && self.wiring.link.get().is_some_and(|link| link.version() >= WITH_COMMON_PAGES)
+            {
+                self.tell(&ToHome::Common { pid, bytes: common_bytes });
+            }
             self.tell(&ToHome::Stat { pid, cpu_ms, rss_bytes, state, runnable });
         }
         self.tell_stops();

@@ -145,6 +145,8 @@ impl Host {
             mm: MmImage::default(),
             kept: None,
             room: Room::default(),
+            joined: None,
+            common_pages: Default::default(),
             relations: HashMap::new(),
             vdsos: HashMap::new(),
             handles: handles::Handles::default(),

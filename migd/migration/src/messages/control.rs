@@ -197,6 +197,12 @@ pub enum HomeEvent {
         cpu_ms: u64,
         /// Resident bytes of the guest.
         rss_bytes: u64,
+        /// The part of these that its parent has too.
+        #[serde(default)]
+        common_bytes: u64,
+        /// It shares writable memory with another process.
+        #[serde(default)]
+        is_joined: bool,
         /// State of the guest: `R`, `S`, `T`, …
         state: char,
         /// Number of processes that want to run, those included that the guest has started on its host.

@@ -27,7 +27,9 @@ use std::collections::BTreeSet;
 
 /// Version of these messages. Two shepherds speak the newest that both know ([`crate::transport::link::Link::version`]).
 /// So a new version adds messages at the ends of the lists, and changes none.
-pub const VERSION: u32 = 36;
+pub const VERSION: u32 = 37;
+/// The first version that has [`ToHome::Common`] and [`ToHome::Joined`].
+pub const WITH_COMMON_PAGES: u32 = 37;
 /// The first version that has [`ToHost::TargetSpeaks`], and whose targets take memfds and deleted files ahead.
 pub const WITH_FILES_AHEAD: u32 = 36;
 /// The first version that has [`ToHome::Runs`], and whose homes take memory ahead of processes that were born away.
@@ -251,6 +253,15 @@ pub enum ToHome {
         /// Its name, command line, group and session.
         appearance: checkpoint::deputy::Appearance,
     },
+    /// A part of the memory in a guest's next [`ToHome::Stat`] is its parent's too.
+    Common {
+        /// PID at home of the guest.
+        pid: i32,
+        /// The size of that part.
+        bytes: u64,
+    },
+    /// All processes that share writable memory with another one, by their PIDs at home.
+    Joined(BTreeSet<i32>),
 }
 
 /// The file of a guest's program.

@@ -68,6 +68,7 @@ impl Late {
         witness: Witness,
     ) -> anyhow::Result<Option<Arc<Missing>>> {
         let (Some(pages), Some(asking)) = (self.pages.get_mut(&pid), &self.asking) else { return Ok(None) };
+        inbound.intake.promise(pages.pages() * 4096)?;
         let missing = Arc::new(Missing::of(tracee, vmas, std::mem::take(pages), witness)?);
         inbound.open(pid, round, Place::Running(Arc::clone(&missing)));
         let (asking, figures, told) = (Arc::clone(asking), Arc::clone(&self.figures), Arc::clone(&self.told));

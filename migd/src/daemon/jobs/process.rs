@@ -68,6 +68,10 @@ pub struct Process {
     pub cpu_pct: f64,
     /// Resident memory where the process runs, bytes.
     pub rss_bytes: u64,
+    /// The part of it that the parent has too, on the same node.
+    pub common_bytes: u64,
+    /// While it is away: it shares writable memory with another process.
+    pub is_joined: bool,
     /// The age, ms.
     pub age_ms: u64,
     /// The parent at home.
@@ -139,6 +143,11 @@ pub struct Process {
 }
 
 impl Process {
+    /// The resident memory that it adds to its parent's, bytes.
+    pub fn own_bytes(&self) -> u64 {
+        self.rss_bytes.saturating_sub(self.common_bytes)
+    }
+
     /// Whether `--spread` has placed the process or a descendant a moment ago.
     pub fn is_being_spread(&self) -> bool {
         self.spread_until.is_some_and(|until| Instant::now() < until)
@@ -157,6 +166,8 @@ impl Process {
             cpu_ms: stat.cpu_ms,
             cpu_pct: 0.0,
             rss_bytes: stat.rss_bytes,
+            is_joined: false,
+            common_bytes: stat.common_bytes,
             age_ms: 0,
             parent: stat.parent,
             with: None,

@@ -18,6 +18,8 @@ impl Families {
         let (jobs, now) = (&state.jobs, Instant::now());
         let above_checkpoints: Vec<i32> =
             jobs.checkpointed().iter().map(|pid| jobs.processes[pid].parent).collect();
+        let joined = jobs.processes.values().filter(|one| one.is_joined && one.with.is_some());
+        let above_joined: Vec<i32> = joined.map(|one| one.parent).collect();
         let member = |process: &Process| {
             let job = jobs.jobs.get(&process.kept.job)?;
             let member = Member {
@@ -29,7 +31,9 @@ impl Families {
                 starts: starts(process),
                 must_stay: must_stay(state, process, job) || above_checkpoints.contains(&process.kept.pid),
                 was_refused: state.policy.refusals.why(&super::kin(process), now).is_some(),
-                must_join: state.policy.refusals.is_group(process.kept.pid) || job.spec.checkpoints.is_some(),
+                must_join: state.policy.refusals.is_group(process.kept.pid)
+                    || above_joined.contains(&process.kept.pid)
+                    || job.spec.checkpoints.is_some(),
             };
             Some((member.pid, member))
         };

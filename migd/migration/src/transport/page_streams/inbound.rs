@@ -4,6 +4,7 @@
 use super::TlsStream;
 use super::frame::{CONTENTS, Frame, PAGE, Pages, Range, Reader, ToPlace, What};
 use crate::priority;
+use crate::target::intake::Intake;
 use crate::transport::shared_memory::Memory;
 use checkpoint::restore::RestoreError;
 use checkpoint::restore::missing::Missing;
@@ -85,7 +86,7 @@ impl Place {
     }
 
     /// Places the pages that another process has at the same addresses. Where that process has no page, it has zeros.
-    fn copy(&self, range: &Range, other: &Place) -> io::Result<()> {
+    fn copy(&self, range: &Range, other: &Place, intake: &Intake) -> io::Result<()> {
         let (own, other) = match (self, other) {
             (Place::Nowhere, _) => return Ok(()),
             (Place::Ahead(own), Place::Ahead(other)) => (own, other),
@@ -98,14 +99,15 @@ impl Place {
             }
         };
         let rest = prefill::keep_common(own, other, range.addr, range.addr + range.len() as u64);
-        rest.into_iter().try_for_each(|(start, end)| self.copy_part(other, start, end))
+        rest.into_iter().try_for_each(|(start, end)| self.copy_part(other, start, end, intake))
     }
 
-    fn copy_part(&self, other: &Prefill, start: u64, end: u64) -> io::Result<()> {
+    fn copy_part(&self, other: &Prefill, start: u64, end: u64, intake: &Intake) -> io::Result<()> {
         let mut buffer = vec![0; CONTENTS.min((end - start) as usize)];
         for at in (start..end).step_by(buffer.len()) {
             let length = buffer.len().min((end - at) as usize);
             let pages = &mut buffer[..length];
+            intake.take(length as u64)?;
             if prefill::read(other, at, pages).is_ok() {
                 self.data(at, pages)?;
                 continue;
@@ -177,6 +179,8 @@ pub struct Inbound {
     changed: Condvar,
     /// Bytes that have come for processes that run.
     late_bytes: Arc<AtomicU64>,
+    /// Counts all memory of the move, also that which comes in other ways.
+    pub(crate) intake: Intake,
 }
 
 impl Inbound {
@@ -306,7 +310,13 @@ impl Inbound {
                 is_late = true;
             }
             match range.what {
-                What::Common => place.copy(range, &self.place_of(contents.other()?, pages.round)?)?,
+                What::Common => {
+                    place.copy(range, &self.place_of(contents.other()?, pages.round)?, &self.intake)?
+                }
+                What::Contents | What::Like(_) if !is_late => {
+                    self.intake.take(range.len() as u64)?;
+                    place.pages(range, &mut contents)?;
+                }
                 _ => place.pages(range, &mut contents)?,
             }
         }

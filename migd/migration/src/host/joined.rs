@@ -1,0 +1,86 @@
+//! Tells home which processes share writable memory. They cannot part, so the balancer must not bring them home for that.
+
+use super::Host;
+use crate::messages::session::{ToHome, WITH_COMMON_PAGES};
+use linux::proc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+use std::time::Instant;
+
+/// The pause after a look, in times of its duration.
+const PAUSE: u32 = 100;
+
+/// A look at the processes. It ends with what home knows, and the earliest time of the next one.
+pub(super) type Look = JoinHandle<(BTreeSet<i32>, Instant)>;
+
+impl Host {
+    /// Looks at the processes on another thread: their mappings are locked while they wait for some answers of home's.
+    pub(super) fn tell_joined(&mut self) {
+        if self.wiring.link.get().is_none_or(|link| link.version() < WITH_COMMON_PAGES) {
+            return;
+        }
+        let guests: Vec<(i32, i32)> = self.guests.iter().map(|guest| (guest.inside, guest.pid)).collect();
+        let natives = self.natives().into_iter().map(|found| (found.kin.pid, found.pid));
+        let all: Vec<(i32, i32)> = natives.chain(guests).collect();
+        if all.len() < 2 || self.joined.as_ref().is_some_and(|look| !look.is_finished()) {
+            return;
+        }
+        let (told, due) =
+            self.joined.take().and_then(|look| look.join().ok()).unwrap_or((BTreeSet::new(), Instant::now()));
+        let wiring = Arc::clone(&self.wiring);
+        let look = move || {
+            let begun = Instant::now();
+            if begun < due {
+                return (told, due);
+            }
+            let now = joined(
+                all.into_iter().filter_map(|(inside, pid)| Some((inside, proc::read(pid, "maps").ok()?))),
+            );
+            if now != told {
+                // A lost link is reported by the link itself.
+                let _ = wiring.tell(&ToHome::Joined(now.clone()));
+            }
+            (now, begun + begun.elapsed() * PAUSE)
+        };
+        self.joined = thread::Builder::new().name("joined".into()).spawn(look).ok();
+    }
+}
+
+/// The processes that write to the same shared mapping as another one, by the texts of their `/proc/PID/maps`.
+fn joined(all: impl Iterator<Item = (i32, Vec<u8>)>) -> BTreeSet<i32> {
+    let mut writers: BTreeMap<Vec<u8>, BTreeSet<i32>> = BTreeMap::new();
+    for (pid, maps) in all {
+        for line in maps.split(|&byte| byte == b'\n') {
+            let mut words = line.split(|&byte| byte == b' ');
+            if let (Some([_, b'w', _, b's']), Some(device), Some(inode)) =
+                (words.nth(1), words.nth(1), words.next())
+            {
+                writers.entry([device, inode].join(&b' ')).or_default().insert(pid);
+            }
+        }
+    }
+    writers.into_values().filter(|pids| pids.len() > 1).flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_writers_of_one_shared_file_are_joined() {
+        let all = [
+            (1, "rw-s", 7),
+            (2, "rw-s", 7),
+            (3, "rw-s", 8),
+            (3, "rw-s", 8),
+            (4, "r--s", 9),
+            (5, "r--s", 9),
+            (6, "rw-p", 7),
+        ];
+        let maps = all.map(|(pid, rights, inode)| {
+            (pid, format!("1000-2000 {rights} 0000 00:01 {inode}   /x\n").into_bytes())
+        });
+        assert_eq!(joined(maps.into_iter()), [1, 2].into());
+    }
+}

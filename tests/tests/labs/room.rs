@@ -1,0 +1,142 @@
+//! Tests jobs that do not fit into the memory of their target: nobody may be killed for that.
+
+use crate::steps::{await_step, expect_at, go_on, lab, start};
+use systest::lab::{Lab, wait_for};
+use systest::memory::Limit;
+use systest::require_labs;
+
+const NO_GROUPS: &str = "there is no control group for memory";
+
+#[track_caller]
+fn expect_no_room(lab: &Lab, how: &str, to: &str) {
+    let refused = lab.sh("node1", &format!("migrate {how} job:away {to}"));
+    assert!(
+        refused.stderr.contains("too little free memory"),
+        "{how} {to}: {}{}",
+        refused.stdout,
+        refused.stderr
+    );
+}
+
+#[test]
+fn a_job_that_has_outgrown_its_home_stays_away_until_there_is_room() {
+    require_labs!();
+    const GROWS: &str = r#"
+import mmap
+wait("small")
+piece = os.urandom(1 << 20)
+def filled(memory):
+    for _ in range(96): memory.write(piece)
+    return memory
+with filled(open(os.memfd_create("large"), "wb")): wait("memfd")
+with filled(mmap.mmap(-1, 96 << 20)): wait("shared")
+memory = b"x" * (96 << 20); wait("alike")
+memory = piece * 96; wait("private")
+os.sched_setaffinity(0, os.sched_getaffinity(0))
+assert memory == piece * 96
+wait("home")
+"#;
+    let lab = lab();
+    let Some(limit) = Limit::of(lab.init("node1"), 80 << 20) else { return skips::skip_this(NO_GROUPS) };
+    let running = start(&lab, GROWS);
+    await_step(&lab, "small");
+    limit.add_tree(running.pid());
+    lab.migrate("away", "node2");
+    go_on(&lab, "small");
+    for (step, manners) in
+        [("memfd", &[""][..]), ("shared", &["", "--stop"]), ("alike", &[""]), ("private", &["--stop", ""])]
+    {
+        expect_at(&lab, step, "node2");
+        manners.iter().for_each(|how| expect_no_room(&lab, how, "home"));
+        go_on(&lab, step);
+    }
+    wait_for("the job to wait", || {
+        lab.verb("logs", &["node1"]).stdout.contains("is held away").then_some(())
+    });
+    drop(limit);
+    expect_at(&lab, "home", "node1");
+    go_on(&lab, "home");
+    let ended = running.end();
+    assert_eq!(
+        ended.stderr.matches("its home node has too little free memory").count(),
+        1,
+        "{}",
+        ended.stderr
+    );
+    ended.ok();
+}
+
+#[test]
+fn a_job_gets_back_under_a_tight_limit_of_its_own() {
+    require_labs!();
+    let lab = lab();
+    lab.sh("node1", "mosctl policy set keep_memory_ms=0").ok();
+    let running =
+        start(&lab, "wait('0'); a = os.urandom(36 << 20); wait('1'); b = os.urandom(36 << 20); wait('2')");
+    await_step(&lab, "0");
+    let Some(limit) = Limit::of(running.pid().into(), 64 << 20) else { return skips::skip_this(NO_GROUPS) };
+    limit.add_tree(running.pid());
+    go_on(&lab, "0");
+    await_step(&lab, "1");
+    for to in ["node2", "home", "node2"] {
+        lab.migrate("away", to);
+    }
+    go_on(&lab, "1");
+    await_step(&lab, "2");
+    expect_no_room(&lab, "", "home");
+    go_on(&lab, "2");
+    running.end().ok();
+}
+
+/// The daemon there knows nothing of the limit, and admits the job.
+#[test]
+fn a_host_that_runs_full_ends_the_move() {
+    require_labs!();
+    let lab = lab();
+    let Some(_limit) = Limit::of(lab.init("node3"), 80 << 20) else { return skips::skip_this(NO_GROUPS) };
+    let running = start(
+        &lab,
+        "piece = os.urandom(1 << 20); memory = piece * 96; wait('full'); assert memory == piece * 96",
+    );
+    await_step(&lab, "full");
+    for from in ["node1", "node2"] {
+        lab.sh("node1", &format!("migrate job:away {from}")).ok();
+        ["", "--stop", "--post-copy"].iter().for_each(|how| expect_no_room(&lab, how, "node3"));
+    }
+    go_on(&lab, "full");
+    running.end().ok();
+}
+
+#[test]
+fn pages_that_workers_have_in_common_count_once() {
+    require_labs!();
+    const POOL: &str = r#"
+memory = bytearray(b"x") * (48 << 20)
+for _ in range(5):
+    if not os.fork():
+        wait("common"); memory[::4096] = bytes(len(memory) >> 12); wait("apart"); os._exit(0)
+for _ in range(5): assert os.wait()[1] == 0
+"#;
+    let lab = Lab::up_with(3, &["--cpus-per-node", "0", "--mem-per-node", "2G,280M,280M"]);
+    lab.sh("node1", "mosctl policy set balance=off && mkdir -m 777 /srv/jobs").ok();
+    let running = start(&lab, POOL);
+    let mib = || {
+        let told = lab.sh("node1", "migrate --explain --json job:away node3").ok();
+        let told: serde_json::Value = serde_json::from_str(&told).expect("JSON");
+        told["predicted_bytes"].as_u64().expect("a number") >> 20
+    };
+    wait_for("the workers", || (lab.processes("node1").len() == 6).then_some(()));
+    let copies = lab.sh("node1", "migrate --stop job:away node2");
+    assert!(copies.stderr.contains("MiB are free there"), "{}{}", copies.stdout, copies.stderr);
+    for to in ["node2", "node3", "node1"] {
+        // The node where the job is tells its figures once a second.
+        std::thread::sleep(std::time::Duration::from_millis(2500));
+        assert!((48..100).contains(&mib()), "{} MiB before the move to {to}", mib());
+        lab.migrate("away", to);
+    }
+    assert!(lab.processes("node1").iter().all(|one| one["migrations"] == 3), "no host was short of memory");
+    go_on(&lab, "common");
+    wait_for("the copies to be counted", || (mib() >= 6 * 48).then_some(()));
+    go_on(&lab, "apart");
+    running.end().ok();
+}
