@@ -87,7 +87,9 @@ fn descriptors() {
     goes_along("import os; f = os.pidfd_open(os.getpid())");
     refused("import os; f = os.pidfd_open(os.getppid())", "a pidfd of process");
     refused("import os; a, b = os.openpty(); os.close(b)", "the master side of a pseudo-terminal");
-    refused("f = open('/proc/self/status')", "a file of the process file system");
+    goes_along("f = open('/proc/self/status')");
+    refused("f = open('/proc/self/status', 'rb', 0); f.read(1)", "a file of the process file system");
+    refused("f = open('/proc/1/status')", "a file of the process file system");
     refused("f = open('/proc/self/ns/net')", "a kernel file, net:");
     refused(
         "import os, select\nr, w = os.pipe(); p = select.epoll(); p.register(r); c = os.dup(r); os.close(r)",

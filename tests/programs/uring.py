@@ -3,18 +3,18 @@ import ctypes, os, select, struct
 
 kernel = ctypes.CDLL(None, use_errno=True)
 kernel.mmap.restype = ctypes.c_void_p
-NOP, READ, EPOLL_CTL, IN_A_WORKER, WITHOUT_ARRAY = 0, 22, 29, 16, 1 << 16
+NOP, READ, EPOLL_CTL, IN_A_WORKER, WITHOUT_ARRAY, WITH_THREAD = 0, 22, 29, 16, 1 << 16, 2
 
 
 class Ring:
     def __init__(self, flags=0, entries=256):
-        self.epoll, told = select.epoll(), (ctypes.c_uint32 * 30)(0, 0, flags)
+        self.epoll, told = select.epoll(), (ctypes.c_uint32 * 30)(0, 0, flags, 0, 10 * (flags == WITH_THREAD))
         self.fd = kernel.syscall(425, entries, told)
         if self.fd < 0 and flags:
             # The flag came with Linux 6.6.
             return self.__init__(0, entries)
-        self.tail, array, self.head, self.results = (told[at] // 4 for at in (11, 16, 20, 25))
-        self.words = (ctypes.c_uint32 * 3072).from_address(kernel.mmap(0, 12288, 3, 1, self.fd, 0))
+        self.tail, self.flags, array, self.head, self.results = (told[at] // 4 for at in (11, 14, 16, 20, 25))
+        self.words = (ctypes.c_uint32 * 3072).from_address(kernel.mmap(0, 12288 if entries > 64 else 4096, 3, 1, self.fd, 0))
         self.requests = kernel.mmap(0, 64 * entries, 3, 1, self.fd, 1 << 28)
         if array:
             self.words[array:array + entries] = range(entries)
@@ -58,3 +58,16 @@ class Ring:
         self.prepare(NOP, flags=IN_A_WORKER)
         self.result()
         return self
+
+
+class Polled(Ring):
+    """The ring for files of libuv 1.45 to 1.48, with a thread of the kernel."""
+
+    def __init__(self):
+        super().__init__(WITH_THREAD, 64)
+        self.epoll.register(self.fd, select.EPOLLIN)
+
+    def enter(self, results):
+        if self.words[self.flags] & 1:
+            assert kernel.syscall(426, self.fd, 0, 0, 2, None, None) == 0
+        assert self.epoll.poll(60)

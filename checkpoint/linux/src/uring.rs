@@ -1,7 +1,9 @@
 //! Reads and makes an io_uring(7) in which no request is under way.
 //!
 //! libuv has such a ring for each event loop since version 1.45, to change an epoll in batches. Node.js and CMake are
-//! among its users. Only rings of libuv's size are known here. The `io-uring` crate hides the layout that this needs.
+//! among its users. Only rings of libuv's sizes are known here. The `io-uring` crate hides the layout that this needs.
+
+pub mod polled;
 
 use crate::fd;
 use nix::errno::Errno;
@@ -109,6 +111,9 @@ impl Uring {
         if self.seen() != self.word(self.layout.results[TAIL]) {
             return Some("with requests under way");
         }
+        if self.is_polled() && self.seen() > 0 {
+            return Some("whose kernel thread has taken requests");
+        }
         (self.seen() > MOST_SEEN).then_some("that has seen more than 4 million requests")
     }
 
@@ -177,10 +182,14 @@ pub fn is_plain(ring: BorrowedFd<'_>) -> bool {
 }
 
 fn set_up() -> Result<(OwnedFd, Layout), Errno> {
+    set_up_with(ENTRIES).map(|(ring, told)| (ring, Layout { requests: told.requests, results: told.results }))
+}
+
+fn set_up_with(entries: u32) -> Result<(OwnedFd, Parameters), Errno> {
     let mut told = Parameters::default();
     // SAFETY: the kernel reads and fills the structure.
-    let made = Errno::result(unsafe { libc::syscall(libc::SYS_io_uring_setup, ENTRIES, &raw mut told) })?;
-    Ok((fd::own(made as i32), Layout { requests: told.requests, results: told.results }))
+    let made = Errno::result(unsafe { libc::syscall(libc::SYS_io_uring_setup, entries, &raw mut told) })?;
+    Ok((fd::own(made as i32), told))
 }
 
 /// Submits empty requests, or none. Returns how many the kernel has taken.

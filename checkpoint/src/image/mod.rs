@@ -144,7 +144,7 @@ pub struct ThreadImage {
     /// Scheduling policy and parameters (`sched_getattr`, as it is).
     #[serde(with = "serde_bytes")]
     pub sched: Vec<u8>,
-    /// CPU affinity at home, one bit a CPU. Not applied on another node.
+    /// CPU affinity, one bit a CPU. Not applied on a host, or if it is empty.
     #[serde(with = "serde_bytes")]
     pub affinity: Vec<u8>,
     /// `PR_GET_TIMERSLACK`, ns.

@@ -274,12 +274,12 @@ fn inspect_prepared(
     mappings::blockers(&vmas, rules, &mut blockers);
     objects::blockers(face, family, &vmas, rules, &mut blockers);
     file_blockers(&files, rules, &mut blockers);
-    blockers.extend(urings::blockers(&files, &vmas));
+    blockers.extend(urings::blockers(&files, &vmas, rules));
     locks::blockers(&files, rules, &mut blockers);
     nameless::blockers(face, family, &files, rules, &mut blockers);
     if rules == Rules::Homed {
         mapped_files::blockers(face, family, &vmas, &mut blockers);
-        blockers.extend(proc_files::blockers(&files));
+        blockers.extend(proc_files::blockers(&files, pid));
         blockers.extend(urings::lack_of_room(face, &files));
     }
     if rules == Rules::Standalone {
@@ -308,7 +308,7 @@ pub fn image_blockers(image: &ProcessImage, rules: Rules) -> Vec<Blocker> {
         let left = sockets::of_table(&image.files).into_iter();
         blockers.extend(left.map(|(_, fd, what)| Blocker { kind: "fd", what: format!("fd {fd}: {what}") }));
     } else {
-        blockers.extend(urings::blockers(&image.files, &image.mm.vmas));
+        blockers.extend(urings::blockers(&image.files, &image.mm.vmas, rules));
     }
     locks::blockers(&image.files, rules, &mut blockers);
     tree::image_threads(image, rules, &mut blockers);

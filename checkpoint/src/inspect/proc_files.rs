@@ -1,12 +1,41 @@
-//! Open files of `/proc` in a move. Home can open each of them again, so a guest may take them home. No host can, as
-//! its `/proc` shows only the job.
+//! Open files of `/proc` in a move. Home can open each of them again, so a guest may take them home. A host's `/proc` shows
+//! only the job, and serves for what runtimes keep open: Bun has `statm`, and Julia writes its code through `mem`.
 
 use super::Blocker;
-use crate::image::{FileKind, FilesImage, OpenFile};
+use crate::image::{FileKind, FilesImage, OpenFile, ProcessImage};
+use linux::proc;
+
+/// The files of a process, and of the system, that a guest gets from its host if it opens them there.
+const OWN: [&str; 9] = ["io", "maps", "mem", "schedstat", "smaps", "smaps_rollup", "stat", "statm", "status"];
+const OF_SYSTEM: [&str; 6] = ["cpuinfo", "loadavg", "meminfo", "stat", "uptime", "vmstat"];
+
+/// The path by which process `pid` opens its file again on a host. A text must be at its beginning, as it is another one there.
+pub fn path_on_host(file: &OpenFile, pid: i32) -> Option<String> {
+    let (folder, there, names) = match file.kind {
+        FileKind::Proc { pid: 0 } => ("/proc/".into(), "/proc", &OF_SYSTEM[..]),
+        FileKind::Proc { .. } => (format!("/proc/{pid}/"), "/proc/self", &OWN[..]),
+        _ => return None,
+    };
+    let name =
+        names.iter().find(|name| file.link.strip_prefix(folder.as_bytes()) == Some(name.as_bytes()))?;
+    let is_plain = file.locks.is_empty() && file.shared == 0;
+    (is_plain && (file.pos == 0 || *name == "mem")).then(|| format!("{there}/{name}"))
+}
 
 /// The files that keep a process from moving to a host.
-pub fn blockers(files: &FilesImage) -> Vec<Blocker> {
-    named(files, |_| true)
+pub fn blockers(files: &FilesImage, pid: i32) -> Vec<Blocker> {
+    named(files, |file| path_on_host(file, pid).is_none())
+}
+
+/// Like [`blockers`], for a frozen process. A guest in a sandbox opens no file.
+pub fn of_image(image: &ProcessImage) -> Vec<Blocker> {
+    named(&image.files, |file| image.supplement.is_confined || path_on_host(file, image.pid).is_none())
+}
+
+/// Whether a process has the memory of one open. The kernel does not wait for a missing page that is reached so.
+pub fn has_memory_open(pid: i32) -> bool {
+    let mut links = proc::fds(pid).into_iter().filter_map(|fd| proc::link(pid, &format!("fd/{fd}")).ok());
+    links.any(|link| link.starts_with(b"/proc/") && link.ends_with(b"/mem"))
 }
 
 /// The files that keep a process from moving at all. Many programs read their mappings when they start, and the lines
@@ -15,7 +44,7 @@ pub(super) fn half_read(files: &FilesImage) -> Vec<Blocker> {
     named(files, |file| file.pos > 0 && file.link.ends_with(b"maps"))
 }
 
-fn named(files: &FilesImage, blocks: fn(&OpenFile) -> bool) -> Vec<Blocker> {
+fn named(files: &FilesImage, blocks: impl Fn(&OpenFile) -> bool) -> Vec<Blocker> {
     let open = files.files.iter().zip(files.first_fds());
     let blocking = open.filter(|(file, _)| matches!(file.kind, FileKind::Proc { .. }) && blocks(file));
     let name = |(file, fd): (&OpenFile, Option<i32>)| {

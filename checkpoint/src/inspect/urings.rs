@@ -4,10 +4,10 @@
 //! is saved, only with rings that are used as libuv uses them. A guest's rings need no such test to come home: its host
 //! has seen each call on them.
 
-use super::Blocker;
+use super::{Blocker, Rules};
 use crate::image::{Backing, FileKind, FilesImage, Vma};
 use linux::proc::fdinfo::FdInfo;
-use linux::uring::{self, ENTRIES, QUEUES, REQUESTS, Uring};
+use linux::uring::{self, ENTRIES, QUEUES, REQUESTS, Uring, polled};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::BorrowedFd;
 
@@ -23,13 +23,18 @@ pub fn classify(info: &FdInfo, copy: Option<BorrowedFd<'_>>) -> FileKind {
 }
 
 fn read(info: &FdInfo, copy: Option<BorrowedFd<'_>>) -> Result<Uring, &'static str> {
-    let entries = u64::from(ENTRIES);
+    let is_small = info.number("SqMask", 16) == Some(u64::from(polled::ENTRIES - 1));
+    let entries = u64::from(if is_small { polled::ENTRIES } else { ENTRIES });
     let wanted = [("SqMask", entries - 1), ("CqMask", 2 * entries - 1), ("UserFiles", 0), ("UserBufs", 0)];
     // `SqThread` is -1 unless a thread of the kernel takes the requests.
-    let is_usual = wanted.iter().all(|&(key, value)| info.number(key, 16) == Some(value))
-        && info.number("SqThread", 10).is_none();
+    let has_thread = info.number("SqThread", 10).is_some();
+    let is_usual = wanted.iter().all(|&(key, value)| info.number(key, 16) == Some(value));
     let copy = copy.filter(|&copy| is_usual && uring::is_plain(copy)).ok_or(OTHER)?;
-    let ring = Uring::read(copy).map_err(|_| "that cannot be read")?;
+    let ring = if is_small { Uring::read_polled(copy) } else { Uring::read(copy) };
+    let ring = ring.map_err(|_| "that cannot be read")?;
+    if is_small != (has_thread || ring.sleeps()) {
+        return Err(OTHER);
+    }
     ring.why_not().map_or(Ok(ring), Err)
 }
 
@@ -45,7 +50,7 @@ pub fn lack_of_room(pid: i32, files: &FilesImage) -> Option<Blocker> {
 }
 
 /// Names the rings of a process that are not those of an event loop.
-pub fn blockers(files: &FilesImage, vmas: &[Vma]) -> Vec<Blocker> {
+pub fn blockers(files: &FilesImage, vmas: &[Vma], rules: Rules) -> Vec<Blocker> {
     let mut parts: BTreeMap<u64, BTreeSet<(u64, usize)>> = BTreeMap::new();
     for vma in vmas {
         if let Backing::Uring { id, offset } = vma.backing {
@@ -60,13 +65,21 @@ pub fn blockers(files: &FilesImage, vmas: &[Vma]) -> Vec<Blocker> {
     };
     let mut found = Vec::new();
     for (file, fd) in files.files.iter().zip(files.first_fds()).filter(|(file, _)| file.link == NAME) {
+        let mapped = parts.remove(&file.stat.1).unwrap_or_default();
+        let (FileKind::Uring(ring), Some(fd)) = (&file.kind, fd) else { continue };
+        let (usual, is_idle) = match ring.is_polled() {
+            true => (polled::PARTS, ring.is_unused()),
+            false => ([QUEUES, REQUESTS], ring.is_for_epoll()),
+        };
         // A ring that is just being set up or closed lacks a part.
-        let is_usual = parts.remove(&file.stat.1).unwrap_or_default().is_subset(&[QUEUES, REQUESTS].into());
-        if let (FileKind::Uring(ring), Some(fd)) = (&file.kind, fd)
-            && !(is_usual && ring.is_for_epoll() && has_epoll())
-        {
-            found.push(Blocker { kind: "fd", what: format!("fd {fd}: an io_uring {OTHER}") });
-        }
+        let why = if !(mapped.is_subset(&usual.into()) && is_idle && has_epoll()) {
+            OTHER
+        } else if ring.is_polled() && rules == Rules::Standalone {
+            "with a kernel thread, which UV_USE_IO_URING=0 in the environment spares programs with libuv"
+        } else {
+            continue;
+        };
+        found.push(Blocker { kind: "fd", what: format!("fd {fd}: an io_uring {why}") });
     }
     if !parts.is_empty() {
         found.push(Blocker { kind: "fd", what: "an io_uring that is mapped and has no descriptor".into() });

@@ -2,6 +2,7 @@
 
 use super::{RestoreError, nameless};
 use crate::image::{FileKind, FilesImage, MappedFile, OpenFile};
+use crate::inspect::proc_files;
 use crate::tracee::{Call, Tracee};
 use linux::fork::ended_child;
 use linux::rlimit::Lifted;
@@ -332,7 +333,11 @@ fn make_pidfd(pid: i32, flags: u32) -> Result<OwnedFd, Errno> {
 
 /// Makes pidfds, io_urings and epolls inside the task (of a guest, whose table another program has built). All else that the epolls
 /// watch is there. Their targets are added when all epolls exist, as they may watch each other.
-pub(super) fn make_inside(tracee: &mut Tracee, files: &FilesImage) -> Result<(), RestoreError> {
+pub(super) fn make_inside(
+    tracee: &mut Tracee,
+    files: &FilesImage,
+    is_guest: bool,
+) -> Result<(), RestoreError> {
     for (index, file) in files.files.iter().enumerate() {
         if let (FileKind::Pidfd { pid: pid @ 1.. }, Some(_)) = (&file.kind, number_of(files, index)) {
             let args = [*pid as u64, u64::from(file.flags & libc::O_NONBLOCK as u32), 0, 0, 0, 0];
@@ -340,7 +345,7 @@ pub(super) fn make_inside(tracee: &mut Tracee, files: &FilesImage) -> Result<(),
             place_inside(tracee, files, index, made)?;
         }
         if let FileKind::Uring(ring) = &file.kind {
-            let made = super::urings::make_inside(tracee, ring)?;
+            let made = super::urings::make_inside(tracee, ring, is_guest)?;
             place_inside(tracee, files, index, made)?;
         }
     }
@@ -350,6 +355,36 @@ pub(super) fn make_inside(tracee: &mut Tracee, files: &FilesImage) -> Result<(),
         place_inside(tracee, files, index, made)?;
     }
     (0..files.files.len()).try_for_each(|index| watch(tracee, files, index))
+}
+
+/// Opens a guest's files of `/proc`, whose numbers other files have held so far. The task has its own credentials by now.
+pub(super) fn open_proc_inside(
+    tracee: &mut Tracee,
+    files: &FilesImage,
+    pid: i32,
+) -> Result<(), RestoreError> {
+    for (index, file) in files.files.iter().enumerate() {
+        let Some(path) = proc_files::path_on_host(file, pid) else { continue };
+        let Some(number) = number_of(files, index) else { continue };
+        if file.flags as i32 & libc::O_ACCMODE != libc::O_RDONLY && linux::process_vm::only_tracers_force() {
+            let why = format!("it writes through {path}, which this kernel allows only for writable memory");
+            return Err(RestoreError::Unfit(why));
+        }
+        close_inside(tracee, number)?;
+        let args = [libc::AT_FDCWD as u64, 0, flags_to_open(file) as u64, 0, 0, 0];
+        let open = Call::must("opening a file of /proc", libc::SYS_openat, args).string(1, path.as_bytes());
+        let made = tracee.must_all(0, &[open])?[0].value;
+        if file.pos > 0 {
+            tracee.must(
+                0,
+                "setting a file's position",
+                libc::SYS_lseek,
+                [made as u64, file.pos, 0, 0, 0, 0],
+            )?;
+        }
+        place_inside(tracee, files, index, made)?;
+    }
+    Ok(())
 }
 
 /// Indices of the epolls that have a descriptor.

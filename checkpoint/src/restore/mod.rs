@@ -384,7 +384,7 @@ impl<'a> Rebuild<'a> {
         let Rebuild { tracee, image, options, filled } = self;
         let Filled { contents, queue_after, born, program, .. } = filled;
         if options.epolls {
-            files::make_inside(tracee, &image.files)?;
+            files::make_inside(tracee, &image.files, options.is_guest)?;
         }
         if image.shares.memory == 0 {
             urings::map_all(tracee, image)?;
@@ -426,6 +426,9 @@ impl<'a> Rebuild<'a> {
             if options.credentials.is_some() || options.misc { layout::dumpable(image) } else { Vec::new() };
         calls.extend(process_settings::at_last(image));
         tracee.must_all(0, &calls)?;
+        if options.is_guest {
+            files::open_proc_inside(tracee, &image.files, image.pid)?;
+        }
         if image.shares.memory == 0 {
             cpu_clocks::go_on(tracee, image, &order);
         }

@@ -42,6 +42,8 @@ pub struct RebuildOptions {
     /// Leave memory empty that a copy of the process must not have. Generators of random numbers keep their state
     /// there, and an image may be restored more than once.
     pub wipe: bool,
+    /// The task opens its files of `/proc` itself, and gets stand-ins for io_urings with a thread.
+    pub is_guest: bool,
 }
 
 /// Capabilities that a guest may have: those for files, processes and identities of its own, and none that acts on the
@@ -74,6 +76,7 @@ impl RebuildOptions {
             contexts: true,
             pdeathsig: true,
             wipe: true,
+            is_guest: false,
         }
     }
 
@@ -89,6 +92,7 @@ impl RebuildOptions {
             contexts: false,
             pdeathsig: false,
             wipe: false,
+            is_guest: true,
             ..Self::standalone()
         }
     }
@@ -114,6 +118,7 @@ impl RebuildOptions {
             contexts: false,
             pdeathsig: false,
             wipe: false,
+            is_guest: false,
         }
     }
 }

@@ -8,7 +8,7 @@ use crate::image::{Backing, FileKind, ProcessImage, Vma};
 use crate::tracee::{Call, Tracee};
 use linux::fd::{pidfd_getfd, pidfd_open};
 use linux::rlimit::Lifted;
-use linux::uring::{ENTRIES, Layout, PARAMETERS, Uring};
+use linux::uring::{ENTRIES, Layout, PARAMETERS, Uring, polled};
 use nix::errno::Errno;
 use std::os::fd::{AsFd, OwnedFd};
 
@@ -28,12 +28,20 @@ pub fn make(ring: &Uring) -> Result<OwnedFd, RestoreError> {
 }
 
 /// Makes a ring inside the task, as no socket passes one. Returns its descriptor there.
-pub fn make_inside(tracee: &mut Tracee, ring: &Uring) -> Result<i64, RestoreError> {
+///
+/// A ring's thread has the rights of its maker. So a guest, whose task is still root's, must get none.
+pub fn make_inside(tracee: &mut Tracee, ring: &Uring, is_guest: bool) -> Result<i64, RestoreError> {
     check(ring)?;
-    let set_up = Call::must(MAKING, libc::SYS_io_uring_setup, [ENTRIES.into(), 0, 0, 0, 0, 0]);
-    let made = tracee.must_all(0, &[set_up.input(1, &[0; PARAMETERS])])?[0].value;
+    let entries = if ring.is_polled() { polled::ENTRIES } else { ENTRIES };
+    let has_thread = ring.is_polled() && !is_guest;
+    let parameters = if has_thread { polled::wanted() } else { vec![0; PARAMETERS] };
+    let set_up = Call::must(MAKING, libc::SYS_io_uring_setup, [entries.into(), 0, 0, 0, 0, 0]);
+    let made = tracee.must_all(0, &[set_up.input(1, &parameters)])?[0].value;
     let copy =
         pidfd_open(tracee.pid()).and_then(|task| pidfd_getfd(task.as_fd(), made as i32)).map_err(failed)?;
+    if ring.is_polled() {
+        return ring.fill_polled(copy.as_fd(), has_thread).map(|()| made).map_err(failed);
+    }
     let submit = |count: u32| match tracee.syscall(
         0,
         libc::SYS_io_uring_enter,

@@ -39,6 +39,7 @@ fn other_rings_are_refused() {
         ("r = Ring(); r.prepare(READ, -1); r.result()", "that does more than change an epoll"),
         ("r = Ring(); r.epoll.close()", "that does more than change an epoll"),
         ("r = Ring(1 << 12)", "that does more than change an epoll"),
+        ("r = Polled()", "with a kernel thread"),
         ("r = Ring(); os.close(r.fd)", "that is mapped and has no descriptor"),
     ] {
         let case = Case::new();

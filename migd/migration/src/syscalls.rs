@@ -29,6 +29,7 @@
 //! memory, as another thread may write there. At worst, a thread that was to be allowed becomes a process of
 //! the same house.
 
+pub mod affinity;
 mod askers;
 mod caller;
 mod confined;
@@ -264,6 +265,10 @@ impl Shared {
             What::Control if settings::follows_parent_here(&call, &*self.hooks) => {
                 self.settle(call, Outcome::NATIVE)
             }
+            What::Affinity => {
+                let answer = self.hooks.affinities().and_then(|affinities| affinities.set(&call));
+                self.settle(call, answer.map_or_else(|| Outcome::Retreat(reason(rule)), Outcome::Answer));
+            }
             What::Retreat | What::Control | What::SetOption => {
                 self.settle(call, Outcome::Retreat(reason(rule)))
             }
@@ -307,7 +312,9 @@ impl Shared {
                 let is_right = || self.hooks.is_native(call.tid) || settings::is_allowed_alike(&call);
                 let is_alike = || settings::is_for_relative(&call, |pid| self.hooks.is_relative(pid));
                 let outcome = match settings::may_be_native(&call)
-                    && (settings::is_own(&call) && is_right() || is_alike())
+                    && (settings::is_own(&call) && is_right()
+                        || is_alike()
+                        || settings::is_for_sibling(&call))
                 {
                     true => Outcome::NATIVE,
                     false => Outcome::Retreat(reason(rule)),
@@ -486,7 +493,7 @@ impl Shared {
                 self.once(call, || network::decide(call, name, guest, hooks))
             }
             What::Network => network::decide(call, name, guest, hooks),
-            What::Uring => urings::decide(call, name, guest, hooks),
+            What::Uring => urings::decide(call, name, guest, self.listener.as_fd(), hooks),
             What::Flush => file_system::flush(call, guest, hooks),
             What::CopyBytes => descriptors::copy(call, name, guest, hooks),
             What::Map => descriptors::map(call, guest, hooks),

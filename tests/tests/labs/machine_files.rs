@@ -85,7 +85,7 @@ print(first[:4] + memory.read(5), first[4:] + mounts.read() == open("/proc/mount
 "#;
 
 #[test]
-fn open_files_of_proc_go_home_and_nowhere_else() {
+fn other_open_files_of_proc_go_home_and_nowhere_else() {
     require_labs!();
     let lab = lab();
     let job = start(&lab, WATCHES_ITSELF);
@@ -97,6 +97,44 @@ fn open_files_of_proc_go_home_and_nowhere_else() {
     expect_at(&lab, "home", "node1");
     go_on(&lab, "home");
     assert_eq!(job.end().ok(), "True True True\nb'MemTotal:' True\n");
+}
+
+/// Does what Bun and Julia do: it watches its memory, and writes code through `mem`.
+const RUNTIME: &str = r#"
+import ctypes, mmap, random
+statm, meminfo = (os.open(name, os.O_RDONLY) for name in ("/proc/self/statm", "/proc/meminfo"))
+memory, copy = os.open("/proc/self/mem", os.O_RDWR), os.dup(statm); os.set_inheritable(copy, True)
+known = bytearray(os.urandom(4 << 20)); code = mmap.mmap(-1, len(known), flags=mmap.MAP_PRIVATE); code.write(known)
+start = ctypes.addressof(ctypes.c_char.from_buffer(code))
+ctypes.CDLL(None).mprotect(ctypes.c_void_p(start), len(code), mmap.PROT_READ | mmap.PROT_EXEC)
+os.lseek(memory, start, 0)
+size = lambda fd: int(os.pread(fd, 99, 0).split()[0]) << 12
+for step in range(5):
+    open(str(step), "w").close()
+    while not os.path.exists(f"{step}.on"):
+        at = random.randrange(len(code) - 8); known[at:at + 8] = os.urandom(8)
+        os.pwrite(memory, known[at:at + 8], start + at); time.sleep(0.002)
+    assert code[:] == known and os.read(memory, 1)[0] == known[step]
+    before = size(statm)
+    with mmap.mmap(-1, 1 << 28): assert size(copy) >= before + (1 << 28)
+    assert os.pread(meminfo, 8, 0) == b"MemTotal" and os.get_inheritable(copy) and not os.get_inheritable(statm)
+"#;
+
+#[test]
+fn files_of_proc_that_runtimes_keep_open_go_along() {
+    require_labs!();
+    if linux::process_vm::only_tracers_force() {
+        return skips::skip_this("this kernel lets no program write its code through /proc");
+    }
+    let lab = lab();
+    let job = start(&lab, RUNTIME);
+    let ways = ["node1", "node2", "node1", "node2", "node3", "node1"];
+    for (step, way) in ways.windows(2).enumerate() {
+        expect_at(&lab, &step.to_string(), way[0]);
+        lab.sh("node1", &format!("migrate --post-copy job:away {}", way[1])).ok();
+        go_on(&lab, &step.to_string());
+    }
+    job.end().ok();
 }
 
 /// Signals interrupt each wait at the gate, and other processes are killed on their way through it.

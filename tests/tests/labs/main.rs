@@ -56,6 +56,7 @@ mod rights;
 mod room;
 mod rounds;
 mod sandboxes;
+mod scheduling;
 mod seen_at_home;
 mod settings;
 mod shared_memory;

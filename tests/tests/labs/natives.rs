@@ -308,7 +308,7 @@ fn a_process_that_left_with_threads_comes_home_with_another_program() {
     let job = "import os, threading, time
 threading.Thread(target=time.sleep, args=[1000]).start(); open('ready', 'w').close()
 while not os.path.exists('go'): time.sleep(0.02)
-os.execvp('taskset', ['taskset', '1', 'echo', 'at home'])";
+os.execvp('unshare', ['unshare', '--uts', 'echo', 'at home'])";
     fs::write(lab.srv("node1", "jobs/script"), job).expect("written");
     let running = lab.start("node1", "cd /srv/jobs && mosrun -J away /usr/bin/python3 script");
     wait_for("the thread", || lab.srv("node1", "jobs/ready").exists().then_some(()));

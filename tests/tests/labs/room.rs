@@ -32,7 +32,7 @@ with filled(open(os.memfd_create("large"), "wb")): wait("memfd")
 with filled(mmap.mmap(-1, 96 << 20)): wait("shared")
 memory = b"x" * (96 << 20); wait("alike")
 memory = piece * 96; wait("private")
-os.sched_setaffinity(0, os.sched_getaffinity(0))
+os.listdir("/proc")
 assert memory == piece * 96
 wait("home")
 "#;
@@ -54,7 +54,7 @@ wait("home")
         lab.verb("logs", &["node1"]).stdout.contains("is held away").then_some(())
     });
     drop(limit);
-    expect_at(&lab, "home", "node1");
+    await_step(&lab, "home");
     go_on(&lab, "home");
     let ended = running.end();
     assert_eq!(

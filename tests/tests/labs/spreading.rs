@@ -127,7 +127,7 @@ for groups in 77 78 77; do
 done
 ./placed; ./placed flock script true; flock -n script echo unlocked
 ./placed; ./placed sh -c '(sleep 0.2; echo orphan) &' | cat
-./placed; ./placed taskset 1 echo retreat
+./placed; ./placed unshare --uts echo retreat
 ./placed; ./placed sh -c 'echo >there; exec sleep 100' &
 until [ -e there ]; do sleep 0.1; done; kill $!; wait $! || echo $?
 ./placed; pkill -9 -f '[s]hepherd home' || true; ./placed echo without its shepherd

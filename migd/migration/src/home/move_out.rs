@@ -500,6 +500,7 @@ impl SourceNode for FromHome<'_> {
         }
         // The deputies keep this setting, and their signals reach the guests.
         images.iter_mut().flat_map(|image| &mut image.threads).for_each(|thread| thread.pdeathsig = 0);
+        crate::syscalls::affinity::leave_home(images);
         let mut blockers = preflight::blockers_for_hosts(images);
         blockers.extend(preflight::of_each(
             self.home.args.pid,

@@ -8,6 +8,7 @@ use super::pull::Pull;
 use super::record::{self, Record};
 use super::serve::{end_deputy, is_echo};
 use super::{Home, Member, MoveError, addresses, descriptors};
+use crate::messages::session::WITH_AFFINITIES;
 use crate::target::{Filling, ImageInput, Pages, in_order, receive_objects};
 use checkpoint::deputy::{self, SigInfo, births};
 use checkpoint::image::stream::StreamReader;
@@ -191,8 +192,18 @@ impl Homewards {
             let late = (&mut self.pull, &self.memory.pages);
             let (shared, pipes) = (&mut shared, &mut pipes);
             let takes_locks = self.takes_locks;
-            let mut files =
-                Files { parent, shared, pipes, sockets: &sockets, objects: &objects, late, takes_locks };
+            // The images of a checkpoint have the masks of the host.
+            let has_affinities = !takes_locks && self.host.link.version() >= WITH_AFFINITIES;
+            let mut files = Files {
+                parent,
+                shared,
+                pipes,
+                sockets: &sockets,
+                objects: &objects,
+                late,
+                takes_locks,
+                has_affinities,
+            };
             let then = home.refill(frozen, image, &self.family, &mut files, stream)?;
             next = in_order(then, who, images.len())?;
         }
@@ -215,6 +226,7 @@ struct Files<'a> {
     late: (&'a mut Pull, &'a Pages),
     /// See [`Homewards::takes_locks`].
     takes_locks: bool,
+    has_affinities: bool,
 }
 
 impl Files<'_> {
@@ -283,6 +295,7 @@ impl Home {
             place_vdso: *born,
             copies_vdso: *born,
             limits: *born || has_new_settings(known, image),
+            affinity: files.has_affinities,
             misc: *born,
             pdeathsig: *born && image.ppid != 0,
             ..RebuildOptions::deputy()
@@ -314,7 +327,8 @@ impl Home {
 /// Whether a process has set its limits or priorities while it was away.
 fn has_new_settings(known: &ProcessImage, image: &ProcessImage) -> bool {
     let is_changed = |thread: &ThreadImage| {
-        let before = known.threads.iter().find(|before| before.tid == thread.tid);
+        // A new thread begins like the deputy's first one.
+        let before = known.threads.iter().find(|before| before.tid == thread.tid).or(known.threads.first());
         before.is_some_and(|before| (&before.sched, before.ioprio) != (&thread.sched, thread.ioprio))
     };
     known.limits != image.limits || image.threads.iter().any(is_changed)

@@ -360,6 +360,7 @@ impl Host {
         if vmas.any(|vma| named_and_written(vma).is_some()) {
             house.write_back().context("seeing to mapped files")?;
         }
+        self.wiring.affinities.arrive(&images);
         self.wiring.own_locks.bring(family.0.iter().map(Tracee::process).zip(&images));
         self.wiring.own_addresses.bring(family.0.iter().map(Tracee::process).zip(&images));
         self.cpu_time = super::cpu_time::CpuTime::of(&family.0, &images);

@@ -303,6 +303,7 @@ impl SourceNode for FromHost<'_> {
                 return Err(MoveError::Failed("it has entered a user namespace on its host".into()));
             }
             image.forget_filters();
+            self.host.wiring.affinities.leave(image);
             // No descendant of a confined guest can lose `no_new_privs`.
             image.supplement.is_confined = self.host.has_confined && image.creds.no_new_privs;
             self.host.handles.name(tracee.pid(), image).map_err(MoveError::failed)?;

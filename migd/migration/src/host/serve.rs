@@ -4,6 +4,7 @@ use super::{Host, Wiring, lock};
 use crate::messages::session::{IdentityQuestion, OLDEST, Question, Reply, ToHome, WITH_COMMON_PAGES};
 use crate::preflight::Usage;
 use crate::sandbox::HouseEvent;
+use crate::syscalls::affinity::Affinities;
 use crate::syscalls::{IS_TERMINAL, LockRequest, OwnAddresses, OwnLocks, SupervisorHooks};
 use checkpoint::deputy::{self, SigInfo};
 use checkpoint::tracee::{Tracee, TraceeError};
@@ -151,6 +152,10 @@ impl Hooks {
 }
 
 impl SupervisorHooks for Hooks {
+    fn affinities(&self) -> Option<&Affinities> {
+        Some(&self.wiring.affinities)
+    }
+
     fn ask(&self, question: Question) -> io::Result<Reply> {
         static SERIAL: AtomicU64 = AtomicU64::new(1);
         if question.first_version() > self.version() {

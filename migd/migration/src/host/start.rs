@@ -62,6 +62,7 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
         questions: Mutex::default(),
         no_terminals: Mutex::default(),
         own_locks: Arc::default(),
+        affinities: Default::default(),
         own_addresses: Default::default(),
         shortage: Mutex::default(),
         is_out_of_memory: AtomicBool::new(false),

@@ -13,7 +13,9 @@ use std::sync::atomic::Ordering;
 
 /// Whether a message leaves nothing at home that outlasts its guest.
 pub(super) fn leaves_nothing(message: &ToHome) -> bool {
-    use Question::{FileSystem, HasProtectionKeys, Identity, MakesUring, PipeSize, Terminal};
+    use Question::{
+        FileSystem, HasProtectionKeys, Identity, MakesPolledUring, MakesUring, PipeSize, Terminal,
+    };
     match message {
         ToHome::Ask { question, .. } => matches!(
             question,
@@ -23,10 +25,12 @@ pub(super) fn leaves_nothing(message: &ToHome) -> bool {
                 | PipeSize { .. }
                 | HasProtectionKeys
                 | MakesUring(_)
+                | MakesPolledUring(_)
         ),
         ToHome::Move(_)
         | ToHome::Event(_)
         | ToHome::Stat { .. }
+        | ToHome::Common { .. }
         | ToHome::Used { .. }
         | ToHome::Executes { .. }
         | ToHome::Appears { .. } => true,

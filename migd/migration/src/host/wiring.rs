@@ -55,6 +55,7 @@ pub(super) struct Wiring {
     pub no_terminals: Mutex<Vec<u64>>,
     /// The POSIX locks that deputies hold for the guests.
     pub own_locks: Arc<OwnLocks>,
+    pub affinities: crate::syscalls::affinity::Affinities,
     pub own_addresses: OwnAddresses,
     /// Watches guests that can start again.
     pub shortage: Mutex<Option<Shortage>>,

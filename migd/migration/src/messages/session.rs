@@ -30,6 +30,8 @@ use std::collections::BTreeSet;
 pub const VERSION: u32 = 37;
 /// The first version that has [`ToHome::Common`] and [`ToHome::Joined`].
 pub const WITH_COMMON_PAGES: u32 = 37;
+/// The first version whose images have only the CPU masks that a job has chosen ([`crate::syscalls::affinity`]).
+pub const WITH_AFFINITIES: u32 = 37;
 /// The first version that has [`ToHost::TargetSpeaks`], and whose targets take memfds and deleted files ahead.
 pub const WITH_FILES_AHEAD: u32 = 36;
 /// The first version that has [`ToHome::Runs`], and whose homes take memory ahead of processes that were born away.
@@ -532,12 +534,15 @@ pub enum Question {
         /// The locks that are to stay.
         locks: Vec<LockImage>,
     },
+    /// Like [`Question::MakesUring`], for a ring with a thread ([`linux::uring::polled`]).
+    MakesPolledUring(linux::uring::Layout),
 }
 
 impl Question {
     /// The first version of the protocol that has the question.
     pub fn first_version(&self) -> u32 {
         match self {
+            Question::MakesPolledUring(_) => 37,
             Question::Widen { .. } | Question::Narrow { .. } => 32,
             Question::Queue { .. } => WITH_QUEUES,
             Question::Flush(_)

@@ -331,6 +331,8 @@ fn open_file(file: &OpenFile, sources: Sources<'_>) -> Result<OwnedFd> {
         | FileKind::RouteSocket
         | FileKind::UnusedSocket { .. } => Ok(make_local(file)?),
         FileKind::Memfd | FileKind::Regular { .. } => open_object(file, sources.objects),
+        // This holds the numbers until the guest opens the file with its own rights.
+        FileKind::Proc { .. } => Ok(open("/dev/null", OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty())?),
         _ => bail!("this kind of file cannot be made on another node"),
     }
 }

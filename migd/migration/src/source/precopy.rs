@@ -19,6 +19,7 @@ use checkpoint::dump::{self, DumpError};
 use checkpoint::image::ProcessImage;
 use checkpoint::image::objects::ObjectKey;
 use checkpoint::image::stream::{self, Options, StreamError};
+use checkpoint::inspect::proc_files::has_memory_open;
 use checkpoint::inspect::{self, tree};
 use checkpoint::live::convergence::{Costs, Measured, Rule, Verdict};
 use checkpoint::live::source::{Carried, Sent, Source, SourceError};
@@ -165,7 +166,8 @@ impl PreCopy {
         vm_flags::prepare();
         let sources: Vec<Followed> = with_own_memory(candidates).filter_map(&mut start).collect();
         // Processes that have pages in common leave none behind.
-        let manner = match sources.iter().all(|followed| followed.original.is_none()) {
+        let may_leave = |one: &Followed| one.original.is_none() && !has_memory_open(one.source.pid());
+        let manner = match manner.may_leave_pages() && sources.iter().all(may_leave) {
             true => manner,
             false => Manner { post_copy: PostCopy::Never, ..manner },
         };

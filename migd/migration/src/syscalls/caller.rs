@@ -23,8 +23,14 @@ pub fn person_of(tid: i32) -> (u32, u32) {
 
 /// Whether a process has a thread with this TID, as it is numbered inside.
 pub fn has_thread(pid: i32, inside: i32) -> bool {
-    let Ok(tids) = linux::proc::tids(pid) else { return false };
-    tids.into_iter().any(|tid| Status::read(tid).ok().and_then(|status| status.inner_id()) == Some(inside))
+    thread_of(pid, inside).is_some()
+}
+
+/// This node's number of the thread that a guest knows by `inside`.
+pub fn thread_of(pid: i32, inside: i32) -> Option<i32> {
+    // The newest thread is the likeliest.
+    let mut tids = linux::proc::tids(pid).ok()?.into_iter().rev();
+    tids.find(|&tid| Status::read(tid).ok().and_then(|status| status.inner_id()) == Some(inside))
 }
 
 /// A pidfd by which a thread's descriptors can be copied. That of its process, the only one before Linux 6.9, does not serve

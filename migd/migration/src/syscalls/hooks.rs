@@ -8,6 +8,10 @@ use std::sync::Arc;
 /// Functions of the host shepherd that the supervisor needs. They are called from several threads at a time,
 /// and may block for a round trip home.
 pub trait SupervisorHooks: Send + Sync {
+    /// The CPU masks of the guests, if these may change them here.
+    fn affinities(&self) -> Option<&super::affinity::Affinities> {
+        None
+    }
     /// Asks home about the guest's identity. An error: home cannot be asked now, and will be again.
     fn identity(&self, question: IdentityQuestion) -> io::Result<i64>;
     /// Makes a request (with its flags of [`crate::terminal`]) on an open file of home's: see

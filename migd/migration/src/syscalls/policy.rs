@@ -77,6 +77,8 @@ pub enum What {
     FileSystem,
     /// A setting that the process brings home: see [`super::settings`].
     Settings,
+    /// sched_setaffinity(2): see [`super::affinity`].
+    Affinity,
     /// Native if the call changes no id, else [`What::Retreat`].
     Ids,
     /// execve(2), or execveat(2): see [`super::program`].
@@ -258,9 +260,9 @@ macro_rules! rules {
 }
 
 use What::{
-    Clone3, Control, CopyBytes, Exec, FileSystem, Flush, Fork, HomeSocket, Ids, Ioctl, Ipc, Link, Lock, Map,
-    Network, NewWatcher, Own, OwnSelf, OwnThread, ParentPid, ProcessGroup, ProtectionKey, Queue, Relative,
-    Retreat, Session, SetOption, Settings, Splice, Uring, Watch,
+    Affinity, Clone3, Control, CopyBytes, Exec, FileSystem, Flush, Fork, HomeSocket, Ids, Ioctl, Ipc, Link,
+    Lock, Map, Network, NewWatcher, Own, OwnSelf, OwnThread, ParentPid, ProcessGroup, ProtectionKey, Queue,
+    Relative, Retreat, Session, SetOption, Settings, Splice, Uring, Watch,
 };
 use When::{
     Always, Device, DeviceRequest, HasAddress, In, Prlimit, Process, SharedWritable, SocketOption, UnlessIs,
@@ -383,7 +385,7 @@ pub const RULES: &[Rule] = rules! {
     "delete_module" libc::SYS_delete_module, Always, Retreat;
     "quotactl" libc::SYS_quotactl, Always, Retreat;
     "tkill" libc::SYS_tkill, UnlessSelf(0), OwnThread(0);
-    "sched_setaffinity" libc::SYS_sched_setaffinity, Always, Retreat;
+    "sched_setaffinity" libc::SYS_sched_setaffinity, Always, Affinity;
     "sched_getaffinity" libc::SYS_sched_getaffinity, UnlessSelfOrZero(0), OwnThread(0);
     "io_setup" libc::SYS_io_setup, Always, Retreat;
     "remap_file_pages" libc::SYS_remap_file_pages, Always, Retreat;

@@ -59,6 +59,13 @@ pub fn is_own(call: &Call) -> bool {
         .is_some_and(|who| who == 0 || own(call.tid) == Some(who) || own(process_of(call.tid)) == Some(who))
 }
 
+/// Whether a call sets something of another thread of the caller's process, as pthread_create(3) may, and is judged as at home.
+pub fn is_for_sibling(call: &Call) -> bool {
+    let needs_no_rights = matches!(call.nr, libc::SYS_sched_setscheduler | libc::SYS_sched_setparam);
+    (needs_no_rights || super::person_of(call.tid).0 != 0)
+        && target_of(call).is_some_and(|who| super::has_thread(call.tid, who))
+}
+
 /// Whether an ordinary user sets something of another guest, which the kernel here judges as home's would.
 pub fn is_for_relative(call: &Call, is_relative: impl Fn(i32) -> bool) -> bool {
     target_of(call).is_some_and(is_relative) && super::person_of(call.tid).0 != 0

@@ -5,18 +5,32 @@ use super::{Outcome, SupervisorHooks, descriptors, memory};
 use crate::messages::session::Question;
 use checkpoint::inspect::limits::bounds_address_space;
 use linux::fd::pidfd_getfd;
-use linux::seccomp::Call;
-use linux::uring::{ENTRIES, Layout, Uring, WITHOUT_ARRAY};
+use linux::seccomp::{self, Answer, Call};
+use linux::uring::{ENTRIES, Layout, PARAMETERS, Uring, WITHOUT_ARRAY, polled};
 use nix::errno::Errno;
 use std::os::fd::{AsFd, BorrowedFd};
 
 /// Decides about io_uring_setup(2) or io_uring_enter(2).
-pub fn decide(call: &Call, name: &str, guest: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) -> Outcome {
+pub fn decide(
+    call: &Call,
+    name: &str,
+    guest: BorrowedFd<'_>,
+    listener: BorrowedFd<'_>,
+    hooks: &dyn SupervisorHooks,
+) -> Outcome {
     if call.nr == libc::SYS_io_uring_setup {
         return match Layout::here() {
             Ok(layout) if can_come_home(call) => {
                 Outcome::native_if(hooks.ask(Question::MakesUring(layout)), 1, name)
             }
+            Ok(layout) if wants_polled(call) => match hooks.ask(Question::MakesPolledUring(layout)) {
+                Ok(reply) if reply.result == 1 => match give_stand_in(call, listener) {
+                    Ok(()) => Outcome::Answered,
+                    Err(errno) => Outcome::Answer(Answer::Error(errno)),
+                },
+                Ok(_) => Outcome::Retreat(name.into()),
+                Err(_) => Outcome::Again,
+            },
             _ => Outcome::Retreat(name.into()),
         };
     }
@@ -29,6 +43,25 @@ pub fn decide(call: &Call, name: &str, guest: BorrowedFd<'_>, hooks: &dyn Superv
         Err(Errno::EBADF | Errno::EOPNOTSUPP) => Outcome::NATIVE,
         _ => Outcome::Retreat(name.into()),
     }
+}
+
+fn wants_polled(setup: &Call) -> bool {
+    let mut wanted = [0; PARAMETERS];
+    setup.args[0] as u32 == polled::ENTRIES
+        && memory::read(setup.tid, setup.args[1], &mut wanted).is_ok()
+        && wanted[..] == polled::wanted()
+        && !bounds_address_space(setup.tid)
+}
+
+fn give_stand_in(setup: &Call, listener: BorrowedFd<'_>) -> Result<(), Errno> {
+    // The end of a ring interrupts the thread that has made it.
+    let maker = std::thread::Builder::new().spawn(polled::stand_in).map_err(|_| Errno::ENOMEM)?;
+    let (ring, told) = maker.join().map_err(|_| Errno::ENOMEM)??;
+    if !seccomp::is_waiting(listener, setup.id) {
+        return Err(Errno::ENOENT);
+    }
+    memory::write(setup.tid, setup.args[1], &told)?;
+    seccomp::answer_with_file(listener, setup.id, ring.as_fd(), true)
 }
 
 fn can_come_home(setup: &Call) -> bool {

@@ -120,6 +120,12 @@ pub const FEATURES: &[Feature] = &[
         "of the system, and of processes in the image; those that were opened away go home",
     ),
     (
+        "a process' own `mem`, `statm` and their like; `/proc/meminfo`",
+        Yes(WATCHING, "files_of_proc_and_places"),
+        Yes(MACHINE_FILES, "files_of_proc_that_runtimes_keep_open_go_along"),
+        "a text moves to a host only at its beginning",
+    ),
+    (
         "other processes, mounts, devices and the network in `/proc` and `/dev`",
         Instead("the machine's own"),
         Yes(MACHINE_FILES, "a_script_gets_the_answers_of_home"),

@@ -1,0 +1,96 @@
+//! sched_setaffinity(2) for a guest's own threads. Runtimes ask which CPUs they have, and bind threads to them: LLVM's and Intel's
+//! OpenMP visit each CPU as they start, and .NET gives each new thread all of them.
+//!
+//! The host serves such calls for a job that has come with all CPUs. In the images of a move, an empty mask says that a thread has
+//! all CPUs of its node.
+
+use super::caller::thread_of;
+use super::memory;
+use checkpoint::image::ProcessImage;
+use linux::sched;
+use linux::seccomp::{Answer, Call};
+use std::collections::BTreeSet;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// The longest mask, bytes (`CONFIG_NR_CPUS` is 8192 at most).
+const LONGEST: usize = 1024;
+/// Says that only the deputy has the thread's mask. The kernel refuses a mask without a CPU, so it changes nothing at home.
+const AS_AT_HOME: [u8; 1] = [0];
+/// Most different masks of one stay.
+const MOST: usize = 4096;
+
+fn covers(mask: &[u8], other: &[u8]) -> bool {
+    other.iter().enumerate().all(|(at, cpus)| cpus & !mask.get(at).unwrap_or(&0) == 0)
+}
+
+/// Empties the masks of threads that leave home with all of its CPUs.
+pub fn leave_home(images: &mut [ProcessImage]) {
+    let Ok(all) = sched::affinity(0) else { return };
+    let threads = images.iter_mut().flat_map(|image| &mut image.threads);
+    threads.filter(|thread| covers(&thread.affinity, &all)).for_each(|thread| thread.affinity.clear());
+}
+
+/// The masks of a house's guests.
+#[derive(Debug)]
+pub struct Affinities {
+    /// The CPUs that the node's owner has given to the daemon.
+    offered: Vec<u8>,
+    /// The masks that guests have chosen, and that lack some CPU. `None`: the job has come with such a mask.
+    chosen: Mutex<Option<BTreeSet<Vec<u8>>>>,
+}
+
+impl Default for Affinities {
+    fn default() -> Affinities {
+        Affinities { offered: sched::affinity(0).unwrap_or_default(), chosen: Mutex::default() }
+    }
+}
+
+impl Affinities {
+    fn chosen(&self) -> MutexGuard<'_, Option<BTreeSet<Vec<u8>>>> {
+        self.chosen.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Begins a stay of these processes.
+    pub fn arrive(&self, images: &[ProcessImage]) {
+        let have_all =
+            images.iter().flat_map(|image| &image.threads).all(|thread| thread.affinity.is_empty());
+        *self.chosen() = have_all.then(BTreeSet::new);
+    }
+
+    /// Leaves only those masks in the image of a guest that the job has chosen.
+    pub fn leave(&self, image: &mut ProcessImage) {
+        for thread in &mut image.threads {
+            match &*self.chosen() {
+                Some(chosen) if chosen.contains(&thread.affinity) => {}
+                Some(_) => thread.affinity.clear(),
+                None => thread.affinity = AS_AT_HOME.into(),
+            }
+        }
+    }
+
+    /// Makes the call, as the guest could change its mask after a check. `None`: it needs home.
+    pub(super) fn set(&self, call: &Call) -> Option<Answer> {
+        let mut wanted = vec![0; (call.args[1] as u32 as usize).min(LONGEST)];
+        if memory::read(call.tid, call.args[2], &mut wanted).is_err() {
+            return (call.args[2] == 0).then_some(Answer::Error(nix::errno::Errno::EFAULT));
+        }
+        let tid = match call.args[0] as i32 {
+            0 => call.tid,
+            other => thread_of(call.tid, other)?,
+        };
+        let mut chosen = self.chosen();
+        let (chosen, before) =
+            (chosen.as_mut().filter(|chosen| chosen.len() < MOST)?, sched::affinity(tid).ok()?);
+        // The kernel takes out the CPUs that the guest's control group lacks.
+        let give = |mask: &[u8]| sched::set_affinity(tid, mask).and_then(|()| sched::affinity(tid)).ok();
+        let all = give(&self.offered)?;
+        if !covers(&wanted, &all) {
+            let Some(given) = covers(&all, &wanted).then(|| give(&wanted)).flatten() else {
+                give(&before);
+                return None;
+            };
+            chosen.insert(given);
+        }
+        Some(Answer::Value(0))
+    }
+}
