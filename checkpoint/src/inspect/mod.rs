@@ -274,7 +274,7 @@ fn inspect_prepared(
     mappings::blockers(&vmas, rules, &mut blockers);
     objects::blockers(face, family, &vmas, rules, &mut blockers);
     file_blockers(&files, rules, &mut blockers);
-    blockers.extend(urings::blockers(&files, &vmas, rules));
+    blockers.extend(urings::blockers(&files, &vmas));
     locks::blockers(&files, rules, &mut blockers);
     nameless::blockers(face, family, &files, rules, &mut blockers);
     if rules == Rules::Homed {
@@ -308,7 +308,7 @@ pub fn image_blockers(image: &ProcessImage, rules: Rules) -> Vec<Blocker> {
         let left = sockets::of_table(&image.files).into_iter();
         blockers.extend(left.map(|(_, fd, what)| Blocker { kind: "fd", what: format!("fd {fd}: {what}") }));
     } else {
-        blockers.extend(urings::blockers(&image.files, &image.mm.vmas, rules));
+        blockers.extend(urings::blockers(&image.files, &image.mm.vmas));
     }
     locks::blockers(&image.files, rules, &mut blockers);
     tree::image_threads(image, rules, &mut blockers);

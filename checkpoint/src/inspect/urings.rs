@@ -4,7 +4,7 @@
 //! is saved, only with rings that are used as libuv uses them. A guest's rings need no such test to come home: its host
 //! has seen each call on them.
 
-use super::{Blocker, Rules};
+use super::Blocker;
 use crate::image::{Backing, FileKind, FilesImage, Vma};
 use linux::proc::fdinfo::FdInfo;
 use linux::uring::{self, ENTRIES, QUEUES, REQUESTS, Uring, polled};
@@ -50,7 +50,7 @@ pub fn lack_of_room(pid: i32, files: &FilesImage) -> Option<Blocker> {
 }
 
 /// Names the rings of a process that are not those of an event loop.
-pub fn blockers(files: &FilesImage, vmas: &[Vma], rules: Rules) -> Vec<Blocker> {
+pub fn blockers(files: &FilesImage, vmas: &[Vma]) -> Vec<Blocker> {
     let mut parts: BTreeMap<u64, BTreeSet<(u64, usize)>> = BTreeMap::new();
     for vma in vmas {
         if let Backing::Uring { id, offset } = vma.backing {
@@ -72,14 +72,9 @@ pub fn blockers(files: &FilesImage, vmas: &[Vma], rules: Rules) -> Vec<Blocker> 
             false => ([QUEUES, REQUESTS], ring.is_for_epoll()),
         };
         // A ring that is just being set up or closed lacks a part.
-        let why = if !(mapped.is_subset(&usual.into()) && is_idle && has_epoll()) {
-            OTHER
-        } else if ring.is_polled() && rules == Rules::Standalone {
-            "with a kernel thread, which UV_USE_IO_URING=0 in the environment spares programs with libuv"
-        } else {
-            continue;
-        };
-        found.push(Blocker { kind: "fd", what: format!("fd {fd}: an io_uring {why}") });
+        if !(mapped.is_subset(&usual.into()) && is_idle && has_epoll()) {
+            found.push(Blocker { kind: "fd", what: format!("fd {fd}: an io_uring {OTHER}") });
+        }
     }
     if !parts.is_empty() {
         found.push(Blocker { kind: "fd", what: "an io_uring that is mapped and has no descriptor".into() });

@@ -398,7 +398,7 @@ fn number_of(files: &FilesImage, index: usize) -> Option<i32> {
 }
 
 /// Gives a file that was made inside the task its numbers.
-fn place_inside(
+pub(super) fn place_inside(
     tracee: &mut Tracee,
     files: &FilesImage,
     index: usize,

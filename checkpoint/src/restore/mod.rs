@@ -426,6 +426,9 @@ impl<'a> Rebuild<'a> {
             if options.credentials.is_some() || options.misc { layout::dumpable(image) } else { Vec::new() };
         calls.extend(process_settings::at_last(image));
         tracee.must_all(0, &calls)?;
+        if !options.epolls {
+            urings::start_threads(tracee, image)?;
+        }
         if options.is_guest {
             files::open_proc_inside(tracee, &image.files, image.pid)?;
         }

@@ -21,10 +21,24 @@ const BEHIND_GUARD: u64 = (1 << 20) + 2 * PAGE;
 /// The end of the addresses among which the kernel chooses (`DEFAULT_MAP_WINDOW`).
 const END: u64 = (1 << 47) - PAGE;
 
-/// Makes a ring in this process.
+/// Makes a ring in this process. One with a thread is only a stand-in until [`start_threads`].
 pub fn make(ring: &Uring) -> Result<OwnedFd, RestoreError> {
     check(ring)?;
-    ring.make().map_err(failed)
+    if ring.is_polled() { polled::stand_in().map(|(made, _)| made) } else { ring.make() }.map_err(failed)
+}
+
+/// Replaces the stand-ins of a task by rings with threads. The task has its own credentials by now, and its epolls watch nothing yet.
+pub fn start_threads(tracee: &mut Tracee, image: &ProcessImage) -> Result<(), RestoreError> {
+    for (index, file) in image.files.files.iter().enumerate() {
+        if let FileKind::Uring(ring) = &file.kind
+            && ring.is_polled()
+        {
+            let made = make_inside(tracee, ring, false)?;
+            super::files::place_inside(tracee, &image.files, index, made)?;
+            map_all(tracee, image)?;
+        }
+    }
+    Ok(())
 }
 
 /// Makes a ring inside the task, as no socket passes one. Returns its descriptor there.

@@ -29,6 +29,23 @@ fn rings_of_event_loops() {
     }
 }
 
+/// The request opens a file that only root may read.
+const POLLED: &str = r#"
+os.chmod(".", 0o777); os.close(os.open("secret", os.O_CREAT, 0o600)); os.setuid(1234); kernel.prctl(4, 1)
+ring, other = Polled(), Ring()
+pause()
+check("the epoll's targets", open(f"/proc/self/fdinfo/{ring.epoll.fileno()}").read().count("tfd"), 1)
+ring.prepare(18, -100, 0, b"secret"); check("the error", (1 << 32) - ring.result(), 13)
+other.work(3)
+"#;
+
+#[test]
+fn the_thread_of_a_ring_has_the_rights_of_its_process() {
+    if has_rings("the_thread_of_a_ring_has_the_rights_of_its_process") {
+        survives_as_tree(&format!("{RING}{POLLED}"));
+    }
+}
+
 #[test]
 fn other_rings_are_refused() {
     if !can_run("other_rings_are_refused") || !has_rings("other_rings_are_refused") {
@@ -39,7 +56,7 @@ fn other_rings_are_refused() {
         ("r = Ring(); r.prepare(READ, -1); r.result()", "that does more than change an epoll"),
         ("r = Ring(); r.epoll.close()", "that does more than change an epoll"),
         ("r = Ring(1 << 12)", "that does more than change an epoll"),
-        ("r = Polled()", "with a kernel thread"),
+        ("r = Polled(); r.prepare(NOP); r.result()", "whose kernel thread has taken requests"),
         ("r = Ring(); os.close(r.fd)", "that is mapped and has no descriptor"),
     ] {
         let case = Case::new();

@@ -121,7 +121,7 @@ pub fn blockers_for_hosts(images: &[ProcessImage]) -> Vec<Blocker> {
     let root = images.first().map_or(0, |image| image.pid);
     let of_image = |image: &ProcessImage| {
         let (pid, mut found) = (image.pid, named(inspect::proc_files::of_image(image)));
-        found.extend(named(inspect::urings::blockers(&image.files, &image.mm.vmas, Rules::Homed)));
+        found.extend(named(inspect::urings::blockers(&image.files, &image.mm.vmas)));
         if image.threads.iter().any(|thread| thread.apart.ended.is_some()) {
             let what = "its first thread has ended, and the others run on".into();
             found.push(Blocker { kind: "kernel".into(), what });
