@@ -17,7 +17,7 @@ const PAGE: u64 = 4096;
 const LOW: u64 = 0x1_0000;
 /// Old kernels choose even pages below [`LOW`], which a user cannot fill. They keep 1 MiB away from a stack, so one that
 /// begins here leaves no room for a ring (`unmapped_area_topdown`, mm/mmap.c).
-const BEHIND_GUARD: u64 = (1 << 20) + 2 * PAGE;
+const BEHIND_GUARD: u64 = (1 << 20) + PAGE;
 /// The end of the addresses among which the kernel chooses (`DEFAULT_MAP_WINDOW`).
 const END: u64 = (1 << 47) - PAGE;
 
