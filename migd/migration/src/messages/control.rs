@@ -200,7 +200,7 @@ pub enum HomeEvent {
         /// The part of these that its parent has too.
         #[serde(default)]
         common_bytes: u64,
-        /// It shares writable memory with another process.
+        /// The guest shares writable memory with another process.
         #[serde(default)]
         is_joined: bool,
         /// State of the guest: `R`, `S`, `T`, …
