@@ -114,7 +114,7 @@ pub const FEATURES: &[Feature] = &[
         "migckpt: of a deleted file it is refused",
     ),
     (
-        "files of /proc",
+        "files of /proc, but for those of the next row",
         Yes(WATCHING, "files_of_proc_and_places"),
         Refused(PROC_FILES, "a file of the process file system"),
         "of the system, and of processes in the image; those that were opened away go home",
@@ -160,6 +160,12 @@ pub const FEATURES: &[Feature] = &[
         Yes(URINGS, "rings_of_event_loops"),
         Yes(MOVED_URINGS, "event_loops_go_along_and_other_requests_go_home"),
         "only between kernels that lay a ring out alike. migrate: a child gets a copy of a ring that it has inherited",
+    ),
+    (
+        "the io_uring with a kernel thread of libuv 1.45 to 1.48 (Julia)",
+        Yes(URINGS, "the_thread_of_a_ring_has_the_rights_of_its_process"),
+        Yes(MOVED_URINGS, "rings_with_a_thread_go_along_until_they_are_used"),
+        "until its first request",
     ),
     (
         "any other io_uring",
