@@ -4,6 +4,7 @@
 //! the way stays a zombie, because its parent is already frozen.
 
 use super::pipes::read_pipe;
+use super::sockets::backlog::{Backlog, Waiting};
 use super::sockets::{self, Connections, InFlight};
 use super::{DumpError, Run, Waits, for_each_run, for_each_run_of_child, read_states_of};
 use super::{aio, reports, terminals, write_back};
@@ -142,7 +143,8 @@ impl FrozenTree {
         let mut images = self.read_each(&family, true)?;
         self.read_reports(&mut images)?;
         terminals::read(&family, &mut images)?;
-        let mut flight = sockets::read(&family, &mut images, self.others, Rules::Standalone)?;
+        let mut flight =
+            sockets::read(&family, &mut images, self.others, Rules::Standalone, Waiting::Listed)?;
         flight.settle(&family);
         share_files(&family, &mut images, &mut flight);
         for (image, &pid) in images.iter_mut().zip(family.iter()) {
@@ -182,8 +184,8 @@ impl FrozenTree {
     }
 
     /// Reads the sockets that go along with the processes.
-    pub fn read_sockets(&self, images: &mut [ProcessImage]) -> Result<(), DumpError> {
-        sockets::moving::read(&self.pids(), images)
+    pub fn read_sockets(&self, images: &mut [ProcessImage], waiting: Waiting) -> Result<Backlog, DumpError> {
+        sockets::moving::read(&self.pids(), images, waiting)
     }
 
     /// Lets each process write back the data that it has written into mapped files ([`write_back::mapped_files`]).

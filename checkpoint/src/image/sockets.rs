@@ -4,6 +4,7 @@
 //! options are the kernel's own bytes.
 
 use serde::{Deserialize, Serialize};
+use std::net::SocketAddr;
 
 /// Bound on the sockets of one image.
 pub const MAX_SOCKETS: usize = 1 << 16;
@@ -162,4 +163,23 @@ pub struct SocketOption {
     pub name: i32,
     /// The value, as getsockopt(2) returns it.
     pub value: Vec<u8>,
+}
+
+/// A connection that waits to be accepted, and follows the image of a move ([`crate::dump::sockets::backlog`]).
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unaccepted {
+    /// The listening socket of the image.
+    pub listener: u64,
+    /// The client, which has no connection in the image. `None`: it was closed.
+    pub client: Option<u64>,
+    /// For TCP: the client's address, and the one that it has called.
+    pub addresses: Option<(SocketAddr, SocketAddr)>,
+    /// For Unix sockets: the process that has connected.
+    pub ids: Option<Ids>,
+    /// The messages that the client has sent.
+    pub sent: Vec<Message>,
+    /// The client's [`SocketImage::shutdown`].
+    pub shutdown: u8,
+    /// A closed client has reset its connection.
+    pub reset: bool,
 }

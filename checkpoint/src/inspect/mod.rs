@@ -364,6 +364,9 @@ fn why_not_file(file: &OpenFile, fd: i32, rules: Rules) -> Option<String> {
         Rules::Homed if signals => Some("signal-driven (F_SETOWN, O_ASYNC)".into()),
         Rules::Homed => match &file.kind {
             FileKind::Memfd if !file.locks.is_empty() => Some(format!("a memfd with a lock, {}", name())),
+            FileKind::Regular { deleted: true } if file.link == b"/dev/zero (deleted)" => {
+                Some("shared memory that was opened through /proc/PID/map_files".into())
+            }
             FileKind::HugeMemfd => Some("a memfd of huge pages (MFD_HUGETLB)".into()),
             FileKind::Namespace => Some(format!("a kernel file, {}", name())),
             FileKind::Epoll { targets } => {

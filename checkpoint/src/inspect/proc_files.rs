@@ -32,6 +32,12 @@ pub fn of_image(image: &ProcessImage) -> Vec<Blocker> {
     named(&image.files, |file| image.supplement.is_confined || path_on_host(file, image.pid).is_none())
 }
 
+/// Whether a process has its memory open for writing. It may write its code so, which some kernels leave to tracers.
+pub fn writes_its_memory(image: &ProcessImage) -> bool {
+    let writes = |file: &&OpenFile| file.flags as i32 & libc::O_ACCMODE != libc::O_RDONLY;
+    image.files.files.iter().filter(writes).any(|file| path_on_host(file, image.pid).is_some())
+}
+
 /// Whether a process has the memory of one open. The kernel does not wait for a missing page that is reached so.
 pub fn has_memory_open(pid: i32) -> bool {
     let mut links = proc::fds(pid).into_iter().filter_map(|fd| proc::link(pid, &format!("fd/{fd}")).ok());

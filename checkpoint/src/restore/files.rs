@@ -317,10 +317,14 @@ fn open_namespace(file: &OpenFile) -> Result<OwnedFd, RestoreError> {
         .map_err(|errno| RestoreError::file(format!("opening {name}"), errno))
 }
 
+/// The flags for pidfd_open(2), from those of the open file. `PIDFD_THREAD` is `O_EXCL`.
+fn pidfd_flags(flags: u32) -> u32 {
+    let thread = if linux::kernel::version() >= (6, 9) { libc::O_EXCL } else { 0 };
+    flags & (libc::O_NONBLOCK | thread) as u32
+}
+
 fn make_pidfd(pid: i32, flags: u32) -> Result<OwnedFd, Errno> {
-    /// `PIDFD_THREAD` (linux/pidfd.h).
-    const THREAD: u32 = libc::O_EXCL as u32;
-    let flags = flags & (libc::O_NONBLOCK as u32 | THREAD);
+    let flags = pidfd_flags(flags);
     if pid != 0 {
         return fd::pidfd_open_with(pid, flags);
     }
@@ -340,7 +344,7 @@ pub(super) fn make_inside(
 ) -> Result<(), RestoreError> {
     for (index, file) in files.files.iter().enumerate() {
         if let (FileKind::Pidfd { pid: pid @ 1.. }, Some(_)) = (&file.kind, number_of(files, index)) {
-            let args = [*pid as u64, u64::from(file.flags & libc::O_NONBLOCK as u32), 0, 0, 0, 0];
+            let args = [*pid as u64, pidfd_flags(file.flags).into(), 0, 0, 0, 0];
             let made = tracee.must(0, "opening a pidfd", libc::SYS_pidfd_open, args)?;
             place_inside(tracee, files, index, made)?;
         }
@@ -366,10 +370,6 @@ pub(super) fn open_proc_inside(
     for (index, file) in files.files.iter().enumerate() {
         let Some(path) = proc_files::path_on_host(file, pid) else { continue };
         let Some(number) = number_of(files, index) else { continue };
-        if file.flags as i32 & libc::O_ACCMODE != libc::O_RDONLY && linux::process_vm::only_tracers_force() {
-            let why = format!("it writes through {path}, which this kernel allows only for writable memory");
-            return Err(RestoreError::Unfit(why));
-        }
         close_inside(tracee, number)?;
         let args = [libc::AT_FDCWD as u64, 0, flags_to_open(file) as u64, 0, 0, 0];
         let open = Call::must("opening a file of /proc", libc::SYS_openat, args).string(1, path.as_bytes());

@@ -33,10 +33,8 @@ use std::time::{Duration, Instant};
 
 /// The node that processes leave, as far as home and a host differ.
 pub(crate) trait SourceNode {
-    /// Marks the sockets that stay on this node, before the others are read.
-    fn leave_sockets(&self, _: &mut [ProcessImage]) -> Result<(), MoveError> {
-        Ok(())
-    }
+    /// Reads the sockets that go along, and marks those that stay on this node.
+    fn read_sockets(&mut self, tree: &FrozenTree, images: &mut [ProcessImage]) -> Result<(), MoveError>;
     /// All processes, as they are related at home, if the target may go on before their state comes.
     fn relations(&self) -> Option<Vec<Candidate>> {
         None
@@ -148,8 +146,7 @@ impl Leaving {
         let finds_guards = memory.follows_all(&pids);
         let images = if finds_guards { tree.read_states_but_guards() } else { tree.read_states() };
         let mut images = images.map_err(|error| MoveError::while_("reading its state", error))?;
-        node.leave_sockets(&mut images)?;
-        tree.read_sockets(&mut images).map_err(|error| MoveError::while_("reading its sockets", error))?;
+        node.read_sockets(tree, &mut images)?;
         node.translate(tree, &mut images)?;
         let blockers = preflight::blockers_of_images(&images);
         if !blockers.is_empty() {

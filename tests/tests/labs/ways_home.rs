@@ -49,6 +49,8 @@ with socket.socketpair()[0] as one: fcntl.fcntl(one, fcntl.F_SETFL, os.O_ASYNC);
 wait("2")
 with open(os.memfd_create("locked")) as one: fcntl.flock(one, fcntl.LOCK_EX); home()
 wait("3")
+with open("/proc/self/ns/net") as one: home(); assert os.path.samestat(os.stat(one.name), os.fstat(one.fileno()))
+wait("4")
 place, child = os.open("/dev/null", os.O_PATH), subprocess.Popen(["sleep", "600"])
 stat = open(f"/proc/{child.pid}/stat")
 child.kill(); child.wait(); home()
@@ -61,7 +63,7 @@ fn signal_driven_sockets_locked_memory_and_files_of_ended_processes_do_not_hold_
     require_labs!();
     let lab = lab();
     let running = start(&lab, MADE_AWAY);
-    for step in ["0", "1", "2", "3"] {
+    for step in ["0", "1", "2", "3", "4"] {
         await_step(&lab, step);
         wait_for("the move", || (lab.sh("node1", "migrate job:away node2").status == 0).then_some(()));
         go_on(&lab, step);
@@ -72,7 +74,9 @@ fn signal_driven_sockets_locked_memory_and_files_of_ended_processes_do_not_hold_
 const HELD: &str = r#"
 import ctypes, threading
 wait("0")
-with open("/proc/self/ns/net"):
+receiver, sender = socket.socketpair()
+with receiver:
+    socket.send_fds(sender, [b"x"], [os.eventfd(0)])
     threading.Thread(target=ctypes.CDLL(None).setpriority, args=(1, 1 << 30, 0)).start()
     wait("told")
 "#;
@@ -87,7 +91,7 @@ fn the_user_learns_why_a_guest_waits_that_cannot_come_home() {
     go_on(&lab, "told");
     let ended = running.end();
     assert_eq!(ended.stderr.matches("cannot come home").count(), 1, "{ended:?}");
-    assert!(ended.stderr.contains("a kernel file, net:") && ended.status == 0, "{ended:?}");
+    assert!(ended.stderr.contains("descriptors in flight") && ended.status == 0, "{ended:?}");
 }
 
 /// At the dry run, the output is redirected, a lock is held, and a young child has threads.

@@ -9,7 +9,9 @@
 use super::queue::{Meanwhile, Unreadable, messages, without_offset};
 use super::{filter, options};
 use crate::image::sockets::{Listening, Message, Packet, Peer, SocketImage};
-use crate::inspect::sockets::internet::{Internet, OtherEnd, connected_for, events, state, tcp_state};
+use crate::inspect::sockets::internet::{
+    Internet, OtherEnd, can_receive, connected_for, events, state, tcp_state,
+};
 use crate::inspect::sockets::pending_error;
 use linux::sock_diag::InetSocket;
 use linux::socket;
@@ -152,7 +154,7 @@ fn connected(
 }
 
 /// Data of a stream, as one message.
-fn message(data: Vec<u8>) -> Vec<Message> {
+pub fn message(data: Vec<u8>) -> Vec<Message> {
     match data.is_empty() {
         true => Vec::new(),
         false => vec![Message { data, ..Message::default() }],
@@ -203,6 +205,36 @@ fn both(copy: BorrowedFd<'_>, peer: BorrowedFd<'_>) -> Result<(Vec<u8>, Vec<u8>)
         };
     }
     Err(Unreadable::What("whose data does not stand still"))
+}
+
+/// All data in the send queue of a socket.
+pub fn unacknowledged(copy: BorrowedFd<'_>) -> Result<Vec<Message>, Unreadable> {
+    let outgoing = socket::queued(copy, true)?;
+    if outgoing == 0 {
+        return Ok(Vec::new());
+    }
+    let repair = Repair::begin(copy)?;
+    repair.choose(TCP_SEND_QUEUE)?;
+    Ok(message(peek(copy, outgoing + (1 << 20), 0)?.data))
+}
+
+/// Lets a socket receive the `owed` bytes of a peer that was closed, and whose queue nobody can look at any more.
+pub fn let_rest_in(copy: BorrowedFd<'_>, owed: u32) -> Result<(), Errno> {
+    /// Tells whether the kernel may adjust the buffers, which setting their sizes ends (asm-generic/socket.h).
+    const SO_BUF_LOCK: i32 = 72;
+    let number = |name| socket::number(copy, libc::SOL_SOCKET, name);
+    let set = |name, value: i32| socket::set_option(copy, libc::SOL_SOCKET, name, &value.to_ne_bytes());
+    let (size, locks, _offset) = (number(libc::SO_RCVBUF)?, number(SO_BUF_LOCK)?, without_offset(copy)?);
+    set(libc::SO_RCVBUFFORCE, size.saturating_add_unsigned(owed.saturating_mul(4)))?;
+    for _ in 0..TRIES {
+        if !can_receive(tcp_state(copy)) {
+            break;
+        }
+        // The kernel tells the peer of the larger window after a read.
+        let _ = peek(copy, 1, 0);
+        std::thread::sleep(std::time::Duration::from_millis(1));
+    }
+    set(libc::SO_RCVBUFFORCE, size / 2).and(set(SO_BUF_LOCK, locks))
 }
 
 /// Data that can be read from a socket in repair mode.

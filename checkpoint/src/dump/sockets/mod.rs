@@ -2,6 +2,7 @@
 //! are in flight there.
 
 mod addresses;
+pub mod backlog;
 mod connecting;
 mod internet;
 pub mod moving;
@@ -14,6 +15,7 @@ use crate::image::{FdImage, FileKind, FilesImage, OpenFile, ProcessImage};
 use crate::inspect::Rules;
 use crate::inspect::family::Family;
 use crate::inspect::{files, pipes, sockets as inventory};
+use backlog::{Backlog, Waiting};
 use inventory::{Others, Sockets, Why};
 use linux::fd::{pidfd_getfd, pidfd_open};
 use linux::proc;
@@ -37,6 +39,7 @@ pub struct InFlight {
     pub files: FilesImage,
     /// Connected TCP sockets.
     pub connections: Connections,
+    backlog: Backlog,
     copies: Vec<OwnedFd>,
 }
 
@@ -112,6 +115,7 @@ pub fn read(
     images: &mut [ProcessImage],
     others: Others,
     rules: Rules,
+    waiting: Waiting,
 ) -> Result<InFlight, DumpError> {
     let mut flight = InFlight::default();
     let mut known = take_all(pids, images)?;
@@ -119,8 +123,15 @@ pub fn read(
         return Ok(flight);
     }
     let failed = |errno: Errno| DumpError::Proc { what: "sockets", pid: pids[0], source: errno.into() };
-    let sockets = Sockets::look(pids).map_err(failed)?;
-    let mut refused: BTreeMap<u64, String> = BTreeMap::new();
+    let sockets = look(pids, &known).map_err(failed)?;
+    let backlog = match waiting {
+        Waiting::Later(most) => Backlog::find(&known, &sockets, most).map_err(failed)?,
+        Waiting::Listed | Waiting::ListedAndLeft => Backlog::default(),
+    };
+    let mut refused = match others {
+        Others::Refuse => beside_queues(&known, &sockets, waiting).map_err(failed)?,
+        Others::End | Others::Keep => BTreeMap::new(),
+    };
     let mut renamed: Vec<(u64, Vec<u8>)> = Vec::new();
     let mut found: BTreeMap<u64, SocketImage> = BTreeMap::new();
     let ours: BTreeSet<u64> = known.keys().copied().collect();
@@ -132,11 +143,19 @@ pub fn read(
         if inventory::is_internet(copy) {
             continue;
         }
-        if let Some(why) = sockets.why_not(ino, copy, &ours, false) {
+        if let Some(why) = sockets.why_not(ino, copy, &ours, false).filter(|_| !backlog.has(ino)) {
             refused.insert(ino, why.into_text());
             continue;
         }
         let Some(diag) = sockets.unix(ino) else { continue };
+        // Only the client's side shows that it has sent data.
+        if sockets.waits_at(ino).is_some()
+            && !backlog.has(ino)
+            && socket::queued(copy, true).map_err(failed)? > 0
+        {
+            refused.insert(ino, "whose connection is not accepted yet and has data in it".into());
+            continue;
+        }
         let one = &known[&ino];
         let before = flight.files.files.len();
         match read_one(one, diag, &sockets, &mut flight, rules) {
@@ -162,7 +181,9 @@ pub fn read(
     }
     let ours: BTreeSet<u64> = known.keys().copied().collect();
     let mut ending = BTreeSet::new();
-    for &ino in ours.iter().filter(|ino| !refused.contains_key(ino)).collect::<Vec<_>>() {
+    for &ino in
+        ours.iter().filter(|ino| !refused.contains_key(ino) && !backlog.has(**ino)).collect::<Vec<_>>()
+    {
         match sockets.why_not(ino, known[&ino].copy.as_fd(), &ours, true) {
             Some(Why::Connection(_)) if others != Others::Refuse => drop(ending.insert(ino)),
             Some(Why::Error) if rules == Rules::Homed => {}
@@ -180,6 +201,7 @@ pub fn read(
         }
     }
     read_internet(&known, &sockets, &ending, &mut refused, &mut found).map_err(failed)?;
+    found.values_mut().for_each(|image| backlog.leave_out(image));
     addresses::check(&found, &sockets, &mut refused);
     let queued = |image: &SocketImage| {
         image.queue.iter().map(|message| message.data.len()).sum::<usize>() + image.underway.len()
@@ -218,7 +240,39 @@ pub fn read(
     images[0].supplement.connections.renamed = std::mem::take(&mut renamed);
     images[0].files.sockets = addresses::in_order(found, &sockets).map_err(failed)?;
     connecting::end_calls(images);
-    Ok(flight)
+    Ok(InFlight { backlog, ..flight })
+}
+
+/// Looks at all sockets, after those of the processes have received what closed peers still had for them.
+fn look(pids: &[i32], known: &BTreeMap<u64, Known>) -> Result<Sockets, Errno> {
+    let (sockets, mut have_changed) = (Sockets::look(pids)?, false);
+    for (&ino, one) in known.iter().filter(|(_, one)| inventory::is_internet(one.copy.as_fd())) {
+        if let Some(owed) = sockets.internet()?.owed_to(ino) {
+            // Without the right to do this, the socket is refused.
+            have_changed |= internet::let_rest_in(one.copy.as_fd(), owed).is_ok();
+        }
+    }
+    if have_changed { Sockets::look(pids) } else { Ok(sockets) }
+}
+
+/// Refuses listeners with a client that is not in their queue, where that client would be lost or come twice.
+fn beside_queues(
+    known: &BTreeMap<u64, Known>,
+    sockets: &Sockets,
+    waiting: Waiting,
+) -> Result<BTreeMap<u64, String>, Errno> {
+    let mut refused = BTreeMap::new();
+    if known.values().any(|one| inventory::is_internet(one.copy.as_fd())) {
+        for (client, listener, is_queued) in sockets.internet()?.unaccepted_clients() {
+            if !is_queued && (client.ino == 0 || waiting == Waiting::ListedAndLeft) {
+                refused.insert(
+                    listener.ino.into(),
+                    format!("where a connection from {} waits to be accepted", client.local()),
+                );
+            }
+        }
+    }
+    Ok(refused)
 }
 
 /// Reads TCP and UDP sockets that are not refused.
@@ -284,13 +338,6 @@ fn read_one(
         false => queue::read(copy, kind)?,
     };
     let peer = peer(copy, diag, sockets, queue.reset)?;
-    if let Peer::Waiting(_) = peer {
-        // The client's side shows that it has sent data. The data itself is in a socket that is not accepted yet, and
-        // cannot be read.
-        if socket::queued(copy, true)? > 0 {
-            return Err(Unreadable::What("whose connection is not accepted yet and has data in it"));
-        }
-    }
     let mut messages = Vec::with_capacity(queue.messages.len());
     for peeked in queue.messages {
         messages.push(message(peeked, flight)?);

@@ -3,6 +3,7 @@
 //! A socket goes along if nobody else can reach it, or if home can stand in for it: Unix sockets, and TCP and UDP
 //! sockets of the loopback device. All other sockets stay what they are.
 
+use super::backlog::{Backlog, Waiting};
 use super::{DumpError, Others, connecting};
 use crate::image::sockets::{Peer, SocketImage};
 use crate::image::{FileKind, ProcessImage};
@@ -16,13 +17,15 @@ use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
 
-/// Reads the sockets of frozen processes, with what is in them, into the first image.
-pub fn read(pids: &[i32], images: &mut [ProcessImage]) -> Result<(), DumpError> {
+/// Reads the sockets of frozen processes, with what is in them, into the first image. Returns the connections that are to follow.
+pub fn read(pids: &[i32], images: &mut [ProcessImage], waiting: Waiting) -> Result<Backlog, DumpError> {
     pids.iter().zip(images.iter_mut()).for_each(|(&pid, image)| note_route_sockets(pid, image));
     let is_socket = |image: &ProcessImage| {
         image.files.files.iter().any(|file| matches!(file.kind, FileKind::Socket { .. }))
     };
-    let Some(&first) = pids.first().filter(|_| images.iter().any(is_socket)) else { return Ok(()) };
+    let Some(&first) = pids.first().filter(|_| images.iter().any(is_socket)) else {
+        return Ok(Backlog::default());
+    };
     let failed = |source: io::Error| DumpError::Proc { what: "sockets", pid: first, source };
     // The mappings of a process may be many, and do not matter here.
     let maps: Vec<_> = images.iter_mut().map(|image| std::mem::take(&mut image.mm)).collect();
@@ -30,17 +33,17 @@ pub fn read(pids: &[i32], images: &mut [ProcessImage]) -> Result<(), DumpError> 
     images.iter_mut().zip(maps).for_each(|(image, mm)| image.mm = mm);
     // The kernel tells only of the sockets of the caller's network.
     let network = File::open(format!("/proc/{}/ns/net", proc::face(first))).map_err(failed)?;
-    std::thread::scope(|scope| {
+    let backlog = std::thread::scope(|scope| {
         let look = || {
             setns(&network, CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into()))?;
-            super::read(pids, &mut read, Others::Refuse, Rules::Homed).map(drop)
+            super::read(pids, &mut read, Others::Refuse, Rules::Homed, waiting).map(|flight| flight.backlog)
         };
         scope.spawn(look).join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })?;
-    let Some(root) = read.first_mut() else { return Ok(()) };
+    let Some(root) = read.first_mut() else { return Ok(backlog) };
     let all = std::mem::take(&mut root.files.sockets);
-    let internet: BTreeSet<u64> =
-        all.iter().filter(|socket| socket.family != libc::AF_UNIX).map(|socket| socket.ino).collect();
+    let with_descriptors: BTreeSet<u64> =
+        all.iter().filter(|it| has_descriptors(it)).map(|it| it.ino).collect();
     let sockets = closed(all);
     let carried: BTreeSet<u64> = sockets.iter().map(|socket| socket.ino).collect();
     for (image, read) in images.iter_mut().zip(read) {
@@ -52,8 +55,11 @@ pub fn read(pids: &[i32], images: &mut [ProcessImage]) -> Result<(), DumpError> 
                 file.kind = FileKind::Unsupported {
                     what: format!("{what}{}", &why[why.find(", ").unwrap_or(why.len())..]),
                 };
-            } else if internet.contains(&file.stat.1) {
-                let why = "which is connected with a socket that cannot go along at this moment";
+            } else {
+                let why = match with_descriptors.contains(&file.stat.1) {
+                    true => "which has descriptors in flight",
+                    false => "which is connected with a socket that cannot go along at this moment",
+                };
                 file.kind = FileKind::Unsupported { what: format!("{what}, {why}") };
             }
         }
@@ -62,7 +68,7 @@ pub fn read(pids: &[i32], images: &mut [ProcessImage]) -> Result<(), DumpError> 
         root.files.sockets = sockets;
     }
     connecting::end_calls(images);
-    Ok(())
+    Ok(backlog)
 }
 
 /// Marks the sockets that can be made anew, as nothing is in them. Programs make such a socket for a moment when they look
@@ -118,6 +124,9 @@ fn goes_along(socket: &SocketImage) -> bool {
             && is_of_loopback(&socket.name)
             && is_of_loopback(&socket.peer_name);
     }
-    socket.queue.iter().all(|message| message.descriptors.is_empty())
-        && !matches!(socket.peer, Peer::Server { .. })
+    !has_descriptors(socket) && !matches!(socket.peer, Peer::Server { .. })
+}
+
+fn has_descriptors(socket: &SocketImage) -> bool {
+    socket.queue.iter().any(|message| !message.descriptors.is_empty())
 }

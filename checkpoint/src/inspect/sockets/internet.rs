@@ -171,6 +171,32 @@ impl Internet {
         exact.or_else(|| fits().find(|at| at.local().ip().is_unspecified()))
     }
 
+    /// Each client whose connection is not accepted yet, with its listener and whether the connection is in the listener's queue.
+    /// It is not while that queue is full, or while `TCP_DEFER_ACCEPT` waits for data.
+    pub fn unaccepted_clients(&self) -> impl Iterator<Item = (&InetSocket, &InetSocket, bool)> {
+        self.tcp.iter().filter_map(|client| match self.opposite(client) {
+            Some(child) if child.state != state::TIME_WAIT => {
+                let waits = matches!(self.other_end(client)?, OtherEnd::Waiting(_));
+                Some((client, self.listener_of(child).filter(|_| waits)?, child.state != state::SYN_RECV))
+            }
+            _ if matches!(client.state, state::SYN_SENT | state::ESTABLISHED | state::FIN_WAIT1) => {
+                let to = Some(client.remote()).filter(|to| to.ip().is_loopback())?;
+                let at_port = self.listening.get(&to.port())?.iter().map(|&at| &self.tcp[at]);
+                let fitting =
+                    at_port.filter(|at| at.local().ip() == to.ip() || at.local().ip().is_unspecified());
+                Some((client, fitting.min_by_key(|at| at.local().ip() != to.ip())?, false))
+            }
+            _ => None,
+        })
+    }
+
+    /// The bytes that the closed other end of a connection has yet to send.
+    pub fn owed_to(&self, ino: u64) -> Option<u32> {
+        let socket = self.get(ino).filter(|socket| can_receive(socket.state))?;
+        let is_closed = matches!(self.other_end(socket)?, OtherEnd::Gone);
+        self.opposite(socket).filter(|_| is_closed).map(|other| other.outgoing)
+    }
+
     /// Connections that wait to be accepted at a listening socket.
     pub fn waiting_at(&self, listener: &InetSocket) -> Vec<&InetSocket> {
         let waits = |child: &&InetSocket| self.listener_of(child).is_some_and(|at| at.ino == listener.ino);
@@ -292,12 +318,16 @@ impl Internet {
                 let name = holders.name(listener as u32);
                 with_others(format!("which waits to be accepted by {name}"))
             }
-            Some(OtherEnd::Waiting(_)) if other.incoming > u32::from(other.state == state::CLOSE_WAIT) => {
+            // The data is still the client's if it is corked, or if the listener's queue is full. An end of data counts as a byte.
+            Some(OtherEnd::Waiting(_))
+                if other.incoming > u32::from(other.state == state::CLOSE_WAIT)
+                    || socket.outgoing > u32::from(socket.state == state::FIN_WAIT1) =>
+            {
                 unfit("whose connection is not accepted yet and has data in it".into())
             }
             Some(OtherEnd::Waiting(_)) => None,
-            // The other end was closed, and the end of its data has not arrived yet.
-            Some(OtherEnd::Gone) if can_receive(socket.state) => {
+            // The other end was closed, and the dump could not let the rest of its data in.
+            Some(OtherEnd::Gone) if can_receive(socket.state) && holders.complete => {
                 unfit("whose other end was closed and has data yet to send".into())
             }
             Some(OtherEnd::Gone) => None,
@@ -352,7 +382,7 @@ pub fn serves(kind: i32, at: SocketAddr, ours: &BTreeSet<u64>) -> Result<bool, E
 }
 
 /// Whether a connection in this state can still receive.
-fn can_receive(state: u8) -> bool {
+pub(crate) fn can_receive(state: u8) -> bool {
     matches!(state, state::ESTABLISHED | state::FIN_WAIT1 | state::FIN_WAIT2)
 }
 

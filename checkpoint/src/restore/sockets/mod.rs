@@ -5,6 +5,7 @@
 //! accepts only its peer. A socket is written to before it is shut or closed. The kernel notes the maker of a
 //! connection in that moment, so a child with that PID makes it.
 
+pub mod backlog;
 mod internet;
 pub mod moving;
 mod options;

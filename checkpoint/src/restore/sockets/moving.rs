@@ -8,7 +8,7 @@ use crate::restore::traces::Traces;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 /// Sockets that have held the addresses of a job while it was away.
 pub trait Reserved {
@@ -60,6 +60,10 @@ impl MovingSockets {
         let copies: std::io::Result<_> = copies.collect();
         sockets.finish(&[])?;
         copies.map(MovingSockets).map_err(|source| RestoreError::File { what: "a socket".into(), source })
+    }
+
+    pub(super) fn get(&self, ino: u64) -> Option<BorrowedFd<'_>> {
+        self.0.get(&ino).map(AsFd::as_fd)
     }
 
     /// Gives a descriptor of a socket.

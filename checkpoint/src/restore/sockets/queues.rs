@@ -87,7 +87,8 @@ fn fill_one(
     Ok(())
 }
 
-fn send_one(
+/// Sends one message. `is_move`: its sender lives.
+pub fn send_one(
     sender: BorrowedFd<'_>,
     image: &SocketImage,
     message: &Message,

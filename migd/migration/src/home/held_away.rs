@@ -66,7 +66,7 @@ impl Home {
     }
 
     /// Waits a moment for what keeps a job from coming home, while the job is served; `false`: no longer. Most of it
-    /// passes, such as a client that has sent something before its server has accepted it.
+    /// passes, such as a descriptor that one process has sent and another has yet to receive.
     fn passes(&mut self, source: &Host, since: Instant) -> bool {
         // Each attempt freezes the job, and copies its memory.
         let pause = Duration::from_millis(if self.is_held { 1000 } else { 50 });

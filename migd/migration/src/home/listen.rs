@@ -11,7 +11,7 @@
 
 use super::{Event, Home, MoveError};
 use crate::commit::HomeEvent;
-use crate::messages::session::{SendFigures, StepKind, ToHome};
+use crate::messages::session::{SendFigures, Step, StepKind, ToHome};
 use crate::sandbox::HouseEvent;
 use std::time::{Duration, Instant};
 
@@ -91,6 +91,14 @@ impl Home {
     pub(super) fn listen(&mut self, parties: Parties) -> Option<Heard> {
         while let Some(event) = self.next_event(parties) {
             match event {
+                Event::Message(from, ToHome::Move(Step { epoch, kind: StepKind::Backlog(part) }))
+                    if (epoch, Some(from)) == (parties.epoch, parties.source) =>
+                {
+                    match self.backlog.last_mut().filter(|_| !part.is_empty()) {
+                        Some(last) => last.extend(part),
+                        None => self.backlog.push(part),
+                    }
+                }
                 Event::Message(from, ToHome::Move(step)) => {
                     let heard =
                         (step.epoch == parties.epoch).then(|| parties.hear(from, step.kind)).flatten();

@@ -7,6 +7,7 @@
 
 mod addresses;
 mod ahead;
+mod backlog;
 mod births;
 mod carry;
 mod checkpoints;
@@ -284,6 +285,8 @@ pub(super) struct Home {
     /// The processes that share writable memory, and the connection of the host that has told so.
     joined: (u64, BTreeSet<i32>),
     no_room: Option<held_away::NoRoom>,
+    /// The encoded connections of a backlog that have come in this move.
+    backlog: Vec<Vec<u8>>,
     vacancy: vacancy::Vacancy,
 }
 
@@ -379,6 +382,7 @@ impl Home {
             is_held: false,
             joined: Default::default(),
             no_room: None,
+            backlog: Vec::new(),
             checkpoints,
             vacancy: Default::default(),
         }

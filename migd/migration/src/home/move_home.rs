@@ -19,6 +19,7 @@ use api::move_options::{Manner, PostCopy};
 use checkpoint::deputy::births;
 use checkpoint::image::ProcessImage;
 use checkpoint::image::stream::StreamReader;
+use checkpoint::restore::MovingSockets;
 use linux::userfaultfd::Tracking;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -142,6 +143,8 @@ pub(super) struct Homewards {
     pub(super) members: Vec<Member>,
     pub(super) family: BTreeSet<i32>,
     pub(super) objects: Kept,
+    /// Copies of the sockets that were given to the deputies, until the commit.
+    pub(super) sockets: MovingSockets,
     /// Deputies that are frozen, then filled, and not yet released; in the order of the image.
     pub(super) frozen: Vec<Frozen>,
     /// The latest time that a guest had on its clock when it was frozen, ns.
@@ -182,6 +185,7 @@ impl Phases for Homewards {
         match self.begin_to_read(home) {
             Ok(kept) => {
                 self.host.name_target(self.course.epoch, VERSION);
+                self.offer_backlog(home);
                 let step = StepKind::PreCopy { manner: self.course.manner, kept };
                 self.course.tell_source(home, &self.host, step)
             }
@@ -216,6 +220,7 @@ impl Phases for Homewards {
         let first = self.frozen.first().map_or(home.args.pid, |frozen| frozen.tracee.pid());
         preflight::await_clock(self.seen_ns, || preflight::clocks_of_ns(first).0);
         home.stand_down();
+        self.sockets = MovingSockets::default();
         self.keep_cpu_times(home);
         // A file that a process closes must be closed: a program that was just written could not be run otherwise.
         home.view.iter().for_each(|view| view.release_but(home.terminal));
@@ -287,7 +292,10 @@ impl Phases for Homewards {
             self.unfit = true;
             return HomeEvent::TargetFailed;
         }
-        self.course.heard(heard)
+        match self.course.heard(heard) {
+            HomeEvent::Sent if self.filled => self.take_backlog(home),
+            event => event,
+        }
     }
 
     fn cut_target(&mut self) {}
@@ -304,6 +312,7 @@ impl Homewards {
             members: Vec::new(),
             family: BTreeSet::new(),
             objects: Kept::default(),
+            sockets: MovingSockets::default(),
             frozen: Vec::new(),
             seen_ns: 0,
             filled: false,

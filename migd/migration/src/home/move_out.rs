@@ -26,6 +26,7 @@ use crate::transport::page_streams::outbound::{Outbound, Pace};
 use crate::transport::page_streams::{self, TlsStream};
 use checkpoint::deputy::Deputy;
 use checkpoint::dump::objects::Object;
+use checkpoint::dump::sockets::backlog::Waiting;
 use checkpoint::dump::tree::FrozenTree;
 use checkpoint::image::ProcessImage;
 use checkpoint::inspect::{self, Rules};
@@ -490,8 +491,10 @@ impl SourceNode for FromHome<'_> {
         self.home.view.as_ref().is_some_and(|view| pids.iter().all(|&pid| view.works_where_shown(pid)))
     }
 
-    fn leave_sockets(&self, images: &mut [ProcessImage]) -> Result<(), MoveError> {
-        self.home.leave_sockets(images)
+    fn read_sockets(&mut self, tree: &FrozenTree, images: &mut [ProcessImage]) -> Result<(), MoveError> {
+        self.home.leave_sockets(images)?;
+        let read = tree.read_sockets(images, Waiting::ListedAndLeft);
+        read.map(drop).map_err(|error| MoveError::while_("reading its sockets", error))
     }
 
     fn translate(&mut self, tree: &mut FrozenTree, images: &mut [ProcessImage]) -> Result<(), MoveError> {

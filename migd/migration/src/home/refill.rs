@@ -207,6 +207,7 @@ impl Homewards {
             let then = home.refill(frozen, image, &self.family, &mut files, stream)?;
             next = in_order(then, who, images.len())?;
         }
+        self.sockets = sockets;
         objects.seal().map(|segments| segments.keep()).map_err(MoveError::failed)
     }
 }

@@ -116,7 +116,7 @@ impl Host {
         let mut node = FromHost { host: self, epoch };
         node.tell_directories(tree)?;
         let mut images = tree.read_states().map_err(|error| MoveError::while_("reading its state", error))?;
-        tree.read_sockets(&mut images).map_err(|error| MoveError::while_("reading its sockets", error))?;
+        node.read_sockets(tree, &mut images)?;
         node.translate(tree, &mut images)?;
         let blockers = preflight::blockers_of_images(&images);
         if !blockers.is_empty() {

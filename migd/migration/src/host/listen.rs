@@ -24,6 +24,9 @@ pub(super) enum NoStep {
     /// Home was lost, and nobody knows what it has decided.
     #[error("home was lost: {0}")]
     HomeLost(String),
+    /// The move has failed after the guests' connections were taken from their listeners.
+    #[error("the move has failed at its last step: {0}")]
+    NoWayBack(String),
     #[error("home did not answer in time")]
     Late,
     #[error("home cannot be heard: {0}")]

@@ -66,6 +66,10 @@ fn goal_of(path: &Path, purpose: Purpose) -> Goal<'_> {
     let looks = purpose == Purpose::Look;
     let of_process = |pid, below: &[&str]| match below {
         ["net", list, ..] if is_among(SOCKET_LISTS, list) => Goal::Home,
+        // An open namespace would be the house's, and could not come home.
+        ["ns", ..] | ["task", _, "ns", ..] if !looks => Goal::Home,
+        // No guest has the capability to follow these links.
+        ["map_files", _] => Goal::Home,
         ["task", _, name, ..] if is_among(SURROUNDINGS, name) => Goal::Home,
         _ => Goal::Process(pid, SURROUNDINGS.split(' ').find(|name| below.first() == Some(name))),
     };
@@ -77,6 +81,7 @@ fn goal_of(path: &Path, purpose: Purpose) -> Goal<'_> {
         ["dev", ..] => Goal::Device,
         ["proc", "self", ref below @ ..] => of_process(None, below),
         ["proc", "thread-self", name, ..] if is_among(SURROUNDINGS, name) => Goal::Home,
+        ["proc", "thread-self", "ns", ..] if !looks => Goal::Home,
         ["proc", "thread-self", ..] => Goal::House,
         ["proc", ref below @ ..] if matches!(below[0], "mounts" | "net") => of_process(None, below),
         ["proc", name, ref below @ ..] if name.parse::<i32>().is_ok() => of_process(name.parse().ok(), below),
@@ -191,7 +196,8 @@ mod tests {
         let of_house =
             "/proc/self/fd/3 /proc/cpuinfo /proc/sys/net /dev/null /dev/shm/x /proc/thread-self/attr";
         check(of_house, Purpose::Read, Goal::House);
-        check("/proc /dev/ /proc/self/..", Purpose::Look, Goal::House);
+        check("/proc /dev/ /proc/self/.. /proc/self/ns/pid", Purpose::Look, Goal::House);
+        check("/proc/7/ns/net /proc/thread-self/ns /proc/self/map_files/1-2", Purpose::Read, Goal::Home);
         check("/proc/self/oom_score_adj /dev/stdout", Purpose::Make, Goal::House);
         check("/proc /dev/. /dev/pts /proc/net/tcp /proc/7/task/8/mounts", Purpose::Read, Goal::Home);
         check("/proc/sys/vm/drop_caches /proc/sysrq-trigger", Purpose::Make, Goal::Home);

@@ -189,6 +189,10 @@ struct Host {
     known: Vec<i32>,
     /// The number of the next move away, and the version that its target speaks.
     target_speaks: Option<(u64, u32)>,
+    /// See [`ToHost::TakesBacklog`].
+    backlog_move: Option<(u64, u32)>,
+    /// The connections that are to follow the image that was just sent.
+    backlog: checkpoint::dump::sockets::backlog::Backlog,
     /// The result of post-copy, of which home is to hear when the guests run.
     pulled: Option<Result<PulledFigures, String>>,
     /// The frozen guests.
@@ -314,6 +318,7 @@ impl Host {
             Event::Message(ToHost::TargetSpeaks { epoch, version }) => {
                 self.target_speaks = Some((epoch, version))
             }
+            Event::Message(ToHost::TakesBacklog { epoch, most }) => self.backlog_move = Some((epoch, most)),
             Event::Message(ToHost::NothingKept) => self.forget_writes(),
             Event::Message(ToHost::HaveDeputies { pids }) => self.new_deputies.extend(pids),
             Event::Message(ToHost::Names { host, domain }) => {

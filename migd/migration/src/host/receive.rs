@@ -257,6 +257,13 @@ impl Host {
         let mut images = stream.states().context("receiving the states")?;
         // Another host does not know where its guests go.
         self.blockers = crate::preflight::blockers_for_hosts(&images);
+        if images.iter().any(inspect::proc_files::writes_its_memory)
+            && linux::process_vm::only_tracers_force()
+        {
+            let what =
+                format!("it writes through /proc/self/mem, which the kernel of {} restricts", self.args.name);
+            self.blockers.push(api::Blocker { kind: "kernel".into(), what });
+        }
         if !self.blockers.is_empty() {
             bail!("its processes have something that can only go home");
         }

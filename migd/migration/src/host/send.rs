@@ -7,12 +7,14 @@ use crate::messages::session::{SendFigures, StepKind, WITH_FILES_AHEAD};
 use crate::move_error::MoveError;
 use crate::source::precopy::Followable;
 use crate::source::{Leaving, SourceNode};
-use crate::transport::link::ImageWriter;
+use crate::transport::link::{ImageWriter, MAX_FRAME};
 use crate::transport::page_streams::TlsStream;
 use crate::transport::page_streams::outbound::{Outbound, Pace};
 use anyhow::Context;
 use checkpoint::dump::objects::Object;
+use checkpoint::dump::sockets::backlog::Waiting;
 use checkpoint::dump::tree::FrozenTree;
+use checkpoint::image::codec;
 use checkpoint::image::{Backing, ProcessImage, Vma};
 use checkpoint::inspect::mapped_files::named_and_written;
 use checkpoint::inspect::tree;
@@ -58,6 +60,9 @@ impl Host {
                         }
                     }),
                     SourceAction::TellSent => {
+                        if !self.backlog.is_empty() {
+                            self.reply(epoch, StepKind::Backlog(Vec::new()));
+                        }
                         self.reply(epoch, StepKind::Sent { figures: std::mem::take(&mut figures) });
                         events.extend(self.await_fate(epoch));
                     }
@@ -96,7 +101,17 @@ impl Host {
             StepKind::Forget { keep } => Some(*keep),
             _ => None,
         };
-        match self.await_step(epoch, None, forget) {
+        let fate = match self.backlog.is_empty() {
+            true => self.await_step(epoch, None, forget),
+            false => {
+                let is_order = |step: &StepKind| matches!(step, StepKind::SendBacklog).then_some(());
+                self.await_step(epoch, None, is_order).and_then(|()| {
+                    self.send_backlog(epoch);
+                    self.await_step(epoch, None, forget).map_err(|why| NoStep::NoWayBack(why.to_string()))
+                })
+            }
+        };
+        match fate {
             Ok(keep) => {
                 self.may_come_back = keep && self.keeper.is_some();
                 self.push_the_rest(epoch);
@@ -108,11 +123,28 @@ impl Host {
                 self.why = why.to_string();
                 match why {
                     NoStep::CalledOff(_) => vec![SourceEvent::Order(Order::Abort)],
-                    NoStep::HomeLost(_) | NoStep::Late | NoStep::Deaf(_) => {
+                    NoStep::HomeLost(_) | NoStep::NoWayBack(_) | NoStep::Late | NoStep::Deaf(_) => {
                         vec![SourceEvent::LinkLost, SourceEvent::LeaseExpired]
                     }
                 }
             }
+        }
+    }
+
+    /// Sends the connections that wait to be accepted.
+    fn send_backlog(&mut self, epoch: u64) {
+        let taken =
+            std::mem::take(&mut self.backlog).take().context("reading connections that wait to be accepted");
+        let send = |one| {
+            self.reply(epoch, StepKind::Backlog(Vec::new()));
+            codec::encode(&one)?
+                .chunks(MAX_FRAME / 8)
+                .for_each(|part| self.reply(epoch, StepKind::Backlog(part.to_vec())));
+            Ok(())
+        };
+        match taken.and_then(|all| all.into_iter().try_for_each(send)) {
+            Ok(()) => self.reply(epoch, StepKind::Sent { figures: SendFigures::default() }),
+            Err(error) => self.fail(epoch, &error),
         }
     }
 
@@ -137,6 +169,7 @@ impl Host {
     }
 
     fn run_on(&mut self) -> anyhow::Result<()> {
+        self.backlog = Default::default();
         self.handles.let_go();
         self.wiring.leaving.store(false, Ordering::Release);
         // Deputies that were being filled have missed changes.
@@ -276,6 +309,16 @@ impl FromHost<'_> {
 }
 
 impl SourceNode for FromHost<'_> {
+    fn read_sockets(&mut self, tree: &FrozenTree, images: &mut [ProcessImage]) -> Result<(), MoveError> {
+        let waiting = match self.host.backlog_move {
+            Some((epoch, most)) if epoch == self.epoch => Waiting::Later(most),
+            _ => Waiting::Listed,
+        };
+        let read = tree.read_sockets(images, waiting);
+        self.host.backlog = read.map_err(|error| MoveError::while_("reading its sockets", error))?;
+        Ok(())
+    }
+
     fn tell_directories(&self, tree: &FrozenTree) -> Result<(), MoveError> {
         let view = self.view()?;
         // The directory itself is told, whatever has become of its name.

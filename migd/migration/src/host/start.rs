@@ -139,6 +139,8 @@ impl Host {
             manner: Manner::default(),
             known: Vec::new(),
             target_speaks: None,
+            backlog_move: None,
+            backlog: Default::default(),
             pulled: None,
             standing: None,
             keeper: None,

@@ -33,6 +33,7 @@ pub(super) fn leaves_nothing(message: &ToHome) -> bool {
         | ToHome::Common { .. }
         | ToHome::Used { .. }
         | ToHome::Executes { .. }
+        | ToHome::Runs { .. }
         | ToHome::Appears { .. } => true,
         _ => false,
     }

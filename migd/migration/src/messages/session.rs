@@ -27,7 +27,9 @@ use std::collections::BTreeSet;
 
 /// Version of these messages. Two shepherds speak the newest that both know ([`crate::transport::link::Link::version`]).
 /// So a new version adds messages at the ends of the lists, and changes none.
-pub const VERSION: u32 = 37;
+pub const VERSION: u32 = 38;
+/// The first version that has [`ToHost::TakesBacklog`].
+pub const WITH_BACKLOGS: u32 = 38;
 /// The first version that has [`ToHome::Common`] and [`ToHome::Joined`].
 pub const WITH_COMMON_PAGES: u32 = 37;
 /// The first version whose images have only the CPU masks that a job has chosen ([`crate::syscalls::affinity`]).
@@ -146,6 +148,13 @@ pub enum ToHost {
         epoch: u64,
         /// The newest version that the target and home know.
         version: u32,
+    },
+    /// Home is the target of this move, and takes [`StepKind::Backlog`].
+    TakesBacklog {
+        /// The number of the move.
+        epoch: u64,
+        /// The number of connections for which home's queues have room.
+        most: u32,
     },
 }
 
@@ -379,6 +388,11 @@ pub enum StepKind {
     },
     /// To a host: send a checkpoint of the guests ([`crate::transport::chunks`]). Any other step calls it off.
     Checkpoint(CheckpointWish),
+    /// To the source: give up the connections that wait to be accepted. The guests cannot run on there afterwards.
+    SendBacklog,
+    /// From the source: a part of one of these connections. Each begins with an empty part, and [`StepKind::Sent`] follows the
+    /// last. An empty part before the image's [`StepKind::Sent`] says that there are any.
+    Backlog(Vec<u8>),
 }
 
 /// Figures of one round over all processes.

@@ -5,8 +5,8 @@
 //! that cannot come home yet; calls that act on the whole machine; and calls that would silently give a wrong
 //! answer on another node.
 //!
-//! The deputy keeps its own credentials, limits, nice value, scheduling policy, affinity and personality, so
-//! these are changed at home too. Calls that act on a process of the same subtree are made here, as that
+//! The deputy keeps its own credentials and personality, so these are changed at home too.
+//! Calls that act on a process of the same subtree are made here, as that
 //! process is here too. Children are made here, and run their programs here. They have no deputy that would keep
 //! anything, so they may do more than the processes that have come ([`What::Own`]). A filter cannot see arguments
 //! that are only in memory (paths, structures).
@@ -203,6 +203,9 @@ const ARCH_PRCTL: &[u32] = &[0x1012, 0x1022, 0x1023, 0x1024, 0x1025, 0x5001, 0x5
 /// UNSHARE_RANGE (with KEEP_SIZE too), WRITE_ZEROES.
 const FALLOCATE: &[u32] = &[8, 32, 64, 65, 128];
 
+/// Clocks whose timers wake the machine, which no guest may do to its host.
+const ALARMS: &[u32] = &[libc::CLOCK_REALTIME_ALARM as u32, libc::CLOCK_BOOTTIME_ALARM as u32];
+
 /// Flags with which linkat(2) can name an open file: AT_SYMLINK_FOLLOW, AT_EMPTY_PATH, and both.
 const LINKAT: &[u32] = &[0x400, 0x1000, 0x1400];
 
@@ -390,6 +393,7 @@ pub const RULES: &[Rule] = rules! {
     "io_setup" libc::SYS_io_setup, Always, Retreat;
     "remap_file_pages" libc::SYS_remap_file_pages, Always, Retreat;
     "semtimedop" libc::SYS_semtimedop, Always, Ipc;
+    "timer_create" libc::SYS_timer_create, In(0, ALARMS), Retreat;
     "clock_settime" libc::SYS_clock_settime, Always, Retreat;
     "tgkill" libc::SYS_tgkill, UnlessSelf(0), Relative;
     "mq_open" libc::SYS_mq_open, Always, Queue;
@@ -416,6 +420,7 @@ pub const RULES: &[Rule] = rules! {
     "tee" libc::SYS_tee, Always, Splice;
     "vmsplice" libc::SYS_vmsplice, Always, Splice;
     "move_pages" libc::SYS_move_pages, UnlessSelfOrZero(0), OwnThread(0);
+    "timerfd_create" libc::SYS_timerfd_create, In(0, ALARMS), Retreat;
     "fallocate" libc::SYS_fallocate, In(1, FALLOCATE), Retreat;
     "inotify_init1" libc::SYS_inotify_init1, Always, NewWatcher;
     "rt_tgsigqueueinfo" libc::SYS_rt_tgsigqueueinfo, UnlessSelf(0), Relative;

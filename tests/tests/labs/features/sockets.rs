@@ -75,8 +75,11 @@ pub const FEATURES: &[Feature] = &[
     (
         "TCP: connections that wait to be accepted, in their order; options",
         Yes(INET, "waiting_and_options"),
-        Same,
-        "not one that has data in it already",
+        Yes(
+            "tests/tests/labs/backlogs.rs",
+            "a_busy_server_comes_home_with_the_clients_that_it_has_not_accepted",
+        ),
+        "one that has data in it already, or is closed, goes along only on the way home",
     ),
     (
         "TCP connections to other processes and machines",

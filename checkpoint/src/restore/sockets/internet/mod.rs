@@ -21,6 +21,7 @@ use linux::{sock_diag, socket, socket_address as address};
 use nix::errno::Errno;
 use nix::unistd::{Uid, fchown};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 /// Options that decide which addresses can be bound, and how. They are set before the socket is bound.
@@ -178,6 +179,9 @@ fn is_bound(image: &SocketImage) -> bool {
 /// Makes a socket that has its address, or takes the one that has held the address.
 fn bound(sockets: &Sockets<'_>, image: &SocketImage, plan: &Plan) -> Result<OwnedFd, RestoreError> {
     if let Some(reserved) = sockets.reserved().and_then(|reserved| reserved.take(image)) {
+        // Only sockets of one owner share a port.
+        fchown(&reserved, Some(Uid::from_raw(image.owner)), None)
+            .map_err(|errno| failed(image, "its owner", errno))?;
         return Ok(reserved);
     }
     let made = new_one(image)?;
@@ -224,14 +228,21 @@ fn make_way(images: &[SocketImage]) {
         .filter_map(|name| address::read(name).map(|address| address.port()))
         .filter(|&port| port != 0)
         .collect();
+    free_ports(ports);
+}
+
+/// Removes what ended connections have left at these ports. Returns both addresses of the sockets that stay there.
+pub fn free_ports(ports: BTreeSet<u16>) -> BTreeSet<(SocketAddr, SocketAddr)> {
+    let mut left = BTreeSet::new();
     for family in [libc::AF_INET, libc::AF_INET6] {
         let all = sock_diag::inet_sockets(family as u8, libc::IPPROTO_TCP as u8).unwrap_or_default();
         for socket in all {
             // Both ends have been closed, or all that was sent has come: nobody misses it.
             let ended = socket.ino == 0 && matches!(socket.state, state::TIME_WAIT | state::FIN_WAIT2);
-            if ended && ports.contains(&socket.local().port()) {
-                let _ = sock_diag::destroy_tcp(&socket);
+            if ports.contains(&socket.local().port()) && !(ended && sock_diag::destroy_tcp(&socket).is_ok()) {
+                left.insert((socket.local(), socket.remote()));
             }
         }
     }
+    left
 }

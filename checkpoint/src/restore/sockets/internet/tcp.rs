@@ -239,7 +239,7 @@ fn connect_to_new(made: BorrowedFd<'_>, image: &SocketImage, name: &[u8]) -> Res
 
 /// Binds a socket that is to connect. Others may have its address too: the kernel asks only whether there is such a
 /// connection already.
-fn bind_anyway(made: BorrowedFd<'_>, image: &SocketImage, name: &[u8]) -> Result<(), RestoreError> {
+pub fn bind_anyway(made: BorrowedFd<'_>, image: &SocketImage, name: &[u8]) -> Result<(), RestoreError> {
     let set = |level, option, value: i32| socket::set_option(made, level, option, &value.to_ne_bytes());
     let reuse = socket::number(made, libc::SOL_SOCKET, libc::SO_REUSEADDR).unwrap_or(0);
     let by_force = || {
@@ -300,7 +300,7 @@ fn connect(
 }
 
 /// Connects a socket within this machine, also one that does not wait.
-fn begin(client: BorrowedFd<'_>, image: &SocketImage, to: &[u8]) -> Result<(), RestoreError> {
+pub fn begin(client: BorrowedFd<'_>, image: &SocketImage, to: &[u8]) -> Result<(), RestoreError> {
     if !socket::is_here(to) {
         return Err(no_address(&SocketImage { name: to.to_vec(), ..image.clone() }));
     }
@@ -471,7 +471,7 @@ pub fn abort(end: OwnedFd) -> Result<(), Errno> {
 }
 
 /// Shuts a socket down. `how`: what the kernel calls 1 (receiving) and 2 (sending).
-fn shut_down(made: BorrowedFd<'_>, image: &SocketImage, how: u8) -> Result<(), RestoreError> {
+pub fn shut_down(made: BorrowedFd<'_>, image: &SocketImage, how: u8) -> Result<(), RestoreError> {
     if how & 3 == 0 {
         return Ok(());
     }
