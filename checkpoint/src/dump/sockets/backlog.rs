@@ -29,7 +29,7 @@ pub enum Waiting {
     /// Like [`Waiting::Listed`], for listeners that stay open after the move. A connection that is not in its listener's queue
     /// is refused too, as it would appear there later.
     ListedAndLeft,
-    /// They follow the image, if there are so many at most.
+    /// The connections follow the image, if there are so many at most.
     Later(u32),
 }
 

@@ -172,7 +172,7 @@ impl Internet {
     }
 
     /// Each client whose connection is not accepted yet, with its listener and whether the connection is in the listener's queue.
-    /// It is not while that queue is full, or while `TCP_DEFER_ACCEPT` waits for data.
+    /// The connection is not there while that queue is full, or while `TCP_DEFER_ACCEPT` waits for data.
     pub fn unaccepted_clients(&self) -> impl Iterator<Item = (&InetSocket, &InetSocket, bool)> {
         self.tcp.iter().filter_map(|client| match self.opposite(client) {
             Some(child) if child.state != state::TIME_WAIT => {
