@@ -2,7 +2,7 @@
 
 use super::{
     DESCRIBE, Feature, HOME_SOCKETS, INET, INTERNET, Instead, LOOPBACK, NATIVES, OTHERS, Refused, SOCKETS,
-    Same, Yes,
+    Yes,
 };
 
 pub const FEATURES: &[Feature] = &[
