@@ -48,6 +48,7 @@ pub(crate) use inject::set_call;
 pub use install::install_stubs;
 pub use new_threads::NewThread;
 pub use offspring::Offspring;
+pub use one_thread::{Stopping, set_supervision};
 pub use pause::Pause;
 pub use seizing::Seizing;
 pub use tasks::let_late_go;

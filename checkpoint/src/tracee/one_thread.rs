@@ -3,31 +3,58 @@
 use super::tasks::{self, Seized};
 use super::{Seizing, Thread, Tracee, TraceeError};
 use linux::ptrace;
+use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
 /// How long to wait for one thread before another is tried.
 const PATIENCE: Duration = Duration::from_millis(100);
 
+/// Stops threads, and calls its argument with each TID once that thread has been asked to stop.
+pub type Stopping<'a> = dyn FnMut(&mut dyn FnMut(i32)) -> Result<Tracee, TraceeError> + 'a;
+/// Makes a stop, and lets go the calls in which a supervisor keeps the interrupted threads (seccomp_unotify(2)).
+type Supervision = Box<dyn Fn(&mut Stopping<'_>) -> Result<Tracee, TraceeError>>;
+
+thread_local! {
+    static SUPERVISION: RefCell<Supervision> = RefCell::new(Box::new(|stop| stop(&mut |_| {})));
+}
+
+/// Sets how the calling thread stops single threads, as a [`Tracker`](crate::live::Tracker) does at its start. No interrupt
+/// reaches a thread that waits for its supervisor.
+pub fn set_supervision(supervision: Supervision) {
+    SUPERVISION.set(supervision);
+}
+
 impl Tracee {
     /// Stops thread `tid` of a process, and no other. The result is for [`Tracee::call_without_stub`] and
     /// [`Tracee::thaw`] only.
     pub(crate) fn hold_one(pid: i32, tid: i32) -> Result<Tracee, TraceeError> {
+        let mut stop = |interrupted: &mut dyn FnMut(i32)| Tracee::hold_one_with(pid, tid, interrupted);
+        SUPERVISION.with_borrow(|supervision| supervision(&mut stop))
+    }
+
+    fn hold_one_with(pid: i32, tid: i32, interrupted: &mut dyn FnMut(i32)) -> Result<Tracee, TraceeError> {
         let mut tracee = Tracee::of(pid, tasks::open_mem(pid)?);
         let seizing = Seizing::begin();
         match tasks::seize(pid, tid)? {
             Seized::Yes => {}
             Seized::Gone | Seized::Ended => return Err(TraceeError::Died { tid }),
         }
-        let stopped = tracee.stop_one(tid, seizing);
+        let stopped = tracee.stop_one(tid, seizing, interrupted);
         if stopped.is_err() && tracee.threads.is_empty() {
             tasks::let_go(tid);
         }
         stopped.map(|()| tracee)
     }
 
-    fn stop_one(&mut self, tid: i32, seizing: Seizing) -> Result<(), TraceeError> {
+    fn stop_one(
+        &mut self,
+        tid: i32,
+        seizing: Seizing,
+        interrupted: &mut dyn FnMut(i32),
+    ) -> Result<(), TraceeError> {
         ptrace::interrupt(tid).map_err(|e| TraceeError::kernel("PTRACE_INTERRUPT", tid, e))?;
         drop(seizing);
+        interrupted(tid);
         match tasks::wait_for_stop(tid, Instant::now() + PATIENCE)? {
             None => return Err(TraceeError::Died { tid }),
             Some(group) => self.group_stop = group,

@@ -63,7 +63,7 @@ mod wide_locks;
 
 pub use device::IS_TERMINAL;
 pub use errands::{AT_HOME_ONLY, Errand, NO_DEPUTY};
-pub use freezing::{freeze, is_told, pause};
+pub use freezing::{admit_trackers, freeze, is_told, pause};
 pub use home_sockets::SocketRequest;
 pub use hooks::SupervisorHooks;
 pub use install::{Lacks, install, install_confined};

@@ -2,6 +2,7 @@
 //! home.
 
 use crate::steps::{await_step, go_on, lab, start, tour};
+use nix::fcntl::{Flock, FlockArg};
 use systest::lab::wait_for;
 use systest::require_labs;
 
@@ -123,4 +124,30 @@ fn a_move_home_that_is_taken_back_leaves_nothing_in_the_deputies() {
     lab.migrate("away", "home");
     ["unlocked", "home"].iter().for_each(|step| go_on(&lab, step));
     assert_eq!(running.end().ok(), "7\n");
+}
+
+/// A program that was started away waits for a lock at its move, and then asks for something that needs home.
+const WAITS: &str = r#"
+wait("0")
+os.execv(sys.executable, ["python3", "-Sc", """
+import fcntl, os
+os.mkdir("waits"); fcntl.flock(open("lock"), fcntl.LOCK_EX); os.open("/proc/self/ns/net", os.O_RDONLY); print("done")"""])
+"#;
+
+#[test]
+fn the_memory_of_a_guest_that_waits_for_home_is_copied_before_the_freeze() {
+    require_labs!();
+    let lab = lab();
+    let lock = std::fs::File::create(lab.srv("node1", "jobs/lock")).expect("made");
+    let lock = Flock::lock(lock, FlockArg::LockExclusive).expect("locked");
+    let running = start(&lab, WAITS);
+    tour(&lab, &["node2"]);
+    await_step(&lab, "waits");
+    lab.migrate("away", "node3");
+    drop(lock);
+    assert_eq!(running.end().ok(), "done\n");
+    for host in ["node2", "node3"] {
+        let log = lab.verb("logs", &[host]).stdout;
+        assert!(!log.contains("did not stop"), "{log}");
+    }
 }

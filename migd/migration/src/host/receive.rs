@@ -212,6 +212,7 @@ impl Host {
                 self.guests.push(Guest { pid, inside, pidfd, top, born, parent, cpu_ms, stopped, tracking });
             }
         }
+        syscalls::admit_trackers(&self.supervisors);
         // A guest that was here before had been frozen when it left.
         self.thawed();
         self.released = true;

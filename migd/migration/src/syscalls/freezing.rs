@@ -1,10 +1,11 @@
 //! Lets calls that wait for the supervisor go when their threads are frozen.
 
 use super::{Shared, Supervisor, policy};
-use checkpoint::tracee::{Pause, Tracee, TraceeError};
+use checkpoint::tracee::{Pause, Stopping, Tracee, TraceeError, set_supervision};
 use linux::seccomp::{self, Answer, Call};
 use std::collections::{HashMap, HashSet};
 use std::os::fd::AsFd;
+use std::sync::{Arc, Weak};
 
 /// Threads that wait in a call.
 #[derive(Default)]
@@ -35,10 +36,24 @@ pub fn freeze<'a>(
     pid: i32,
     supervisors: impl Iterator<Item = &'a Supervisor>,
 ) -> Result<Tracee, TraceeError> {
-    let freezing: Vec<Freezing<'_>> =
-        supervisors.map(|supervisor| Freezing::begin(&supervisor.shared)).collect();
-    let mut let_go = |tid| freezing.iter().for_each(|freezing| freezing.0.let_go(tid));
-    let mut tracee = Tracee::freeze_with(pid, &mut let_go)?;
+    stop_with(supervisors.map(|it| &it.shared), &mut |interrupted| Tracee::freeze_with(pid, interrupted))
+}
+
+/// Lets the calling thread begin to follow the memory of guests that wait in a call, as each one does that asks for a retreat.
+pub fn admit_trackers(supervisors: &[Supervisor]) {
+    let all: Vec<Weak<Shared>> = supervisors.iter().map(|it| Arc::downgrade(&it.shared)).collect();
+    set_supervision(Box::new(move |stop| {
+        let living: Vec<Arc<Shared>> = all.iter().filter_map(Weak::upgrade).collect();
+        stop_with(living.iter(), stop)
+    }));
+}
+
+fn stop_with<'a>(
+    supervisors: impl Iterator<Item = &'a Arc<Shared>>,
+    stop: &mut Stopping<'_>,
+) -> Result<Tracee, TraceeError> {
+    let freezing: Vec<Freezing<'_>> = supervisors.map(|shared| Freezing::begin(shared)).collect();
+    let mut tracee = stop(&mut |tid| freezing.iter().for_each(|freezing| freezing.0.let_go(tid)))?;
     let has_slept = |tid| freezing.iter().any(|freezing| freezing.0.waiting().woken.contains(&tid));
     tracee.repeat_undecided(|tid, nr| is_told(nr) && !has_slept(tid));
     Ok(tracee)
