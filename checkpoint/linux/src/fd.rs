@@ -15,6 +15,12 @@ pub fn copy(number: i32) -> Result<OwnedFd, Errno> {
     Errno::result(unsafe { libc::fcntl(number, libc::F_DUPFD_CLOEXEC, 0) }).map(own)
 }
 
+/// Makes a descriptor refer to the open file description of another one (dup3(2)). Threads that use it find either of the two.
+pub fn redirect(fd: &OwnedFd, to: BorrowedFd<'_>) -> Result<(), Errno> {
+    // SAFETY: no pointers; the number stays open at every moment, and keeps its owner.
+    Errno::result(unsafe { libc::dup3(to.as_raw_fd(), fd.as_raw_fd(), libc::O_CLOEXEC) }).map(drop)
+}
+
 /// pidfd_open(2), for a process or a thread.
 pub fn pidfd_open(pid: i32) -> Result<OwnedFd, Errno> {
     /// `PIDFD_THREAD`, since Linux 6.9.

@@ -337,7 +337,11 @@ impl Shared {
             What::ParentPid if self.hooks.is_native(call.tid) => {
                 self.settle(call, Outcome::NATIVE);
             }
-            What::Exec if program::runs_here(&call) && self.hooks.may_execute(call.tid) => {
+            What::Exec
+                if !self.hooks.has_copies()
+                    && program::runs_here(&call)
+                    && self.hooks.may_execute(call.tid) =>
+            {
                 self.settle(call, Outcome::NATIVE);
             }
             What::Ioctl if network::asks_about_devices(&call) => {
@@ -464,6 +468,7 @@ impl Shared {
 
     /// Decides where a program is started.
     fn execute(&self, call: &Call) -> Outcome {
+        self.hooks.close_stale_copies();
         match program::needs_home(call) {
             Some(reason) if vfork::holds_its_parent(process_of(call.tid)) => {
                 if let Err(errno) = vfork::begin_program(call, self.listener.as_fd()) {

@@ -20,14 +20,15 @@ exec(sys.argv[1]); os.mkdir(top + '/begun'); after('fill')
 memory = os.urandom(3 << 20); os.mkdir(top + '/ready'); after('go')
 exec(sys.argv[2]); after('end')";
 
-/// Moves the job to node 2, from the node `$3` or from home.
+/// Moves the job from the node `$3` or from home, to the node `$4` or to node 2.
 const MOVE: &str = r#"mkdir /srv/$$; cd /srv/$$; echo text >file
-sent() { awk '$1 != "lo:" { sum += $10 } END { print sum }' /proc/net/dev; }
+[ "$4" = node1 ] && column=2 || column=10
+sent() { awk -v column=$column '$1 != "lo:" { sum += $column } END { print sum }' /proc/net/dev; }
 mosrun /usr/bin/python3 -S ../job.py "$1" "$2" & job=$!
 until [ -e begun ]; do sleep 0.02; done
 [ -z "$3" ] || migrate $job $3 >/dev/null
 touch fill; until [ -e ready ]; do sleep 0.02; done
-before=$(sent); migrate $job node2 2>&1 &
+before=$(sent); migrate $job ${4:-node2} 2>&1 &
 while [ $(sent) -lt $((before + 500000)) ] && kill -0 $!; do sleep 0.02; done
 touch go; wait $!; touch end; wait $job"#;
 
@@ -68,4 +69,32 @@ fn the_next_host_knows_the_name_that_a_guest_has_given_its_directory() {
         .sh("node1", &format!("sh /srv/move \"os.mkdir('old'); os.chdir('old')\" \"{then}\" node3"))
         .ok();
     assert!(said.contains("node3 -> node2") && said.ends_with("/new\n"), "{said}");
+}
+
+/// The job closes a program that it has written and a file that it has locked.
+const CLOSES: &str = "program.close(); assert os.spawnl(os.P_WAIT, './program', 'program') == 0
+fcntl.flock(lock, fcntl.LOCK_EX); lock.close()
+for _ in range(3):
+    with open('file') as lock: fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)";
+
+#[test]
+fn a_file_that_a_job_closes_during_its_move_is_closed() {
+    require_labs!();
+    let lab = lab(3);
+    let first = "import fcntl; lock, program = open('file'), open('program', 'w'); \
+                 program.write('#!/bin/sh'); program.flush(); os.chmod('program', 0o755)";
+    for (from, to) in [("''", "node2"), ("node3", "node2"), ("node2", "node1")] {
+        let said = lab.sh("node1", &format!("sh /srv/move \"{first}\" \"{CLOSES}\" {from} {to}")).ok();
+        assert!(said.contains(&format!("-> {to}")), "{from}: {said}");
+    }
+}
+
+#[test]
+fn a_job_that_ends_during_its_move_is_said_to_have_ended() {
+    require_labs!();
+    let lab = lab(3);
+    for (from, to) in [("''", "node2"), ("node3", "node2"), ("node2", "node1")] {
+        let said = lab.sh("node1", &format!("sh /srv/move '' 'os._exit(0)' {from} {to}")).ok();
+        assert!(said.contains("ended") && !said.contains("link"), "{from}: {said}");
+    }
 }

@@ -360,6 +360,19 @@ impl HomeView {
         Ok(handle)
     }
 
+    /// Like [`HomeView::add_handle`], but the file does not stay open: its process still runs here, and may close it. A host can
+    /// open the handle, and use it after [`HomeView::fill_handle`].
+    pub fn add_empty_handle(&self, file: OwnedFd, kind: HandleKind) -> io::Result<u64> {
+        let place = self.shared.reopen(&file, nix::fcntl::OFlag::O_PATH)?;
+        let handle = self.add_handle(file, kind)?;
+        self.fill_handle(handle, place.as_fd()).map(|()| handle)
+    }
+
+    /// Gives a handle another open file description, which must be of the same file and have the handle's flags.
+    pub fn fill_handle(&self, handle: u64, file: BorrowedFd<'_>) -> io::Result<()> {
+        Ok(linux::fd::redirect(&self.shared.handles.get(handle)?.file, file)?)
+    }
+
     /// Gives new handles numbers above this one, which another view has given out.
     pub fn number_handles_above(&self, handle: u64) {
         self.shared.handles.number_above(handle);
@@ -476,8 +489,8 @@ impl HomeView {
         Some(link.to_string_lossy().into_owned())
     }
 
-    /// Keeps all handles as long as the guard lives: during a move from host to host or home, in
-    /// which the old place closes what the new one is still to open.
+    /// Keeps all handles as long as the guard lives: in the freeze of a move from host to host or home, in
+    /// which the old place closes what the new one is still to open. A guest that runs would miss the effects of its closes.
     pub fn hold(&self) -> HandleHold {
         self.shared.handles.hold();
         HandleHold { shared: Arc::clone(&self.shared) }

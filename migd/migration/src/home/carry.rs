@@ -39,12 +39,19 @@ impl Carried {
 }
 
 /// Handles of the files that a process had open while it still ran, by the first descriptor of each.
-pub type Ahead = BTreeMap<i32, (u64, HandleKind)>;
+pub type Ahead = BTreeMap<i32, (u64, HandleKind, Likeness)>;
+
+/// Device, inode number and flags: an empty handle takes any open file that has the same.
+type Likeness = (u64, u64, u32);
+
+fn likeness(file: &OpenFile) -> Likeness {
+    (file.stat.0, file.stat.1, file.flags)
+}
 
 impl Home {
-    /// The open files of the process that the target can open while the process still runs. Left out are
-    /// files that must not stay open here when the process closes them meanwhile: somebody may wait for the
-    /// end of a pipe, or for a lock.
+    /// The open files of the process that the target can open while the process still runs. Their handles are empty
+    /// until the freeze, as the process may close a file meanwhile: a program that it has written must run then, a lock must be
+    /// free, and a pipe must end.
     pub(super) fn files_ahead(&self) -> Option<(FilesImage, Ahead)> {
         let (pid, view) = (self.args.pid, self.view.as_ref()?);
         let mut files = inspect::files::read(pid, &Family::of(vec![pid])).ok()?;
@@ -70,8 +77,12 @@ impl Home {
             let fds = numbers_of(&by_file[index]);
             let kind = handle_kind(file, outside.contains(&(0, index as u32)) || is_output(file, &fds))?;
             let copy = pidfd_getfd(pidfd.as_fd(), *fds.first()?).ok()?;
-            let handle = view.add_handle(copy, kind).ok()?;
-            ahead.insert(fds[0], (handle, kind));
+            let handle = match file.kind {
+                // Terminals of one name may be different ones.
+                FileKind::Tty => view.add_handle(copy, kind).ok()?,
+                _ => view.add_empty_handle(copy, kind).ok()?,
+            };
+            ahead.insert(fds[0], (handle, kind, likeness(file)));
             file.kind = FileKind::Foreign { handle };
         }
         Some((files, ahead))
@@ -110,14 +121,16 @@ impl Home {
                 let shared = outside.contains(&(who, index as u32)) || is_output(file, &fds);
                 let Some(kind) = handle_kind(file, shared) else { continue };
                 let Some(&first) = fds.first() else { continue };
-                let had = ahead.get(&first).filter(|had| is_alone && had.1 == kind).map(|had| had.0);
-                let had = had.filter(|&handle| is_still(&view, handle, pid, first));
+                let copy = || pidfd_getfd(pidfd.as_fd(), first).map_err(MoveError::failed);
+                let had =
+                    ahead.get(&first).filter(|had| is_alone && (had.1, had.2) == (kind, likeness(file)));
+                let had = had.map(|had| had.0).filter(|&handle| match file.kind {
+                    FileKind::Tty => is_still(&view, handle, pid, first),
+                    _ => copy().is_ok_and(|copy| view.fill_handle(handle, copy.as_fd()).is_ok()),
+                });
                 let handle = match known.get(&file.shared).copied().filter(|_| file.shared != 0).or(had) {
                     Some(handle) => handle,
-                    None => {
-                        let copy = pidfd_getfd(pidfd.as_fd(), first).map_err(MoveError::failed)?;
-                        view.add_handle(copy, kind).map_err(MoveError::failed)?
-                    }
+                    None => view.add_handle(copy()?, kind).map_err(MoveError::failed)?,
                 };
                 if file.shared != 0 {
                     known.insert(file.shared, handle);

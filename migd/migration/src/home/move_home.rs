@@ -20,6 +20,7 @@ use checkpoint::deputy::births;
 use checkpoint::image::ProcessImage;
 use checkpoint::image::stream::StreamReader;
 use checkpoint::restore::MovingSockets;
+use homefs::HandleHold;
 use linux::userfaultfd::Tracking;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,7 +33,6 @@ impl Home {
             false => Manner { post_copy: PostCopy::Never, ..how.manner },
         };
         let epoch = self.next_epoch();
-        let hold = self.view.as_ref().map(|view| view.hold());
         let mut homewards = Homewards::new(Course::new(id, epoch, How { manner, ..how }), host.clone());
         homewards.memory.pages.inbound.intake.charge_to(self.pids.first().copied());
         let outcome = self.run_move(&mut homewards);
@@ -47,7 +47,8 @@ impl Home {
             homewards.memory.pages.inbound.end("the move is over");
         }
         homewards.empty_ahead(self);
-        let Homewards { course, members, family, objects, released, tracking, memory, pull, .. } = homewards;
+        let Homewards { course, members, family, objects, released, tracking, memory, pull, hold, .. } =
+            homewards;
         drop(hold);
         match outcome {
             Outcome::Moved if !released.is_empty() => {
@@ -134,6 +135,7 @@ pub(super) struct Homewards {
     pub(super) course: Course,
     pub(super) host: Host,
     pub(super) arrivals: Option<Arrivals>,
+    hold: Option<HandleHold>,
     /// Memory that is placed in the deputies ahead. It is armed if the host is to retain the process' memory when the
     /// process is home.
     pub(super) memory: Ahead,
@@ -198,6 +200,7 @@ impl Phases for Homewards {
 
     fn freeze(&mut self, home: &mut Home) -> Vec<HomeEvent> {
         home.progress(self.course.id, "freezing", 0, 0);
+        self.hold = home.view.as_ref().map(|view| view.hold());
         let tops = home.tops();
         self.course.freezes();
         let Place::Away(away) = std::mem::replace(&mut home.place, Place::Gone) else {
@@ -307,6 +310,7 @@ impl Homewards {
             course,
             host,
             arrivals: None,
+            hold: None,
             memory: Ahead::new(Arc::default(), false),
             pull: Pull::new(),
             members: Vec::new(),

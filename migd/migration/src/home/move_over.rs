@@ -12,6 +12,7 @@ use crate::messages::session::StepKind;
 use crate::transport::page_streams;
 use crate::transport::page_streams::relay::Relay;
 use api::move_options::{Manner, PostCopy};
+use homefs::HandleHold;
 use std::time::{Duration, Instant};
 
 /// How long the image of a frozen guest may take between two hosts. Mostly the user's own limit for the move
@@ -31,16 +32,15 @@ impl Home {
         let target = self.prepare_over(node)?;
         // The next host cannot tell what the guests have written since they left home, so retained memory is of no use.
         self.give_back_kept();
-        // Handles stay valid during the move: the old host closes files that the new one is still to open.
-        let hold = self.view.as_ref().map(|view| view.hold());
         let mut over = Over {
             course: Course::new(id, epoch, how),
             source: &source,
             target: &target,
             relay: Relay::default(),
+            hold: None,
         };
         let outcome = self.run_move(&mut over);
-        let Over { course, relay, .. } = over;
+        let Over { course, relay, hold, .. } = over;
         let late_pages = course.sent.late_pages;
         source.end_relay(&target);
         let result = match outcome {
@@ -119,6 +119,7 @@ struct Over<'a> {
     source: &'a Host,
     target: &'a Host,
     relay: Relay,
+    hold: Option<HandleHold>,
 }
 
 impl Over<'_> {
@@ -175,6 +176,7 @@ impl Phases for Over<'_> {
 
     fn freeze(&mut self, home: &mut Home) -> Vec<HomeEvent> {
         home.progress(self.course.id, "freezing", 0, 0);
+        self.hold = home.view.as_ref().map(|view| view.hold());
         self.course.freezes();
         let tops = home.tops();
         self.course.tell_source(home, self.source, StepKind::Freeze { tops })

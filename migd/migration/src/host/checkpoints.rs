@@ -81,7 +81,7 @@ impl Host {
         let outcome =
             take(epoch, &mut series, &mut out).map_err(|error| format!("on {name}: {}", error.why()));
         let is_sent = out.end(&outcome).is_ok() && outcome.is_ok();
-        self.handles.let_go();
+        self.wiring.handles.let_go();
         if is_sent && wish.goes_on {
             series.rest();
             self.series = Some(series);
@@ -141,8 +141,8 @@ fn take(epoch: u64, series: &mut Series, out: &mut Chunks<Serving<'_, '_>>) -> R
     let host = out.0.host;
     let mut part = Part::new(out).map_err(MoveError::failed)?;
     let files = {
-        let host = &mut **host.borrow_mut();
-        host.handles.look(host.guests.iter().map(|guest| guest.pid))
+        let host = host.borrow();
+        host.wiring.handles.look(host.guests.iter().map(|guest| guest.pid))
     };
     series.write_ahead(&mut part).map_err(MoveError::failed)?;
     host.borrow_mut().attend_until_closed(&files).map_err(MoveError::failed)?;
@@ -156,7 +156,7 @@ fn take(epoch: u64, series: &mut Series, out: &mut Chunks<Serving<'_, '_>>) -> R
     let thawed = tree.thaw();
     let freeze_us = begun.elapsed().as_micros() as u64;
     host.thawed();
-    host.handles.let_go();
+    host.wiring.handles.let_go();
     drop(host);
     let taken = thawed.map_err(MoveError::from).and(taken)?;
     part.finish().map_err(MoveError::failed)?;

@@ -4,7 +4,11 @@
 //! so does closing the copy of a file that is written, as the kernel asks home then. So a thread looks at the
 //! guests' files while they still run, and closes the copies when nobody waits for it. The thread has a
 //! descriptor table of its own, so that this process can be killed all the while ([`apart`]).
+//!
+//! A copy keeps its file open: a program that was written cannot be run, and a lock of flock(2) stays. So the copies of
+//! descriptors that a guest has closed meanwhile are closed before each exec and each lock, and soon in any case.
 
+use super::lock;
 use anyhow::Context;
 use checkpoint::image::{FileKind, ProcessImage};
 use homefs;
@@ -15,8 +19,16 @@ use nix::unistd::{Whence, gettid, lseek};
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::{Arc, Mutex};
 use std::thread;
+use std::time::{Duration, Instant};
+
+/// How often the copies are compared with the descriptors of guests that run, for the sake of processes at home.
+const COMPARE_EVERY: Duration = Duration::from_millis(10);
+/// The pause is at least this many times as long as the last comparison.
+const PAUSES: u32 = 20;
 
 /// A request to the thread.
 enum Question {
@@ -24,17 +36,23 @@ enum Question {
     Look(i32, Sender<()>),
     /// Tell the handles behind these descriptors of a frozen process.
     Name(i32, Vec<i32>, Sender<Result<Vec<Option<u64>>, Errno>>),
+    /// Close the copies of descriptors that the guests have closed.
+    CloseStale(Sender<()>),
     /// Close all copies: the guests run on, or are gone.
     LetGo,
 }
 
 /// The thread that finds handles, once it was started.
 #[derive(Debug, Default)]
-pub(super) struct Handles(Option<Sender<Question>>);
+pub(super) struct Handles {
+    thread: Mutex<Option<Sender<Question>>>,
+    /// The number of questions whose copies may still be open.
+    open: Arc<AtomicUsize>,
+}
 
 impl Handles {
     /// Begins to look at what running guests have open. The receiver that is returned closes when that is done.
-    pub fn look(&mut self, guests: impl Iterator<Item = i32>) -> Receiver<()> {
+    pub fn look(&self, guests: impl Iterator<Item = i32>) -> Receiver<()> {
         let (tell, told) = channel();
         for pid in guests {
             // If there is no thread, the files are looked at in the freeze, and the error says why.
@@ -44,7 +62,7 @@ impl Handles {
     }
 
     /// Replaces files of the home file system, in the image of a frozen guest, by home's handles.
-    pub fn name(&mut self, pid: i32, image: &mut ProcessImage) -> anyhow::Result<()> {
+    pub fn name(&self, pid: i32, image: &mut ProcessImage) -> anyhow::Result<()> {
         let first = image.files.first_fds();
         for (fd, file) in first.iter().zip(&mut image.files.files) {
             // A file that was opened with O_PATH answers no ioctl(2). Its place is known without.
@@ -74,36 +92,79 @@ impl Handles {
     }
 
     /// Drops all copies: they are of no use any more.
-    pub fn let_go(&mut self) {
-        if let Some(thread) = &self.0 {
-            let _ = thread.send(Question::LetGo);
+    pub fn let_go(&self) {
+        self.tell(Question::LetGo);
+    }
+
+    /// Whether there may be any copy.
+    pub fn has_copies(&self) -> bool {
+        self.open.load(Ordering::Acquire) > 0
+    }
+
+    /// Closes the copies of descriptors that the guests have closed, and waits for that.
+    pub fn close_stale(&self) {
+        if self.has_copies() {
+            let (tell, told) = channel();
+            self.tell(Question::CloseStale(tell));
+            let _closed = told.recv();
         }
     }
 
-    fn ask(&mut self, question: Question) -> std::io::Result<()> {
-        if self.0.is_none() {
-            let (ask, asked) = channel();
-            thread::Builder::new().name("handles".into()).spawn(move || answer_all(&asked))?;
-            self.0 = Some(ask);
-        }
-        let ended = |_| std::io::Error::other("it has ended");
-        self.0.as_ref().map_or(Ok(()), |thread| thread.send(question).map_err(ended))
+    /// Gives the thread an order, if there is one. A thread that has ended has no copies.
+    fn tell(&self, order: Question) {
+        lock(&self.thread).as_ref().inspect(|thread| _ = thread.send(order));
+    }
+
+    /// Asks a question for which copies are made.
+    fn ask(&self, question: Question) -> std::io::Result<()> {
+        let mut thread = lock(&self.thread);
+        let thread = match &mut *thread {
+            Some(thread) => thread,
+            none => {
+                let ((ask, asked), open) = (channel(), Arc::clone(&self.open));
+                thread::Builder::new().name("handles".into()).spawn(move || answer_all(&asked, &open))?;
+                none.insert(ask)
+            }
+        };
+        self.open.fetch_add(1, Ordering::AcqRel);
+        thread.send(question).map_err(|_| std::io::Error::other("it has ended"))
     }
 }
 
-fn answer_all(questions: &Receiver<Question>) {
+fn answer_all(questions: &Receiver<Question>, open: &AtomicUsize) {
     apart::enter();
-    let mut known = Known::default();
-    for question in questions {
-        match question {
-            Question::Look(pid, _is_done) => known.look(pid),
-            Question::Name(pid, fds, tell) => {
+    // There is no end of the pause unless guests run whose descriptors were copied.
+    let (mut known, mut answered, mut pause) = (Known::default(), 0, Duration::MAX);
+    loop {
+        match questions.recv_timeout(pause) {
+            Ok(Question::Look(pid, _is_done)) => {
+                known.look(pid);
+                (answered, pause) = (answered + 1, COMPARE_EVERY);
+            }
+            Ok(Question::Name(pid, fds, tell)) => {
                 // If the move was given up, nobody listens.
                 let _ = tell.send(known.name(pid, &fds));
+                (answered, pause) = (answered + 1, Duration::MAX);
             }
-            Question::LetGo => known.0.clear(),
+            Ok(Question::CloseStale(_is_done)) => known.close_stale(),
+            Ok(Question::LetGo) => {
+                known.0.clear();
+                open.fetch_sub(answered, Ordering::AcqRel);
+                (answered, pause) = (0, Duration::MAX);
+            }
+            Err(RecvTimeoutError::Timeout) => {
+                let begun = Instant::now();
+                known.close_stale();
+                pause = COMPARE_EVERY.max(begun.elapsed() * PAUSES);
+            }
+            Err(RecvTimeoutError::Disconnected) => return,
         }
     }
+}
+
+/// Whether a descriptor of a process refers to the same open file as a copy of the calling thread's.
+fn is_copy_of(copy: &OwnedFd, pid: i32, fd: i32) -> bool {
+    kcmp::same_file(gettid().as_raw(), copy.as_raw_fd(), pid, fd) == Ok(true)
 }
 
 /// Copies of descriptors with their handles, by process and number.
@@ -151,7 +212,10 @@ impl Known {
     /// The handle that was found before, if the descriptor still refers to the same open file.
     fn still(&self, pid: i32, fd: i32) -> Option<u64> {
         let (copy, handle) = self.0.get(&(pid, fd))?;
-        let same = kcmp::same_file(gettid().as_raw(), copy.as_raw_fd(), pid, fd);
-        (same == Ok(true)).then_some(*handle)
+        is_copy_of(copy, pid, fd).then_some(*handle)
+    }
+
+    fn close_stale(&mut self) {
+        self.0.retain(|&(pid, fd), (copy, _)| is_copy_of(copy, pid, fd));
     }
 }

@@ -212,8 +212,6 @@ struct Host {
     relations: HashMap<i32, (i32, i32)>,
     /// The vDSOs that the guests have at home, by their addresses there.
     vdsos: HashMap<u64, NativeVdso>,
-    /// Finds out which of home's open files the guests have.
-    handles: handles::Handles,
     /// Memory and files without a name that came with the guests.
     objects: objects::Known,
     target: Target,

@@ -74,7 +74,7 @@ impl Host {
                     SourceAction::Thaw => self.run_on()?,
                     SourceAction::Suspend => self.kill(None, libc::SIGSTOP),
                     SourceAction::Discard if std::mem::take(&mut self.may_come_back) => {
-                        self.handles.let_go();
+                        self.wiring.handles.let_go();
                         if let Err(error) = self.keep_memory() {
                             tracing::warn!("the memory of a guest that has gone home is not kept: {error:#}");
                             return Ok(Next::End(format!("its memory cannot be kept: {error:#}")));
@@ -170,7 +170,7 @@ impl Host {
 
     fn run_on(&mut self) -> anyhow::Result<()> {
         self.backlog = Default::default();
-        self.handles.let_go();
+        self.wiring.handles.let_go();
         self.wiring.leaving.store(false, Ordering::Release);
         // Deputies that were being filled have missed changes.
         self.appearances.clear();
@@ -214,7 +214,7 @@ impl Host {
         let lanes = lanes.and_then(|lanes| Outbound::start(lanes, Pace::new(self.manner.bytes_per_sec)));
         let lanes =
             lanes.map_err(|error| MoveError::while_("making ready to send the guest's memory", error))?;
-        let files = self.handles.look(self.guests.iter().map(|guest| guest.pid));
+        let files = self.wiring.handles.look(self.guests.iter().map(|guest| guest.pid));
         leaving.send_ahead(lanes, &mut || self.attend_while_copying())?;
         let looked = self.attend_until_closed(&files);
         looked.map_err(|error| MoveError::while_("looking at the guest's files", error))
@@ -349,7 +349,7 @@ impl SourceNode for FromHost<'_> {
             self.host.wiring.affinities.leave(image);
             // No descendant of a confined guest can lose `no_new_privs`.
             image.supplement.is_confined = self.host.has_confined && image.creds.no_new_privs;
-            self.host.handles.name(tracee.pid(), image).map_err(MoveError::failed)?;
+            self.host.wiring.handles.name(tracee.pid(), image).map_err(MoveError::failed)?;
             self.host.name_mapped(tracee.pid(), image).map_err(MoveError::failed)?;
             self.host.name_relations(tracee.pid(), image);
         }

@@ -184,6 +184,14 @@ impl SupervisorHooks for Hooks {
         self.wiring.view.get().inspect(|view| view.give_up_closed_like(tid, fd));
     }
 
+    fn has_copies(&self) -> bool {
+        self.wiring.handles.has_copies()
+    }
+
+    fn close_stale_copies(&self) {
+        self.wiring.handles.close_stale();
+    }
+
     fn identity(&self, question: IdentityQuestion) -> io::Result<i64> {
         self.ask(Question::Identity(question)).map(|reply| reply.result)
     }
@@ -209,10 +217,9 @@ impl SupervisorHooks for Hooks {
     }
 
     fn lock(&self, handle: u64, request: &LockRequest) -> io::Result<Reply> {
-        // A deputy that closes a file late would lose the lock that it gets now.
-        if let (LockRequest::Own(..), Some(view)) = (request, self.wiring.view.get()) {
-            view.await_closes();
-        }
+        // A file that is closed late would still have its lock, and its close would end the lock that a deputy gets now.
+        self.close_stale_copies();
+        self.wiring.view.get().inspect(|view| view.await_closes());
         self.ask(Question::Lock { handle, request: request.clone() })
     }
 

@@ -1,7 +1,7 @@
 //! The start of a host shepherd, and its end.
 
 use super::wiring::{Sink, Wiring};
-use super::{Event, Host, HostArgs, SESSION_FD, SILENCE_LIMIT, handles, objects, receive};
+use super::{Event, Host, HostArgs, SESSION_FD, SILENCE_LIMIT, objects, receive};
 use crate::commit::{Source, Target};
 use crate::inbox::Inbox;
 use crate::messages::control::HostEvent;
@@ -61,6 +61,7 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
         leaving: AtomicBool::new(false),
         questions: Mutex::default(),
         no_terminals: Mutex::default(),
+        handles: Default::default(),
         own_locks: Arc::default(),
         affinities: Default::default(),
         own_addresses: Default::default(),
@@ -152,7 +153,6 @@ impl Host {
             common_pages: Default::default(),
             relations: HashMap::new(),
             vdsos: HashMap::new(),
-            handles: handles::Handles::default(),
             objects: objects::Known::default(),
             target: Target::default(),
             source: Source::default(),

@@ -53,6 +53,7 @@ pub(super) struct Wiring {
     pub questions: Mutex<Questions>,
     /// Handles of streams that are no terminals. Each program of a script asks that again.
     pub no_terminals: Mutex<Vec<u64>>,
+    pub handles: super::handles::Handles,
     /// The POSIX locks that deputies hold for the guests.
     pub own_locks: Arc<OwnLocks>,
     pub affinities: crate::syscalls::affinity::Affinities,

@@ -41,6 +41,12 @@ pub trait SupervisorHooks: Send + Sync {
     fn tell(&self, _question: Question) {}
     /// Has home close what it keeps open for the next open of the file behind a thread's descriptor.
     fn give_up_closed(&self, _tid: i32, _fd: i32) {}
+    /// Whether this shepherd has copies of the guests' descriptors, for a move or a checkpoint. Must not wait.
+    fn has_copies(&self) -> bool {
+        false
+    }
+    /// Closes the copies of descriptors that the guests have closed, and waits for that.
+    fn close_stale_copies(&self) {}
     /// A guest maps a file of home's, whose pages are to be written back from here on.
     fn has_mapped(&self) {}
     /// The version of the session protocol that home speaks.
