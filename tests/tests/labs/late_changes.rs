@@ -89,12 +89,19 @@ fn a_file_that_a_job_closes_during_its_move_is_closed() {
     }
 }
 
+/// The moves follow each other without a pause, so the ends of jobs and of shepherds fall into every step of a move.
 #[test]
-fn a_job_that_ends_during_its_move_is_said_to_have_ended() {
+fn jobs_that_end_between_quick_moves_are_never_taken_for_lost() {
     require_labs!();
-    let lab = lab(3);
-    for (from, to) in [("''", "node2"), ("node3", "node2"), ("node2", "node1")] {
-        let said = lab.sh("node1", &format!("sh /srv/move '' 'os._exit(0)' {from} {to}")).ok();
-        assert!(said.contains("ended") && !said.contains("link"), "{from}: {said}");
-    }
+    let lab = Lab::up_with(3, &["--cpus-per-node", "0"]);
+    let script = "mosctl policy set balance=off >/dev/null
+        for via in node1 node3; do for n in $(seq 10 21); do
+            mosrun --on node2 sh -c \"sleep 0.3; sleep 0.$n\" & job=$!; sleep 0.15
+            while kill -0 $job; do migrate $job $via; migrate $job node2; done 2>&1; wait $job || exit
+        done; done";
+    let said = lab.sh("node1", script).ok() + &lab.verb("logs", &["node1"]).stdout;
+    assert!(
+        said.contains("it has ended") && !said.contains("was lost") && !said.contains("has died"),
+        "{said}"
+    );
 }

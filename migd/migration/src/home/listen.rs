@@ -191,15 +191,17 @@ impl Home {
 
     /// Whether a host has reported the ends of all guests. It closes its link after that.
     fn all_have_ended(&self, host: u64) -> bool {
-        let told = |pid: &i32| {
-            self.put_off.iter().any(|event| match event {
-                Event::Message(from, ToHome::Event(HouseEvent::Ended { pid: ended, .. })) => {
-                    *from == host && ended == pid
-                }
-                _ => false,
-            })
-        };
-        !self.pids.is_empty() && self.pids.iter().all(told)
+        !self.pids.is_empty() && self.pids.iter().all(|&pid| self.has_ended_at(host, pid))
+    }
+
+    /// Whether a host has reported the end of a guest during the freeze.
+    pub(super) fn has_ended_at(&self, host: u64, pid: i32) -> bool {
+        self.put_off.iter().any(|event| match event {
+            Event::Message(from, ToHome::Event(HouseEvent::Ended { pid: ended, .. })) => {
+                (*from, *ended) == (host, pid)
+            }
+            _ => false,
+        })
     }
 }
 

@@ -329,9 +329,10 @@ pub fn main(args: HomeArgs) -> anyhow::Result<()> {
     // The writer removes a part that it cannot finish.
     home.checkpoints.give_way();
     home.await_checkpoints(Duration::from_secs(2));
-    home.control.flush();
-    let _ = std::fs::remove_file(&home.args.control);
     home.checkpoints.remove_journal();
+    // The socket goes before the connection ends. A daemon that connected again would take this end for a death.
+    let _ = std::fs::remove_file(&home.args.control);
+    home.control.flush();
     Ok(())
 }
 

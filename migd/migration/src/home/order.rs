@@ -152,7 +152,10 @@ impl Home {
                 .any(|event| matches!(event, Event::Lost(connection, _) if *connection == away.host.number)),
             Place::Home | Place::Gone => self.is_lost,
         };
+        let has_ended =
+            matches!(&self.place, Place::Away(away) if self.has_ended_at(away.host.number, self.args.pid));
         match error {
+            MoveError::Failed(_) | MoveError::Node(_) if has_ended => MoveError::Ended,
             MoveError::Failed(why) | MoveError::Node(why) if is_lost => MoveError::Lost(why),
             MoveError::Failed(_) | MoveError::Node(_) if matches!(self.place, Place::Gone) => {
                 MoveError::Ended
