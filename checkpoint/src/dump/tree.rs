@@ -141,7 +141,6 @@ impl FrozenTree {
     pub fn read(&mut self) -> Result<Vec<ProcessImage>, DumpError> {
         let family = Family::of(self.pids());
         let mut images = self.read_each(&family, true)?;
-        self.read_reports(&mut images)?;
         terminals::read(&family, &mut images)?;
         let mut flight =
             sockets::read(&family, &mut images, self.others, Rules::Standalone, Waiting::Listed)?;
@@ -232,6 +231,7 @@ impl FrozenTree {
             }
         }
         share_memory(&mut images);
+        self.read_reports(&mut images)?;
         Ok(images)
     }
 

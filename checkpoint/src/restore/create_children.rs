@@ -263,7 +263,10 @@ impl Family<'_> {
     pub(super) fn end_the_ended(&mut self) -> Result<(), RestoreError> {
         let mut bereaved: BTreeMap<usize, u64> = BTreeMap::new();
         while let Some(one) = self.births.passing.pop() {
-            let Passing { tracee, pid, parent, zombie } = one;
+            let Passing { mut tracee, pid, parent, zombie } = one;
+            // A parent may signal its zombies, which it could not if they were root's.
+            let user = self.images[parent].creds.owner().0.into();
+            tracee.syscall(0, libc::SYS_setresuid, [user, user, user, 0, 0, 0])?;
             finish_off(tracee, zombie.map_or(0, |zombie| zombie.status))?;
             let signal = zombie.map_or(libc::SIGCHLD, |zombie| zombie.exit_signal);
             *bereaved.entry(parent).or_default() |= 1u64.checked_shl(signal as u32).unwrap_or(0) >> 1;

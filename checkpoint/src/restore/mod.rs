@@ -34,7 +34,7 @@ pub(crate) mod pkeys;
 pub mod prefill;
 mod process_settings;
 pub mod rehearsal;
-mod reports;
+pub mod reports;
 mod seccomp;
 pub mod shell;
 mod signals;
@@ -374,7 +374,12 @@ impl<'a> Rebuild<'a> {
     }
 
     /// Rebuilds the rest, takes the stub away, and leaves the task ready for its release.
-    pub fn finish(self) -> Result<(), RestoreError> {
+    pub fn finish(mut self) -> Result<(), RestoreError> {
+        // The parent can only take the report of a stop that has happened (`reports::take_stops`).
+        if self.options.stop && self.image.signals.stopped_by.is_some() && self.image.report.stop_taken {
+            self.tracee.stop_by(libc::SIGSTOP)?;
+            self.options.stop = false;
+        }
         let (tracee, image, options) = self.complete()?;
         let registers = go_on(tracee, image)?;
         seal(tracee, image, options, registers)

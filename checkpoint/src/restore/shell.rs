@@ -16,7 +16,7 @@ use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{SigSet, SigmaskHow, Signal, sigprocmask};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::wait::{Id, WaitPidFlag, waitid};
-use nix::unistd::{Pid, pause, pipe2, setpgid, setsid};
+use nix::unistd::{Pid, Uid, pause, pipe2, setpgid, setresuid, setsid};
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::fs::File;
@@ -209,8 +209,8 @@ fn become_shell(
     }
 }
 
-/// Makes a child that ends as the zombie has ended, and waits until it has.
-pub fn leave_zombie(zombie: &ZombieImage) -> Result<(), RestoreError> {
+/// Makes a child that ends as the zombie has ended, and waits until it has. It belongs to `user`, who may then signal it.
+pub fn leave_zombie(zombie: &ZombieImage, user: u32) -> Result<(), RestoreError> {
     match fork_as(zombie.pid)? {
         Side::Child => {
             let own = Pid::from_raw(0);
@@ -220,6 +220,8 @@ pub fn leave_zombie(zombie: &ZombieImage) -> Result<(), RestoreError> {
                 (_, true) => setpgid(own, own),
                 _ => Ok(()),
             };
+            let user = Uid::from_raw(user);
+            let _ = setresuid(user, user, user);
             if libc::WIFEXITED(zombie.status) {
                 exit_now(libc::WEXITSTATUS(zombie.status));
             }

@@ -25,6 +25,13 @@ impl Tracee {
         }
     }
 
+    /// Stops the process and continues it, so that its parent can hear of that. A SIGCONT stays pending.
+    pub(crate) fn stop_and_continue(&mut self) -> Result<(), TraceeError> {
+        self.stop_by(libc::SIGSTOP)?;
+        self.group_stop = None;
+        wait::kill(self.pid, libc::SIGCONT).map_err(|errno| TraceeError::kernel("kill", self.pid, errno))
+    }
+
     fn try_stop(&mut self, signal: i32, limit: Duration) -> Result<bool, TraceeError> {
         let pid = self.pid;
         wait::kill(pid, libc::SIGSTOP).map_err(|errno| TraceeError::kernel("kill", pid, errno))?;
@@ -70,6 +77,7 @@ impl Tracee {
         for &tid in &all {
             super::tasks::block_all(tid)?;
         }
+        self.group_stop = running.is_empty().then_some(signal as u8);
         Ok(running.is_empty())
     }
 

@@ -151,3 +151,35 @@ fn the_memory_of_a_guest_that_waits_for_home_is_copied_before_the_freeze() {
         assert!(!log.contains("did not stop"), "{log}");
     }
 }
+
+/// At each place, the job makes children that it stops (`s`), continues (`c`) or kills (`k`), and takes the reports of some (`t`).
+/// It takes the reports of the first ones on the second host.
+const REPORTS: &str = r#"
+import signal
+def report(pid, flags): return (os.waitid(os.P_PID, pid, os.WSTOPPED | os.WCONTINUED | os.WEXITED | flags) or [None])[-1]
+def child(steps):
+    pid = os.fork() or signal.pause()
+    for step in steps:
+        if step != "t": os.kill(pid, {"s": signal.SIGSTOP, "c": signal.SIGCONT, "k": signal.SIGKILL}[step])
+        report(pid, 0 if step == "t" else os.WNOWAIT)
+    return pid
+wanted = {}
+for place in range(4):
+    kinds = {"s": os.CLD_STOPPED, "sc": os.CLD_CONTINUED, "st": None, "sct": None, "k": os.CLD_KILLED}
+    wanted.update({child(steps): code for steps, code in kinds.items()})
+    for pid in list(wanted)[:2] if place == 2 else []: report(pid, 0); wanted[pid] = None
+    wait(str(place)); time.sleep(0.1)
+    found = {pid: report(pid, os.WNOWAIT | (0 if code == os.CLD_STOPPED else os.WNOHANG)) for pid, code in wanted.items()}
+    if found != wanted: print(place, found, wanted)
+    for pid in wanted: os.kill(pid, 0)
+for pid in wanted: os.kill(pid, signal.SIGKILL)
+"#;
+
+#[test]
+fn a_parent_hears_of_each_stop_and_end_of_its_children_once_wherever_it_goes() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, REPORTS);
+    tour(&lab, &["node2", "node3", "node1", "node2"]);
+    assert_eq!(running.end().ok(), "");
+}

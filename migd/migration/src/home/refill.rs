@@ -16,7 +16,7 @@ use checkpoint::image::{FileKind, OpenFile, ProcessImage, ThreadImage};
 use checkpoint::restore::objects::Objects;
 use checkpoint::restore::pipes::Pipes;
 use checkpoint::restore::prefill::Prefill;
-use checkpoint::restore::{self, MovingSockets, RebuildOptions};
+use checkpoint::restore::{self, MovingSockets, RebuildOptions, reports};
 use checkpoint::tracee::Tracee;
 use linux::rlimit::{self, Lifted};
 use std::collections::{BTreeMap, BTreeSet};
@@ -157,6 +157,7 @@ impl Homewards {
         let mut pipes = Pipes::make(images.iter().map(|image| (&image.files, image.creds.owner())))
             .map_err(MoveError::failed)?;
         for Frozen { tracee, image, carried, .. } in &mut self.frozen {
+            reports::forget_continued(tracee, images).map_err(MoveError::failed)?;
             // The old sockets have the addresses that the new ones are to have. A file that was locked may be open under the
             // number of one.
             for fd in addresses::old_sockets(image).filter(|fd| !carried.fds.contains_key(fd)) {
@@ -206,6 +207,9 @@ impl Homewards {
             };
             let then = home.refill(frozen, image, &self.family, &mut files, stream)?;
             next = in_order(then, who, images.len())?;
+        }
+        for (image, frozen) in images.iter().zip(&mut self.frozen) {
+            reports::take_stops(&mut frozen.tracee, image.pid, images).map_err(MoveError::failed)?;
         }
         self.sockets = sockets;
         objects.seal().map(|segments| segments.keep()).map_err(MoveError::failed)
@@ -281,6 +285,7 @@ impl Home {
         deputy::drop_settings(tracee, known, image)?;
         queued.extend(take_signals(tracee)?);
         queued.retain(|info| !is_echo(info, family) && !is_own_cont(info, continued));
+        reports::continue_again(tracee, image).map_err(MoveError::failed)?;
         // The process may have set its limits below what it had by then, and all of that has to come back.
         let lifted = Lifted::of(tracee.pid(), &rlimit::OF_MEMORY);
         let wanted: Vec<(u64, u64)> = image.mm.vmas.iter().map(|vma| (vma.start, vma.end)).collect();

@@ -83,9 +83,13 @@ impl Found {
 impl Staff {
     /// The staff of a house in which only these guests are. `at_home`: their groups and sessions there.
     pub fn of(init: i32, guests: &[i32], at_home: &HashMap<i32, (i32, i32)>) -> Staff {
-        let pids: BTreeSet<i32> =
-            tree::descendants(init).into_iter().filter(|pid| !guests.contains(pid)).collect();
-        let inside = pids.iter().filter_map(|&pid| Status::read(pid).ok()?.inner_id()).collect();
+        let others = tree::descendants(init).into_iter().filter(|pid| !guests.contains(pid));
+        // The ended children of guests are no staff.
+        let is_child =
+            |status: &Status| status.decimal("PPid").is_some_and(|up| guests.contains(&(up as i32)));
+        let status =
+            |pid| Some((pid, Status::read(pid).ok().filter(|status| !is_child(status))?.inner_id()?));
+        let (pids, inside) = others.filter_map(status).unzip();
         let both = |&pid: &i32| {
             let kin = Found::of(pid)?.kin;
             at_home.get(&kin.pid).map(|&(pgid, sid)| ((kin.pgid, pgid), (kin.sid, sid)))

@@ -29,6 +29,7 @@ use checkpoint::inspect::mapped_files::named_and_written;
 use checkpoint::live::in_use;
 use checkpoint::restore::memory_holder::Keeper;
 use checkpoint::restore::prefill::{self, Heritage, Prefill};
+use checkpoint::restore::reports;
 use checkpoint::restore::{NativeVdso, RebuildOptions};
 use checkpoint::tracee::{Alongside, Tracee, TraceeError};
 use homefs::host::DiskCache;
@@ -361,6 +362,9 @@ impl Host {
             filled.push((listener, tracking));
             next = in_order(then, who, images.len())?;
         }
+        for (image, tracee) in images.iter().zip(&mut family.0) {
+            reports::take_stops(tracee, image.pid, &images).context("taking the reports of stops")?;
+        }
         super::mapped_rights::check(&family.0, &images, &token)?;
         objects.seal().context("sealing what they share")?.keep();
         house.let_go().context("letting go of what they share")?;
@@ -596,6 +600,7 @@ fn fill(
     stream: &mut StreamReader<ImageReader>,
     coming: &mut Coming,
 ) -> anyhow::Result<(OwnedFd, Option<usize>)> {
+    reports::continue_again(tracee, image).context("renewing what its parent is to hear")?;
     // A returning guest has the memory of its program already.
     let exe = !coming.is_back && program != Program::IsSet;
     let pdeathsig = image.ppid != 0 && coming.link.0.version() >= WITH_DEATH_SIGNALS;

@@ -144,7 +144,7 @@ impl Family<'_> {
         let member = &self.members[who];
         hold_still()?;
         for zombie in &member.zombies {
-            leave_zombie(zombie)?;
+            leave_zombie(zombie, member.owner.0)?;
         }
         let me = relation(member);
         let (older, younger): (Vec<usize>, Vec<usize>) = (who + 1..self.members.len())

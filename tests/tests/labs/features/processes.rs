@@ -59,7 +59,10 @@ pub const FEATURES: &[Feature] = &[
     (
         "stops of children that their parent has heard of, or not yet",
         Yes("checkpoint/tests/roundtrip/reports.rs", "stops_that_are_told_and_untold"),
-        Instead("the deputies' are told at home"),
+        Yes(
+            "tests/tests/labs/ways_home.rs",
+            "a_parent_hears_of_each_stop_and_end_of_its_children_once_wherever_it_goes",
+        ),
         "",
     ),
     (
