@@ -91,6 +91,7 @@ impl Deputy {
         }
         let stopped = tracee.group_stop().is_some();
         tracee.apply_settings()?;
+        tracee.deliver_unsaved_stop();
         let tids = tracee.into_tids();
         for &tid in &tids[1..] {
             ptrace::detach(tid, 0).map_err(|e| TraceeError::kernel("PTRACE_DETACH", tid, e))?;

@@ -223,6 +223,16 @@ impl<'a> Inside<'a> {
         self.tracee.group_stop()
     }
 
+    /// Adds a SIGSTOP that has come during injection to the pending signals, unless a SIGCONT has come since.
+    pub fn add_owed_stop(&mut self, pending: &mut Vec<Vec<u8>>) {
+        let has = |signal: i32| pending.iter().any(|info| info.starts_with(&signal.to_le_bytes()));
+        if self.tracee.save_owed_stop() && !has(libc::SIGCONT) && !has(libc::SIGSTOP) {
+            let mut info = libc::SIGSTOP.to_le_bytes().to_vec();
+            info.resize(linux::ptrace::SIGINFO_LEN, 0);
+            pending.push(info);
+        }
+    }
+
     pub fn pid(&self) -> i32 {
         self.tracee.pid()
     }

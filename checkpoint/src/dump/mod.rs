@@ -159,7 +159,8 @@ fn read_state_of(
     let mut timers = timers::read(&mut inside)?;
     let next_timer_id = timers::next_id(&mut inside)?;
     // Signals are read after the timers, so that the signal of a timer that goes off meanwhile is not lost.
-    let pending = pending(pid, true)?;
+    let mut pending = pending(pid, true)?;
+    inside.add_owed_stop(&mut pending);
     let creds = read_creds(pid, &status, inside.process.securebits)?;
     let (seccomp, filters) = seccomp::read(&inside, &status)?;
     let mut threads = read_threads(&mut inside, &creds, creds_of_threads, plans, waits)?;

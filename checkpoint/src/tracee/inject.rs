@@ -323,6 +323,18 @@ impl Tracee {
     /// Sends a SIGSTOP that came during injection again, unless a SIGCONT has come since. That SIGCONT is then
     /// pending, and a new stop would discard it (signal(7)).
     pub(super) fn deliver_owed_stop(&mut self) {
+        self.stop_owed |= std::mem::take(&mut self.stop_saved);
+        self.deliver_unsaved_stop();
+    }
+
+    /// Notes that an image is being made. Returns whether it must have a SIGSTOP pending that came during injection.
+    pub(crate) fn save_owed_stop(&mut self) -> bool {
+        self.stop_saved |= std::mem::take(&mut self.stop_owed);
+        self.stop_saved
+    }
+
+    /// Like [`Tracee::deliver_owed_stop`], for a deputy: its guest has the stop that is in its image.
+    pub(crate) fn deliver_unsaved_stop(&mut self) {
         if !std::mem::take(&mut self.stop_owed) {
             return;
         }

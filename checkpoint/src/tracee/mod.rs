@@ -142,6 +142,8 @@ pub struct Tracee {
     stub: Option<Stub>,
     /// A SIGSTOP came while system calls were injected. It cannot be blocked, so it is sent again later.
     stop_owed: bool,
+    /// An earlier SIGSTOP of that kind is pending in an image. The process gets it only if it runs on here.
+    stop_saved: bool,
     /// Options of every thread.
     options: u64,
     /// The process or thread that an injected call has made last.
@@ -207,6 +209,7 @@ impl Tracee {
             group_stop: None,
             stub: None,
             stop_owed: false,
+            stop_saved: false,
             options: ptrace::O_TRACESYSGOOD,
             made: None,
             steering: steering::Steering::default(),

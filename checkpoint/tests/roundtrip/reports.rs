@@ -2,7 +2,12 @@
 
 use super::harness::{Case, can_run, run};
 use super::trees_memory::child_of;
+use checkpoint::dump::tree::FrozenTree;
+use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use nix::unistd::Pid;
 use std::fs;
+use std::process::{Command, Stdio};
 
 /// Children that were stopped and let go on, each waited for as far as its name says. The root checks twice which
 /// reports are still to come, and takes them at the end.
@@ -131,4 +136,22 @@ fn a_tree_that_is_left_running_has_its_stops_untold() {
     }
     assert!(running.end().success(), "{}", case.output());
     assert_eq!(case.output(), "as it was\n");
+}
+
+/// No mask holds SIGSTOP back, so the calls that read the state take it away.
+#[test]
+fn a_stop_that_comes_with_the_freeze_is_in_the_image_and_reaches_a_process_that_runs_on() {
+    if !can_run("a stop in the freeze") {
+        return;
+    }
+    let mut child = Command::new("sleep").arg("60").stdin(Stdio::null()).spawn().expect("starts");
+    let pid = Pid::from_raw(child.id() as i32);
+    let mut tree = FrozenTree::freeze(pid.as_raw()).expect("stands");
+    kill(pid, Signal::SIGSTOP).expect("sent");
+    let pending = tree.read_states().expect("is read").remove(0).signals.pending;
+    tree.thaw().expect("runs");
+    let status = waitpid(pid, Some(WaitPidFlag::WUNTRACED));
+    child.kill().and_then(|()| child.wait()).expect("ends");
+    assert_eq!(pending.iter().map(|info| i32::from(info[0])).collect::<Vec<_>>(), [libc::SIGSTOP]);
+    assert_eq!(status, Ok(WaitStatus::Stopped(pid, Signal::SIGSTOP)));
 }
