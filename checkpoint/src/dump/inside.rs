@@ -218,19 +218,19 @@ impl<'a> Inside<'a> {
         self.tracee.has_lost_its_leader().then(|| self.tracee.process())
     }
 
-    /// The signal of the group stop in which the process was found.
-    pub fn group_stop(&self) -> Option<u8> {
-        self.tracee.group_stop()
-    }
-
-    /// Adds a SIGSTOP that has come during injection to the pending signals, unless a SIGCONT has come since.
-    pub fn add_owed_stop(&mut self, pending: &mut Vec<Vec<u8>>) {
+    /// The signal that has stopped the process, unless a SIGCONT has come since. A SIGSTOP that has come during injection is
+    /// added to the pending signals.
+    pub fn settle_stop(&mut self, pending: &mut Vec<Vec<u8>>) -> Option<u8> {
         let has = |signal: i32| pending.iter().any(|info| info.starts_with(&signal.to_le_bytes()));
-        if self.tracee.save_owed_stop() && !has(libc::SIGCONT) && !has(libc::SIGSTOP) {
+        let is_owed = self.tracee.save_owed_stop();
+        if has(libc::SIGCONT) {
+            self.tracee.forget_group_stop();
+        } else if is_owed && !has(libc::SIGSTOP) {
             let mut info = libc::SIGSTOP.to_le_bytes().to_vec();
             info.resize(linux::ptrace::SIGINFO_LEN, 0);
             pending.push(info);
         }
+        self.tracee.group_stop()
     }
 
     pub fn pid(&self) -> i32 {

@@ -150,7 +150,7 @@ fn read_state_of(
     eventfds::complete(pid, &mut files);
     let status = status(pid)?;
     let stat = Stat::read(pid).map_err(|source| DumpError::Proc { what: "stat", pid, source })?;
-    let (lost, stopped_by) = (inside.lost_leader(), inside.group_stop());
+    let lost = inside.lost_leader();
     let misc = read_misc(&inside, &told)?;
     let of_system = told.traits.clone();
     let contexts = inside.contexts(&vmas)?;
@@ -160,7 +160,7 @@ fn read_state_of(
     let next_timer_id = timers::next_id(&mut inside)?;
     // Signals are read after the timers, so that the signal of a timer that goes off meanwhile is not lost.
     let mut pending = pending(pid, true)?;
-    inside.add_owed_stop(&mut pending);
+    let stopped_by = inside.settle_stop(&mut pending);
     let creds = read_creds(pid, &status, inside.process.securebits)?;
     let (seccomp, filters) = seccomp::read(&inside, &status)?;
     let mut threads = read_threads(&mut inside, &creds, creds_of_threads, plans, waits)?;

@@ -65,7 +65,7 @@ pub use vdso::Native as NativeVdso;
 use crate::image::objects::ObjectKey;
 use crate::image::{Backing, MappedFile, ProcessImage, Vma, VmaFlags};
 use crate::tracee::siginfo::SigInfo;
-use crate::tracee::{Tracee, cpu_clocks};
+use crate::tracee::{Tracee, cpu_clocks, is_continued};
 use check::check_all;
 pub use check::cpu_refusal;
 use cow::Inherited;
@@ -376,7 +376,8 @@ impl<'a> Rebuild<'a> {
     /// Rebuilds the rest, takes the stub away, and leaves the task ready for its release.
     pub fn finish(mut self) -> Result<(), RestoreError> {
         // The parent can only take the report of a stop that has happened (`reports::take_stops`).
-        if self.options.stop && self.image.signals.stopped_by.is_some() && self.image.report.stop_taken {
+        let is_known = self.image.signals.stopped_by.is_some() && self.image.report.stop_taken;
+        if self.options.stop && is_known && !is_continued(self.tracee.pid()) {
             self.tracee.stop_by(libc::SIGSTOP)?;
             self.options.stop = false;
         }
@@ -480,7 +481,7 @@ fn seal(
     if let Some(status) = image.threads[0].apart.ended {
         tracee.lose_leader(status)?;
     }
-    if options.stop && image.signals.stopped_by.is_some() {
+    if options.stop && image.signals.stopped_by.is_some() && !is_continued(tracee.pid()) {
         // The stop comes last: an injected call would take the signal away.
         signals::stop(tracee);
     }

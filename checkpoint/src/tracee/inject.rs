@@ -1,5 +1,6 @@
 //! System calls run inside the frozen process, and the stub they run from.
 
+use super::stops::is_continued;
 use super::stub::{self, Journal, Phase};
 use super::way_back::{self, Gate};
 use super::{MAX_THREADS, STOP_LIMIT, Stub, Tracee, TraceeError, tasks};
@@ -320,8 +321,7 @@ impl Tracee {
         Err(TraceeError::Runaway { tid, nr, stops: MAX_STOPS })
     }
 
-    /// Sends a SIGSTOP that came during injection again, unless a SIGCONT has come since. That SIGCONT is then
-    /// pending, and a new stop would discard it (signal(7)).
+    /// Sends a SIGSTOP that came during injection again, unless a SIGCONT has come since.
     pub(super) fn deliver_owed_stop(&mut self) {
         self.stop_owed |= std::mem::take(&mut self.stop_saved);
         self.deliver_unsaved_stop();
@@ -335,14 +335,9 @@ impl Tracee {
 
     /// Like [`Tracee::deliver_owed_stop`], for a deputy: its guest has the stop that is in its image.
     pub(crate) fn deliver_unsaved_stop(&mut self) {
-        if !std::mem::take(&mut self.stop_owed) {
-            return;
-        }
-        let pending = linux::proc::status::Status::read(self.pid).ok().and_then(|s| s.mask("ShdPnd"));
-        if pending.unwrap_or(0) >> (libc::SIGCONT - 1) & 1 == 0 {
-            let pid = nix::unistd::Pid::from_raw(self.pid);
+        if std::mem::take(&mut self.stop_owed) && !is_continued(self.pid) {
             // The call fails only if the process has ended.
-            let _ = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGSTOP);
+            let _ = linux::wait::kill(self.pid, libc::SIGSTOP);
         }
     }
 

@@ -51,6 +51,7 @@ pub use offspring::Offspring;
 pub use one_thread::{Stopping, set_supervision};
 pub use pause::Pause;
 pub use seizing::Seizing;
+pub use stops::is_continued;
 pub use tasks::let_late_go;
 pub use vdso::mark_copy as mark_copy_of_vdso;
 pub use way_back::forget_additions;

@@ -1,6 +1,7 @@
 //! Group stops (signal(7)) of a process that stands in its stub.
 
 use super::{ALL_SIGNALS, STOP_LIMIT, Tracee, TraceeError};
+use linux::proc::status::Status;
 use linux::ptrace::{self, Stop};
 use linux::wait;
 use std::collections::BTreeSet;
@@ -8,6 +9,12 @@ use std::time::{Duration, Instant};
 
 /// How long a stop by another signal than SIGSTOP may take. Such a signal does nothing in an orphaned group.
 const SIGNAL_LIMIT: Duration = Duration::from_millis(200);
+
+/// Whether a SIGCONT is pending for a process. It is later than any stop, and a new stop would discard it (signal(7)).
+pub fn is_continued(pid: i32) -> bool {
+    let pending = Status::read(pid).ok().and_then(|status| status.mask("ShdPnd"));
+    pending.unwrap_or(0) >> (libc::SIGCONT - 1) & 1 == 1
+}
 
 impl Tracee {
     /// Stops all threads of the process by `signal`, or by SIGSTOP if the signal does not stop them.
@@ -28,8 +35,13 @@ impl Tracee {
     /// Stops the process and continues it, so that its parent can hear of that. A SIGCONT stays pending.
     pub(crate) fn stop_and_continue(&mut self) -> Result<(), TraceeError> {
         self.stop_by(libc::SIGSTOP)?;
-        self.group_stop = None;
+        self.forget_group_stop();
         wait::kill(self.pid, libc::SIGCONT).map_err(|errno| TraceeError::kernel("kill", self.pid, errno))
+    }
+
+    /// Notes that the process was continued while it stood.
+    pub(crate) fn forget_group_stop(&mut self) {
+        self.group_stop = None;
     }
 
     fn try_stop(&mut self, signal: i32, limit: Duration) -> Result<bool, TraceeError> {

@@ -105,3 +105,24 @@ fn jobs_that_end_between_quick_moves_are_never_taken_for_lost() {
         "{said}"
     );
 }
+
+/// Sends each signal in the middle of a freeze, which lasts as long as the copy.
+const SIGNALS: &str = r#"cd /srv; sent() { awk '$1 != "lo:" { sum += $2 + $10 } END { print sum }' /proc/net/dev; }
+mosrun perl -e 'open R, "/dev/urandom"; sysread R, $a, 1e6; mkdir "runs" until select $b, $b, $b, 0.02' & job=$!
+await() { for n in $(seq 1000); do eval "$1" && return; sleep 0.02; done; echo "$to, $signal: not $1"; kill -9 $job; exit; }
+await '[ -e runs ]'
+for to in node2 node3 node1 node2 node3 node1; do
+    [ "$signal" = STOP ] && signal=CONT || signal=STOP
+    before=$(sent); migrate --stop $job $to >/dev/null &
+    while [ $(sent) -lt $((before + 500000)) ] && kill -0 $!; do sleep 0.02; done
+    kill -$signal $job; wait $!
+    if [ $signal = STOP ]; then await 'mosps | grep -q stopped && rm -rf runs && sleep 0.2 && [ ! -e runs ]'
+    else await '[ -e runs ]'; fi
+done
+kill $job"#;
+
+#[test]
+fn a_job_is_stopped_and_continued_by_signals_that_come_in_its_freeze() {
+    require_labs!();
+    assert_eq!(lab(3).sh("node1", SIGNALS).ok(), "");
+}

@@ -78,6 +78,8 @@ impl Home {
                         self.brief_standby(&[]);
                     }
                 }
+                // The stop is over already. Its SIGCONT may have reached the guest with that of its group.
+                DeputyEvent::Stopped(_) if checkpoint::tracee::is_continued(pid) => {}
                 DeputyEvent::Stopped(signal) => {
                     let is_news = member.stopping != Some(signal);
                     member.stopped(host, signal);

@@ -272,7 +272,9 @@ impl Member {
     }
 
     fn stop_deputy(&mut self, signal: u8) -> anyhow::Result<()> {
-        if self.stopping.is_none() {
+        // Somebody at home has continued the process since, and the guest is about to get that signal.
+        let is_over = !self.continued && checkpoint::tracee::is_continued(self.deputy.pid());
+        if self.stopping.is_none() && !is_over {
             self.stopping = Some(signal);
             self.deputy.stop(signal)?;
         }
