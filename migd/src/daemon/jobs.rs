@@ -188,6 +188,12 @@ impl Jobs {
         let alive = |process: &Process| {
             let found = stats.get(&process.kept.pid);
             match found.filter(|stat| stat.start_time == process.kept.start_time) {
+                // A child on its way home may be between its old task and its new one.
+                _ if process.moving.is_some()
+                    && process.with.is_some_and(|root| root != process.kept.pid) =>
+                {
+                    true
+                }
                 Some(stat) => !stat.has_ended(),
                 None => !process.was_looked_for,
             }

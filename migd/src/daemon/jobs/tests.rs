@@ -65,6 +65,22 @@ fn a_program_in_the_background_belongs_to_the_job_of_the_script_that_has_ended()
 }
 
 #[test]
+fn a_child_keeps_its_pin_when_a_look_falls_between_its_two_tasks() {
+    let (mut jobs, now) = (Jobs::default(), Instant::now());
+    jobs.register("n1", &stat(10, 1, 5), 1000, JobSpec::default());
+    jobs.scanned("n1", &table(&[stat(10, 1, 5), stat(11, 10, 6)]), now);
+    jobs.arrived_together("n1", 10, &[10, 11], "n2", None, now);
+    let child = jobs.processes.get_mut(&11).expect("known");
+    (child.moving, child.kept.locked) = (Some(1), true);
+    jobs.scanned("n1", &table(&[stat(10, 1, 5)]), now);
+    jobs.scanned("n1", &table(&[stat(10, 1, 5), stat(11, 10, 9)]), now);
+    assert!(jobs.processes[&11].kept.locked);
+    jobs.processes.get_mut(&11).expect("known").moving = None;
+    jobs.scanned("n1", &table(&[stat(10, 1, 5)]), now);
+    assert_eq!(jobs.members("1"), [10]);
+}
+
+#[test]
 fn who_was_registered_during_a_look_is_not_taken_for_ended() {
     let (mut jobs, now) = (Jobs::default(), Instant::now());
     jobs.register("n1", &stat(10, 1, 5), 1000, JobSpec::default());
