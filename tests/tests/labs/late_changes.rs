@@ -7,7 +7,7 @@ use systest::require_labs;
 /// Runs its first argument, and its second one when a part of its memory has been sent. `outside` starts a process that is no
 /// descendant.
 const JOB: &str = "import ctypes, mmap, os, sys, time
-libc, top = ctypes.CDLL(None), os.getcwd()
+libc, top, size = ctypes.CDLL(None), os.getcwd(), 3 << 20
 def after(name):
     while not os.path.exists(f'{top}/{name}'): time.sleep(0.02)
 def mapped(): return mmap.mmap(os.open('file', os.O_RDWR), 0)
@@ -17,7 +17,7 @@ def outside(work=int):
         os._exit(0)
     os.wait()
 exec(sys.argv[1]); os.mkdir(top + '/begun'); after('fill')
-memory = os.urandom(3 << 20); os.mkdir(top + '/ready'); after('go')
+memory = os.urandom(size); os.mkdir(top + '/ready'); after('go')
 exec(sys.argv[2]); after('end')";
 
 /// Moves the job from the node `$3` or from home, to the node `$4` or to node 2.
@@ -71,21 +71,22 @@ fn the_next_host_knows_the_name_that_a_guest_has_given_its_directory() {
     assert!(said.contains("node3 -> node2") && said.ends_with("/new\n"), "{said}");
 }
 
-/// The job closes a program that it has written and a file that it has locked.
+/// The job closes a program that it has written and a file that it has locked. It ends long before its memory is copied.
 const CLOSES: &str = "program.close(); assert os.spawnl(os.P_WAIT, './program', 'program') == 0
 fcntl.flock(lock, fcntl.LOCK_EX); lock.close()
 for _ in range(3):
-    with open('file') as lock: fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)";
+    with open('file') as lock: fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+os._exit(0)";
 
 #[test]
 fn a_file_that_a_job_closes_during_its_move_is_closed() {
     require_labs!();
     let lab = lab(3);
-    let first = "import fcntl; lock, program = open('file'), open('program', 'w'); \
+    let first = "import fcntl; size = 64 << 20; lock, program = open('file'), open('program', 'w'); \
                  program.write('#!/bin/sh'); program.flush(); os.chmod('program', 0o755)";
     for (from, to) in [("''", "node2"), ("node3", "node2"), ("node2", "node1")] {
         let said = lab.sh("node1", &format!("sh /srv/move \"{first}\" \"{CLOSES}\" {from} {to}")).ok();
-        assert!(said.contains(&format!("-> {to}")), "{from}: {said}");
+        assert!(said.contains("ended"), "{from}: {said}");
     }
 }
 
