@@ -153,7 +153,7 @@ fn the_memory_of_a_guest_that_waits_for_home_is_copied_before_the_freeze() {
 }
 
 /// At each place, the job makes children that it stops (`s`), continues (`c`) or kills (`k`), and takes the reports of some (`t`).
-/// It takes the reports of the first ones on the second host.
+/// The reports of the first two are taken on the second host.
 const REPORTS: &str = r#"
 import signal
 def report(pid, flags): return (os.waitid(os.P_PID, pid, os.WSTOPPED | os.WCONTINUED | os.WEXITED | flags) or [None])[-1]
