@@ -33,7 +33,8 @@ fn processes_born_away_have_their_names_groups_and_settings_at_home() {
     let next: u32 = lab.sh("node1", "echo $$").ok().trim().parse().expect("a PID");
     assert!(next < born, "home gives out {next}, which the job's next children have");
     lab.sh("node1", "pkill -x sleep").ok();
-    eventually(&lab, "pkill -HUP -x tail");
+    // For a moment, the child that tries the program for the deputy has its name too.
+    eventually(&lab, "pkill -HUP -xf 'tail -f /dev/null'");
     await_step(&lab, "born");
     let user = lab.user();
     eventually(
