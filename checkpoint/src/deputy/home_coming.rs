@@ -138,6 +138,9 @@ pub(super) fn drain(tracee: &mut Tracee, i: usize) -> Result<Vec<SigInfo>, Trace
         }
         let mut info = [0; SIGINFO_LEN];
         tracee.read_mem(scratch + 512, &mut info)?;
+        if super::signal_number(&info) == libc::SIGCONT {
+            tracee.forget_owed_stop();
+        }
         out.push(info);
     }
     Ok(out)

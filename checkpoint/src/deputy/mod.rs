@@ -32,7 +32,7 @@ pub use taken::not_taken;
 pub use witness::{WITNESS_NAME, Witness, is_pending};
 
 use crate::tracee::naps::Naps;
-use crate::tracee::{ALL_SIGNALS, STOP_LIMIT, Tracee, TraceeError, set_call, stub};
+use crate::tracee::{ALL_SIGNALS, STOP_LIMIT, Tracee, TraceeError, is_continued, set_call, stub};
 use linux::file_lock::RANGE_BYTES;
 use linux::ptrace::{self, Regs, SIGINFO_LEN, Stop, SyscallSide};
 use nix::errno::Errno;
@@ -44,7 +44,7 @@ use std::time::{Duration, Instant};
 pub enum DeputyEvent {
     /// A signal was sent to the process. The caller passes it on, and then calls [`Deputy::resume`].
     Signal(Box<SigInfo>),
-    /// The process was stopped by this signal (by `kill -STOP`, or by [`Deputy::stop`]).
+    /// The process was stopped by this signal (by `kill -STOP`, or by [`Deputy::stop`]). Each parking reports a stop again.
     Stopped(u8),
     /// The process goes on after a stop.
     Continued,
@@ -281,7 +281,13 @@ impl Deputy {
         let (deadline, mut naps) = (Instant::now() + STOP_LIMIT, Naps::default());
         while Instant::now() < deadline {
             match ptrace::wait(self.pid, false).map_err(|e| self.kernel("waitpid", e))? {
-                Some(Stop::Event | Stop::Group(_)) => return Ok(()),
+                Some(Stop::Event) => return Ok(()),
+                Some(Stop::Group(signal)) => {
+                    if !std::mem::replace(&mut self.stopped, true) {
+                        self.noted.push_back(DeputyEvent::Stopped(signal));
+                    }
+                    return Ok(());
+                }
                 Some(Stop::Syscall) if self.caught()?.is_some() => {
                     self.holding = true;
                     return self.keep_caught();
@@ -380,15 +386,20 @@ impl Deputy {
         let mut regs = self.regs_at(stub::CODE_SYSCALL)?;
         set_call(&mut regs, self.stub + stub::CODE_SYSCALL, nr, args);
         self.set_regs(&regs)?;
-        let mut entered = false;
+        let (mut entered, mut owes_stop) = (false, false);
         for _ in 0..64 {
             self.go(0)?;
             match ptrace::wait(self.pid, true).map_err(|e| self.kernel("waitpid", e))? {
                 Some(Stop::Syscall) if entered => {
+                    if owes_stop && !is_continued(self.pid) {
+                        self.kill(libc::SIGSTOP);
+                    }
                     let regs = ptrace::regs(self.pid).map_err(|e| self.kernel("reading registers", e))?;
                     return Ok(regs.rax() as i64);
                 }
                 Some(Stop::Syscall) => entered = true,
+                // No mask keeps this signal out. It is dropped here, and sent again behind the call.
+                Some(Stop::Signal(signal)) => owes_stop |= i32::from(signal) == libc::SIGSTOP,
                 Some(Stop::Gone(_)) => return Err(TraceeError::Died { tid: self.pid }),
                 _ => {}
             }

@@ -1,11 +1,11 @@
 //! Parks a frozen process as a deputy.
 
 use super::taken::forget_taken;
-use super::{Deputy, SigInfo};
+use super::{Deputy, DeputyEvent, SigInfo};
 use crate::image::{Backing, ProcessImage, Vma};
 use crate::restore::prefill;
 use crate::tracee::stub::{self, PAGE, Phase};
-use crate::tracee::{ALL_SIGNALS, Call, Tracee, TraceeError};
+use crate::tracee::{ALL_SIGNALS, Call, Tracee, TraceeError, is_continued};
 use linux::ptrace::{self, SIGINFO_LEN};
 use std::collections::VecDeque;
 use std::fs::OpenOptions;
@@ -89,7 +89,7 @@ impl Deputy {
             tracee.set_regs(i, regs);
             tracee.set_sigmask(i, ALL_SIGNALS);
         }
-        let stopped = tracee.group_stop().is_some();
+        let stop = tracee.group_stop().filter(|_| !is_continued(pid));
         tracee.apply_settings()?;
         tracee.deliver_unsaved_stop();
         let tids = tracee.into_tids();
@@ -103,8 +103,9 @@ impl Deputy {
             mem,
             holding: false,
             caught: VecDeque::new(),
-            noted: VecDeque::new(),
-            stopped,
+            // The freeze may have taken the place of this report.
+            noted: stop.map(DeputyEvent::Stopped).into_iter().collect(),
+            stopped: stop.is_some(),
             not_send: PhantomData,
             last_locked: None,
         };

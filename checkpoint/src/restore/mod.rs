@@ -403,7 +403,7 @@ impl<'a> Rebuild<'a> {
         let directories = Directories::of(tracee.tid(0), &image.fs, options.place)?;
         let mut calls = process_settings::lock_future(image);
         calls.extend(layout::membarrier(image));
-        calls.extend(signals::actions(image));
+        calls.extend(signals::actions(tracee.pid(), image));
         directories.give(tracee, 0, calls)?;
         let order = threads::order(tracee, image)?;
         timers::set(tracee, &order, image, options.clocks)?;

@@ -3,12 +3,38 @@
 use super::{RestoreError, timers};
 use crate::image::ProcessImage;
 use crate::tracee::siginfo::{SigInfo, requeue_signal};
-use crate::tracee::{Call, Tracee, TraceeError};
+use crate::tracee::{Call, Tracee, TraceeError, is_continued};
+use linux::proc::status::Status;
+
+const STOPS: [i32; 4] = [libc::SIGSTOP, libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU];
+
+/// Whether one of these masks of `/proc/PID/status` has one of the signals.
+fn has_any<const N: usize>(pid: i32, masks: [&str; N], signals: &[i32]) -> bool {
+    let union =
+        |status: Status| masks.iter().filter_map(|key| status.mask(key)).fold(0, |all, mask| all | mask);
+    Status::read(pid).map(union).is_ok_and(|all| signals.iter().any(|signal| all >> (signal - 1) & 1 == 1))
+}
+
+/// The signals that are out of date, as the process has got their opposite while it was rebuilt. A stop signal and a
+/// SIGCONT discard each other (signal(7)), and the later one has to win.
+fn overtaken(tracee: &Tracee) -> &'static [i32] {
+    if is_continued(tracee.pid()) {
+        &STOPS
+    } else if tracee.owes_stop() || has_any(tracee.pid(), ["ShdPnd"], &STOPS) {
+        &[libc::SIGCONT]
+    } else {
+        &[]
+    }
+}
 
 /// Calls that set every signal action. They come before any signal may be delivered: all are blocked.
-pub fn actions(image: &ProcessImage) -> impl Iterator<Item = Call> {
-    let is_settable = |&signal: &u64| signal != libc::SIGKILL as u64 && signal != libc::SIGSTOP as u64;
-    let all = (1u64..).zip(&image.signals.actions).filter(move |(signal, _)| is_settable(signal));
+pub fn actions(pid: i32, image: &ProcessImage) -> impl Iterator<Item = Call> {
+    let all = (1u64..).zip(&image.signals.actions).filter(move |&(signal, action)| match signal as i32 {
+        libc::SIGKILL | libc::SIGSTOP => false,
+        // Setting the default action discards a SIGCONT that has come meanwhile (sigaction(2)), and a stop would hold.
+        libc::SIGCONT => *action != [0; 4] || has_any(pid, ["SigCgt", "SigIgn"], &[libc::SIGCONT]),
+        _ => true,
+    });
     all.map(|(signal, action)| {
         let bytes: Vec<u8> = action.iter().flat_map(|word| word.to_le_bytes()).collect();
         let args = [signal, 0, 0, 8, 0, 0];
@@ -25,7 +51,10 @@ pub fn queue_pending(
     after: &[SigInfo],
     clocks: bool,
 ) -> Result<(), RestoreError> {
-    let is_there = |info: &&Vec<u8>| !timers::is_sent_anew(image, info, clocks);
+    let overtaken =
+        if image.signals.pending.is_empty() && after.is_empty() { &[] } else { overtaken(tracee) };
+    let is_current = |info: &[u8]| !overtaken.iter().any(|signal| info.starts_with(&signal.to_le_bytes()));
+    let is_there = |info: &&Vec<u8>| is_current(info) && !timers::is_sent_anew(image, info, clocks);
     for info in image.signals.pending.iter().filter(is_there) {
         queue(tracee, None, info)?;
     }
@@ -34,7 +63,7 @@ pub fn queue_pending(
             queue(tracee, Some(i), info)?;
         }
     }
-    for info in after {
+    for info in after.iter().filter(|info| is_current(&info[..])) {
         queue(tracee, None, info)?;
     }
     Ok(())

@@ -44,6 +44,16 @@ impl Tracee {
         self.group_stop = None;
     }
 
+    /// Whether a SIGSTOP has come during injection, and is to be sent again.
+    pub(crate) fn owes_stop(&self) -> bool {
+        self.stop_owed
+    }
+
+    /// Notes that a SIGCONT was taken from the pending signals. It is later than any SIGSTOP so far.
+    pub(crate) fn forget_owed_stop(&mut self) {
+        self.stop_owed = false;
+    }
+
     fn try_stop(&mut self, signal: i32, limit: Duration) -> Result<bool, TraceeError> {
         let pid = self.pid;
         wait::kill(pid, libc::SIGSTOP).map_err(|errno| TraceeError::kernel("kill", pid, errno))?;

@@ -127,3 +127,16 @@ fn a_job_is_stopped_and_continued_by_signals_that_come_in_its_freeze() {
     require_labs!();
     assert_eq!(lab(3).sh("node1", SIGNALS).ok(), "");
 }
+
+/// The signals fall into every step of a move, and into the calls that a deputy makes for its guest's locks.
+#[test]
+fn no_stop_and_no_close_is_lost_between_quick_moves() {
+    require_labs!();
+    let lab = Lab::up_with(3, &["--cpus-per-node", "0"]);
+    lab.sh("node1", "mosctl policy set balance=off").ok();
+    std::fs::write(lab.srv("node1", "stops.py"), include_str!("../../programs/stops.py")).expect("written");
+    let rounds = std::env::var("STOP_ROUNDS").unwrap_or("10".into());
+    for kind in ["process", "group"] {
+        lab.sh("node1", &format!("python3 /srv/stops.py {kind} {rounds}")).ok();
+    }
+}

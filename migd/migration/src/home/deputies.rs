@@ -3,7 +3,7 @@
 use super::{Away, Home, Place, serve};
 use crate::messages::control::Fate;
 use crate::messages::session::ToHost;
-use checkpoint::deputy::{Deputy, DeputyEvent};
+use checkpoint::deputy::{Deputy, DeputyEvent, signal_number};
 use std::time::{Duration, Instant};
 
 /// Signals to single threads are rare. They are looked for this often, on this many threads at most.
@@ -64,6 +64,10 @@ impl Home {
                 }
                 DeputyEvent::Signal(info) if member.is_own(&info) => member.deputy.resume()?,
                 DeputyEvent::Signal(info) => {
+                    // A short freeze of the deputy may have taken the place of its report.
+                    if signal_number(&info) == libc::SIGCONT && !member.deputy.is_stopped() {
+                        member.stopping = None;
+                    }
                     // A file may have changed before the signal, and the guest may look at it at once.
                     self.view.iter().for_each(|view| view.tell_changes());
                     let is_noted = self.checkpoints.note_signal(self.epoch, pid, &info);

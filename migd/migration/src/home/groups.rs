@@ -191,7 +191,7 @@ impl Away {
             made = Some(Witness::make(&mut tracee));
             Deputy::park_prefilled(tracee, caught)
         });
-        let mut maker = match maker {
+        let maker = match maker {
             Ok(maker) => maker,
             Err(error) => {
                 self.host.kill_guest(Some(pid));
@@ -199,10 +199,6 @@ impl Away {
                 return Err(error.into());
             }
         };
-        if maker.deputy.is_stopped() && maker.stopping.is_none() {
-            // The freeze has taken the place of the deputy's report.
-            maker.stopped(&self.host, libc::SIGSTOP as u8);
-        }
         self.members.insert(at, maker);
         let witness = made.ok_or(TraceeError::Died { tid: pid })??;
         // A deputy that takes orphans hears of the witness' end.

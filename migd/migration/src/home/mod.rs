@@ -44,6 +44,7 @@ mod retained_memory;
 mod run;
 mod serve;
 mod sockets;
+mod stops;
 mod vacancy;
 mod visited;
 mod watches;

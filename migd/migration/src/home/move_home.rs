@@ -74,6 +74,8 @@ impl Home {
             // The guest was not frozen: all of it is where it was.
             _ if matches!(self.place, Place::Away(_)) => course.not_made(),
             _ if !members.is_empty() => {
+                // A deputy that was parked again knows only of the stop in its image.
+                host.ask_stops();
                 let away = Away { host, members, family, objects, rest: None };
                 // The daemon kills the processes of a record that is `refilling`, whoever has their PIDs by then.
                 let (pid, node) = (self.args.pid, away.host.name.clone());
@@ -200,7 +202,6 @@ impl Phases for Homewards {
 
     fn freeze(&mut self, home: &mut Home) -> Vec<HomeEvent> {
         home.progress(self.course.id, "freezing", 0, 0);
-        self.hold = home.view.as_ref().map(|view| view.hold());
         let tops = home.tops();
         self.course.freezes();
         let Place::Away(away) = std::mem::replace(&mut home.place, Place::Gone) else {
@@ -354,6 +355,8 @@ impl Homewards {
             Ok(images) => images,
             Err(error) => return broken(&error),
         };
+        // Until the guests stood, their closes had to end their locks.
+        self.hold = home.view.as_ref().map(|view| view.hold());
         home.progress(self.course.id, "copying", 0, 0);
         match self.fill(home, &mut images, &mut stream) {
             Ok(()) => Some(HomeEvent::Ready),

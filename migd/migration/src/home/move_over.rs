@@ -48,6 +48,8 @@ impl Home {
                 if let Some(view) = &self.view {
                     view.disconnect(source.view_connection);
                 }
+                // What the source has said in the freeze is not heard any more.
+                target.ask_stops();
                 match &mut self.place {
                     Place::Away(away) if late_pages > 0 => {
                         away.host = target;
@@ -176,7 +178,6 @@ impl Phases for Over<'_> {
 
     fn freeze(&mut self, home: &mut Home) -> Vec<HomeEvent> {
         home.progress(self.course.id, "freezing", 0, 0);
-        self.hold = home.view.as_ref().map(|view| view.hold());
         self.course.freezes();
         let tops = home.tops();
         self.course.tell_source(home, self.source, StepKind::Freeze { tops })
@@ -222,6 +223,8 @@ impl Phases for Over<'_> {
                 home.reason_of_target(parties, error, are_frozen).map_or(heard.error, |told| told.error);
         }
         if let Some(sent) = &heard.figures {
+            // Until the guests stood, their closes had to end their locks.
+            self.hold = home.view.as_ref().map(|view| view.hold());
             home.progress(self.course.id, "copying", sent.bytes, sent.wire_bytes);
         }
         self.course.heard(heard)

@@ -5,7 +5,9 @@ use super::{Event, MoveError, SILENCE_LIMIT};
 use crate::commit::lease;
 use crate::inbox::Sender;
 use crate::messages::control::TargetNode;
-use crate::messages::session::{OLDEST, Reply, Step, StepKind, ToHome, ToHost, WITH_SHORTAGE, Welcome};
+use crate::messages::session::{
+    OLDEST, Reply, Step, StepKind, ToHome, ToHost, WITH_SHORTAGE, WITH_STOP_NUMBERS, Welcome,
+};
 use crate::transport::link::{Channel, Credits, DIAL_EVERY, Errand, ImageQueue, Link, LinkSink};
 use crate::transport::page_streams::{self, TlsStream};
 use checkpoint::image::codec;
@@ -38,6 +40,7 @@ pub struct Host {
     dial: Arc<Dial>,
     /// Counts what home does for the guests there.
     pub traffic: Arc<Traffic>,
+    stops_asked: Arc<AtomicU64>,
 }
 
 /// Requests of guests to their home, counted where they pass.
@@ -249,6 +252,7 @@ impl Host {
             expected,
             dial,
             traffic,
+            stops_asked: Arc::default(),
         })
     }
 
@@ -257,8 +261,20 @@ impl Host {
         let address = SocketAddr::from(([0; 4], 0));
         let dial = Arc::new(Dial { address, token: [0; 16], config: key.client_config()? });
         let (number, view_connection, queue, credits, relay, expected, traffic) = Default::default();
-        let (name, link) = (name.into(), Link::gone());
-        Ok(Host { name, number, view_connection, link, queue, credits, relay, expected, dial, traffic })
+        let (name, link, stops_asked) = (name.into(), Link::gone(), Arc::default());
+        Ok(Host {
+            name,
+            number,
+            view_connection,
+            link,
+            queue,
+            credits,
+            relay,
+            expected,
+            dial,
+            traffic,
+            stops_asked,
+        })
     }
 
     /// Tells a node that the announced session does not come, so that what was promised to it is free again.
@@ -325,7 +341,24 @@ impl Host {
         let body = codec::encode(message).map_err(MoveError::failed)?;
         self.link
             .send(Channel::Control, body)
-            .map_err(|error| MoveError::Node(format!("{} cannot be reached: {error}", self.name)))
+            .map_err(|error| MoveError::Node(format!("{} cannot be reached: {error}", self.name)))?;
+        if message.is_job_control() {
+            self.ask_stops();
+        }
+        Ok(())
+    }
+
+    /// Asks which guests are stopped. What the host has said of that so far is out of date.
+    pub fn ask_stops(&self) {
+        if self.link.version() >= WITH_STOP_NUMBERS {
+            // If the host is lost, its link tells that.
+            let _ = self.tell(&ToHost::AskStops(self.stops_asked.fetch_add(1, Ordering::Relaxed) + 1));
+        }
+    }
+
+    /// The number of the last of these questions.
+    pub fn stops_asked(&self) -> u64 {
+        self.stops_asked.load(Ordering::Relaxed)
     }
 
     pub fn welcome(&self, welcome: Welcome) -> Result<(), MoveError> {

@@ -88,7 +88,14 @@ impl Home {
                 Place::Away(away) => away.unlock(owner, &fds)?,
                 Place::Home | Place::Gone => return Err(Errno::ESRCH),
             },
-            Question::Lock { handle, request } => locks::answer(file(handle)?.as_fd(), &request),
+            Question::Lock { handle, request } => {
+                self.catch_up_with_closes();
+                let file = file(handle)?;
+                let reply = locks::answer(file.as_fd(), &request);
+                // The lock that is in the way may be one that a guest has given up by a close.
+                let is_taken = reply.result == -i64::from(libc::EAGAIN);
+                if is_taken && self.owes_close_of(file.as_fd()) { locks::later() } else { reply }
+            }
             Question::Errand { owner, errand } => self.run_errand(pid, owner, &errand)?,
             Question::Widen { handle, owner, fd } => self.widen(handle, owner, fd)?,
             Question::Flush(_) | Question::Narrow { .. } => return Err(Errno::EBADF),

@@ -86,7 +86,9 @@ impl Homewards {
                 }
             };
             let stopped = member.stopping.is_some();
-            if image.signals.stopped_by.is_none() {
+            // A guest may have been frozen before it could act on its deputy's SIGSTOP.
+            let is_stop = |info: &Vec<u8>| info.starts_with(&libc::SIGSTOP.to_le_bytes());
+            if image.signals.stopped_by.is_none() && !image.signals.pending.iter().any(is_stop) {
                 member.continue_deputy();
             }
             let Member { deputy, image, carried, born, continued, .. } = member;
@@ -285,7 +287,10 @@ impl Home {
         deputy::drop_settings(tracee, known, image)?;
         queued.extend(take_signals(tracee)?);
         queued.retain(|info| !is_echo(info, family) && !is_own_cont(info, continued));
-        reports::continue_again(tracee, image).map_err(MoveError::failed)?;
+        // A stop that has come in the freeze takes the place of that report, and must not be ended.
+        if tracee.group_stop().is_none() {
+            reports::continue_again(tracee, image).map_err(MoveError::failed)?;
+        }
         // The process may have set its limits below what it had by then, and all of that has to come back.
         let lifted = Lifted::of(tracee.pid(), &rlimit::OF_MEMORY);
         let wanted: Vec<(u64, u64)> = image.mm.vmas.iter().map(|vma| (vma.start, vma.end)).collect();

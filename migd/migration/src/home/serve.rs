@@ -33,16 +33,11 @@ impl Home {
         match message {
             ToHome::Ask { pid, id, question } => self.answer(connection, pid, id, question),
             ToHome::Retreat { reason } => self.retreat(reason),
+            ToHome::Stop { pid, signal, asked } => return self.follow_guest(pid, signal, Some(asked)),
             ToHome::Event(HouseEvent::Stopped { pid, signal }) => {
-                if let Some(member) = away.member(pid) {
-                    member.stop_deputy(signal)?;
-                }
+                return self.follow_guest(pid, Some(signal), None);
             }
-            ToHome::Event(HouseEvent::Continued { pid }) => {
-                if let Some(member) = away.member(pid) {
-                    member.continue_deputy();
-                }
-            }
+            ToHome::Event(HouseEvent::Continued { pid }) => return self.follow_guest(pid, None, None),
             ToHome::Joined(pids) => self.joined = (connection, pids),
             ToHome::Common { pid, bytes } => {
                 away.member(pid).into_iter().for_each(|one| one.common_bytes = bytes)
@@ -245,40 +240,6 @@ impl Member {
             // If the host is lost, its link tells that.
             let _ = host.tell(&ToHost::Set { pid, setting: setting.clone() });
         }
-    }
-
-    /// Stops the guest of a deputy that was stopped by somebody at home, and not by us for its guest.
-    pub(super) fn stopped(&mut self, host: &Host, signal: u8) {
-        if self.stopping != Some(signal) {
-            let pid = Some(self.deputy.pid());
-            let _ = host.tell(&ToHost::Kill { pid, signal: libc::SIGSTOP });
-            self.stopping = Some(signal);
-        }
-    }
-
-    /// Continues the deputy of a guest that goes on, unless the guest goes on because its deputy does.
-    pub(super) fn continue_deputy(&mut self) {
-        if self.stopping.take().is_some() {
-            self.continued = true;
-            self.deputy.kill(libc::SIGCONT);
-        }
-    }
-
-    /// Whether a signal is the SIGCONT that was sent to continue the deputy after its guest.
-    pub(super) fn is_own(&mut self, info: &SigInfo) -> bool {
-        // siginfo_t: si_signo, si_errno, si_code, padding, si_pid.
-        let is_ours = info[16..20] == std::process::id().to_le_bytes();
-        signal_number(info) == libc::SIGCONT && is_ours && std::mem::take(&mut self.continued)
-    }
-
-    fn stop_deputy(&mut self, signal: u8) -> anyhow::Result<()> {
-        // Somebody at home has continued the process since, and the guest is about to get that signal.
-        let is_over = !self.continued && checkpoint::tracee::is_continued(self.deputy.pid());
-        if self.stopping.is_none() && !is_over {
-            self.stopping = Some(signal);
-            self.deputy.stop(signal)?;
-        }
-        Ok(())
     }
 }
 

@@ -7,7 +7,6 @@ use super::Host;
 use checkpoint::deputy::{self, SigInfo, signal_number};
 use checkpoint::tracee::TraceeError;
 use linux::proc::status::Status;
-use linux::wait::kill;
 use std::collections::BTreeSet;
 
 /// Most looks for processes that were born while their parents were killed or stopped.
@@ -37,8 +36,7 @@ impl Host {
             if new.is_empty() {
                 break;
             }
-            // A process may have ended.
-            new.into_iter().for_each(|pid| _ = kill(pid, signal));
+            new.into_iter().for_each(|pid| self.send_signal(pid, signal));
         }
     }
 

@@ -59,6 +59,7 @@ impl Host {
                     // A process that needs its deputy asks again.
                     Event::WantsDeputies | Event::Continues | Event::WantsBoard { .. } => {}
                     Event::Message(ToHost::Kill { pid, signal }) => self.kill(pid, signal),
+                    Event::Message(ToHost::AskStops(number)) => self.ask_stops(number),
                     Event::Message(ToHost::HaveDeputies { pids }) => self.new_deputies.extend(pids),
                     Event::Message(_) => {}
                     Event::Order(_) => {}

@@ -31,6 +31,7 @@ mod shortage;
 mod standing;
 mod start;
 mod stat_board;
+mod stops;
 mod vacancy;
 mod wiring;
 
@@ -134,8 +135,7 @@ struct Guest {
     /// The guest's parent in the house, and the CPU time that home was told last.
     parent: i32,
     cpu_ms: u64,
-    /// Home was told that the guest is stopped.
-    stopped: bool,
+    stop: stops::Stop,
     /// Tracks the guest's writes to memory that home has retained.
     tracking: Option<Tracking>,
 }
@@ -225,6 +225,8 @@ struct Host {
     last_stat: Instant,
     /// When a guest last sent SIGCONT.
     continued: Option<Instant>,
+    /// The number of the last [`ToHost::AskStops`].
+    stops_asked: u64,
     cpu_time: cpu_time::CpuTime,
     /// How long guests wait for a silent home.
     patience: Duration,
@@ -312,6 +314,10 @@ impl Host {
                 self.signal_group(group, &info, &spared)
             }
             Event::Message(ToHost::Kill { pid, signal }) => self.kill(pid, signal),
+            Event::Message(ToHost::AskStops(number)) => {
+                self.ask_stops(number);
+                self.tell_stops();
+            }
             Event::Message(ToHost::Set { pid, setting }) => self.set(pid, &setting),
             Event::Message(ToHost::TargetSpeaks { epoch, version }) => {
                 self.target_speaks = Some((epoch, version))
@@ -455,12 +461,8 @@ impl Host {
             match house.next_event()? {
                 None => return Ok(None),
                 Some(HouseEvent::Ended { pid, status }) => self.ended(pid, status),
-                Some(event @ (HouseEvent::Stopped { pid, .. } | HouseEvent::Continued { pid })) => {
-                    if let Some(guest) = self.guests.iter_mut().find(|guest| guest.inside == pid) {
-                        guest.stopped = matches!(event, HouseEvent::Stopped { .. });
-                        self.wiring.tell_stop(event);
-                    }
-                }
+                Some(HouseEvent::Stopped { pid, signal }) => self.note_stop(pid, Some(signal)),
+                Some(HouseEvent::Continued { pid }) => self.note_stop(pid, None),
                 Some(HouseEvent::Gone) => {
                     self.attend_ends();
                     return Ok(Some("the guests' init is gone".into()));

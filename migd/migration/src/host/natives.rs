@@ -361,12 +361,12 @@ impl Host {
             lock(&self.wiring.guests).insert(found.kin.pid, (found.pid, true));
             let (pid, inside) = (found.pid, found.kin.pid);
             // A new deputy runs, so home is still to hear of a stop.
-            let stopped = false;
+            let stop = super::stops::Stop::known_at_home(None);
             let relation = self.wiring.relation(found.kin.pgid, found.kin.sid);
             self.relations.insert(inside, relation);
             let (parent, cpu_ms) = (found.kin.ppid, 0);
             let guest =
-                Guest { pid, inside, pidfd, top: false, born: true, parent, cpu_ms, stopped, tracking: None };
+                Guest { pid, inside, pidfd, top: false, born: true, parent, cpu_ms, stop, tracking: None };
             self.guests.push(guest);
         }
         // The deputies of those that have ended meanwhile are to end too.

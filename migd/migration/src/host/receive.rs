@@ -7,6 +7,7 @@ use super::new_tasks::NewTasks;
 use super::objects::{self, Known};
 use super::retained_memory::Kept;
 use super::standing::Readied;
+use super::stops::Stop;
 use super::{Event, Guest, Host, Next, STEP_LIMIT, lock};
 use crate::commit::{Order, TargetAction, TargetEvent};
 use crate::messages::rounds::{MAX_FOLLOWED, Piece};
@@ -205,12 +206,13 @@ impl Host {
             let listener = built.listener.take().context("there is no filter to listen to")?;
             let supervisor = Supervisor::start(listener, pid, hooks).context("supervising the guest")?;
             let pidfd = pidfd_open(pid).context("pidfd_open")?;
-            let (top, stopped, tracking) = (built.top, built.stopped, built.tracking.take());
+            let (top, stop, tracking) =
+                (built.top, Stop::known_at_home(built.stopped_by), built.tracking.take());
             self.supervisors.push(supervisor);
             // The others are natives here as they were on their last host.
             if let Some(&born) = deputies.get(&inside) {
                 let (parent, cpu_ms) = (0, 0);
-                self.guests.push(Guest { pid, inside, pidfd, top, born, parent, cpu_ms, stopped, tracking });
+                self.guests.push(Guest { pid, inside, pidfd, top, born, parent, cpu_ms, stop, tracking });
             }
         }
         syscalls::admit_trackers(&self.supervisors);
@@ -386,7 +388,7 @@ impl Host {
                 inside: image.pid,
                 top: image.ppid == 0,
                 is_confined: image.supplement.is_confined,
-                stopped: image.signals.stopped_by.is_some(),
+                stopped_by: image.signals.stopped_by,
             })
             .collect())
     }
@@ -401,7 +403,7 @@ pub(super) struct Built {
     inside: i32,
     top: bool,
     is_confined: bool,
-    stopped: bool,
+    stopped_by: Option<u8>,
 }
 
 /// Processes that must not run. When dropped, they stay as they stand, and end with their house.

@@ -3,7 +3,6 @@
 use super::{Host, Wiring, lock};
 use crate::messages::session::{IdentityQuestion, OLDEST, Question, Reply, ToHome, WITH_COMMON_PAGES};
 use crate::preflight::Usage;
-use crate::sandbox::HouseEvent;
 use crate::syscalls::affinity::Affinities;
 use crate::syscalls::{IS_TERMINAL, LockRequest, OwnAddresses, OwnLocks, SupervisorHooks};
 use checkpoint::deputy::{self, SigInfo};
@@ -17,18 +16,24 @@ use std::time::{Duration, Instant};
 
 /// How long home may take to answer a question.
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
+/// Time in which a reader of the home view gets the kernel's word of a close.
+const CLOSE_TOLD_WITHIN: Duration = Duration::from_millis(10);
 /// Most streams of which it is remembered that they are no terminals.
 const MOST_NO_TERMINALS: usize = 16;
 /// How often home hears how the guest is doing.
 const STAT_EVERY: Duration = Duration::from_secs(1);
 
 impl Host {
+    /// The PID on this node of the process whose deputy has the PID `inside`.
+    fn with_deputy(&self, inside: i32) -> Option<i32> {
+        let guest = self.guests.iter().find(|guest| guest.inside == inside).map(|guest| guest.pid);
+        // A new deputy may catch a signal before its process is taken in here.
+        guest.or_else(|| self.new_deputies.contains(&inside).then(|| self.wiring.pid_here(inside))?)
+    }
+
     /// Queues a signal in the guest as if it had been sent to it here, with home's siginfo.
     pub(super) fn pass_signal(&mut self, pid: i32, tid: Option<i32>, info: &[u8]) {
-        let guest = self.guests.iter().find(|guest| guest.inside == pid).map(|guest| guest.pid);
-        // A new deputy may catch a signal before its process is taken in here.
-        let guest = guest.or_else(|| self.new_deputies.contains(&pid).then(|| self.wiring.pid_here(pid))?);
-        let (Some(guest), Ok(info)) = (guest, SigInfo::try_from(info)) else { return };
+        let (Some(guest), Ok(info)) = (self.with_deputy(pid), SigInfo::try_from(info)) else { return };
         let queue = |tracee: &mut Tracee| {
             let thread = tid.and_then(|tid| crate::preflight::index_inside(tracee, tid));
             deputy::requeue_signal(tracee, thread, &info)
@@ -42,6 +47,10 @@ impl Host {
 
     /// Sends a plain signal to one guest, or to all of them.
     pub(super) fn kill(&mut self, pid: Option<i32>, signal: i32) {
+        // These must have acted when home asks for stops, which it does next.
+        if let (Some(pid), libc::SIGSTOP | libc::SIGCONT) = (pid, signal) {
+            return self.with_deputy(pid).into_iter().for_each(|here| self.send_signal(here, signal));
+        }
         let natives = if pid.is_none() { self.natives() } else { Vec::new() };
         let Some(house) = &mut self.house else { return };
         let guests = self
@@ -96,20 +105,6 @@ impl Host {
             self.tell(&ToHome::Stat { pid, cpu_ms, rss_bytes, state, runnable });
         }
         self.tell_stops();
-    }
-
-    /// Tells home of guests that have stopped or go on, and whose parents are guests. Only a parent hears of that, and
-    /// nobody else can ask by which signal.
-    pub(super) fn tell_stops(&mut self) {
-        for guest in self.guests.iter_mut().filter(|guest| !guest.top) {
-            let (pid, Some(usage)) = (guest.inside, crate::preflight::usage(guest.pid)) else { continue };
-            let event = match std::mem::replace(&mut guest.stopped, usage.state == 'T') {
-                false if guest.stopped => HouseEvent::Stopped { pid, signal: libc::SIGSTOP as u8 },
-                true if !guest.stopped => HouseEvent::Continued { pid },
-                _ => continue,
-            };
-            self.wiring.tell_stop(event);
-        }
     }
 }
 
@@ -218,9 +213,18 @@ impl SupervisorHooks for Hooks {
 
     fn lock(&self, handle: u64, request: &LockRequest) -> io::Result<Reply> {
         // A file that is closed late would still have its lock, and its close would end the lock that a deputy gets now.
-        self.close_stale_copies();
-        self.wiring.view.get().inspect(|view| view.await_closes());
-        self.ask(Question::Lock { handle, request: request.clone() })
+        let ask = || {
+            self.close_stale_copies();
+            self.wiring.view.get().inspect(|view| view.await_closes());
+            self.ask(Question::Lock { handle, request: request.clone() })
+        };
+        let reply = ask()?;
+        if reply.result != -i64::from(libc::EAGAIN) || !self.has_copies() {
+            return Ok(reply);
+        }
+        // The kernel tells of a close in the background, and the question may have overtaken that of a copy.
+        std::thread::sleep(CLOSE_TOLD_WITHIN);
+        ask()
     }
 
     fn own_locks(&self) -> Option<&Arc<OwnLocks>> {

@@ -29,6 +29,7 @@ pub(super) fn leaves_nothing(message: &ToHome) -> bool {
         ),
         ToHome::Move(_)
         | ToHome::Event(_)
+        | ToHome::Stop { .. }
         | ToHome::Stat { .. }
         | ToHome::Common { .. }
         | ToHome::Used { .. }
@@ -65,14 +66,15 @@ impl Host {
 
     /// Forgets all about the last guests.
     pub(super) fn into_vacant(self) -> anyhow::Result<Host> {
-        let Host { args, inbox, wiring, control, mut house, clock_ahead_ns, room, .. } = self;
+        let Host { args, inbox, wiring, control, mut house, clock_ahead_ns, room, stops_asked, .. } = self;
         wiring.released.store(false, Ordering::Release);
         wiring.lacks_sockets.store(false, Ordering::Release);
         *lock(&wiring.staff) = Default::default();
         wiring.view.get().inspect(|view| _ = view.end_board());
         house.as_mut().context("there is no house")?.vacate()?;
         control.send(&HostEvent::Left { bytes: 0 });
-        let host = Host { house, clock_ahead_ns, room, ..Host::new(args, inbox, wiring, control) };
+        let host =
+            Host { house, clock_ahead_ns, room, stops_asked, ..Host::new(args, inbox, wiring, control) };
         host.apply_patience();
         Ok(host)
     }

@@ -4,7 +4,6 @@ use super::shortage::Shortage;
 use super::{Event, interrupts, lock, machine_files, natives, vacancy};
 use crate::inbox::Sender;
 use crate::messages::session::{Reply, Step, StepKind, ToHome, ToHost, WITH_RELEASE};
-use crate::sandbox::HouseEvent;
 use crate::syscalls::{OwnAddresses, OwnLocks};
 use crate::transport::link::{Channel, Credits, ImageQueue, Link, LinkSink};
 use crate::transport::page_streams::arrivals::Lanes;
@@ -167,13 +166,6 @@ impl Wiring {
         let body = codec::encode(message)
             .inspect_err(|error| tracing::error!(%error, "a message could not be encoded"));
         self.link_home()?.send(Channel::Control, body.map_err(io::Error::other)?)
-    }
-
-    /// Tells home that a guest has stopped, or goes on. A stopped deputy cannot narrow a lock.
-    pub(super) fn tell_stop(&self, event: HouseEvent) {
-        self.own_locks.narrow_all();
-        // A lost link is reported by the link itself.
-        let _ = self.tell(&ToHome::Event(event));
     }
 
     /// The link, for a word about the guests. It is closed first if they are lost for lack of memory.

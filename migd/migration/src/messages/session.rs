@@ -27,7 +27,9 @@ use std::collections::BTreeSet;
 
 /// Version of these messages. Two shepherds speak the newest that both know ([`crate::transport::link::Link::version`]).
 /// So a new version adds messages at the ends of the lists, and changes none.
-pub const VERSION: u32 = 38;
+pub const VERSION: u32 = 39;
+/// The first version that has [`ToHost::AskStops`] and [`ToHome::Stop`].
+pub const WITH_STOP_NUMBERS: u32 = 39;
 /// The first version that has [`ToHost::TakesBacklog`].
 pub const WITH_BACKLOGS: u32 = 38;
 /// The first version that has [`ToHome::Common`] and [`ToHome::Joined`].
@@ -156,6 +158,22 @@ pub enum ToHost {
         /// The number of connections for which home's queues have room.
         most: u32,
     },
+    /// Asks for a [`ToHome::Stop`] of each guest. Each question has a higher number.
+    AskStops(u64),
+}
+
+impl ToHost {
+    /// Whether this is a signal that may stop or continue a guest.
+    pub fn is_job_control(&self) -> bool {
+        let signal = match self {
+            ToHost::Kill { signal, .. } => Some(*signal),
+            ToHost::Signal { info, .. } | ToHost::GroupSignal { info, .. } => {
+                info.first_chunk().copied().map(i32::from_le_bytes)
+            }
+            _ => None,
+        };
+        matches!(signal, Some(libc::SIGCONT | libc::SIGSTOP | libc::SIGTSTP | libc::SIGTTIN | libc::SIGTTOU))
+    }
 }
 
 /// The processes that come, and what their place must look like.
@@ -273,6 +291,15 @@ pub enum ToHome {
     },
     /// All processes that share writable memory with another one, by their PIDs at home.
     Joined(BTreeSet<i32>),
+    /// A guest is stopped, or runs. This takes the place of such a [`ToHome::Event`].
+    Stop {
+        /// PID at home of the guest.
+        pid: i32,
+        /// The signal that has stopped it.
+        signal: Option<u8>,
+        /// The number of the last [`ToHost::AskStops`].
+        asked: u64,
+    },
 }
 
 /// The file of a guest's program.

@@ -4,11 +4,12 @@
 //! of the data. So home keeps such files open until the host has confirmed that the job has outlived the close.
 
 use super::{Checkpoints, Standby};
-use crate::home::{Home, Place};
+use crate::home::{Event, Home, Place};
 use crate::messages::session::{OLDEST, ToHost};
 use homefs::HomeView;
+use linux::file_identity;
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -48,7 +49,7 @@ impl Held {
     }
 }
 
-/// The closes that are not confirmed yet.
+/// The closes that are not confirmed yet, or wait for a stopped deputy.
 #[derive(Default)]
 pub struct Closes {
     pub held: Held,
@@ -74,6 +75,29 @@ impl Home {
         self.attend_closes();
     }
 
+    /// Takes in all closes that wait in line, as a guest may need their locks now.
+    pub(in crate::home) fn catch_up_with_closes(&mut self) {
+        let is_close = |event: &Event| matches!(event, Event::Closed(_));
+        while let Some(Event::Closed(handle)) = match self.put_off.iter().position(is_close) {
+            Some(at) => self.put_off.remove(at),
+            None => self.inbox.pick(is_close),
+        } {
+            self.closed(handle);
+        }
+    }
+
+    /// Whether a deputy still has this file open for a descriptor that its guest has closed.
+    pub(in crate::home) fn owes_close_of(&self, file: BorrowedFd<'_>) -> bool {
+        let Place::Away(away) = &self.place else { return false };
+        let identity = |pid: i32, fd: i32| file_identity::of(format!("/proc/{pid}/fd/{fd}").as_ref()).ok();
+        away.members.iter().any(|member| {
+            let mut owed =
+                member.carried.fds.iter().filter(|(_, of)| self.checkpoints.closes.handles.contains(of));
+            let ours = || identity(std::process::id() as i32, file.as_raw_fd());
+            owed.any(|(&fd, _)| identity(member.deputy.pid(), fd).is_some_and(|it| Some(it) == ours()))
+        })
+    }
+
     /// Asks the host to confirm closes, unless the job cannot start again anyway.
     pub(in crate::home) fn attend_closes(&mut self) {
         let (restarts, closes) = (self.checkpoints.restart(), &mut self.checkpoints.closes);
@@ -95,8 +119,15 @@ impl Home {
 
     pub(in crate::home) fn confirm_closes(&mut self, handles: &[u64]) {
         let closes = &mut self.checkpoints.closes;
-        let closed: Vec<u64> =
-            handles.iter().copied().filter(|handle| closes.handles.remove(handle)).collect();
+        let members = if let Place::Away(away) = &self.place { &away.members[..] } else { &[] };
+        // A stopped deputy makes no calls, so its closes wait until it goes on.
+        let stopped = || members.iter().filter(|member| member.deputy.is_stopped());
+        let waits = |handle: &u64| stopped().any(|member| member.carried.fds.values().any(|of| of == handle));
+        let closed: Vec<u64> = handles
+            .iter()
+            .copied()
+            .filter(|handle| !waits(handle) && closes.handles.remove(handle))
+            .collect();
         if closed.iter().any(|handle| closes.held.lock().contains_key(handle)) {
             self.brief_standby(&closed);
         }

@@ -1,0 +1,118 @@
+//! Tells home which guests are stopped, so that their deputies do the same (`home/stops.rs`).
+//!
+//! Only a parent hears by which signal a process has stopped. The house's PID 1 passes that on for its children, but its
+//! report may be older than a signal from home. So a report counts only while `/proc` agrees with it.
+
+use super::Host;
+use crate::messages::session::{ToHome, WITH_STOP_NUMBERS};
+use crate::sandbox::HouseEvent;
+use linux::proc::status::Status;
+
+const SIGSTOP: u8 = libc::SIGSTOP as u8;
+
+/// What is known of a guest's stop: its signal, or `None` if the guest runs.
+#[derive(Debug)]
+pub(super) struct Stop {
+    /// By the last report of PID 1, or the last signal that was sent from here.
+    expected: Option<u8>,
+    /// What home was told since it has last asked.
+    told: Option<Option<u8>>,
+}
+
+impl Stop {
+    /// The stop of a guest whose deputy is in the same state.
+    pub fn known_at_home(signal: Option<u8>) -> Stop {
+        Stop { expected: signal, told: Some(signal) }
+    }
+
+    /// What home is to hear of a guest that `is_stopped`, or is not. `is_reported`: PID 1 reports its stops.
+    fn news(&mut self, is_stopped: bool, is_reported: bool) -> Option<Option<u8>> {
+        if is_reported && is_stopped != self.expected.is_some() {
+            return None;
+        }
+        let signal = is_stopped.then(|| self.expected.unwrap_or(SIGSTOP));
+        let told = self.told.replace(signal);
+        (told.map(|told| told.is_some()) != Some(is_stopped)).then_some(signal)
+    }
+}
+
+/// Whether a process is stopped, or has a SIGSTOP pending. `None`: a tracer holds it, or it has ended.
+fn is_stopped(pid: i32) -> Option<bool> {
+    let face = linux::proc::face(pid);
+    let is_pending = Status::read(face).ok()?.mask("ShdPnd")? >> (SIGSTOP - 1) & 1 == 1;
+    // The state stands first in that text, and may be older than the mask.
+    let state = crate::preflight::usage(face)?.state;
+    (is_pending || !matches!(state, 't' | 'Z' | 'X')).then_some(is_pending || state == 'T')
+}
+
+impl Host {
+    /// Sends a signal to a process of the house, by its PID on this node.
+    pub(super) fn send_signal(&mut self, pid: i32, signal: i32) {
+        // The process may have ended.
+        let _ = linux::wait::kill(pid, signal);
+        let Some(guest) = self.guests.iter_mut().find(|guest| guest.pid == pid) else { return };
+        match signal {
+            libc::SIGSTOP => guest.stop.expected = Some(SIGSTOP),
+            libc::SIGCONT => guest.stop.expected = None,
+            _ => {}
+        }
+    }
+
+    /// Takes a report of PID 1: the guest with this PID at home was stopped by a signal, or goes on.
+    pub(super) fn note_stop(&mut self, inside: i32, signal: Option<u8>) {
+        if let Some(guest) = self.guests.iter_mut().find(|guest| guest.inside == inside) {
+            guest.stop.expected = signal;
+            self.tell_stops();
+        }
+    }
+
+    /// Takes [`crate::messages::session::ToHost::AskStops`]. Home ignores all that was told before.
+    pub(super) fn ask_stops(&mut self, number: u64) {
+        self.stops_asked = number;
+        self.guests.iter_mut().for_each(|guest| guest.stop.told = None);
+    }
+
+    /// Tells home of guests that have stopped, or go on.
+    pub(super) fn tell_stops(&mut self) {
+        let has_numbers = self.wiring.link.get().is_some_and(|link| link.version() >= WITH_STOP_NUMBERS);
+        for guest in &mut self.guests {
+            let news = is_stopped(guest.pid).and_then(|is_stopped| guest.stop.news(is_stopped, guest.top));
+            let (pid, Some(signal)) = (guest.inside, news) else { continue };
+            if signal.is_some() {
+                // A stopped deputy cannot narrow a lock.
+                self.wiring.own_locks.narrow_all();
+            }
+            // A lost link is reported by the link itself.
+            let _ = self.wiring.tell(&match signal {
+                _ if has_numbers => ToHome::Stop { pid, signal, asked: self.stops_asked },
+                Some(signal) => ToHome::Event(HouseEvent::Stopped { pid, signal }),
+                None => ToHome::Event(HouseEvent::Continued { pid }),
+            });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SIGTSTP: u8 = libc::SIGTSTP as u8;
+
+    #[test]
+    fn a_report_counts_once_and_only_while_it_is_true() {
+        let mut stop = Stop::known_at_home(None);
+        assert_eq!(stop.news(true, true), None, "the signal is not known yet");
+        stop.expected = Some(SIGTSTP);
+        assert_eq!(stop.news(false, true), None, "the stop is over");
+        assert_eq!([stop.news(true, true), stop.news(true, true)], [Some(Some(SIGTSTP)), None]);
+        stop.told = None;
+        assert_eq!(stop.news(true, true), Some(Some(SIGTSTP)), "home has asked again");
+    }
+
+    #[test]
+    fn the_stop_of_a_guests_child_is_told_without_a_report() {
+        let mut stop = Stop::known_at_home(None);
+        let told = [false, true, true, false].map(|is_stopped| stop.news(is_stopped, false));
+        assert_eq!(told, [None, Some(Some(SIGSTOP)), None, Some(None)]);
+    }
+}
