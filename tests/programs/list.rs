@@ -143,10 +143,11 @@ programs! {
     }
 
     /// Lua with an address sanitizer, which reserves terabytes of shadow memory. The search for leaks at the end is
-    /// off, as it has nothing to do with the address space.
+    /// off, as it has nothing to do with the address space. Only the interpreter's core is checked, which spares most of the build.
     fn lua_sanitized() = {
         needs: &["gcc", "lua"],
-        prepare: "gcc -w -O0 -fsanitize=address -DLUA_USE_POSIX -o sanitized $(ls lua/src/*.c | grep -v luac) -lm",
+        prepare: "(echo '#define LUA_USE_POSIX'; ls lua/src/*.c | grep -v 'luac\\|lvm\\|ltable' | sed 's/.*/#include \"&\"/') > rest.c && \
+            gcc -w -c rest.c && gcc -w -fsanitize=address -DLUA_USE_POSIX -o sanitized lua/src/lvm.c lua/src/ltable.c rest.o -lm",
         command: "ASAN_OPTIONS=detect_leaks=0 exec ../sanitized ../work.lua ../text",
     }
 
