@@ -26,8 +26,10 @@ const MOST: usize = 1 << 16;
 /// Delays after which the kernel is told to ask again. An answer from before the change may still be on its way to its
 /// thread, which then takes the name for valid.
 const PASSES: [Duration; 3] = [Duration::ZERO, Duration::from_millis(20), Duration::from_secs(1)];
-/// Passes until which paths are refused.
+/// Passes until which paths are refused. A thread may have followed an old name just before the first one.
 const UNSURE_PASSES: usize = 2;
+/// Number of threads with an answer on its way from which on those are forgotten that have had their time.
+const MOST_ANSWERED: usize = 256;
 /// Longest time in which a thread that was refused looks at its path again. An entry that is older is of a thread that
 /// has ended.
 const LOOKS_WITHIN: Duration = Duration::from_secs(60);
@@ -43,6 +45,8 @@ pub(super) const VALID_AT: usize = 16;
 struct Pass {
     due: Instant,
     number: usize,
+    /// The number of the pass after which the kernel has no old name any more.
+    last_needed: usize,
     folder: u64,
     names: Arc<HashSet<Vec<u8>>>,
 }
@@ -60,10 +64,16 @@ struct State {
     passing: Option<Pass>,
     /// Passes that are to come or under way and that leave the kernel unsure.
     unsure: usize,
+    /// Changes of which the kernel may still have old names.
+    outdated: usize,
+    /// Threads that were refused when it had none any more. Their later paths are right.
+    cleared: HashSet<u32>,
     /// First passes that are to come or under way.
     untold: usize,
     /// Threads that were refused, and look at the whole path now, with the times of the refusals.
     looking: HashMap<u32, Instant>,
+    /// The folder and the time of the last name that a thread was told, until its next request shows that it has the answer.
+    answered: HashMap<u32, (u64, Instant)>,
     ended: bool,
 }
 
@@ -90,11 +100,35 @@ impl State {
                 .any(|pass| pass.folder == folder && pass.names.contains(name))
     }
 
-    /// Has the kernel told to ask again for these names, before all that it is to be told later.
-    fn expire(&mut self, folder: u64, names: HashSet<Vec<u8>>) {
+    /// Notes that a thread is told a name in a folder.
+    fn answer(&mut self, thread: u32, folder: u64) {
+        if self.answered.len() >= MOST_ANSWERED {
+            self.answered.retain(|_, (_, since)| since.elapsed() < PASSES[1]);
+        }
+        self.answered.insert(thread, (folder, Instant::now()));
+    }
+
+    /// Whether a name in this folder may still be on its way to a thread. All threads of other PID namespaces have number 0.
+    fn is_on_its_way(&self, folder: u64) -> bool {
+        self.answered
+            .iter()
+            .any(|(&thread, &(of, since))| (of == folder || thread == 0) && since.elapsed() < PASSES[1])
+    }
+
+    /// Has the kernel told to ask again for these names, before all that it is to be told later. They were found in `source`.
+    fn expire(&mut self, folder: u64, names: HashSet<Vec<u8>>, source: u64) {
+        let last_needed = usize::from(self.is_on_its_way(source));
+        self.outdated += 1;
+        self.cleared.clear();
         self.unsure += 1;
         self.untold += 1;
-        self.passes.push_front(Pass { due: Instant::now(), number: 0, folder, names: names.into() });
+        self.passes.push_front(Pass {
+            due: Instant::now(),
+            number: 0,
+            last_needed,
+            folder,
+            names: names.into(),
+        });
     }
 }
 
@@ -107,6 +141,7 @@ pub struct Remembered {
     is_able: AtomicBool,
     is_unsure: AtomicBool,
     is_looking: AtomicBool,
+    has_answered: AtomicBool,
     /// The thread that tells the kernel has been started.
     is_started: AtomicBool,
     boards: Arc<Boards>,
@@ -132,9 +167,18 @@ impl Remembered {
         self.is_able.store(minor >= 38, Ordering::Release);
     }
 
-    /// Notes home's answer to a LOOKUP, by which the kernel may remember the name. If it cannot be told to ask again,
+    /// Notes a request of a thread, which has taken all earlier answers then.
+    pub fn asked(&self, thread: u32) {
+        if thread != 0 && self.has_answered.load(Ordering::Acquire) {
+            let answered = &mut self.lock().answered;
+            answered.remove(&thread);
+            self.has_answered.store(!answered.is_empty(), Ordering::Release);
+        }
+    }
+
+    /// Notes home's answer to a thread's LOOKUP, by which the kernel may remember the name. If it cannot be told to ask again,
     /// the time-out is taken out of the answer.
-    pub fn note(&self, view: &HostView, folder: u64, name: &[u8], entry: &mut [u8]) {
+    pub fn note(&self, view: &HostView, (thread, folder): (u32, u64), name: &[u8], entry: &mut [u8]) {
         let Some(mode) = entry.get(ENTRY - ATTR + MODE_AT..) else { return };
         let (node, mut state) = (Reader(entry).u64().unwrap_or(0), self.lock());
         if Reader(mode).u32().is_ok_and(|mode| mode & libc::S_IFMT == libc::S_IFDIR) {
@@ -152,6 +196,8 @@ impl Remembered {
         if state.names.entry(folder).or_default().insert(name.to_vec()) {
             state.count += 1;
         }
+        state.answer(thread, folder);
+        self.has_answered.store(true, Ordering::Release);
     }
 
     fn start(&self, view: &HostView) -> bool {
@@ -188,7 +234,7 @@ impl Remembered {
             };
             for (folder, names) in all {
                 state.count -= names.len();
-                state.expire(folder, names);
+                state.expire(folder, names, folder);
             }
         }
         self.note_unsure(&state);
@@ -202,7 +248,7 @@ impl Remembered {
     pub fn renamed(&self, (from, old): &(u64, Vec<u8>), (to, new): &(u64, Vec<u8>)) {
         let mut state = self.lock();
         if state.may_know(*from, old) {
-            state.expire(*to, HashSet::from([new.clone()]));
+            state.expire(*to, HashSet::from([new.clone()]), *from);
             self.note_unsure(&state);
             drop(state);
             self.changed.notify_all();
@@ -220,7 +266,7 @@ impl Remembered {
     /// Whether the path that has led a thread to this request may be out of date. The thread is then to get `ESTALE`,
     /// and looks at the whole path. The next request of this kind is at its end.
     pub fn is_out_of_date(&self, header: &InHeader) -> bool {
-        let is_unsure = self.is_unsure.load(Ordering::Acquire);
+        let is_unsure = self.is_unsure.load(Ordering::Acquire) && !self.lock().cleared.contains(&header.pid);
         let is_looking =
             || self.is_looking.load(Ordering::Acquire) && self.lock().looking.contains_key(&header.pid);
         if !is_unsure && !is_looking() || !ends_a_path(header) {
@@ -231,6 +277,9 @@ impl Remembered {
         if is_unsure && !has_looked {
             state.looking.retain(|_, refused| refused.elapsed() < LOOKS_WITHIN);
             state.looking.insert(header.pid, Instant::now());
+            if state.outdated == 0 && header.pid != 0 {
+                state.cleared.insert(header.pid);
+            }
         }
         self.is_looking.store(!state.looking.is_empty(), Ordering::Release);
         is_unsure && !has_looked
@@ -283,6 +332,9 @@ impl Remembered {
                 state.untold -= 1;
             }
             let number = pass.number + 1;
+            if pass.number == pass.last_needed {
+                state.outdated -= 1;
+            }
             if number == UNSURE_PASSES {
                 state.unsure -= 1;
                 self.note_unsure(&state);
@@ -350,5 +402,28 @@ fn ends_a_path(header: &InHeader) -> bool {
         (op::SETATTR, libc::SYS_utimensat) => arguments[1] != 0,
         (op::READLINK, libc::SYS_readlink | libc::SYS_readlinkat) => true,
         _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_second_pass_is_needed_only_if_an_answer_may_be_on_its_way() {
+        let remembered = Remembered { has_answered: true.into(), ..Remembered::default() };
+        let soon = Instant::now() + Duration::from_secs(3600);
+        remembered.lock().answered.extend([(7, (1, soon)), (8, (2, soon))]);
+        let last_needed = |folder| {
+            let mut state = remembered.lock();
+            state.expire(folder, HashSet::new(), folder);
+            state.passes[0].last_needed
+        };
+        assert_eq!([1, 2, 3].map(last_needed), [1, 1, 0]);
+        remembered.asked(7);
+        assert_eq!([1, 2].map(last_needed), [0, 1]);
+        remembered.lock().answered.insert(0, (2, soon));
+        remembered.asked(0);
+        assert_eq!(last_needed(3), 1, "nobody knows which thread of another namespace has asked");
     }
 }

@@ -254,7 +254,12 @@ impl HostView {
                 }
                 if header.error == 0 {
                     self.listings.found(*folder, name, body, is_whole, request.renames);
-                    self.remembered.note(self, *folder, name, &mut frame.to_mut()[abi::OUT_HEADER..]);
+                    self.remembered.note(
+                        self,
+                        (request.tid as u32, *folder),
+                        name,
+                        &mut frame.to_mut()[abi::OUT_HEADER..],
+                    );
                 }
                 if header.error != 0 || Reader(body).u64() == Ok(0) {
                     self.remembered.nothing_there(request.tid as u32);

@@ -26,6 +26,9 @@ const ALWAYS_READY: i16 = libc::POLLIN | libc::POLLOUT | libc::POLLRDNORM | libc
 
 impl HostView {
     pub(super) fn request(&self, header: InHeader, frame: &[u8], body: &[u8], reply: &mut Reply) {
+        let name = || Some(String::from_utf8_lossy(&names_of(&header, body)?.first()?.1).into_owned());
+        tracing::trace!(header.opcode, header.nodeid, header.pid, name = name(), "the kernel asks");
+        self.remembered.asked(header.pid);
         self.passthrough.asked(&header, body);
         let own = self.stale_pages.answer(&header, body).map(|answer| self.write(&answer));
         let gate = || self.gates.answer(&header, body).map(|answer| self.pass_gate(&header, &answer));
@@ -78,6 +81,7 @@ impl HostView {
                 self.write(&abi::bare_reply(header.unique, -libc::ENODATA))
             }
             _ if self.hooks.may_remember() && self.remembered.is_out_of_date(&header) => {
+                tracing::trace!("the path may be out of date");
                 self.write(&abi::bare_reply(header.unique, -libc::ESTALE))
             }
             _ if self.passthrough.hinders(&header, body) => self.write_at_home(&header),
@@ -204,7 +208,7 @@ impl HostView {
             self.picks().opens(header.nodeid, body);
         }
         if let (Some(name), Some(entry)) = (question.name(), answer.get_mut(abi::OUT_HEADER..)) {
-            self.remembered.note(self, header.nodeid, name, entry);
+            self.remembered.note(self, (header.pid, header.nodeid), name, entry);
             if entry.is_empty() || Reader(entry).u64() == Ok(0) {
                 self.remembered.nothing_there(header.pid);
             }
@@ -225,7 +229,7 @@ impl HostView {
         };
         self.listings.answer(header, name, attributes, |node, entry| {
             self.answers.count_found(node);
-            self.remembered.note(self, header.nodeid, name, entry);
+            self.remembered.note(self, (header.pid, header.nodeid), name, entry);
         })
     }
 
