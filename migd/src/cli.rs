@@ -76,7 +76,7 @@ pub fn main() -> ExitCode {
     let result = match cli.command {
         None | Some(Role::Shelf(_)) => crate::daemon::main(cli.settings, cli.config),
         Some(Role::Shepherd(Shepherd::ForkServer(_))) => ready().and_then(|()| fork_server::main()),
-        Some(Role::Shepherd(Shepherd::GuestInit)) => sandbox::main(),
+        Some(Role::Shepherd(Shepherd::GuestInit)) => take_name().and_then(|()| sandbox::main()),
         Some(Role::Shepherd(Shepherd::Guard(args))) => ready().and_then(|()| watchdog::main(&args)),
         Some(Role::Shepherd(Shepherd::Relay(args))) => relay::main(&args),
         Some(Role::Shepherd(Shepherd::Home(args))) => ready().and_then(|()| home::main(args)),
@@ -115,12 +115,15 @@ fn next(error: &anyhow::Error) -> String {
     advice::next(error.as_ref()).unwrap_or(usual).into()
 }
 
+fn take_name() -> anyhow::Result<()> {
+    Ok(nix::sys::prctl::set_name(crate::daemon::SHEPHERD)?)
+}
+
 /// A shepherd gets a session of its own, because signals to the daemon's process group, such as a terminal's, are not
 /// meant for it. It also keeps freed memory: unlike the daemon, it handles megabytes.
 fn ready() -> anyhow::Result<()> {
     nix::unistd::setsid()?;
-    // top(1) would show `exe`. With `migd` in the name, `pkill migd` would end jobs.
-    nix::sys::prctl::set_name(c"mosshepherd")?;
+    take_name()?;
     linux::heap::keep_freed();
     Ok(())
 }

@@ -64,6 +64,8 @@ mod verbs;
 mod views;
 mod wills;
 
+pub use processes::SHEPHERD;
+
 use anyhow::Context;
 use api::advice::advised;
 use api::client::LOCK_FILE;

@@ -166,7 +166,8 @@ pub fn best_for_program(state: &State, pid: i32, correct: impl FnOnce(&mut Clust
     let mut candidates = loadsched::place(&cluster, &settings, process)?.candidates;
     candidates.retain(|one| process.allowed.is_empty() || process.allowed.contains(&one.node));
     let (best, here) = (candidates.first()?, candidates.iter().find(|one| one.node == process.node));
-    here.is_none_or(|here| best.cost_ms < CHEAPER * here.cost_ms)
+    // The cost of another node counts on a return when home gets room, for which most programs are too short.
+    here.is_none_or(|here| best.cost_ms < CHEAPER * here.cost_ms && best.rate > here.rate)
         .then(|| cluster.nodes[best.node].name.clone())
 }
 

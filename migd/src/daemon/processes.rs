@@ -4,10 +4,13 @@
 //! `/proc/loadavg` and `/proc/stat` would describe all of them together.
 
 use std::collections::BTreeMap;
+use std::ffi::CStr;
 use std::fs;
 use std::io::{self, Read};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 
+/// The name of shepherds and of a house's own processes in top(1). With `migd` in it, `pkill migd` would end jobs.
+pub const SHEPHERD: &CStr = c"mosshepherd";
 /// The most processes that are looked at. Further ones are not seen.
 const MAX_PROCESSES: usize = 200_000;
 /// The most open files of a process that are looked at.
@@ -278,6 +281,11 @@ pub fn uptime_ms() -> u64 {
 }
 
 impl Stat {
+    /// Whether this is a daemon, a shepherd or one of a house's own processes, by its name.
+    pub fn is_ours(&self) -> bool {
+        self.comm == "migd" || self.comm.as_bytes() == SHEPHERD.to_bytes()
+    }
+
     /// Whether nothing of the process runs any more. If only its first thread has ended, the process is shown as a
     /// zombie as well, but has further threads.
     pub fn has_ended(&self) -> bool {

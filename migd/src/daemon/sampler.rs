@@ -32,8 +32,6 @@ const IDLE_MS: u64 = 20;
 /// The least CPU time that a running process is expected to need still, even if it has just begun, ms. The policy has
 /// the same value.
 const LEAST_LEFT_MS: u64 = 1000;
-/// The name of the daemon and its shepherds. They are part of the measuring, not of the load.
-const OURS: &str = "migd";
 
 /// Starts the thread; it ends with the daemon.
 pub fn start(daemon: &Arc<Daemon>) -> io::Result<()> {
@@ -323,7 +321,8 @@ impl Running {
         let speed = f64::from(state.own.speed.max(1)) / f64::from(STANDARD_SPEED);
         let mut running = Running::default();
         for &pid in seen.runnable.keys() {
-            let Some(stat) = stats.get(&pid).filter(|stat| stat.comm != OURS) else { continue };
+            // A node that counted its shepherds would send more away, the more it has sent.
+            let Some(stat) = stats.get(&pid).filter(|stat| !stat.is_ours()) else { continue };
             let threads = seen.mean(pid);
             running.all += threads;
             let elsewhere_ms = guests.get(&pid);

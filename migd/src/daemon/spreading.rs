@@ -88,11 +88,17 @@ impl Spreader {
         let has_stayed =
             |pid| daemon.lock().jobs.processes.get(&pid).is_none_or(|it| it.kept.migrations == 0);
         let stayer = ready.is_empty().then(|| programs.take_stayer(&glances.found, has_stayed)).flatten();
-        census.see(&count(programs, &daemon.lock()), Instant::now());
+        let take_census = |census: &mut Census, programs: &Programs| {
+            let passing =
+                glances.found.values().filter(|stat| stat.state == 'R' && !programs.is_placed(stat.pid));
+            let passing = [(daemon.config.name.clone(), passing.count() as f64)].into();
+            census.see(&count(programs, &daemon.lock()), &passing, Instant::now());
+        };
+        take_census(census, programs);
         for stat in ready.into_iter().chain(stayer) {
             place(daemon, stat, census, stayer.is_none());
             programs.has_placed(stat.pid);
-            census.see(&count(programs, &daemon.lock()), Instant::now());
+            take_census(census, programs);
         }
     }
 

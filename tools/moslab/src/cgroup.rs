@@ -16,6 +16,8 @@ use std::time::{Duration, Instant};
 
 /// Length of one accounting period; the kernel's default.
 const PERIOD_US: u64 = 100_000;
+/// The weight of a daemon's group, where 100 is usual. It is that of the daemon's nice value, which counts within a group only.
+const DAEMON_WEIGHT: u64 = 932;
 /// Time that the kernel may take to let go of empty groups.
 const REMOVE_PATIENCE: Duration = Duration::from_secs(5);
 
@@ -94,10 +96,12 @@ impl CpuController {
         let quota_us = (cpus * PERIOD_US as f64).round().max(1000.0) as u64;
         match self {
             CpuController::V1(_) => {
+                write(&groups.daemon.join("cpu.shares"), &(DAEMON_WEIGHT * 1024 / 100).to_string())?;
                 write(&groups.work.join("cpu.cfs_period_us"), &PERIOD_US.to_string())?;
                 write(&groups.work.join("cpu.cfs_quota_us"), &quota_us.to_string())?;
             }
             CpuController::V2(_) => {
+                write(&groups.daemon.join("cpu.weight"), &DAEMON_WEIGHT.to_string())?;
                 write(&groups.work.join("cpu.max"), &format!("{quota_us} {PERIOD_US}"))?;
             }
         }

@@ -1,7 +1,8 @@
 //! Counts the programs that were placed on each node.
 //!
 //! A node reports its load as an average of some seconds, in which many programs begin and end. So their part of the average
-//! is taken out, and their present number is put in.
+//! is taken out, and their present number is put in. The part of programs that are not placed yet is taken out too: they end or leave
+//! in a moment, and would drive all others from home.
 
 use loadsched::{Average, Cluster};
 use std::collections::{BTreeMap, VecDeque};
@@ -18,6 +19,7 @@ pub type Counts = BTreeMap<String, f64>;
 #[derive(Default)]
 struct Count {
     now: f64,
+    passing: f64,
     /// The oldest comes first.
     averages: VecDeque<(Instant, Average)>,
 }
@@ -27,13 +29,14 @@ struct Count {
 pub struct Census(BTreeMap<String, Count>);
 
 impl Census {
-    /// Takes in the counts from this moment on.
-    pub fn see(&mut self, counts: &Counts, now: Instant) {
-        counts.keys().for_each(|node| _ = self.0.entry(node.clone()).or_default());
+    /// Takes in the counts from this moment on. `passing`: runnable programs that are not placed yet.
+    pub fn see(&mut self, counts: &Counts, passing: &Counts, now: Instant) {
+        counts.keys().chain(passing.keys()).for_each(|node| _ = self.0.entry(node.clone()).or_default());
         for (node, count) in &mut self.0 {
             let (last, mut average) = count.averages.back().copied().unwrap_or((now, Average::default()));
-            average.see(count.now, (now - last).as_secs_f64());
+            average.see(count.now + count.passing, (now - last).as_secs_f64());
             count.now = counts.get(node).copied().unwrap_or(0.0);
+            count.passing = passing.get(node).copied().unwrap_or(0.0);
             count.averages.push_back((now, average));
             count.averages.drain(..count.averages.partition_point(|(at, _)| *at + REMEMBERED < now));
         }
@@ -69,22 +72,24 @@ mod tests {
     fn programs_count_from_their_start_to_their_end_and_other_work_stays() {
         let (mut census, begun) = (Census::default(), Instant::now());
         let at = |seconds| begun + Duration::from_secs(seconds);
+        let passing = [("home".into(), 2.0)].into();
         (0..20).for_each(|second| {
-            census.see(&[("left".into(), 3.0), ("shared".into(), 1.0)].into(), at(second))
+            census.see(&[("left".into(), 3.0), ("shared".into(), 1.0)].into(), &passing, at(second))
         });
-        census.see(&[("new".into(), 2.0), ("shared".into(), 1.0)].into(), at(20));
+        census.see(&[("new".into(), 2.0), ("shared".into(), 1.0)].into(), &passing, at(20));
         let node = |(name, runnable): (&str, f64)| Node {
             name: name.into(),
             runnable,
             age_ms: 500,
             ..Node::default()
         };
-        let nodes = [("left", 3.0), ("new", 0.0), ("shared", 5.0), ("other", 1.0)].map(node).into();
+        let nodes =
+            [("left", 3.0), ("new", 0.0), ("shared", 5.0), ("other", 1.0), ("home", 2.0)].map(node).into();
         let mut cluster = Cluster { nodes, ..Cluster::default() };
         census.correct(&mut cluster, at(20));
         assert_eq!(
             cluster.nodes.iter().map(|node| node.runnable.round()).collect::<Vec<_>>(),
-            [0.0, 2.0, 5.0, 1.0]
+            [0.0, 2.0, 5.0, 1.0, 0.0]
         );
     }
 }

@@ -126,6 +126,11 @@ impl Programs {
         self.seen.get(&pid).is_some_and(|run| run.placed.is_none() && run.parent_at_ms.is_none())
     }
 
+    /// Whether a process has got its node.
+    pub fn is_placed(&self, pid: i32) -> bool {
+        self.seen.get(&pid).is_some_and(|run| run.placed.is_some())
+    }
+
     /// Notes that a process has got its node, which may be home.
     pub fn has_placed(&mut self, pid: i32) {
         self.seen.entry(pid).and_modify(|run| {
