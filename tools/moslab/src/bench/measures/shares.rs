@@ -105,6 +105,8 @@ pub fn measure(session: &Session<'_>) -> Result<Measure> {
             leave_out(name, "it ended before it was seen at work".into());
             continue;
         }
+        // All jobs take ten minutes, and a run that is interrupted has no report.
+        eprintln!("moslab: shares: {name}: at home {runs:.2?}");
         let mut row = Row::new(name);
         row.value("at_home", stats::median(&runs));
         measure.rows.push(row);
