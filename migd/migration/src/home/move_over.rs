@@ -48,7 +48,7 @@ impl Home {
                 if let Some(view) = &self.view {
                     view.disconnect(source.view_connection);
                 }
-                // What the source has said in the freeze is not heard any more.
+                // The source's reports from the freeze are not heard any more.
                 target.ask_stops();
                 match &mut self.place {
                     Place::Away(away) if late_pages > 0 => {

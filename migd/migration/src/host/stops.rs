@@ -10,12 +10,12 @@ use linux::proc::status::Status;
 
 const SIGSTOP: u8 = libc::SIGSTOP as u8;
 
-/// What is known of a guest's stop: its signal, or `None` if the guest runs.
+/// A guest's stop: its signal, or `None` if the guest runs.
 #[derive(Debug)]
 pub(super) struct Stop {
     /// By the last report of PID 1, or the last signal that was sent from here.
     expected: Option<u8>,
-    /// What home was told since it has last asked.
+    /// The state that home was told since it has last asked.
     told: Option<Option<u8>>,
 }
 
@@ -25,7 +25,7 @@ impl Stop {
         Stop { expected: signal, told: Some(signal) }
     }
 
-    /// What home is to hear of a guest that `is_stopped`, or is not. `is_reported`: PID 1 reports its stops.
+    /// The news for home of a guest that `is_stopped`, or is not. `is_reported`: PID 1 reports its stops.
     fn news(&mut self, is_stopped: bool, is_reported: bool) -> Option<Option<u8>> {
         if is_reported && is_stopped != self.expected.is_some() {
             return None;
