@@ -316,7 +316,8 @@ fn what_a_script_leaves_in_the_background_is_the_jobs() {
     }
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::SIGKILL).expect("killed");
     // A process that has ended is not shown as running, however fresh the last look is.
-    await_some("its end", || fs::metadata(format!("/proc/{pid}/exe")).is_err().then_some(()));
+    let lives = || fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "));
+    await_some("its end", || (!lives()).then_some(()));
     assert!(node.snapshot().processes.iter().all(|process| process.pid != pid));
 
     // A job that wants what no node has is refused before anything is started. So is a name that nobody can type.

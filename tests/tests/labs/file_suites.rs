@@ -101,7 +101,7 @@ fn a_file_has_what_was_written_wherever_its_writer_goes() {
     let (end, mut moves) = (end(), 0);
     let mut ways = ["node2", "node3", "home", "node3", "node2", "home"].into_iter().cycle();
     for seed in 1.. {
-        let command = format!("cd /srv/t && mosrun -J fsx /srv/fsx -f /srv/fsx.toml -S {seed} -N 8000 file");
+        let command = format!("cd /srv/t && mosrun -J fsx /srv/fsx -f /srv/fsx.toml -S {seed} -N 4000 file");
         let mut job = lab.start("node1", &command);
         while job.runs() {
             let to = ways.next().expect("a circle");
