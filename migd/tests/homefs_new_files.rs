@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use homefs::abi::{self, op};
 use homefs_support::{Join, Mounted, SENT, dice, mounted, native, tells_at_once, text};
+use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use nix::sys::statfs::{EXT4_SUPER_MAGIC, statfs};
 
 /// Number of requests that hosts have sent since the last call, by opcode.
@@ -293,15 +294,57 @@ fn own_files_are_known_without_asking(m: &Mounted) {
 
 /// Home awaits an event of a name that a guest could not make. A stranger's file must not pass for that.
 fn a_removed_name_comes_back(m: &Mounted) {
-    let (here, there) = (m.scratch.join("again/name"), m.path(m.scratch.join("again/name")));
-    fs::create_dir(m.path(m.scratch.join("again"))).expect("made");
-    let elsewhere = tempfile::NamedTempFile::new_in("/dev/shm").expect("a file");
-    fs::hard_link(m.path(&elsewhere), &there).expect_err("it lies on another file system");
-    fs::write(&there, "").expect("made");
-    fs::remove_file(&there).expect("removed");
-    fs::write(&here, "a stranger's").expect("written");
+    let removals: [Making; 2] =
+        [|path| fs::remove_file(path), |path| fs::rename(path, path.with_extension("old"))];
+    for (n, remove) in removals.into_iter().enumerate() {
+        let here = new_folder(m, &format!("again{n}")).join("name");
+        let there = m.path(&here);
+        let elsewhere = tempfile::NamedTempFile::new_in("/dev/shm").expect("a file");
+        fs::hard_link(m.path(&elsewhere), &there).expect_err("it lies on another file system");
+        fs::write(&there, "").expect("made");
+        remove(&there).expect("removed");
+        fs::write(&here, "a stranger's").expect("written");
+        m.arrive();
+        assert_eq!(kind(&there), kind(&here));
+    }
+}
+
+/// Git, editors and package managers replace a file by a new one.
+fn a_replaced_file_is_known_by_its_new_name(m: &Mounted) {
+    const TIMES: u64 = 50;
+    let here = new_folder(m, "replaced").join("index");
+    let (there, lock) = (m.path(&here), m.path(here.with_extension("lock")));
+    drop(sent());
+    for _ in 0..TIMES {
+        EXCLUSIVE(&lock).and_then(|()| fs::rename(&lock, &there)).expect("replaced");
+        assert!(!lock.exists());
+        assert_eq!(fs::read(&there).expect("read"), b"guest");
+    }
+    let asked = sent()(op::LOOKUP);
+    assert!(asked < TIMES / 2, "{asked} names were asked for");
+    fs::create_dir(there.with_extension("folder")).expect("made");
+    fs::write(there.with_extension("folder").join("file"), "").expect("made");
+    fs::rename(&there, there.with_extension("folder")).expect_err("a folder has that name");
+    fs::rename(&here, here.with_extension("lock")).expect("renamed");
     m.arrive();
-    assert_eq!(kind(&there), kind(&here));
+    assert_eq!((kind(&there), kind(&lock)), (None, Some((false, 5, b"guest".into()))));
+}
+
+/// SQLite looks at its database at the start of each transaction.
+fn an_fsync_brings_the_times(m: &Mounted) {
+    let here = new_folder(m, "synced").join("database");
+    let file = open_or_make(&m.path(&here));
+    drop(sent());
+    for n in 0..20 {
+        file.write_all_at(b"page", n).and_then(|()| file.sync_data()).expect("written");
+        EXCLUSIVE(&m.path(here.with_extension(n.to_string()))).expect("made");
+        let times = |it: fs::Metadata| (it.len(), it.mtime_nsec(), it.ctime_nsec());
+        let away = nix::sys::stat::fstat(&file).expect("known");
+        let away = (away.st_size as u64, away.st_mtime_nsec, away.st_ctime_nsec);
+        assert_eq!(fs::metadata(&here).map(times).ok(), Some(away));
+    }
+    let asked = sent()(op::GETATTR);
+    assert!(asked < 10, "attributes were asked for {asked} times");
 }
 
 /// The contents of an open file, and all attributes that a change shows in.
@@ -346,6 +389,10 @@ fn everybody_writes_open_files(m: &Mounted) {
                 4 => fs::remove_file(&other),
                 5 => fs::write(&path, bytes),
                 6 => fs::copy("/etc/passwd", &path).map(drop),
+                12 | 13 => file.sync_data(),
+                14 => fs::rename(&other, &path),
+                15 => renameat2(AT_FDCWD, &path, AT_FDCWD, &other, RenameFlags::RENAME_EXCHANGE)
+                    .map_err(Into::into),
                 7..12 => File::options().append(true).open(&path).and_then(|mut file| file.write_all(&bytes)),
                 _ => file.write_all_at(&bytes, at),
             };
@@ -354,7 +401,10 @@ fn everybody_writes_open_files(m: &Mounted) {
             }
             let look = |side: usize| {
                 let named = ["file", "other"].map(|name| fs::metadata(folders[side].join(name)));
-                (state(&files[side]), named.map(|it| it.ok().map(|it| (it.len(), it.mode()))))
+                (
+                    state(&files[side]),
+                    named.map(|it| it.ok().map(|it| (it.len(), it.mode(), it.ctime_nsec()))),
+                )
             };
             let contents = state(&files[0]).0;
             let (away, (), home) = (look(0), m.arrive(), look(1));
@@ -491,6 +541,8 @@ fn new_files_are_right_here_and_at_home() {
         numbers_are_names_like_others,
         own_files_are_known_without_asking,
         a_removed_name_comes_back,
+        a_replaced_file_is_known_by_its_new_name,
+        an_fsync_brings_the_times,
         changes_of_others_are_seen,
         everybody_writes_open_files,
         a_growing_file_is_read_to_its_end,

@@ -206,6 +206,22 @@ fn a_library_and_its_link_are_asked_for_once(m: &Mounted) {
     compare(m, &m.scratch, "setpriv --reuid 65534 --regid 65534 --clear-groups cksum x*/* 2>&1; cksum */*");
 }
 
+fn rights_come_with_a_name(m: &Mounted) {
+    const COUNT: usize = 60;
+    let each = |script: &str| format!("for n in $(seq {COUNT}); do {script}; done");
+    text(native(&m.scratch, &each("mkdir $n; : >$n/tool; : >$n/next; chmod $((n % 2 ? 744 : 605)) $n/*")));
+    let check = each("[ -r $n/tool ]; echo $?; [ -x $n/tool ]; echo $?; [ -e $n/next ]");
+    // One for each name.
+    let asked = compare(m, &m.scratch, &check);
+    assert!(asked < 4 * COUNT, "{asked} requests");
+    let as_nobody =
+        |script: &str| format!("setpriv --reuid 65534 --regid 65534 --clear-groups sh -c '{script}'");
+    compare(m, &m.scratch, &as_nobody(&check));
+    // These answers have come in vain, and change before they are used.
+    text(native(&m.scratch, "chmod o=x */next"));
+    compare(m, &m.scratch, &as_nobody(&check.replace("tool", "next")));
+}
+
 /// One test, as the requests of all mounts are counted together.
 #[test]
 fn trees() {
@@ -223,6 +239,7 @@ fn trees() {
         a_search_path_is_asked_for_once,
         a_copy_waits_once_a_file,
         a_library_and_its_link_are_asked_for_once,
+        rights_come_with_a_name,
     ] {
         mounted(Join::Tcp, move |m| {
             fs::set_permissions(&m.scratch, Permissions::from_mode(0o755)).expect("set");

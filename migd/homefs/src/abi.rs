@@ -46,6 +46,7 @@ pub fn opened_len(opcode: u32) -> usize {
     match opcode {
         op::CREATE | op::TMPFILE => ENTRY + OPENED,
         op::LOOKUP => ENTRY,
+        op::FSYNC => 0,
         _ => OPENED,
     }
 }
@@ -232,6 +233,8 @@ pub const NOTIFY_PERMIT: i32 = 0x4d53;
 /// Bit of ours in the umask of a CREATE or a MKDIR: the host wants that permit for the file's folder, or for the new one. Homes
 /// that give no permits pass over the bit.
 pub const WANTS_PERMIT: u32 = 1 << 31;
+/// Bit of ours in the flags of an FSYNC: the answer is to come [`WITH_FILE`]. Older homes pass over the bit.
+pub const WANTS_ATTRIBUTES: u32 = 1 << 31;
 /// Bit of ours in the mask of an ACCESS: a program only asks, and does not enter the folder.
 pub const ONLY_ASKS: u8 = 1 << 7;
 /// Bit in the padding of `struct fuse_write_out`: the other bits are the bytes that fit into the pipe after this write.
@@ -246,8 +249,8 @@ pub const LEASED: u64 = 1 << 61;
 /// followed by what `put_stat` in `home/attributes.rs` writes.
 pub const WITH_FILE: u64 = 1 << 59;
 /// Bit in the number of a reply [`WITH_FILE`]: the whole contents of the file follow. Of a READDIR: the list ends here. Of an
-/// UNLINK or RMDIR: the folder's list of names ([`NOTIFY_LISTED`]) is whole without this one. Of a LOOKUP: the name leads to this
-/// regular file as long as that list holds, or until a guest changes it.
+/// UNLINK, RMDIR or RENAME: the folder's list of names ([`NOTIFY_LISTED`]) is whole without the old name. Of a LOOKUP: the name leads
+/// to this regular file as long as that list holds, or until a guest changes it.
 pub const WHOLE: u64 = 1 << 58;
 /// Bit in the number of a reply to a GETATTR, LOOKUP or MKDIR: the attributes are right until home's next word. With a name, they
 /// are those of a folder or a regular file whose inode number has 48 bits at most.
@@ -297,6 +300,17 @@ impl InHeader {
             op::COPY_FILE_RANGE => Reader(body.get(16..)?).u64().ok(),
             _ => None,
         }
+    }
+
+    /// The delegated file whose name a host follows through a rename. The host appends its node, which older homes pass over.
+    pub fn renamed_file(&self, body: &[u8]) -> Option<u64> {
+        // `struct fuse_rename_in` or `struct fuse_rename2_in`, and both names.
+        let mut r = match self.opcode {
+            op::RENAME => Reader(body.get(8..)?),
+            op::RENAME2 => Reader(body.get(16..)?),
+            _ => return None,
+        };
+        r.string().and_then(|_| r.string()).and_then(|_| r.u64()).ok()
     }
 
     /// Whether the guest has had its answer already ([`op::AHEAD`]).

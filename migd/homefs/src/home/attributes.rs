@@ -166,9 +166,14 @@ pub(super) fn statfs(call: &mut Call<'_>) -> Answer<()> {
     Ok(())
 }
 
-pub(super) fn access(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
+/// The rights that an ACCESS asks for.
+pub(super) fn mask_in(mut r: Reader<'_>) -> Answer<AccessFlags> {
+    Ok(AccessFlags::from_bits_truncate((r.u32()? & 7) as i32))
+}
+
+pub(super) fn access(call: &mut Call<'_>, r: Reader<'_>) -> Answer<()> {
     let node = call.shared.nodes.get(call.header.nodeid)?;
-    let mask = AccessFlags::from_bits_truncate((r.u32()? & 7) as i32);
+    let mask = mask_in(r)?;
     if node.id == TOKEN_DIR_ID {
         let writes = mask.contains(AccessFlags::W_OK);
         return if writes { Err(Errno::EACCES) } else { Ok(()) };

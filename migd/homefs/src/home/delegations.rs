@@ -3,7 +3,7 @@
 //! A build or a script reads what it has just written. A lease (`leases.rs`) ends with any change, but a delegation outlasts
 //! the guests' own writes: fanotify(7) names the thread behind each event, and home knows on which file each of its threads
 //! works. Any other event recalls the delegation: a stranger's open or write, and a change of names or rights that the host
-//! has not answered itself. The host hears of that before any later word of home's.
+//! does not follow. The host hears of that before any later word of home's.
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -115,6 +115,10 @@ impl Delegations {
 
     /// Notes that a thread begins a request.
     pub fn begin(&mut self, thread: i32, header: &InHeader, body: &[u8]) {
+        if let Some(node) = header.renamed_file(body) {
+            self.at_work.insert(thread, (node, MaskFlags::FAN_MOVE_SELF));
+            return;
+        }
         let opened = (header.opcode == op::OPEN).then_some(header.nodeid);
         let events = if header.opcode == op::SETATTR_AHEAD { USES | MaskFlags::FAN_ATTRIB } else { USES };
         self.at_work.extend(opened.or(header.changed_file(body)).map(|node| (thread, (node, events))));

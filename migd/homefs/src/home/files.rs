@@ -21,8 +21,8 @@ use super::nodes::{Body, Node};
 use super::unchanged::will_tell;
 use super::{Brings, Call, Connection, Done, Shared, attributes, delegations, loans, mapped, names, streams};
 use crate::abi::{
-    Answer, MAX_WRITE, NOTIFY_NAME, READ_LOCKOWNER, Reader, Reply, WHOLE, WITH_FILE, WITH_LOANS, WRITE_CACHE,
-    fopen, provisional_node,
+    Answer, MAX_WRITE, NOTIFY_NAME, READ_LOCKOWNER, Reader, Reply, WANTS_ATTRIBUTES, WHOLE, WITH_FILE,
+    WITH_LOANS, WRITE_CACHE, fopen, provisional_node,
 };
 use crate::digests::Version;
 
@@ -573,8 +573,13 @@ pub(super) fn flush(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
 
 pub(super) fn fsync(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     let handle = call.shared.handles.get(r.u64()?)?;
-    let data_only = r.u32()? & 1 != 0;
-    if data_only { nix::unistd::fdatasync(&handle.file) } else { nix::unistd::fsync(&handle.file) }
+    let flags = r.u32()?;
+    let data_only = flags & 1 != 0;
+    if data_only { nix::unistd::fdatasync(&handle.file) } else { nix::unistd::fsync(&handle.file) }?;
+    if flags & WANTS_ATTRIBUTES != 0 {
+        put_file(call, &handle, false);
+    }
+    Ok(())
 }
 
 pub(super) fn fallocate(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {

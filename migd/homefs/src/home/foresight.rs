@@ -212,6 +212,9 @@ fn look_at(call: &mut Call<'_>, folder: &Node, name: &[u8], wish: &Wish) -> Answ
         let done = match *opcode {
             op::GETXATTR => attributes::getxattr(call, &node, Reader(question)),
             op::LISTXATTR => attributes::listxattr(call, &node, Reader(question)),
+            // Home has to see who enters a folder.
+            op::ACCESS if node.kind == libc::S_IFREG => attributes::mask_in(Reader(question))
+                .and_then(|mask| attributes::check_access(call, &node, mask)),
             op::OPEN
                 if node.id != call.header.nodeid && answers.handle.is_none() && shared.has_descriptors() =>
             {
@@ -226,7 +229,9 @@ fn look_at(call: &mut Call<'_>, folder: &Node, name: &[u8], wish: &Wish) -> Answ
             Ok(()) if *opcode == op::OPEN || record.answer.len() <= LONGEST_ATTRIBUTE => {
                 record.put(&mut answers.records)
             }
-            Err(Errno::ENODATA) => Record { error: -libc::ENODATA, ..record }.put(&mut answers.records),
+            Err(errno) if errno == Errno::ENODATA || (*opcode, errno) == (op::ACCESS, Errno::EACCES) => {
+                Record { error: -(errno as i32), ..record }.put(&mut answers.records)
+            }
             _ => {}
         }
     }

@@ -298,7 +298,7 @@ impl State {
             let listed = self.folders.get(&folder.id);
             if listed.is_none_or(|listed| listed.connection == connection) {
                 let own = self.own.entry(folder.id).or_default();
-                if *event == libc::IN_DELETE {
+                if matches!(*event, libc::IN_DELETE | libc::IN_MOVED_FROM) {
                     // The host takes the name off its list, so a stranger's file must not pass for one that was never made.
                     own.remove(&(libc::IN_CREATE, name.to_bytes().to_vec()));
                 }

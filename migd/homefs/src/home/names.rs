@@ -12,7 +12,7 @@ use std::sync::{Arc, PoisonError};
 use linux::rights::assume_own;
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, RenameFlags};
-use nix::sys::stat::{Mode, SFlag};
+use nix::sys::stat::{Mode, SFlag, fstatat};
 use nix::sys::statfs::{SYSFS_MAGIC, fstatfs};
 use nix::unistd::UnlinkatFlags;
 
@@ -521,8 +521,11 @@ pub(super) fn rename(call: &mut Call<'_>, mut r: Reader<'_>, with_flags: bool) -
         false => moves(here, there).to_vec(),
     };
     call.shared.listings.change(call.shared, call.connection, &changes, || {
-        nix::fcntl::renameat2(from, old.as_c_str(), to, new.as_c_str(), flags)
+        nix::fcntl::renameat2(&from, old.as_c_str(), to, new.as_c_str(), flags)
     })?;
+    // The old name stays after an exchange, and if both names are of one file.
+    let is_gone = || fstatat(&from, old.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW) == Err(Errno::ENOENT);
+    call.brings.knows = call.brings.knows.filter(|_| is_gone());
     // The host's kernel moves directories by itself.
     places::learn_name(call.shared, &target, &new);
     if flags.contains(RenameFlags::RENAME_EXCHANGE) {

@@ -1,7 +1,8 @@
 //! Files that only this host's guests change (`home/delegations.rs`). The host follows their writes, and so knows the names,
 //! the lengths and the contents without asking.
 //!
-//! Only home knows the times of a write, so the first stat(2) after one goes there. So does each open.
+//! Only home knows the times of a write, so the first stat(2) after one goes there, unless an fsync(2) has brought them.
+//! Each open goes there too.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -16,6 +17,10 @@ use crate::home_stat::{self, HomeStat};
 /// Largest file whose contents are kept, and most files of which they are.
 const LARGEST: u64 = 1 << 20;
 const MOST_WITH_CONTENTS: usize = 16;
+
+/// The name of a file while it is renamed. No look-up finds it, but a recall of its folder does. The kernel holds the folder
+/// meanwhile, so each has one such file at most.
+const BETWEEN_NAMES: &[u8] = b"/";
 
 /// A point in the order of the guests' changes. An answer of home's tells how a file is only if the file has not changed since
 /// the question was sent.
@@ -104,6 +109,16 @@ impl State {
         Some(())
     }
 
+    /// Gives a file another name, by which its time of change is a new one. Returns its node.
+    fn rename(&mut self, old: &Name, new: Option<&[u8]>) -> Option<u64> {
+        let (now, node) = (self.tick(), self.names.remove(old)?);
+        let file = self.files.get_mut(&node)?;
+        (file.changed, file.is_exact) = (now, false);
+        file.name = new.map(|new| (old.0, new.to_vec(), old.2));
+        self.names.extend(file.name.clone().map(|name| (name, node)));
+        Some(node)
+    }
+
     fn remove(&mut self, node: u64) -> Option<()> {
         let file = self.files.remove(&node)?;
         self.change(node);
@@ -188,6 +203,16 @@ impl Delegated {
             file.name.replace(name.clone()).inspect(|old| _ = names.remove(old));
             names.insert(name, node);
         }
+    }
+
+    /// Notes that a rename within a folder is about to go home. Returns the node of the delegated file with this name.
+    pub fn begin_rename(&self, old: Name) -> Option<u64> {
+        self.lock().rename(&old, Some(BETWEEN_NAMES))
+    }
+
+    /// Notes the answer to a rename in a folder: the file's `new` name, or `None` after an error.
+    pub fn end_rename(&self, folder: u64, user: (u32, u32), new: Option<&[u8]>) {
+        self.lock().rename(&(folder, BETWEEN_NAMES.to_vec(), user), new);
     }
 
     /// Takes the attributes that home has `told`, and the numbers of [`HomeStat`] if they follow.

@@ -2,7 +2,7 @@
 //!
 //! | a guest that | gets ahead | as decided in |
 //! |---|---|---|
-//! | picks single files | the open file with its look-up, and the names of folders that it searches | `picks.rs` |
+//! | picks single files | the open file and its rights with its look-up, and the names of folders that it searches | `picks.rs` |
 //! | wants most files of a folder | the next files there | `walks.rs` |
 //! | walks through a tree | the next folders | `tree_walk.rs` |
 //! | arrives | the files that it maps | `libraries.rs` |
@@ -150,6 +150,7 @@ impl HostView {
                 );
             }
             (op::LOOKUP | op::READDIR | op::READLINK, 0)
+            | (op::ACCESS, 0 | libc::EACCES)
             | (op::GETXATTR | op::LISTXATTR, 0 | libc::ENODATA) => {
                 self.answers.keep_unasked(question, record.watched, record.error, record.answer);
             }

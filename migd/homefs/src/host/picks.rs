@@ -1,7 +1,7 @@
 //! Guests that pick single files out of folders, as compilers and interpreters do.
 //!
 //! Such a guest looks a name up, and mostly opens the file next. If it has done so with other files of the same ending, the open
-//! file comes with the look-up. It also tries many folders in vain, so the second miss in a folder brings the folder's names.
+//! file comes with the look-up. So do the answers to access(2), which shells and cmake call first. It also tries many folders in vain, so the second miss in a folder brings the folder's names.
 //! A library's name is mostly a link to a file beside it, which comes along.
 
 use std::collections::VecDeque;
@@ -15,6 +15,8 @@ use crate::foresight::Asked;
 const RECENT: usize = 16;
 /// Number of files in a row that are opened in vain, at most.
 const PATIENCE: u8 = 3;
+/// Most kinds of ACCESS that are expected of one file.
+const CHECKS: usize = 4;
 /// Most endings, and most folders, of which something is known.
 const MOST: usize = 1024;
 
@@ -23,6 +25,8 @@ const MOST: usize = 1024;
 pub struct Picks {
     /// The last OPEN of a file with each ending, and the number of files for which it is still expected.
     opens: HashMap<Vec<u8>, (Vec<u8>, u8)>,
+    /// The same for each kind of ACCESS.
+    checks: HashMap<Vec<u8>, Vec<(Vec<u8>, u8)>>,
     /// The last files that were found, with their endings.
     found: VecDeque<(u64, Vec<u8>)>,
     /// Folders in which a name was missing.
@@ -47,7 +51,9 @@ impl Picks {
             .get(ending(name))
             .filter(|(_, left)| *left > 0)
             .map(|(body, _)| (op::OPEN, body.clone()));
-        open.into_iter().chain(self.missed.contains(&folder).then(|| (op::READDIR, Vec::new()))).collect()
+        let checks = self.checks.get(ending(name)).into_iter().flatten();
+        let list = self.missed.contains(&folder).then(|| (op::READDIR, Vec::new()));
+        checks.map(|(body, _)| (op::ACCESS, body.clone())).chain(open).chain(list).collect()
     }
 
     /// Whether guests are loading libraries, and this is one. A program has few of the thousands in their folder.
@@ -57,7 +63,7 @@ impl Picks {
 
     /// Notes home's answer to a look-up.
     pub fn looked_up(&mut self, folder: u64, name: &[u8], entry: &[u8]) {
-        if self.opens.len().max(self.missed.len()) >= MOST {
+        if self.opens.len().max(self.checks.len()).max(self.missed.len()) >= MOST {
             *self = Picks::default();
         }
         let mode = Reader(entry.get(ENTRY - ATTR + MODE_AT..).unwrap_or_default()).u32().unwrap_or(0);
@@ -68,11 +74,26 @@ impl Picks {
                     .get_mut(ending(name))
                     .into_iter()
                     .for_each(|(_, left)| *left = left.saturating_sub(1));
+                if let Some(checks) = self.checks.get_mut(ending(name)) {
+                    checks.retain_mut(|(_, left)| {
+                        *left -= 1;
+                        *left > 0
+                    });
+                }
                 self.found.truncate(RECENT - 1);
                 self.found.push_front((node, ending(name).to_vec()));
             }
             _ => {}
         }
+    }
+
+    /// Notes an ACCESS.
+    pub fn checks(&mut self, node: u64, body: &[u8]) {
+        let Some((_, ending)) = self.found.iter().find(|(found, _)| *found == node) else { return };
+        let checks = self.checks.entry(ending.clone()).or_default();
+        checks.retain(|(other, _)| other != body);
+        checks.truncate(CHECKS - 1);
+        checks.insert(0, (body.to_vec(), PATIENCE));
     }
 
     /// Notes an OPEN. Returns whether its file was looked up by itself.

@@ -217,7 +217,7 @@ impl HostView {
             op::LOOKUP | op::MKDIR if is_fresh && header.error == 0 => self.fresh.note_found(body),
             _ => {}
         }
-        if with_file && header.error == 0 {
+        if with_file && header.error == 0 && request.opcode != op::FSYNC {
             // A new file's node comes with the answer.
             let node = match request.opcode {
                 op::OPEN => request.node,
@@ -267,6 +267,10 @@ impl HostView {
             }
             (op::UNLINK | op::RMDIR, [(folder, name)]) if is_whole => self.listings.removed(*folder, name),
             (op::RENAME | op::RENAME2, [old, new]) => {
+                self.delegated.end_rename(old.0, request.user, (header.error == 0).then_some(&new.1));
+                if is_whole {
+                    self.listings.removed(old.0, &old.1);
+                }
                 // Only the second kind of request can exchange two names.
                 if request.opcode == op::RENAME2 {
                     self.remembered.renamed(new, old);
@@ -335,6 +339,7 @@ impl HostView {
                 all.learn_contents(node, asked, file.get(abi::ATTR + HomeStat::LEN..)?);
             }
             op::GETATTR | op::SETATTR if request.ahead.is_none() => all.learn(node, asked, body.get(16..)?),
+            op::FSYNC => all.learn(node, asked, file),
             op::READ => all.learn_contents(node, asked, body),
             _ => {}
         }

@@ -306,6 +306,7 @@ impl HostView {
                     return answered;
                 }
             }
+            op::ACCESS => self.picks().checks(header.nodeid, body),
             op::MKDIR => self.owned.is_filled(header.nodeid),
             op::CREATE => {
                 self.owned.is_filled(header.nodeid);
@@ -380,6 +381,7 @@ impl HostView {
             let name = || names.first().map(|(_, name)| String::from_utf8_lossy(name).into_owned());
             tracing::trace!(opcode, node, tid, name = name(), is_stat = stat.is_some(), "home is asked");
         }
+        let question = question.or_else(|| self.for_delegated(header, frame, &names));
         let stat_of = stat.clone();
         let request = Request {
             tid,
@@ -443,6 +445,27 @@ impl HostView {
             request.sent = true;
         }
         sent
+    }
+
+    /// Adds to a request what keeps a delegated file known here: an FSYNC brings its times, and a rename keeps the delegation.
+    fn for_delegated(&self, header: &InHeader, frame: &[u8], names: &[(u64, Vec<u8>)]) -> Option<Vec<u8>> {
+        let body = &frame[abi::IN_HEADER..];
+        // The flags follow the handle in `struct fuse_fsync_in`, and the folder in `struct fuse_rename2_in`.
+        let flags = || Reader(body.get(8..)?).u32().ok();
+        let is_plain = || header.opcode == op::RENAME || flags() == Some(libc::RENAME_NOREPLACE);
+        match (header.opcode, names) {
+            (op::FSYNC, _) if self.delegated.has(header.nodeid) => {
+                let flags = (flags()? | abi::WANTS_ATTRIBUTES).to_le_bytes();
+                Some([&header.to_bytes(), &body[..8], &flags, &body[12..]].concat())
+            }
+            // Home does not watch who may look names up in another folder.
+            (op::RENAME | op::RENAME2, [(from, old), (to, _)]) if from == to && is_plain() => {
+                let node = self.delegated.begin_rename((*from, old.clone(), (header.uid, header.gid)))?;
+                let header = InHeader { len: header.len + 8, ..*header };
+                Some([&header.to_bytes(), body, &node.to_le_bytes()].concat())
+            }
+            _ => None,
+        }
     }
 
     /// Notes names that a request may give to files. To be called when the request is in the table, and before it is sent.
