@@ -16,7 +16,9 @@ const PART: u64 = 256;
 pub enum Purpose {
     /// The call asks whether the file is there, or for its attributes.
     Look,
-    /// The call opens the file for reading, enters the folder, or asks about its file system.
+    /// The call asks about the file system.
+    Measure,
+    /// The call opens the file for reading, or enters the folder.
     Read,
     /// The call opens the file for writing, or changes or removes it.
     Change,
@@ -43,7 +45,8 @@ fn form(number: libc::c_long) -> Option<(Option<usize>, usize, Option<Purpose>)>
         libc::SYS_stat | libc::SYS_lstat | libc::SYS_access | libc::SYS_readlink => (None, 0, Some(Look)),
         libc::SYS_newfstatat | libc::SYS_statx | libc::SYS_readlinkat => (Some(0), 1, Some(Look)),
         libc::SYS_faccessat | libc::SYS_faccessat2 => (Some(0), 1, Some(Look)),
-        libc::SYS_chdir | libc::SYS_statfs => (None, 0, Some(Read)),
+        libc::SYS_statfs => (None, 0, Some(Measure)),
+        libc::SYS_chdir => (None, 0, Some(Read)),
         libc::SYS_unlink | libc::SYS_rmdir | libc::SYS_chmod | libc::SYS_chown => (None, 0, Some(Change)),
         libc::SYS_truncate => (None, 0, Some(Change)),
         libc::SYS_unlinkat | libc::SYS_fchmodat | libc::SYS_fchownat => (Some(0), 1, Some(Change)),

@@ -28,6 +28,7 @@ new = socket.create_server(("127.0.0.1", 0)); servers.append(serve(new))
 six = socket.create_server(("::1", 0), family=socket.AF_INET6); servers.append(serve(six))
 young = socket.create_connection(("localhost", new.getsockname()[1]))
 young.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+TCP_INQ = 36; young.setsockopt(socket.IPPROTO_TCP, TCP_INQ, 1)
 over_six = socket.create_connection(six.getsockname()[:2])
 inbox = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); inbox.bind(("127.0.0.1", 0))
 outbox = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); outbox.sendto(b"datagram", inbox.getsockname())
@@ -48,6 +49,7 @@ for name in "second", "third", "fourth":
     again.close()
 wait("fifth")
 print(inbox.recv(100), young.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY))
+assert young.getsockopt(socket.IPPROTO_TCP, TCP_INQ) == 1
 print(gone.recv(100), gone.recv(100))
 for one in early: one.sendall(b"early")
 heard = []

@@ -6,7 +6,7 @@ use systest::lab::{Lab, wait_for};
 use systest::require_labs;
 
 /// Questions of a script, each with the node on which it is answered. `$OTHER` is a process outside of the job.
-const QUESTIONS: [(&str, &str); 21] = [
+const QUESTIONS: [(&str, &str); 22] = [
     ("hostname; getent ahosts localhost", "node2"),
     ("[ -d /proc/$OTHER ] && echo lives", "node1"),
     ("[ -d /proc/4000000 ] || echo dead; true & wait; [ -d /proc/$$ ] && echo lives", "node2"),
@@ -16,6 +16,7 @@ const QUESTIONS: [(&str, &str); 21] = [
     ("set -- /proc/[0-9]*; echo \" $* \" | grep -c \" /proc/$OTHER \"", "node1"),
     ("cat /proc/mounts /srv/bin/mounts /proc/$$/mountinfo /proc/self/cgroup | cksum", "node2"),
     ("df --output=source,target /run /srv; mountpoint /srv; find /srv -maxdepth 0 -printf '%F\\n'", "node2"),
+    ("stat -f -c '%T %b %l' /proc", "node2"),
     ("cut -d: -f1 /proc/net/dev; cat /proc/sys/kernel/random/boot_id", "node2"),
     ("head -n 1 /proc/net/tcp", "node1"),
     ("cat /proc/$$/oom_score_adj /proc/self/comm /dev/stdin </dev/null; readlink /proc/$$/cwd", "node2"),

@@ -75,6 +75,8 @@ fn goal_of(path: &Path, purpose: Purpose) -> Goal<'_> {
     };
     let goal = match names_of(path)[..] {
         ["proc" | "dev"] if looks => Goal::House,
+        // Libraries make sure in this way that `/proc` is mounted. It has no size on any machine.
+        ["proc"] if purpose == Purpose::Measure => Goal::House,
         ["proc" | "dev"] => Goal::Home,
         ["dev", "pts"] if !looks => Goal::Home,
         ["dev", name, ..] if is_among(DEVICES, name) => Goal::House,
@@ -205,6 +207,8 @@ mod tests {
         check("/proc/7 /proc/7/stat", Purpose::Look, Goal::Process(Some(7), None));
         check("/proc/7/net/dev", Purpose::Read, Goal::Process(Some(7), Some("net")));
         check("/proc/sys/kernel/random/boot_id", Purpose::Read, Goal::Served(BOOT_ID));
+        check("/proc /proc/self/fd", Purpose::Measure, Goal::House);
+        check("/dev", Purpose::Measure, Goal::Home);
         check("/dev/sda /dev/pts/3", Purpose::Look, Goal::Device);
         check("/etc/mtab /srv/proc/9", Purpose::Read, Goal::Link);
     }
