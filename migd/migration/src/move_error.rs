@@ -1,6 +1,7 @@
 //! Reasons why a move fails, and what the user is told about them.
 
 use crate::preflight;
+use crate::sandbox::OTHER_KIN;
 use crate::target::intake::NO_ROOM;
 use api::{ApiError, Blocker, ErrorKind};
 use checkpoint::inspect::tree;
@@ -60,6 +61,12 @@ impl MoveError {
     /// Whether the target's memory has run out.
     pub(crate) fn is_lack_of_room(&self) -> bool {
         matches!(self, MoveError::Failed(why) if why.contains(NO_ROOM))
+    }
+
+    /// Whether the processes have changed after the target had made ready for them.
+    pub(crate) fn is_restless(&self) -> bool {
+        matches!(self, MoveError::Unsettled)
+            || matches!(self, MoveError::Failed(why) if why.contains(OTHER_KIN))
     }
 
     /// The reason in words.

@@ -43,7 +43,7 @@ mod namespaces;
 mod protocol;
 mod write_back;
 
-pub use expected::{most_descriptors, orders_at};
+pub use expected::{OTHER_KIN, most_descriptors, orders_at};
 pub use family::join_groups;
 pub use files::to_open as files_to_open;
 pub use house::{GuestHouse, HouseError};

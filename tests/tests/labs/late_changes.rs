@@ -50,7 +50,6 @@ fn a_job_stays_that_enters_a_sandbox_or_shares_memory_during_its_move() {
         ("", "libc.unshare(0x40000000)", "another net namespace"),
         ("", "os.chroot('.'); top = ''", "(chroot)"),
         ("", shift, "just entered another time namespace"),
-        ("", "os.setsid()", "another parent or session"),
         ("outside(lambda: after('go') or mapped()); own = mapped()", "", "maps as well"),
         ("outside(mapped); after('done')", "own = mapped()", "maps as well"),
         ("own = mmap.mmap(-1, 4096)", "outside()", "with process"),
@@ -58,6 +57,18 @@ fn a_job_stays_that_enters_a_sandbox_or_shares_memory_during_its_move() {
     ] {
         let ran = lab.sh("node1", &format!("sh /srv/move \"{first}\" \"{then}\""));
         assert!(ran.stdout.contains(words) && ran.stderr.is_empty() && ran.status == 0, "{then}: {ran:?}");
+    }
+}
+
+/// A build's daemon begins a session of its own at any moment.
+#[test]
+fn a_move_is_made_again_if_the_job_begins_a_session_meanwhile() {
+    require_labs!();
+    let lab = lab(3);
+    let then = "os.setsid(); after('end'); print(os.getsid(0) == os.getpid())";
+    for (from, way) in [("''", "node1 -> node2"), ("node3", "node3 -> node2")] {
+        let said = lab.sh("node1", &format!("sh /srv/move '' \"{then}\" {from}")).ok();
+        assert!(said.contains(way) && said.ends_with("True\n"), "{said}");
     }
 }
 

@@ -113,7 +113,7 @@ impl Home {
             Err(error) => {
                 let error = self.with_names(error);
                 tracing::warn!(pid = self.args.pid, %to, %error, "move failed");
-                let is_restless = matches!(error, MoveError::Unsettled);
+                let is_restless = error.is_restless();
                 self.control.send(&HomeEvent::MoveFailed {
                     id,
                     error: error.to_api(self.args.pid, &to),

@@ -39,6 +39,8 @@ pub fn most_descriptors() -> i32 {
     let hard = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(_, hard)| hard);
     i32::try_from(hard).unwrap_or(i32::MAX).max(AT_LEAST)
 }
+/// The words by which home knows that a second attempt at the move can succeed.
+pub const OTHER_KIN: &str = "has got another parent or session while it was followed";
 /// A process says this when it and its children exist.
 const THERE: &[u8; 1] = b"+";
 
@@ -174,7 +176,7 @@ pub fn match_with(expected: &[Expected], members: &[Member]) -> Result<Vec<i32>>
     for Expected { kin, .. } in expected {
         match members.iter().find(|member| member.pid == kin.pid) {
             Some(member) if (member.ppid, member.sid) == (kin.ppid, kin.sid) => there.push(kin.pid),
-            Some(_) => bail!("process {} has got another parent or session while it was followed", kin.pid),
+            Some(_) => bail!("process {} {OTHER_KIN}", kin.pid),
             None => {
                 let _ = wait::kill(kin.pid, libc::SIGKILL);
                 if kin.ppid == 0 {
