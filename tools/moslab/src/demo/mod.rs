@@ -268,10 +268,11 @@ impl Demo {
     fn await_spread(&mut self, watch: &Watch, limit: Duration) {
         self.story.tell("waiting for the balancer, with nobody's help");
         let until = Instant::now() + limit;
-        let mut told = 0;
+        // Moves do not end in the order of their numbers.
+        let mut told = std::collections::BTreeSet::new();
         while Instant::now() < until {
             let seen = watch.seen();
-            for migration in seen.migrations.values().filter(|m| m.phase == "done").skip(told) {
+            for migration in seen.migrations.values().filter(|m| m.phase == "done" && told.insert(m.id)) {
                 self.story.tell(&format!(
                     "    {} went to {} ({}): {} bytes in {:.0} ms, frozen {:.0} ms",
                     migration.job,
@@ -281,7 +282,6 @@ impl Demo {
                     migration.total_ms,
                     migration.freeze_ms
                 ));
-                told += 1;
             }
             let reached = seen.balanced_to();
             if self.nodes.iter().skip(1).all(|node| reached.contains(node)) {
