@@ -287,6 +287,10 @@ fn failure(image: &ProcessImage, error: &RestoreError) -> Failure {
         RestoreError::HugePages { .. } => {
             (FAILED, "free some or reserve more (vm.nr_hugepages, hugetlbpage.rst), then try again")
         }
+        RestoreError::Unfit(why) if crate::restore::cpu_refusal(image).as_ref() == Some(why) => (
+            NOT_MIGRATABLE,
+            "restore it on a CPU like the first, or risk that it dies of SIGILL here: --other-cpu",
+        ),
         RestoreError::Unfit(_) => (NOT_MIGRATABLE, "restore it where what is named above is as it was"),
         RestoreError::Stream(_) => (FAILED, "the image cannot be used; take another one"),
         RestoreError::File { source, .. } if source.kind() == std::io::ErrorKind::StorageFull => {

@@ -30,6 +30,7 @@ fn a_cpu_that_lacks_instructions() {
     let said = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert_eq!(refused.status.code(), Some(4), "{said}");
     assert!(said.contains("lacks: 3dnowext, 3dnow (it ran on one of long ago)"), "{said}");
+    assert!(said.contains("--other-cpu"), "{said}");
     assert!(!Path::new(&format!("/proc/{}", running.pid())).exists());
     let done = run(&["restore", image, "--other-cpu"]);
     assert_eq!(done.status.code(), Some(0), "{}", String::from_utf8_lossy(&done.stderr));

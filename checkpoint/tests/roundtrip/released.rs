@@ -14,7 +14,7 @@ mount -t tmpfs tmpfs /var/tmp
 cp -a . /var/tmp/released-sample
 cd /var/tmp/released-sample
 : >out; touch go
-./migckpt restore --other-files img </dev/null >&2
+./migckpt restore --other-files --other-cpu img </dev/null >&2
 status=$?
 tr -d '\0' <out
 exit $status"#;
@@ -48,8 +48,8 @@ fn images_of_earlier_releases() {
         let done = command.arg(unpacked.path()).arg(migckpt().get_program()).stdin(Stdio::null()).output();
         let done = done.expect("runs");
         let (said, errors) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
-        if errors.contains("it was told of instructions that this CPU") {
-            skip(test, &format!("{}: {errors}", folder.display()).replace('\n', " "));
+        if done.status.code() == Some(128 + libc::SIGILL) {
+            skip(test, &format!("{} uses instructions that this CPU lacks", folder.display()));
             continue;
         }
         assert!(done.status.success() && said.ends_with("all there\n"), "{folder:?}: {said}{errors}");
