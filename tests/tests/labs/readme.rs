@@ -40,6 +40,23 @@ fn the_first_session_works_as_typed() {
     assert!(ran.stdout.contains("numbers.xz"), "the job's output is there: {}", ran.stdout);
 }
 
+/// The build script of ring runs again if it gets one of the variables that `cargo run` sets, and minutes of compiling follow.
+#[test]
+fn the_first_command_builds_nothing_twice() {
+    require_labs!();
+    let folder = tempfile::tempdir().expect("a folder");
+    // A copy is run, as a child of another test may still have this file open for writing.
+    fs::write(folder.path().join("cargo"), "#!/bin/sh\nenv | grep -c 'of moslab'; exit 1").expect("written");
+    let lab = unique_name();
+    let _lab = Lab::to_come(&lab);
+    let mut up = Command::new("sh");
+    up.args(["-c", r#"install "$0/cargo" "$0/run" && CARGO=$0/run exec "$1" up --name "$2""#]);
+    up.arg(folder.path()).arg(program("moslab")).arg(&lab);
+    let names = ["OUT_DIR", "CARGO_PKG_NAME", "CARGO_MANIFEST_DIR"];
+    let told = Ran::of(up.envs(names.map(|name| (name, "of moslab")))).stdout;
+    assert_eq!(told, "0\n", "variables that reach cargo");
+}
+
 /// Every file that a document names must exist.
 #[test]
 fn documents_name_files_that_exist() {

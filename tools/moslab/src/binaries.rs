@@ -32,7 +32,9 @@ pub fn folder() -> Result<PathBuf> {
         build.current_dir(env!("CARGO_MANIFEST_DIR"));
         // These variables name the package of this program. Build scripts of other packages would take them for a
         // change, and everything that needs those packages would be built again.
-        let tells = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+        let tells = |name: &str| {
+            name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_") || name == "OUT_DIR"
+        };
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(tells)) {
             build.env_remove(name);
         }
