@@ -25,7 +25,7 @@ const MOST: usize = 1024;
 pub struct Picks {
     /// The last OPEN of a file with each ending, and the number of files for which it is still expected.
     opens: HashMap<Vec<u8>, (Vec<u8>, u8)>,
-    /// The same for each kind of ACCESS.
+    /// The last kinds of ACCESS to files with each ending, and the number of files for which each is still expected.
     checks: HashMap<Vec<u8>, Vec<(Vec<u8>, u8)>>,
     /// The last files that were found, with their endings.
     found: VecDeque<(u64, Vec<u8>)>,
