@@ -1,7 +1,8 @@
 //! Guests that pick single files out of folders, as compilers and interpreters do.
 //!
 //! Such a guest looks a name up, and mostly opens the file next. If it has done so with other files of the same ending, the open
-//! file comes with the look-up. So do the answers to access(2), which shells and cmake call first. It also tries many folders in vain, so the second miss in a folder brings the folder's names.
+//! file comes with the look-up. So do the answers to access(2), which shells and cmake call first.
+//! The guest also tries many folders in vain, so the second miss in a folder brings the folder's names.
 //! A library's name is mostly a link to a file beside it, which comes along.
 
 use std::collections::VecDeque;
