@@ -8,16 +8,15 @@ use std::time::{Duration, Instant};
 
 /// Number of looks without a pause. The other task runs on another CPU, and needs no longer than these.
 const EAGER: u32 = 30;
-/// Number of short pauses after that. A sleep that is over as soon as its timer is set is no pause: no other task runs
+/// The first pause after that. A sleep that is over as soon as its timer is set is no pause: no other task runs
 /// on this CPU meanwhile, and the awaited one may have to. Setting the timer takes up to 10 µs in a virtual machine.
-const SHORT: u32 = 100;
-const SHORT_PAUSE: Duration = Duration::from_micros(20);
-const LONG_PAUSE: Duration = Duration::from_micros(50);
-
-/// Later pauses grow with the wait, as the task waits itself then: for home's files, or for a CPU that each look takes.
+const SHORTEST_PAUSE: Duration = Duration::from_micros(20);
+/// Later pauses are one of so many parts of the wait so far. A look costs twice the shortest pause, so a task that needs this
+/// CPU would get little of it between many looks.
+const PARTS: u32 = 8;
 const LONGEST_PAUSE: Duration = Duration::from_millis(1);
 
-/// The number of looks in vain, and when the long pauses began.
+/// The number of looks in vain, and when the pauses began.
 #[derive(Debug)]
 pub struct Naps(u32, Option<Instant>);
 
@@ -45,13 +44,11 @@ impl Naps {
     /// Pauses before the next look.
     pub fn nap(&mut self) {
         self.0 = self.0.saturating_add(1);
-        match self.0 {
-            0..=EAGER => std::hint::spin_loop(),
-            _ if self.0 <= EAGER + SHORT => exactly(SHORT_PAUSE),
-            _ => std::thread::sleep(
-                (self.1.get_or_insert_with(Instant::now).elapsed() / 16).clamp(LONG_PAUSE, LONGEST_PAUSE),
-            ),
+        if self.0 <= EAGER {
+            return std::hint::spin_loop();
         }
+        let waited = self.1.get_or_insert_with(Instant::now).elapsed();
+        exactly((SHORTEST_PAUSE + waited / PARTS).min(LONGEST_PAUSE));
     }
 }
 
