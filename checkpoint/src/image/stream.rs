@@ -135,7 +135,7 @@ impl Coder {
             None => Ok(Coder {
                 level,
                 compressor: zstd::bulk::Compressor::new(level)?,
-                compressed: vec![0; zstd::zstd_safe::compress_bound(CHUNK)],
+                compressed: Vec::with_capacity(zstd::zstd_safe::compress_bound(CHUNK)),
             }),
         }
     }
@@ -251,7 +251,7 @@ impl<W: Write> StreamWriter<W> {
             Compress::Level(1) if self.in_vain >= MUCH_IN_VAIN => {
                 let (Coder { compressor, compressed, .. }, sample) =
                     (&mut self.coder, &bytes[..bytes.len().min(SAMPLE)]);
-                has_shrunk(sample.len(), compressor.compress_to_buffer(sample, &mut compressed[..])?)
+                has_shrunk(sample.len(), compressor.compress_to_buffer(sample, compressed)?)
             }
             Compress::Level(_) => true,
             Compress::Auto => self.is_worth_it(bytes)?,
@@ -286,7 +286,7 @@ impl<W: Write> StreamWriter<W> {
         }
     }
 
-    fn compress(&mut self, bytes: &[u8], into: &mut [u8]) -> Result<usize, StreamError> {
+    fn compress(&mut self, bytes: &[u8], into: &mut Vec<u8>) -> Result<usize, StreamError> {
         let begun = Instant::now();
         let length = self.coder.compressor.compress_to_buffer(bytes, into)?;
         self.judge.coded(bytes.len(), length, begun.elapsed());

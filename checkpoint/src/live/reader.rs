@@ -14,6 +14,8 @@ const PIECE: usize = 1 << 20;
 pub const WHOLE: usize = 256 << 10;
 /// Largest number of ranges in one read (`IOV_MAX`, readv(2)).
 const MAX_RANGES: usize = 1024;
+/// Length up to which it is quicker to read pages like common ones than to ask whose they are, bytes.
+const SHORT: u64 = 4 * PAGE;
 
 /// Contents of pages. A receiver that keeps them can take a whole buffer instead of copying it.
 #[derive(Debug)]
@@ -77,6 +79,9 @@ impl Reader {
         each: &mut impl FnMut(Page<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
         let Some(frames) = &mut self.frames else { return self.add_own(start, end, each) };
+        if end - start <= SHORT {
+            return self.read_common(start, end, each);
+        }
         frames.forget();
         // If the owners of the pages are unknown, the pages are read as the process' own: their contents matter most.
         let parts = frames.split(start, end).unwrap_or_else(|_| vec![(start, end, Whose::Own)]);

@@ -61,9 +61,12 @@ pub fn all_ranges(tracee: &Tracee) -> Result<Vec<(u64, u64)>, RestoreError> {
 }
 
 fn parsed_maps(pid: i32) -> Result<Vec<Vma>, RestoreError> {
-    let maps = linux::proc::read(pid, "maps")
-        .map_err(|source| RestoreError::File { what: "reading maps".into(), source })?;
-    Ok(linux::proc::maps::parse(&maps))
+    Ok(linux::proc::maps::parse(&read_maps(pid)?))
+}
+
+fn read_maps(pid: i32) -> Result<Vec<u8>, RestoreError> {
+    linux::proc::read(pid, "maps")
+        .map_err(|source| RestoreError::File { what: "reading maps".into(), source })
 }
 
 /// Whether a mapping is the kernel's own.
@@ -77,7 +80,10 @@ pub fn no_stub() -> RestoreError {
 
 /// Ranges of the vDSO, its data and vsyscall.
 pub fn special_ranges(pid: i32) -> Result<Vec<(Backing, u64, u64)>, RestoreError> {
-    let special = parsed_maps(pid)?.into_iter().filter(is_special);
+    let maps = read_maps(pid)?;
+    // Their names stand in brackets, and few others do.
+    let lines = maps.split(|&byte| byte == b'\n').filter(|line| line.ends_with(b"]"));
+    let special = lines.flat_map(linux::proc::maps::parse).filter(is_special);
     Ok(special.map(|vma| (vma.backing, vma.start, vma.end)).collect())
 }
 
