@@ -121,6 +121,7 @@ pub fn main() -> anyhow::Result<()> {
     drop(above);
     title::set(&["migd", "fork-server"])?;
     vm_flags::prepare();
+    linux::bpf::files::prepare();
     let Some((words, session)) = await_order(socket)? else { return Ok(()) };
     // A shepherd gets a session of its own, as one that is started does.
     setsid()?;

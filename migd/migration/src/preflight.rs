@@ -1,10 +1,12 @@
 //! Facts about a process before and during a move, gathered without stopping it.
 
+use super::home::outsiders::Shareable;
 use super::messages::session::{WITH_CONFINEMENT, WITH_USERS};
 use super::rights::{self, Users};
 use super::sandbox::Kin;
 use api::{Blocker, Explanation};
 use checkpoint::image::ProcessImage;
+use checkpoint::inspect::sockets::staying;
 use checkpoint::inspect::{self, InventoryError, Rules};
 use checkpoint::tracee::Tracee;
 use linux::proc::status::{Stat, Status};
@@ -49,7 +51,7 @@ fn named(blockers: Vec<inspect::Blocker>) -> Vec<Blocker> {
 }
 
 /// The inventory of a process and of each of its descendants.
-type Found = Vec<(i32, inspect::Inventory)>;
+pub(crate) type Found = Vec<(i32, inspect::Inventory)>;
 
 /// The inventories of a process and its descendants, which are to be moved together, and what blocks them.
 /// Running processes change while they are examined (a mapping is another one by the time that it is asked
@@ -154,12 +156,22 @@ pub fn is_confined(pid: i32) -> bool {
     linux::landlock::confines(pid) != Some(false)
 }
 
-/// Blockers and a prediction, for `migrate --explain`.
-pub fn explain(pid: i32, to: &str) -> Result<Explanation, InventoryError> {
+/// The result of a look at running processes.
+pub struct Look {
+    /// Blockers and a prediction.
+    pub explanation: Explanation,
+    /// The processes have no blocker, no socket that stays at home, and no memory that others could have too. So their
+    /// shepherd would learn nothing from a look of its own.
+    pub is_plain: bool,
+}
+
+/// Looks at a process and its descendants, before a move or for `migrate --explain`.
+pub fn explain(pid: i32, to: &str) -> Result<Look, InventoryError> {
     let (found, blockers) = inspect(pid)?;
+    let is_plain = blockers.is_empty() && !keeps_sockets(&found) && Shareable::of_found(&found).is_empty();
     let bytes = found.iter().map(|(_, inventory)| inventory.bytes).sum::<u64>();
     let pids = found.iter().map(|(pid, _)| *pid).collect();
-    Ok(Explanation {
+    let explanation = Explanation {
         pid,
         pids,
         to: to.into(),
@@ -168,7 +180,14 @@ pub fn explain(pid: i32, to: &str) -> Result<Explanation, InventoryError> {
         predicted_bytes: bytes,
         predicted_ms: predicted_ms(bytes),
         predicted_freeze_ms: predicted_freeze_ms(bytes),
-    })
+    };
+    Ok(Look { explanation, is_plain })
+}
+
+/// Whether the processes have sockets that stay at home.
+pub(crate) fn keeps_sockets(found: &Found) -> bool {
+    let tables: Vec<_> = found.iter().map(|(pid, inventory)| (*pid, &inventory.files)).collect();
+    !staying::among(&tables).is_empty()
 }
 
 /// Predicted time of a move of so much memory, ms. The freeze is a part of it.

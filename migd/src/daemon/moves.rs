@@ -21,12 +21,12 @@ use super::shepherds::HomeShepherd;
 use super::state::InFlight;
 use super::{Daemon, admission, shepherds, spreading};
 use api::move_options::Manner;
-use api::{ApiError, Blocker, ErrorKind, Explanation, FreezeInfo, MigrationInfo, PostCopyInfo, RoundInfo};
+use api::{ApiError, Blocker, ErrorKind, FreezeInfo, MigrationInfo, PostCopyInfo, RoundInfo};
 use checkpoint::inspect::tree;
 use migration::home::record;
 use migration::messages::control::{HomeOrder, MoveFigures, PulledFigures, TargetNode};
 use migration::messages::session::RoundFigures;
-use migration::preflight;
+use migration::preflight::{self, Look};
 use migration::transport::page_streams;
 use std::io;
 use std::net::SocketAddr;
@@ -395,7 +395,7 @@ async fn attempt(daemon: &Arc<Daemon>, id: u64, root: i32, wish: &Wish) -> Resul
     if !homewards && wish.cause == Cause::User && !wish.dry_run {
         Box::pin(gather(daemon, id, wish)).await;
     }
-    let target = if homewards { None } else { Some(prepare(daemon, wish, &what).await?) };
+    let (target, is_plain) = if homewards { None } else { Some(prepare(daemon, wish, &what).await?) }.unzip();
     if !homewards {
         be_let_go(daemon, root).await;
     }
@@ -408,8 +408,8 @@ async fn attempt(daemon: &Arc<Daemon>, id: u64, root: i32, wish: &Wish) -> Resul
         let (bytes_per_sec, keep_ms) = (settings.migration_bandwidth, settings.keep_memory_ms);
         Manner { bytes_per_sec, keep_ms, ..wish.manner }
     };
-    let is_restless = is_restless(daemon, id);
-    let order = HomeOrder::Move { id, target, dry_run: wish.dry_run, manner, timeout_ms, is_restless };
+    let (dry_run, is_restless, is_plain) = (wish.dry_run, is_restless(daemon, id), is_plain == Some(true));
+    let order = HomeOrder::Move { id, target, dry_run, manner, timeout_ms, is_restless, is_plain };
     // A shepherd that has just brought the process home is still there, and ends before it reads the order. Then
     // another one is started.
     const SHEPHERDS: usize = 3;
@@ -502,8 +502,8 @@ fn hand_over(
     shepherd.is_some_and(|shepherd| hears(&shepherd) && shepherd.order(order))
 }
 
-/// Looks for blockers, and asks the target whether it takes the process.
-async fn prepare(daemon: &Arc<Daemon>, wish: &Wish, what: &str) -> Result<TargetNode, ApiError> {
+/// Looks for blockers, and asks the target whether it takes the process. With the target comes [`Look::is_plain`].
+async fn prepare(daemon: &Arc<Daemon>, wish: &Wish, what: &str) -> Result<(TargetNode, bool), ApiError> {
     let address = address_of(daemon, &wish.to, what)?;
     let (from, burden, worked_ms, wanted, is_named) = {
         let state = daemon.lock();
@@ -521,12 +521,12 @@ async fn prepare(daemon: &Arc<Daemon>, wish: &Wish, what: &str) -> Result<Target
             }
         }
     };
-    let mut bytes = burden.apart_bytes;
+    let (mut bytes, mut is_plain) = (burden.apart_bytes, false);
     if from == daemon.config.name {
         let found = look(daemon, wish.pid, &wish.to).await?;
-        bytes = found.predicted_bytes;
-        if !found.blockers.is_empty() {
-            return Err(not_migratable(what, found.blockers));
+        (bytes, is_plain) = (found.explanation.predicted_bytes, found.is_plain);
+        if !found.explanation.blockers.is_empty() {
+            return Err(not_migratable(what, found.explanation.blockers));
         }
     }
     let token: [u8; 16] = rand::random();
@@ -568,7 +568,7 @@ async fn prepare(daemon: &Arc<Daemon>, wish: &Wish, what: &str) -> Result<Target
             return Err(error(ErrorKind::NodeDown, what, format!("node {}: {why}", wish.to), next));
         }
     }
-    Ok(TargetNode { name: wish.to.clone(), address: address.to_string(), token: hex(&token) })
+    Ok((TargetNode { name: wish.to.clone(), address: address.to_string(), token: hex(&token) }, is_plain))
 }
 
 /// Asks the node that a process is to leave by the balancer's choice. That node lets one home at a time
@@ -616,18 +616,19 @@ fn not_migratable(what: &str, blockers: Vec<Blocker>) -> ApiError {
 }
 
 /// Finds the blockers of a process at home, and predicts the cost of a move. Nothing is stopped.
-pub async fn look(daemon: &Daemon, pid: i32, to: &str) -> Result<Explanation, ApiError> {
+pub async fn look(daemon: &Daemon, pid: i32, to: &str) -> Result<Look, ApiError> {
     let name = to.to_string();
     let looked = tokio::task::spawn_blocking(move || preflight::explain(pid, &name)).await;
     let what = format!("process {pid} could not be looked at");
     match looked {
-        Ok(Ok(mut found)) => {
+        Ok(Ok(mut look)) => {
+            let found = &mut look.explanation;
             // A shepherd that takes a checkpoint lets go before it begins a move.
             if daemon.lock().jobs.has_checkpoints_at(pid, &daemon.config.name) {
                 found.blockers.retain(|one| !tree::tracer_in(&one.what).is_some_and(shepherds::is_of_a_home));
                 found.next = preflight::advice(&found.blockers);
             }
-            Ok(found)
+            Ok(look)
         }
         Ok(Err(why)) => Err(error(ErrorKind::Failed, what, why.to_string(), "see `mosps`")),
         Err(why) => Err(error(ErrorKind::Failed, what, why.to_string(), "a bug: see the log of migd")),

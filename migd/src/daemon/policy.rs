@@ -457,7 +457,7 @@ async fn not_migratable(daemon: &Arc<Daemon>, pid: i32, error: &ApiError) {
     let Some(parent) = parent else { return };
     let home = daemon.config.name.clone();
     if let Ok(found) = moves::look(daemon, parent, &home).await
-        && found.blockers.is_empty()
+        && found.explanation.blockers.is_empty()
     {
         tracing::info!(parent, pid, why = error.why, "they can only move together");
         daemon.lock().policy.refusals.group(parent);

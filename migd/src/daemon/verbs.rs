@@ -376,7 +376,7 @@ async fn explain(daemon: &Arc<Daemon>, caller: Caller, what: &str, to: &str) -> 
             predicted_freeze_ms: preflight::predicted_freeze_ms(bytes),
         },
         None => {
-            let found = moves::look(daemon, pid, &to).await?;
+            let found = moves::look(daemon, pid, &to).await?.explanation;
             let bytes = daemon.lock().jobs.burden(pid).unwrap_or_default().once(found.predicted_bytes);
             Explanation { predicted_bytes: bytes, predicted_ms: preflight::predicted_ms(bytes), ..found }
         }

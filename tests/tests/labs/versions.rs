@@ -29,16 +29,17 @@ fn jobs_move_between_two_versions_and_outlive_an_upgrade() {
         lab.await_job(home, "w");
         job
     });
-    let move_both = |away: bool| {
+    let move_both = |how: &str, away: bool| {
         for (home, other) in [("node1", "node2"), ("node2", "node1")] {
-            lab.sh(home, &format!("migrate job:w {}", if away { other } else { home })).ok();
+            lab.sh(home, &format!("migrate {how} job:w {}", if away { other } else { home })).ok();
         }
     };
-    [true, false, true].into_iter().for_each(move_both);
+    [true, false].into_iter().for_each(|away| move_both("--stop", away));
+    [true, false, true].into_iter().for_each(|away| move_both("", away));
     // The older shepherds go on under the new daemon.
     restart("umount --lazy");
     assert_eq!(nodes.map(|home| lab.job(home, "w").expect("it runs")["node"].clone()), ["node2", "node1"]);
-    [false, true].into_iter().for_each(move_both);
+    [false, true].into_iter().for_each(|away| move_both("", away));
     let wanted = worker::expected(&lab, "node1", 16, 300);
     for (home, job) in nodes.into_iter().zip(jobs) {
         lab.sh(home, "touch /srv/end").ok();

@@ -30,7 +30,7 @@ mod new_pids;
 pub mod notice;
 mod objects;
 mod order;
-mod outsiders;
+pub(crate) mod outsiders;
 mod peer;
 mod programs;
 mod pull;
@@ -144,6 +144,8 @@ struct How {
     manner: Manner,
     /// An attempt has failed as the processes changed just before the freeze. So the target does not rely on them before then.
     is_restless: bool,
+    /// See [`preflight::Look::is_plain`].
+    is_plain: bool,
 }
 
 /// Where the process is.
@@ -485,8 +487,16 @@ impl Home {
     /// Handles one event; `true`: the shepherd's work is done.
     fn handle(&mut self, event: Event) -> anyhow::Result<bool> {
         match event {
-            Event::Order(HomeOrder::Move { id, target, dry_run, manner, timeout_ms, is_restless }) => {
-                let how = How { dry_run, manner, is_restless };
+            Event::Order(HomeOrder::Move {
+                id,
+                target,
+                dry_run,
+                manner,
+                timeout_ms,
+                is_restless,
+                is_plain,
+            }) => {
+                let how = How { dry_run, manner, is_restless, is_plain };
                 return Ok(self.order_move(id, target, how, Duration::from_millis(timeout_ms)));
             }
             // The thread that has read the order has noted it.

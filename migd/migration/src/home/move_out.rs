@@ -35,7 +35,7 @@ use linux::rights::Rights;
 use linux::time_namespace::Offsets;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io;
+use std::io::{self, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::time::{Duration, Instant};
@@ -49,13 +49,14 @@ impl Home {
         how: How,
         back: Option<(Host, BTreeMap<i32, Followable>)>,
     ) -> (Place, Result<MoveFigures, MoveError>) {
-        let How { dry_run, manner, is_restless } = how;
+        let How { dry_run, manner, is_restless, .. } = how;
         self.progress(id, "preparing", 0, 0);
         let epoch = self.next_epoch();
         let keeps = manner.keep_ms > 0 && !manner.stop && !dry_run && self.keeping.has_room();
         let clocks = Offsets::of(self.args.pid).ok();
         let (back, known) = back.unzip();
-        let prepared = self.check_leaving().inspect_err(|_| back.iter().for_each(|host| host.link.close()));
+        let prepared =
+            self.check_leaving(how).inspect_err(|_| back.iter().for_each(|host| host.link.close()));
         let prepared = prepared.and_then(|shareable| {
             let host = back.map_or_else(|| self.prepare_out(node, keeps), Ok)?;
             self.announce_sockets(&host).inspect_err(|_| host.link.close())?;
@@ -336,6 +337,7 @@ impl Out {
         }
         let sent = match leaving.goes_ahead() {
             true => self.send_rounds(home, &mut leaving, &candidates),
+            false if manner.stop && !self.is_restless => announce(&mut leaving, &candidates),
             false => Ok(()),
         };
         self.leaving = Some(leaving);
@@ -454,6 +456,14 @@ impl Out {
         }
         self.objects.empty();
     }
+}
+
+/// Has the target make the task of a single process while this node freezes that and reads its state.
+fn announce(leaving: &mut Leaving, all: &[Candidate]) -> Result<(), MoveError> {
+    let [one] = all else { return Ok(()) };
+    let out = leaving.parts()?.1;
+    rounds::family(out, &[one.kin]).map_err(MoveError::failed)?;
+    out.flush().map_err(MoveError::failed)
 }
 
 /// Lets the target make ready for a family that has stayed as it was announced.

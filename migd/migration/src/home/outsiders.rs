@@ -20,7 +20,7 @@ type Key = (u64, u64);
 
 /// The memory and the files of a subtree that others could have too.
 #[derive(Default)]
-pub(super) struct Shareable {
+pub(crate) struct Shareable {
     keys: BTreeSet<Key>,
     /// The processes that have any of them, with these mappings.
     holders: Vec<(i32, Vec<Vma>, FilesImage)>,
@@ -63,6 +63,14 @@ impl Shareable {
         all
     }
 
+    pub fn of_found(found: &preflight::Found) -> Shareable {
+        Shareable::of(found.iter().map(|(pid, one)| (*pid, &one.vmas[..], &one.files)))
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.keys.is_empty()
+    }
+
     fn blockers(&self, family: &Family) -> impl Iterator<Item = (i32, inspect::Blocker)> {
         self.holders.iter().flat_map(|(pid, vmas, files)| {
             inspect::shared_outside(*pid, family, vmas, files).into_iter().map(|blocker| (*pid, blocker))
@@ -73,7 +81,7 @@ impl Shareable {
 impl Home {
     /// Looks at all other processes, while the subtree runs. `None`: that spares the freeze nothing.
     pub(super) fn clear_outsiders(&self, shareable: Shareable) -> Option<Cleared> {
-        let view = self.view.as_ref().filter(|_| !shareable.keys.is_empty())?;
+        let view = self.view.as_ref().filter(|_| !shareable.is_empty())?;
         for (pid, vmas, _) in &shareable.holders {
             for vma in vmas.iter().filter(|vma| named_and_written(vma).is_some() || writes_to_deleted(vma)) {
                 let link = format!("/proc/{pid}/map_files/{:x}-{:x}", vma.start, vma.end);

@@ -108,6 +108,7 @@ impl Home {
             manner: Manner::default(),
             timeout_ms,
             is_restless: false,
+            is_plain: false,
         };
         self.put_off.push_back(Event::Order(order));
     }

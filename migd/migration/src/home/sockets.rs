@@ -2,8 +2,9 @@
 
 use super::outsiders::Shareable;
 use super::peer::Host;
-use super::{Home, MoveError};
+use super::{Home, How, MoveError};
 use crate::messages::session::{Reply, ToHost, WITH_HOME_SOCKETS};
+use crate::preflight;
 use crate::syscalls::{AT_HOME_ONLY, SocketRequest};
 use api::Blocker;
 use checkpoint::image::{FileKind, ProcessImage};
@@ -61,16 +62,19 @@ impl Home {
     }
 
     /// Looks for blockers of a job that runs at home, and notes whether sockets are to stay when it leaves.
-    pub(super) fn check_leaving(&mut self) -> Result<Shareable, MoveError> {
-        let (found, blockers) = crate::preflight::inspect(self.args.pid).map_err(MoveError::failed)?;
+    pub(super) fn check_leaving(&mut self, how: How) -> Result<Shareable, MoveError> {
+        if how.is_plain {
+            self.keeps_sockets = false;
+            return Ok(Shareable::default());
+        }
+        let (found, blockers) = preflight::inspect(self.args.pid).map_err(MoveError::failed)?;
         if !blockers.is_empty() {
             return Err(MoveError::Blocked(blockers));
         }
-        let tables: Vec<_> = found.iter().map(|(pid, inventory)| (*pid, &inventory.files)).collect();
-        self.keeps_sockets = !staying::among(&tables).is_empty();
+        self.keeps_sockets = preflight::keeps_sockets(&found);
         match self.keeps_sockets && self.checkpoints.are_planned() {
             true => Err(blocked("which a job with checkpoints cannot use away; files and pipes it can")),
-            false => Ok(Shareable::of(found.iter().map(|(pid, one)| (*pid, &one.vmas[..], &one.files)))),
+            false => Ok(Shareable::of_found(&found)),
         }
     }
 }

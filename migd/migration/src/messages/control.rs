@@ -39,6 +39,9 @@ pub enum HomeOrder {
         /// An attempt before this one has failed with [`HomeEvent::MoveFailed::is_restless`].
         #[serde(default)]
         is_restless: bool,
+        /// The daemon has just found that ([`crate::preflight::Look::is_plain`]).
+        #[serde(default)]
+        is_plain: bool,
     },
     /// Call a migration off. If it is not committed, it fails, and the process runs on where it was.
     Cancel {
