@@ -86,6 +86,13 @@ pub fn leave(cpu: usize) {
     let _ = set_affinity(0, &mask);
 }
 
+/// Keeps this thread on `cpu`. If the thread may not use it, nothing changes.
+pub fn stay(cpu: usize) {
+    let mut mask = vec![0; (cpu / 64 + 1) * 8];
+    mask[cpu / 8] = 1 << (cpu % 8);
+    let _ = set_affinity(0, &mask);
+}
+
 /// The CPUs on which threads of these processes run or wait to run.
 pub fn cpus_in_use(pids: &[i32]) -> Vec<usize> {
     // Fields of proc_pid_stat(5).

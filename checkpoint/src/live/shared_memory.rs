@@ -209,10 +209,9 @@ impl Memory {
         let Some(own) = &self.own else { return Some(()) };
         let base = own.start();
         let mut scanner = Scanner::open(std::process::id() as i32).ok()?;
-        let there = scanner.occupied(base, base + self.size.next_multiple_of(PAGE), false).ok()?;
-        let there: Ranges = there.iter().map(|region| (region.start - base, region.end - base)).collect();
+        let missing = scanner.not_present(base, base + self.size.next_multiple_of(PAGE)).ok()?;
         let mut doubtful = Ranges::default();
-        for (start, end) in data.iter().flat_map(|(start, end)| others(&there, start, end)) {
+        for (start, end) in missing.iter().flat_map(|(start, end)| data.parts(start - base, end - base)) {
             if only_looks {
                 doubtful.add(start, end);
             } else {

@@ -7,7 +7,7 @@
 
 use super::{
     ARM, IS_FILE, IS_GUARD, IS_PFNZERO, IS_PRESENT, IS_SWAPPED, IS_WRITTEN, PAGE, Part, Question, REGISTERED,
-    Region, SOME, Scanner, all, all_by_one,
+    Region, SOME, Scanner, all, all_by_one, ask, between,
 };
 use crate::{kernel, parallel};
 use nix::errno::Errno;
@@ -22,6 +22,11 @@ const NEAR: u64 = 256 * PAGE;
 const CROWDED: u64 = 1024 * PAGE;
 /// Number of changed ranges up to which each range is looked at alone.
 const FEW: usize = 64;
+/// The memory that one page table maps, bytes.
+const TABLE: u64 = 512 * PAGE;
+/// The one question that the kernel answers from the entries of a page table alone.
+const ONLY_WRITTEN: Question =
+    Question { flags: REGISTERED, inverted: 0, all_of: IS_WRITTEN, any_of: 0, tell: IS_WRITTEN, pages: 0 };
 
 impl Scanner {
     /// Finds existing pages that were written since they were armed, and arms them again.
@@ -103,15 +108,31 @@ impl Scanner {
         Ok(all)
     }
 
-    /// Existing pages of a frozen process that were not written since they were armed.
-    pub fn unwritten(&self, part: Part) -> Result<Vec<Region>, Errno> {
-        let question = self.there(part).and(IS_WRITTEN, REGISTERED);
-        all(
-            &self.pagemap,
-            part.start,
-            part.end,
-            &Question { inverted: question.inverted | IS_WRITTEN, ..question },
-        )
+    /// Ranges of shared memory whose pages were written since they were armed, or are not in the page table. They may overlap.
+    ///
+    /// The question of [`Scanner::changes`] takes a fifth of the time of any other, but not every kernel answers it for a
+    /// page table that is missing as a whole. So one page of each table is asked for besides.
+    pub fn written_or_missing(&mut self, start: u64, end: u64) -> Result<Vec<(u64, u64)>, Errno> {
+        if !tells_swapped() {
+            return self.not_armed(start, end);
+        }
+        let written = all_by_one(&self.pagemap, &mut self.batch, start, end, &ONLY_WRITTEN)?;
+        let mut found: Vec<(u64, u64)> = written.iter().map(|region| (region.start, region.end)).collect();
+        let there = self.there(Part { start, end, own: false });
+        for table in (start / TABLE * TABLE..end).step_by(TABLE as usize) {
+            let first = table.max(start);
+            if ask(&self.pagemap, &mut self.batch[..1], first, first + PAGE, &there)?.0.is_empty() {
+                found.extend(self.not_armed(first, end.min(table + TABLE))?);
+            }
+        }
+        Ok(found)
+    }
+
+    /// The ranges between the armed pages.
+    fn not_armed(&self, start: u64, end: u64) -> Result<Vec<(u64, u64)>, Errno> {
+        let question = self.there(Part { start, end, own: false }).and(IS_WRITTEN, REGISTERED);
+        let question = Question { inverted: question.inverted | IS_WRITTEN, ..question };
+        Ok(between(&all(&self.pagemap, start, end, &question)?, start, end))
     }
 
     /// Ranges of pages that are not in memory. [`Scanner::written_or_absent`] has written ones besides.
@@ -154,10 +175,8 @@ impl Scanner {
 
 /// The changed ranges in one piece of memory, for [`Scanner::changes`].
 fn changes_in(pagemap: &File, start: u64, end: u64) -> Result<Vec<(u64, u64)>, Errno> {
-    let question =
-        Question { flags: REGISTERED, all_of: IS_WRITTEN, tell: IS_WRITTEN, ..Question::default() };
     let mut ranges: Vec<(u64, u64)> = Vec::new();
-    for region in all_by_one(pagemap, &mut [Region::default(); SOME], start, end, &question)? {
+    for region in all_by_one(pagemap, &mut [Region::default(); SOME], start, end, &ONLY_WRITTEN)? {
         match ranges.last_mut() {
             Some(last) if region.start <= last.1 + NEAR => last.1 = region.end,
             _ => ranges.push((region.start, region.end)),
@@ -171,4 +190,44 @@ fn changes_in(pagemap: &File, start: u64, end: u64) -> Result<Vec<(u64, u64)>, E
 /// pagemap_scan_pmd_entry()").
 fn tells_swapped() -> bool {
     kernel::version() >= (6, 18)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::userfaultfd::Tracking;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn written_pages_of_shared_memory_are_found_although_they_or_their_table_have_gone() {
+        let Ok(tracking) = Tracking::of_this_process() else {
+            return skips::skip_this("this kernel cannot arm pages (6.7), or userfaultfd is not allowed");
+        };
+        let (prot, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_SHARED | libc::MAP_ANONYMOUS);
+        // SAFETY: new memory, which nobody else has, and which is never unmapped.
+        let at = unsafe { libc::mmap(std::ptr::null_mut(), 5 * TABLE as usize, prot, flags, -1, 0) };
+        assert_ne!(at, libc::MAP_FAILED);
+        let start = (at as u64).next_multiple_of(TABLE);
+        let (end, page) = (start + 4 * TABLE, |number: u64| start + number * PAGE);
+        // SAFETY: inside that memory, to which no reference exists.
+        let write = |number: u64| unsafe { (page(number) as *mut u8).write_volatile(1) };
+        // The last table is never made.
+        (0..3 * 512).for_each(write);
+        tracking.register(start, end).expect("registered");
+        let mut scanner = Scanner::open(std::process::id() as i32).expect("a page table");
+        scanner.rearm(Part { start, end: page(3 * 512), own: false }).expect("armed");
+        [5, 9].into_iter().chain(512..1024).for_each(write);
+        for (number, count) in [(9, 1), (512, 512)] {
+            // SAFETY: as above.
+            unsafe { libc::madvise(page(number) as *mut _, count * PAGE as usize, libc::MADV_DONTNEED) };
+        }
+        let wanted: BTreeSet<u64> = [5, 9].into_iter().chain(512..1024).chain(1536..2048).map(page).collect();
+        for found in [scanner.written_or_missing(page(1), end), scanner.not_armed(page(1), end)] {
+            let pages =
+                found.expect("scans").into_iter().flat_map(|(from, to)| (from..to).step_by(PAGE as usize));
+            assert_eq!(pages.collect::<BTreeSet<u64>>(), wanted);
+        }
+        let missing = [(page(9), page(10)), (page(512), page(1024)), (page(1536), end)];
+        assert_eq!(scanner.not_present(start, end).expect("scans"), missing);
+    }
 }

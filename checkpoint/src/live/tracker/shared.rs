@@ -80,13 +80,8 @@ impl Tracker {
     ) -> bool {
         let mut found: Vec<(u64, u64)> = Vec::new();
         let looked = mapping.addresses(data).try_for_each(|(start, end)| {
-            if only_looks && let Table::Armed { scanner, .. } = &self.watch.table {
-                // One walk through the page table finds written and missing pages alike.
-                let clean = scanner.unwritten(Part { start, end, own: false })?;
-                found.extend(without(
-                    (start, end),
-                    &clean.iter().map(|one| (one.start, one.end)).collect::<Vec<_>>(),
-                ));
+            if only_looks && let Table::Armed { scanner, .. } = &mut self.watch.table {
+                found.extend(scanner.written_or_missing(start, end)?);
                 return Ok(());
             }
             if !only_looks {

@@ -40,9 +40,11 @@ pub fn write_parts<T: Send, R: Send>(
     let next = || left.lock().unwrap_or_else(PoisonError::into_inner).next();
     let here = sched::current_cpu();
     let work = |number: usize| -> Vec<(usize, R)> {
-        if number > 0 {
-            // A new thread may stay for milliseconds on the CPU on which it was made.
-            sched::leave(here);
+        // New threads may share one CPU for milliseconds: that on which they were made, or an idle one.
+        match number {
+            0 if threads > 1 => sched::stay(here),
+            0 => {}
+            _ => sched::leave(here),
         }
         std::iter::from_fn(next).map(|(at, (item, part))| (at, write(item, Part(part)))).collect()
     };
