@@ -73,6 +73,22 @@ fn a_move_is_made_again_if_the_job_begins_a_session_meanwhile() {
 }
 
 #[test]
+fn a_move_succeeds_if_a_process_loses_its_parent_meanwhile() {
+    require_labs!();
+    let lab = lab(3);
+    let first = "if not os.fork():
+    parent = os.getpid()
+    if os.fork(): after('go')
+    else: after('end'); print(os.getppid() != parent, flush=True); os.mkdir('told')
+    os._exit(0)";
+    for (from, way) in [("''", "node1 -> node2"), ("node3", "node3 -> node2")] {
+        let command = format!("sh /srv/move \"{first}\" \"os.wait(); after('told')\" {from}");
+        let said = lab.sh("node1", &command).ok();
+        assert!(said.contains(way) && said.ends_with("True\n"), "{said}");
+    }
+}
+
+#[test]
 fn the_next_host_knows_the_name_that_a_guest_has_given_its_directory() {
     require_labs!();
     let then = "os.rename('../old', '../new'); after('end'); print(os.getcwd())";
