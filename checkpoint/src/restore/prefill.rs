@@ -201,7 +201,7 @@ impl Prefill {
 
     /// Whether the task has ended meanwhile.
     pub fn has_ended(&self) -> bool {
-        self.writer.as_ref().is_some_and(|writer| !crate::inspect::tree::lives(writer.pid))
+        self.writer.as_ref().is_some_and(|writer| writer.has_ended())
     }
 
     /// Whether [`Prefill::fit`] has nothing to do for these mappings, so that the task need not stand in its stub.

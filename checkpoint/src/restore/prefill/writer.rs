@@ -100,6 +100,13 @@ impl Writer {
         Ok(())
     }
 
+    /// Whether the task has ended. It loses its memory a while before it is a zombie (`do_exit`, kernel/exit.c).
+    pub fn has_ended(&self) -> bool {
+        let has_no_memory = || process_vm::read(self.pid, 0, &mut [0]) == Err(Errno::ESRCH);
+        !crate::inspect::tree::lives(self.pid)
+            || matches!(self.mem.read_at(&mut [0], 0), Ok(0)) && has_no_memory()
+    }
+
     pub fn read(&self, addr: u64, buffer: &mut [u8]) -> Result<(), RestoreError> {
         if process_vm::read(self.pid, addr, buffer).is_ok() {
             return Ok(());
@@ -109,12 +116,14 @@ impl Writer {
     }
 
     fn write(&self, addr: u64, bytes: &[u8], refused: &mut Refused) -> Result<(), RestoreError> {
-        let Err(errno) = process_vm::write(self.pid, addr, bytes) else { return Ok(()) };
+        if process_vm::write(self.pid, addr, bytes).is_ok() {
+            return Ok(());
+        }
         process_vm::fault_in(self.pid, addr, bytes.len() as u64);
         // `/proc/PID/mem` writes to read-only pages too (`FOLL_FORCE`, fs/proc/base.c).
         match self.mem.write_all_at(bytes, addr) {
             // The task has ended, as a child may while its family is copied. A step that needs the task finds that out.
-            Err(error) if errno == Errno::ESRCH && error.kind() == std::io::ErrorKind::WriteZero => Ok(()),
+            Err(error) if error.kind() == std::io::ErrorKind::WriteZero && self.has_ended() => Ok(()),
             Err(error) if error.raw_os_error() == Some(libc::EIO) => {
                 refused.push((addr, addr + bytes.len() as u64));
                 Ok(())
@@ -152,4 +161,37 @@ pub(super) fn write_parts(
         writer.place(part, &bytes[(part.start - addr) as usize..(part.end - addr) as usize], &mut refused)?;
     }
     Ok(refused)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nix::sched::{CloneFlags, unshare};
+    use std::process::Command;
+    use std::time::Duration;
+
+    /// The first process of a PID namespace becomes a zombie only when all others there have been waited for.
+    #[test]
+    fn a_task_has_ended_when_its_memory_is_gone() {
+        let start = || {
+            unshare(CloneFlags::CLONE_NEWPID).ok()?;
+            Some([(); 2].map(|()| Command::new("sleep").arg("60").spawn().expect("starts")))
+        };
+        let Some([mut first, mut other]) = std::thread::spawn(start).join().expect("no panic") else {
+            return skips::skip_this("needs root");
+        };
+        let pid = first.id() as i32;
+        let mem = OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/mem"));
+        let writer = Writer { pid, mem: mem.expect("opens"), filling: None };
+        let was_there = !writer.has_ended();
+        first.kill().expect("killed");
+        let has_ended = (0..1000).any(|_| {
+            std::thread::sleep(Duration::from_millis(10));
+            writer.has_ended()
+        });
+        let is_zombie = !crate::inspect::tree::lives(pid);
+        let written = writer.write(4096, &[0; 4096], &mut Refused::new());
+        other.wait().and_then(|_| first.wait()).expect("both end");
+        assert!(was_there && has_ended && !is_zombie && written.is_ok(), "{written:?}");
+    }
 }
