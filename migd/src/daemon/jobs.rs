@@ -384,12 +384,14 @@ impl Jobs {
         took: Option<Took>,
         now: Instant,
     ) {
-        // A process of the subtree that is not in `pids` has ended, or is at home.
+        // A process of the subtree that is not in `pids` has ended, and the next look at `/proc` removes it. Until then it goes
+        // along, as the next move would try to fetch it from its old node.
         for pid in self.together(root).into_iter().chain([root]).chain(pids.iter().copied()) {
             let moved = pids.is_empty() || pids.contains(&pid);
-            if let Some(process) = self.processes.get_mut(&pid).filter(|_| moved) {
+            if let Some(process) = self.processes.get_mut(&pid).filter(|one| moved || one.with == Some(root))
+            {
                 process.with = (node != home).then_some(root);
-                self.arrived(pid, node, took, now);
+                self.arrived(pid, node, took.filter(|_| moved), now);
             }
         }
     }

@@ -131,6 +131,18 @@ fn subtrees_move_together() {
 }
 
 #[test]
+fn a_child_that_has_just_ended_is_not_left_on_the_old_node() {
+    let (mut jobs, now) = (Jobs::default(), Instant::now());
+    jobs.register("n1", &stat(10, 1, 5), 1000, JobSpec::default());
+    jobs.scanned("n1", &table(&[stat(10, 1, 5), stat(11, 10, 6)]), now);
+    jobs.arrived_together("n1", 10, &[10, 11], "n2", None, now);
+    for node in ["n3", "n1"] {
+        jobs.arrived_together("n1", 10, &[10], node, None, now);
+        assert_eq!((jobs.scattered(10), jobs.tops(&[11, 10])), (vec![], vec![10]), "{node}");
+    }
+}
+
+#[test]
 fn children_that_were_born_just_before_a_move_are_away_too() {
     let (mut jobs, now) = (Jobs::default(), Instant::now());
     jobs.register("n1", &stat(10, 1, 5), 1000, JobSpec::default());
