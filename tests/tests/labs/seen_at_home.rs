@@ -113,6 +113,38 @@ fn a_job_that_ends_just_before_the_freeze_and_leaves_a_child_has_its_status() {
     }
 }
 
+const ORPHAN: &str = r#"
+wait("0")
+if not os.fork():
+    if not os.fork(): wait("orphan")
+    os._exit(0)
+os.wait(); wait("end"); print("the parent")
+"#;
+
+#[test]
+fn a_job_moves_although_an_orphan_of_it_ends_just_before_the_freeze() {
+    require_labs!();
+    for (to, node) in [("home", "node1"), ("node2", "node2")] {
+        let lab = lab();
+        let running = start(&lab, ORPHAN);
+        tour(&lab, &["node2"]);
+        go_on(&lab, "0");
+        await_step(&lab, "orphan");
+        eventually(&lab, "[ $(pgrep -cx python3) = 2 ]");
+        // After a move, the house's PID 1 reports the orphan's end, unless it is stopped.
+        lab.migrate("away", "node3");
+        lab.sh("node3", "pkill -STOP -f '[g]uest-init'").ok();
+        go_on(&lab, "orphan");
+        wait_for("its end", || (lab.sh("node3", "pgrep -r Z python3").status == 0).then_some(()));
+        let moved = lab.sh("node1", &format!("migrate job:away {to}"));
+        lab.sh("node3", "pkill -CONT -f '[g]uest-init'");
+        moved.ok();
+        expect_at(&lab, "end", node);
+        go_on(&lab, "end");
+        assert_eq!(running.end().ok(), "the parent\n");
+    }
+}
+
 #[test]
 fn a_process_is_there_as_soon_as_its_pid_is_written() {
     require_labs!();

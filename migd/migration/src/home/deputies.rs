@@ -29,12 +29,15 @@ impl Home {
         pids.first().copied().filter(|_| !pids.contains(&self.args.pid)).unwrap_or(self.args.pid)
     }
 
-    /// The deputies whose parents are no deputies.
+    /// The deputies whose parents are no deputies, and whose status somebody may await. A build has further orphans all the time:
+    /// programs that have ended together, of which home has heard only the parent's end so far.
     pub(super) fn tops(&self) -> Vec<i32> {
         let Place::Away(away) = &self.place else { return Vec::new() };
         let pids = away.pids();
         let is_top = |pid: &i32| crate::preflight::parent(*pid).is_some_and(|parent| !pids.contains(&parent));
-        pids.iter().copied().filter(is_top).collect()
+        let first = self.first_pid();
+        let awaited = away.members.iter().filter(|member| !member.born || member.deputy.pid() == first);
+        awaited.map(|member| member.deputy.pid()).filter(is_top).collect()
     }
 
     /// Handles what has happened to one deputy.

@@ -378,7 +378,7 @@ pub enum StepKind {
     Converged,
     /// To the source: freeze the guest and send its image.
     Freeze {
-        /// PIDs at home of the guests whose parents are no guests. If one has ended, the move fails: no image would tell how it
+        /// PIDs at home of guests for which a process at home may wait. If one has ended, the move fails: no image would tell how it
         /// ended, and home must hear that from this host.
         tops: Vec<i32>,
     },
