@@ -98,6 +98,25 @@ fn the_next_host_knows_the_name_that_a_guest_has_given_its_directory() {
     assert!(said.contains("node3 -> node2") && said.ends_with("/new\n"), "{said}");
 }
 
+/// Appends a page, waits, and reads it through a mapping. Python's own `mmap` would ask for the file's length just before.
+const GROWS: &str = "for page in range(1, 9999):
+    with open('file', 'r+b') as end: end.seek(page << 12); end.write(b'x')
+    time.sleep(0.05)
+    assert ctypes.string_at((at or mapped()) + (page << 12), 1) == b'x'
+    if os.path.exists('end'): break";
+
+#[test]
+fn a_mapping_shows_what_a_job_has_appended_to_the_file_during_its_move() {
+    require_labs!();
+    let lab = lab(3);
+    let first = "libc.mmap.restype = ctypes.c_size_t; file = os.open('file', os.O_RDONLY); \
+                 mapped = lambda: libc.mmap(0, 9999 << 12, mmap.PROT_READ, mmap.MAP_PRIVATE, file, 0)";
+    for (from, at) in [("''", "0"), ("node3", "0"), ("''", "mapped()")] {
+        let said = lab.sh("node1", &format!("sh /srv/move \"{first}; at = {at}\" \"{GROWS}\" {from}")).ok();
+        assert!(said.contains("-> node2"), "{from}, {at}: {said}");
+    }
+}
+
 /// The job closes a program that it has written and a file that it has locked. It ends long before its memory is copied.
 const CLOSES: &str = "program.close(); assert os.spawnl(os.P_WAIT, './program', 'program') == 0
 fcntl.flock(lock, fcntl.LOCK_EX); lock.close()

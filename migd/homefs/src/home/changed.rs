@@ -1,23 +1,25 @@
 //! Open files that change at home. A host's kernel looks whether its pages of a file are still right before each read(2), but
 //! never for a mapping. So home looks at the open files once a second, and has hosts read those again that have changed.
 //! That also finds writes through memory, of which inotify(7) tells nothing.
+//!
+//! The target of a move opens files while the process still changes them at its source. So home also looks before the commit.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use linux::statx;
 use nix::fcntl::{FcntlArg, fcntl};
 
-use super::Shared;
 use super::handles::Handle;
 use super::nodes::Key;
+use super::{HomeView, Shared};
 use crate::abi::{Answer, NOTIFY_INVAL_INODE, Reply};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// The time of a file's last change when it was last looked at, ns.
+/// The stamp of a file when it was last looked at.
 #[derive(Default)]
 pub struct LastChange(AtomicI64);
 
@@ -32,12 +34,23 @@ impl LastChange {
 
     /// Looks at the file, and says whether it has changed. No server is asked.
     pub fn renew(&self, file: BorrowedFd<'_>) -> bool {
-        let Ok(found) = statx::statx_fd(file, libc::AT_STATX_DONT_SYNC) else { return false };
-        let ns =
-            found.stx_ctime.tv_sec.wrapping_mul(1_000_000_000).wrapping_add(found.stx_ctime.tv_nsec.into());
-        let other = |last| (last != ns && last != Self::IGNORED).then_some(ns);
+        let Some(now) = stamp(file) else { return false };
+        let other = |last| (last != now && last != Self::IGNORED).then_some(now);
         self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, other).is_ok()
     }
+
+    /// Like [`LastChange::renew`], but the next look finds the change too.
+    fn is_old(&self, file: BorrowedFd<'_>) -> bool {
+        let last = self.0.load(Ordering::Relaxed);
+        last != Self::IGNORED && stamp(file).is_some_and(|now| now != last)
+    }
+}
+
+/// A number made of a file's time of last change and its length. The time alone may miss a change within a tick of the clock.
+fn stamp(file: BorrowedFd<'_>) -> Option<i64> {
+    let found = statx::statx_fd(file, libc::AT_STATX_DONT_SYNC).ok()?;
+    let ns = found.stx_ctime.tv_sec.wrapping_mul(1_000_000_000).wrapping_add(found.stx_ctime.tv_nsec.into());
+    Some(ns ^ found.stx_size.reverse_bits() as i64)
 }
 
 /// The looks of one thread.
@@ -56,6 +69,7 @@ impl Looks {
         }
         self.last = Some(Instant::now());
         super::loans::attend(shared);
+        let _looking = shared.looking.lock().unwrap_or_else(PoisonError::into_inner);
         // A file that a guest closes meanwhile must not stay open: its locks end with it.
         let mut changed: Vec<Weak<Handle>> = shared.handles.regular().iter().map(Arc::downgrade).collect();
         changed.retain(|handle| handle.upgrade().is_some_and(|it| it.last_change.renew(it.file.as_fd())));
@@ -66,12 +80,30 @@ impl Looks {
         nodes.dedup();
         shared.leases.have_changed(shared, &nodes);
         for node in nodes {
-            let mut notice = Reply::empty();
-            // From the beginning, to the end.
-            [node, 0, 0].into_iter().for_each(|word| notice.u64(word));
-            shared.tell_hosts(notice.finish_notification(NOTIFY_INVAL_INODE));
+            shared.tell_hosts(&notice(node));
         }
     }
+}
+
+impl HomeView {
+    /// Tells a host of all open files that have changed since the last look. Its guests are about to run.
+    pub fn tell_changed_files(&self, connection: u64) {
+        let shared = &self.shared;
+        let Some(connection) = shared.connection(connection) else { return };
+        let _looking = shared.looking.lock().unwrap_or_else(PoisonError::into_inner);
+        let changed =
+            shared.handles.regular().into_iter().filter(|it| it.last_change.is_old(it.file.as_fd()));
+        for node in changed.filter_map(|it| node_to_read_again(shared, &it).ok()?) {
+            connection.send(&notice(node));
+        }
+    }
+}
+
+fn notice(node: u64) -> Vec<u8> {
+    let mut notice = Reply::empty();
+    // From the beginning, to the end.
+    [node, 0, 0].into_iter().for_each(|word| notice.u64(word));
+    notice.finish_notification(NOTIFY_INVAL_INODE).to_vec()
 }
 
 /// The node of a file that guests may have mapped for reading. One that they write through memory changes by their own doing.

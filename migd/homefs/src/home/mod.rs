@@ -166,6 +166,8 @@ struct Shared {
     pipe_room: pipe_room::PipeRoom,
     /// Number of words to hosts by which guests could learn of a change.
     said: AtomicU64,
+    /// Held from a look at the open files until hosts are told of it ([`changed`]).
+    looking: Mutex<()>,
     mapped: Mutex<mapped::Mapped>,
     stand_ins: OnceLock<Arc<dyn StandIns>>,
     journal: journal::Keeper,
@@ -240,6 +242,7 @@ impl HomeView {
             pipe_room: pipe_room::PipeRoom::default(),
             tree_walk: Mutex::default(),
             said: AtomicU64::new(0),
+            looking: Mutex::default(),
             mapped: Mutex::default(),
             stand_ins: OnceLock::new(),
             journal: journal::Keeper::default(),

@@ -114,6 +114,7 @@ impl HostView {
             self.delegated.forget(node);
             self.owned.forget(node);
             self.changing.forget(node);
+            self.stale_pages.forget(node);
             self.listings.forget(node);
             self.removals.forget(node);
             self.answers.forget(node, count)

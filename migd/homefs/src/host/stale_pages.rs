@@ -4,6 +4,7 @@
 //! (`attr_version` in fs/fuse/inode.c), and the guest's read(2) ends at the file's old length. An open drops the pages too
 //! (`fuse_open`), and leaves the attributes alone. So the host opens the file, and answers that open by itself.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -21,13 +22,27 @@ use crate::abi::{self, InHeader, Reader, fopen, op};
 /// The handle of such an open. Home gives out no such number.
 const HANDLE: u64 = u64::MAX;
 
-/// The threads that open files for this purpose.
+/// The files whose pages are dropped.
 #[derive(Default)]
-pub struct StalePages(Mutex<Vec<u32>>);
+pub struct StalePages {
+    /// The threads that open files for this purpose.
+    openers: Mutex<Vec<u32>>,
+    /// The nodes that home has named. The kernel may still have their old lengths.
+    changed: Mutex<BTreeSet<u64>>,
+}
 
 impl StalePages {
     fn openers(&self) -> MutexGuard<'_, Vec<u32>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.openers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn changed(&self) -> MutexGuard<'_, BTreeSet<u64>> {
+        self.changed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Forgets a file that the kernel has forgotten.
+    pub fn forget(&self, node: u64) {
+        self.changed().remove(&node);
     }
 
     fn open(&self, root: &Path, node: u64, size: Option<u64>) -> Option<()> {
@@ -81,10 +96,28 @@ impl HostView {
         self.stale_pages.open(self.names.root()?, node, size)
     }
 
+    /// Forgets which files have changed so far. The guests of a new move look all of theirs up.
+    pub fn forget_changed_files(&self) {
+        self.stale_pages.changed().clear();
+    }
+
+    /// Gives the kernel the lengths of the files that have changed during a move, and drops their pages. It does not ask before an
+    /// access to a mapping, and one behind the old length would get `SIGBUS`.
+    pub fn renew_changed_files(&self) {
+        /// A length that no file has.
+        const UNKNOWN: u64 = u64::MAX;
+        let changed = std::mem::take(&mut *self.stale_pages.changed());
+        for node in changed {
+            // This fails for a file that the kernel does not know.
+            let _ = self.renew_pages(node, Some(UNKNOWN));
+        }
+    }
+
     /// Drops the pages of a file, by home's `notice` if the file cannot be opened. Another thread does it: the kernel may wait
     /// for a page that comes behind the notice.
     pub(super) fn drop_pages_soon(&self, node: u64, notice: Vec<u8>) -> io::Result<()> {
         let Some(view) = self.weak.upgrade() else { return Ok(()) };
+        self.stale_pages.changed().insert(node);
         let drop_pages = move || match view.renew_pages(node, None) {
             Some(()) => Ok(()),
             None => view.write(&notice),

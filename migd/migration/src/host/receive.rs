@@ -182,6 +182,7 @@ impl Host {
     /// asks of home then comes behind that word on the link. If the link breaks in between, home has done
     /// nothing for a copy that it takes for one that never ran.
     fn release(&mut self, epoch: u64) -> anyhow::Result<()> {
+        self.wiring.view.get().inspect(|view| view.renew_changed_files());
         preflight::await_clock(self.seen_ns, || clocks_ns().0.saturating_add_signed(self.clock_ahead_ns));
         let pids: Vec<i32> = self.built.iter().map(|built| built.tracee.pid()).collect();
         let deputies: HashMap<i32, bool> = std::mem::take(&mut self.deputies).into_iter().collect();
@@ -236,6 +237,7 @@ impl Host {
     }
 
     fn rebuild(&mut self, epoch: u64) -> anyhow::Result<Vec<Built>> {
+        self.wiring.view.get().inspect(|view| view.forget_changed_files());
         let link = self.wiring.link.get().context("no link")?.clone();
         let reader = ImageReader::new(link.clone(), Arc::clone(&self.wiring.queue), epoch, STEP_LIMIT);
         let sender = self.wiring.sender.clone();
