@@ -117,6 +117,20 @@ fn a_mapping_shows_what_a_job_has_appended_to_the_file_during_its_move() {
     }
 }
 
+#[test]
+fn a_job_that_appends_during_its_move_knows_its_position() {
+    require_labs!();
+    let lab = lab(3);
+    let first = "log = os.open('file', os.O_WRONLY | os.O_APPEND); length = 5";
+    let then = "while not os.path.exists('end'):
+    time.sleep(0.05); length += os.write(log, b'x'); assert os.lseek(log, 0, os.SEEK_CUR) == length
+os.write(log, b'x'); assert os.lseek(log, 0, os.SEEK_CUR) == length + 1";
+    for from in ["''", "node3"] {
+        let said = lab.sh("node1", &format!("sh /srv/move \"{first}\" \"{then}\" {from}")).ok();
+        assert!(said.contains("-> node2"), "{from}: {said}");
+    }
+}
+
 /// The job closes a program that it has written and a file that it has locked. It ends long before its memory is copied.
 const CLOSES: &str = "program.close(); assert os.spawnl(os.P_WAIT, './program', 'program') == 0
 fcntl.flock(lock, fcntl.LOCK_EX); lock.close()

@@ -72,7 +72,8 @@ impl Looks {
         let _looking = shared.looking.lock().unwrap_or_else(PoisonError::into_inner);
         // A file that a guest closes meanwhile must not stay open: its locks end with it.
         let mut changed: Vec<Weak<Handle>> = shared.handles.regular().iter().map(Arc::downgrade).collect();
-        changed.retain(|handle| handle.upgrade().is_some_and(|it| it.last_change.renew(it.file.as_fd())));
+        let has_changed = |it: Arc<Handle>| !only_writes(&it) && it.last_change.renew(it.file.as_fd());
+        changed.retain(|handle| handle.upgrade().is_some_and(has_changed));
         let before = std::mem::replace(&mut self.changed, changed);
         let handles = before.iter().chain(&self.changed).filter_map(Weak::upgrade);
         let mut nodes: Vec<u64> = handles.filter_map(|it| node_to_read_again(shared, &it).ok()?).collect();
@@ -93,10 +94,16 @@ impl HomeView {
         let _looking = shared.looking.lock().unwrap_or_else(PoisonError::into_inner);
         let changed =
             shared.handles.regular().into_iter().filter(|it| it.last_change.is_old(it.file.as_fd()));
+        // After an append, the position is the length that the host's kernel knows.
+        let changed = changed.filter(|it| it.append.load(Ordering::Relaxed) || !only_writes(it));
         for node in changed.filter_map(|it| node_to_read_again(shared, &it).ok()?) {
             connection.send(&notice(node));
         }
     }
+}
+
+fn only_writes(handle: &Handle) -> bool {
+    fcntl(&handle.file, FcntlArg::F_GETFL).is_ok_and(|flags| flags & libc::O_ACCMODE == libc::O_WRONLY)
 }
 
 fn notice(node: u64) -> Vec<u8> {
@@ -109,7 +116,7 @@ fn notice(node: u64) -> Vec<u8> {
 /// The node of a file that guests may have mapped for reading. One that they write through memory changes by their own doing.
 fn node_to_read_again(shared: &Shared, handle: &Handle) -> Answer<Option<u64>> {
     let file = handle.file.as_fd();
-    if fcntl(file, FcntlArg::F_GETFL)? & libc::O_ACCMODE == libc::O_WRONLY || shared.is_mapped(file) {
+    if shared.is_mapped(file) {
         return Ok(None);
     }
     let found = shared.devices.find(file)?;
