@@ -4,16 +4,21 @@
 use crate::config::{Config, DEFAULT_CONFIG, DEFAULT_PORT, Settings, parse_address};
 use api::DoctorCheck;
 use cluster_key::ClusterKey;
+use linux::file_handle::{self, FileHandle};
 use linux::kernel::{self, version};
 use std::fs;
+use std::io::ErrorKind;
 use std::net::{SocketAddr, ToSocketAddrs};
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::Arc;
 
 pub mod reach;
 
-/// The name of the check of the caller's own rights.
-pub const CAPABILITIES: &str = "capabilities";
+const CAPABILITIES: &str = "capabilities";
+const FILE_HANDLES: &str = "file handles";
+/// The names of the checks of the caller's own rights.
+pub const OF_RIGHTS: [&str; 2] = [CAPABILITIES, FILE_HANDLES];
 /// The most nodes that are dialled.
 const MAX_DIALLED: usize = 16;
 
@@ -25,6 +30,7 @@ pub fn host() -> Vec<DoctorCheck> {
         userfaultfd(),
         fuse(),
         privilege(),
+        file_handles(),
         setting(
             "pid_max",
             "/proc/sys/kernel/pid_max",
@@ -189,6 +195,19 @@ fn privilege() -> DoctorCheck {
         format!("not held: {}", missing.join(", "))
     };
     check(CAPABILITIES, either(missing.is_empty()), found, "run migd as root, with these capabilities")
+}
+
+/// Tries open_by_handle_at(2), which containers often forbid. The kernel refuses a caller before it looks at the handle.
+fn file_handles() -> DoctorCheck {
+    let nothing = FileHandle::of_parts(1, &[0; 8]).zip(fs::File::open("/").ok());
+    let error = nothing.and_then(|(handle, root)| file_handle::open(root.as_fd(), &handle, 0).err());
+    let refusal =
+        error.filter(|error| matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unsupported));
+    let next = "give migd CAP_DAC_READ_SEARCH and allow the call: without it, a guest may miss that a file has changed";
+    match refusal {
+        Some(error) => check(FILE_HANDLES, "degraded", format!("open_by_handle_at: {error}"), next),
+        None => check(FILE_HANDLES, "ok", "open_by_handle_at", next),
+    }
 }
 
 fn setting(name: &str, path: &str, good: impl Fn(u64) -> bool, next: &str) -> DoctorCheck {

@@ -237,6 +237,19 @@ fn a_mapping_for_reading_follows_its_file() {
     }
 }
 
+/// A reader of a database maps more than the file has, and learns of new pages by the old ones.
+#[test]
+fn a_mapping_for_reading_reaches_what_another_program_appends() {
+    require_labs!();
+    let (lab, _, mut away) = lookers("");
+    away.ask("setattr(call := ctypes.CDLL(None).mmap, 'restype', ctypes.c_void_p)");
+    away.ask("(at := call(None, 8192, mmap.PROT_READ, mmap.MAP_SHARED, os.open('w0/d/f', os.O_RDONLY), 0))");
+    assert_eq!(away.ask("ctypes.string_at(at, 3)"), "b'old'");
+    lab.sh("node1", "cd /srv && printf far | dd of=w0/d/f bs=4096 seek=1 && printf new 1<>w0/d/f").ok();
+    wait_for("the new bytes", || (away.ask("ctypes.string_at(at, 3)") == "b'new'").then_some(()));
+    assert_eq!(away.ask("ctypes.string_at(at + 4096, 3)"), "b'far'");
+}
+
 #[test]
 fn a_checkpoint_has_no_board() {
     require_labs!();

@@ -159,7 +159,7 @@ fn by_itself(error: ApiError) -> Vec<DoctorCheck> {
     checks.extend(setup::doctor::host());
     if !nix::unistd::geteuid().is_root() {
         // Without root, the tool's own capabilities say nothing of the daemon's.
-        checks.retain(|check| check.name != setup::doctor::CAPABILITIES);
+        checks.retain(|check| !setup::doctor::OF_RIGHTS.contains(&check.name.as_str()));
     }
     checks
 }

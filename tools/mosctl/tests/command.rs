@@ -206,6 +206,24 @@ fn doctor_works_without_a_daemon() {
 }
 
 #[test]
+fn doctor_finds_that_files_cannot_be_opened_by_handle() {
+    let status_with = |bounds: &str| {
+        let output = Command::new("setpriv")
+            .args(["--bounding-set", bounds, MOSCTL, "--socket", "/dev/null", "doctor", "--json"])
+            .output()
+            .expect("runs");
+        let found = parsed(&out(&output));
+        let check = found.as_array().expect("a list").iter().find(|one| one["name"] == "file handles");
+        check.expect("a check")["status"].clone()
+    };
+    if !nix::unistd::geteuid().is_root() {
+        return skips::skip_this("only root has the capability");
+    }
+    assert_eq!(status_with("-mknod"), "ok");
+    assert_eq!(status_with("-dac_read_search,-sys_admin"), "degraded");
+}
+
+#[test]
 fn mosctl_reload_says_what_has_changed_and_what_waits() {
     let answer =
         Response::Reloaded { changed: vec!["max_guests=3".into()], needs_restart: vec!["cpus".into()] };

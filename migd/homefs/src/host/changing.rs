@@ -12,7 +12,7 @@
 
 use std::io;
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, Once, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -159,14 +159,9 @@ impl HostView {
         let answer = reply.clone();
         // The kernel may wait for a page that comes behind this answer.
         let renew = move || {
-            if view.renew_pages(node, version.map(|it| it.size)).is_none() {
-                static WARNED: Once = Once::new();
-                WARNED.call_once(|| {
-                    tracing::warn!(
-                        "old pages of a file could not be dropped: a guest with threads may read them"
-                    )
-                });
-            } else if let Some(file) = view.changing.lock().get_mut(&node) {
+            if view.renew_pages(node, version.map(|it| it.size))
+                && let Some(file) = view.changing.lock().get_mut(&node)
+            {
                 file.renewed = version.or(file.renewed);
                 file.mended = file.mended.max(overtaken.unwrap_or(0));
             }

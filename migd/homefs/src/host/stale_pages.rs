@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, Once, PoisonError};
 use std::thread;
 
 use linux::{file_handle, statx};
@@ -21,6 +21,8 @@ use crate::abi::{self, InHeader, Reader, fopen, op};
 
 /// The handle of such an open. Home gives out no such number.
 const HANDLE: u64 = u64::MAX;
+/// A length that no file has.
+const UNKNOWN: u64 = u64::MAX;
 
 /// The files whose pages are dropped.
 #[derive(Default)]
@@ -45,18 +47,19 @@ impl StalePages {
         self.changed().remove(&node);
     }
 
-    fn open(&self, root: &Path, node: u64, size: Option<u64>) -> Option<()> {
+    /// `ESTALE`: the kernel does not know the file.
+    fn open(&self, root: &Path, node: u64, size: Option<u64>) -> io::Result<()> {
         let open = || {
             let thread = nix::unistd::gettid().as_raw() as u32;
-            let handle = handle_of_node(node)?;
+            let handle = handle_of_node(node).ok_or(io::ErrorKind::InvalidInput)?;
             self.openers().push(thread);
             let opened =
                 File::open(root).and_then(|root| file_handle::open(root.as_fd(), &handle, libc::O_RDONLY));
             self.openers().retain(|other| *other != thread);
-            let file = opened.ok()?;
-            size.map_or(Some(()), |size| renew_size(file.as_fd(), size))
+            let file = opened?;
+            size.map_or(Ok(()), |size| renew_size(file.as_fd(), size))
         };
-        AsksHome::ask(open).ok()?
+        AsksHome::ask(open)?
     }
 
     /// Answers a request, if it belongs to such an open.
@@ -79,21 +82,30 @@ impl StalePages {
 }
 
 /// Has the kernel take a file's present length, unless it has this one. It may discard each answer for another thread's write.
-fn renew_size(file: BorrowedFd<'_>, mut size: u64) -> Option<()> {
+fn renew_size(file: BorrowedFd<'_>, mut size: u64) -> io::Result<()> {
     const ATTEMPTS: usize = 32;
     for _ in 0..ATTEMPTS {
-        if statx::statx_fd(file, libc::AT_STATX_DONT_SYNC).ok()?.stx_size == size {
-            return Some(());
+        if statx::statx_fd(file, libc::AT_STATX_DONT_SYNC)?.stx_size == size {
+            return Ok(());
         }
-        size = nix::sys::stat::fstat(file).ok()?.st_size as u64;
+        size = nix::sys::stat::fstat(file)?.st_size as u64;
     }
-    None
+    Err(io::Error::other("the file changes all the time"))
 }
 
 impl HostView {
     /// Drops the pages of a file, and corrects its length if that is not `size`. This waits for answers of home's.
-    pub(super) fn renew_pages(&self, node: u64, size: Option<u64>) -> Option<()> {
-        self.stale_pages.open(self.names.root()?, node, size)
+    /// Returns whether it was done. The log tells of the first failure.
+    pub(super) fn renew_pages(&self, node: u64, size: Option<u64>) -> bool {
+        static WARNED: Once = Once::new();
+        let Some(root) = self.names.root() else { return false };
+        let Err(error) = self.stale_pages.open(root, node, size) else { return true };
+        if error.raw_os_error() != Some(libc::ESTALE) {
+            WARNED.call_once(|| {
+                tracing::warn!(%error, "a guest may see the old length or old bytes of a file: see `mosctl doctor`")
+            });
+        }
+        false
     }
 
     /// Forgets which files have changed so far. The guests of a new move look all of theirs up.
@@ -104,23 +116,20 @@ impl HostView {
     /// Gives the kernel the lengths of the files that have changed during a move, and drops their pages. It does not ask before an
     /// access to a mapping, and one behind the old length would get `SIGBUS`.
     pub fn renew_changed_files(&self) {
-        /// A length that no file has.
-        const UNKNOWN: u64 = u64::MAX;
         let changed = std::mem::take(&mut *self.stale_pages.changed());
         for node in changed {
-            // This fails for a file that the kernel does not know.
-            let _ = self.renew_pages(node, Some(UNKNOWN));
+            self.renew_pages(node, Some(UNKNOWN));
         }
     }
 
-    /// Drops the pages of a file, by home's `notice` if the file cannot be opened. Another thread does it: the kernel may wait
-    /// for a page that comes behind the notice.
+    /// Renews the pages and the length of a file. If it cannot be opened, home's `notice` drops the pages. Another thread does it:
+    /// the kernel may wait for a page that comes behind the notice.
     pub(super) fn drop_pages_soon(&self, node: u64, notice: Vec<u8>) -> io::Result<()> {
         let Some(view) = self.weak.upgrade() else { return Ok(()) };
         self.stale_pages.changed().insert(node);
-        let drop_pages = move || match view.renew_pages(node, None) {
-            Some(()) => Ok(()),
-            None => view.write(&notice),
+        let drop_pages = move || match view.renew_pages(node, Some(UNKNOWN)) {
+            true => Ok(()),
+            false => view.write(&notice),
         };
         thread::Builder::new().name("drop-pages".into()).spawn(drop_pages).map(drop)
     }
