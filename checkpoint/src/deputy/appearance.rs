@@ -61,9 +61,11 @@ impl Deputy {
 
     /// Waits for the children that have ended since `image` was read. A long build would otherwise leave thousands of
     /// zombies. The home-coming makes those anew that the guest has not waited for ([`super::births::leave_zombies`]).
-    pub fn reap(&mut self, image: &ProcessImage) -> Result<(), TraceeError> {
-        let is_new =
-            |child: &i32| !tree::lives(*child) && image.zombies.iter().all(|zombie| zombie.pid != *child);
+    /// That is impossible while a group or session has the number, so those for which `is_leader` holds stay.
+    pub fn reap(&mut self, image: &ProcessImage, is_leader: impl Fn(i32) -> bool) -> Result<(), TraceeError> {
+        let is_new = |&child: &i32| {
+            !tree::lives(child) && image.zombies.iter().all(|zombie| zombie.pid != child) && !is_leader(child)
+        };
         let wait =
             |child: i32| (libc::SYS_wait4, [child as u64, 0, (libc::WNOHANG | libc::__WALL) as u64, 0, 0, 0]);
         self.make_calls(tree::children(self.pid).into_iter().filter(is_new).map(wait).collect(), &[])

@@ -5,18 +5,27 @@ use crate::image::ZombieImage;
 use crate::inspect::tree;
 use crate::restore::{RestoreError, finish_off};
 use crate::tracee::{Call, Offspring, Tracee, TraceeError};
+use linux::next_pid;
+use linux::proc::status::Status;
 use nix::errno::Errno;
 use nix::unistd::{Pid, getpgid, getsid};
 
 /// Makes a child of a frozen deputy. The child stands in the same stub, and has copies of its parent's descriptors.
 pub fn bear(parent: &mut Tracee, pid: i32, exit_signal: i32) -> Result<Tracee, RestoreError> {
-    match parent.make_child(0, Offspring { pid, flags: 0, exit_signal }) {
+    bear_as(parent, Offspring { pid, flags: 0, exit_signal })
+}
+
+/// Like [`bear`], with flags.
+pub(super) fn bear_as(parent: &mut Tracee, child: Offspring) -> Result<Tracee, RestoreError> {
+    let is_in_our_namespace = |pid| Status::read(pid).is_ok_and(|status| status.numbers("NSpid").len() <= 1);
+    let pid = child.pid;
+    match parent.make_child(0, child) {
         // As with threads, an ordinary user's process may not choose a PID. The next one is steered from outside.
-        Err(TraceeError::Inside { errno: Errno::EPERM, .. }) => {}
+        Err(TraceeError::Inside { errno: Errno::EPERM, .. }) if is_in_our_namespace(parent.pid()) => {}
         made => return Ok(made?),
     }
     let made = parent.steer(pid, |parent| -> Result<_, RestoreError> {
-        let made = parent.make_child(0, Offspring { pid: 0, flags: 0, exit_signal })?;
+        let made = parent.make_child(0, Offspring { pid: 0, ..child })?;
         let got = made.pid();
         if got == pid {
             return Ok(Some(made));
@@ -30,10 +39,21 @@ pub fn bear(parent: &mut Tracee, pid: i32, exit_signal: i32) -> Result<Tracee, R
 }
 
 /// Makes a process whose parent has ended: a child of the process that takes orphans here. Returns the PID of the
-/// process that has stood between them as well.
-pub fn bear_orphan(relative: &mut Tracee, pid: i32, exit_signal: i32) -> Result<(Tracee, i32), RestoreError> {
-    let mut between = relative.make_child(0, Offspring { pid: 0, flags: 0, exit_signal: 0 })?;
+/// process that has stood between them as well. That one begins `session` if nothing has the session's number.
+pub fn bear_orphan(
+    relative: &mut Tracee,
+    pid: i32,
+    session: i32,
+    exit_signal: i32,
+) -> Result<(Tracee, i32), RestoreError> {
+    let is_lost = session > 1 && session != pid && !next_pid::is_in_use(session);
+    let leader = is_lost.then(|| bear(relative, session, 0).ok()).flatten();
+    let any = Offspring { pid: 0, flags: 0, exit_signal: 0 };
+    let mut between = leader.map_or_else(|| relative.make_child(0, any), Ok)?;
     let passing = between.pid();
+    if passing == session {
+        relate(&mut between, session, session);
+    }
     // The new process must not stay behind if either of its makers is killed meanwhile.
     let born = between
         .end_with_tracer()

@@ -12,6 +12,7 @@
 mod appearance;
 pub mod births;
 mod errands;
+pub mod groups;
 mod home_coming;
 mod locks;
 mod park;

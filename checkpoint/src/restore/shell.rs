@@ -209,6 +209,16 @@ fn become_shell(
     }
 }
 
+/// Ends this process as the zombie has ended, and as one of `user`'s.
+pub fn end_as(zombie: &ZombieImage, user: u32) -> ! {
+    let user = Uid::from_raw(user);
+    let _ = setresuid(user, user, user);
+    if libc::WIFEXITED(zombie.status) {
+        exit_now(libc::WEXITSTATUS(zombie.status));
+    }
+    die_of(libc::WTERMSIG(zombie.status))
+}
+
 /// Makes a child that ends as the zombie has ended, and waits until it has. It belongs to `user`, who may then signal it.
 pub fn leave_zombie(zombie: &ZombieImage, user: u32) -> Result<(), RestoreError> {
     match fork_as(zombie.pid)? {
@@ -220,12 +230,7 @@ pub fn leave_zombie(zombie: &ZombieImage, user: u32) -> Result<(), RestoreError>
                 (_, true) => setpgid(own, own),
                 _ => Ok(()),
             };
-            let user = Uid::from_raw(user);
-            let _ = setresuid(user, user, user);
-            if libc::WIFEXITED(zombie.status) {
-                exit_now(libc::WEXITSTATUS(zombie.status));
-            }
-            die_of(libc::WTERMSIG(zombie.status))
+            end_as(zombie, user)
         }
         Side::Parent(pid) => waitid(Id::Pid(Pid::from_raw(pid)), WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT)
             .map(drop)

@@ -41,6 +41,7 @@ mod init;
 mod mounts;
 mod namespaces;
 mod protocol;
+mod sessions;
 mod write_back;
 
 pub use expected::{OTHER_KIN, most_descriptors, orders_at};

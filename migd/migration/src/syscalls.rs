@@ -324,8 +324,8 @@ impl Shared {
             What::Relative => {
                 let wanted = call.args[0] as i32;
                 let is_here = match wanted {
-                    0 => self.leader_here(&call, "NSpgid").is_some_and(|leader| self.is_born_here(leader)),
-                    ..=-2 => self.is_born_here(-wanted),
+                    0 => self.hooks.is_native(call.tid) && self.is_all_here(errands::group_of(call.tid)),
+                    ..=-2 => self.is_all_here(-wanted),
                     _ => self.hooks.is_relative(wanted),
                 };
                 match is_here {
@@ -407,19 +407,29 @@ impl Shared {
         }
     }
 
-    /// The leader of the group or session that a question is about, if it is that of a process which was born here: home
-    /// does not know the process. `key`: the line of `/proc/PID/status` with the number.
-    fn leader_here(&self, call: &Call, key: &str) -> Option<i32> {
+    /// Answers which group or session a process is in. Home may not know one that was born here.
+    fn place_of(&self, call: &Call, what: What) -> Outcome {
         let asked = if call.nr == libc::SYS_getpgrp { 0 } else { call.args[0] as i32 };
         let target = if asked == 0 { Some(call.tid) } else { self.hooks.pid_here(asked) };
-        let target = target.filter(|&pid| self.hooks.is_native(pid))?;
-        Some(*Status::read(target).ok()?.numbers(key).last()? as i32)
+        let (known, question) = match (target.and_then(|pid| self.hooks.place_at_home(pid)), what) {
+            (place, What::Session) => (place.map(|(_, session)| session), IdentityQuestion::Session(asked)),
+            (place, _) => (place.map(|(group, _)| group), IdentityQuestion::ProcessGroup(asked)),
+        };
+        match known {
+            Some(number) => Outcome::Answer(Answer::Value(number.into())),
+            None => Outcome::of(self.hooks.identity(question).map(Reply::number)),
+        }
     }
 
-    /// Whether a process was born here, by its number in the house. All members of a group that it leads are here.
+    /// Whether a process was born here, by its number in the house.
     fn is_born_here(&self, inside: i32) -> bool {
         !self.hooks.is_stand_in(inside)
             && self.hooks.pid_here(inside).is_some_and(|pid| self.hooks.is_native(pid))
+    }
+
+    /// Whether a group was made here, and so has no members elsewhere.
+    fn is_all_here(&self, group: i32) -> bool {
+        !self.hooks.was_brought(group) && self.is_born_here(group)
     }
 
     fn answer_of_home(&self, call: &Call, what: What) -> Outcome {
@@ -429,30 +439,12 @@ impl Shared {
             // Home does not know the threads that were made here.
             return self.answer_of_home(&Call { args: [0; 6], ..*call }, what);
         }
-        let leader = match what {
-            What::ProcessGroup => self.leader_here(call, "NSpgid"),
-            What::Session => self.leader_here(call, "NSsid"),
-            _ => None,
-        };
-        if leader.is_some_and(|leader| self.is_born_here(leader)) {
-            return Outcome::NATIVE;
-        }
-        // A guest that home knows may lead a group here that has another number at home. Other groups have no leader here.
-        let pid = match leader {
-            Some(leader) if self.hooks.is_relative(leader) => leader,
-            Some(_) => 0,
-            None => call.args[0] as i32,
-        };
         let question = match what {
             What::ParentPid => IdentityQuestion::ParentPid,
             What::Relative => return self.signal_outside(call),
             What::OwnThread(_) | What::Settings => return self.priority_outside(call),
             What::Own(_) | What::OwnSelf => return self.regroup(call),
-            What::ProcessGroup if call.nr == libc::SYS_getpgrp && leader.is_none() => {
-                IdentityQuestion::ProcessGroup(0)
-            }
-            What::ProcessGroup => IdentityQuestion::ProcessGroup(pid),
-            What::Session => IdentityQuestion::Session(pid),
+            What::ProcessGroup | What::Session => return self.place_of(call, what),
             What::Exec => return self.execute(call),
             What::Ipc => return self.ipc(call),
             What::FileSystem => return file_system::describe(call, &*self.hooks),

@@ -78,6 +78,7 @@ const TERMINAL: &str = "tests/tests/labs/terminal.rs";
 const FILES: &str = "checkpoint/src/inspect/files.rs";
 const CPU_TIME: &str = "tests/tests/labs/cpu_time.rs";
 const GROUP_SIGNALS: &str = "tests/tests/labs/group_signals.rs";
+const LEADERS: &str = "tests/tests/labs/leaders.rs";
 const NATIVES: &str = "tests/tests/labs/natives.rs";
 const INSTALLED: &str = "tests/tests/labs/installed_files.rs";
 const POSIX_LOCKS: &str = "tests/tests/labs/posix_locks.rs";

@@ -34,6 +34,7 @@ mod lab;
 mod late_changes;
 mod late_children;
 mod late_pages;
+mod leaders;
 mod lookers;
 mod loopback;
 mod machine_files;

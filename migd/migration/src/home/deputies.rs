@@ -61,9 +61,7 @@ impl Home {
             match event {
                 DeputyEvent::Signal(info) if serve::is_echo(&info, family) => {
                     member.deputy.resume()?;
-                    if let Err(error) = member.deputy.reap(&member.image) {
-                        tracing::debug!(pid, %error, "a deputy keeps its zombies");
-                    }
+                    away.reap_children_of(pid);
                 }
                 DeputyEvent::Signal(info) if member.is_own(&info) => member.deputy.resume()?,
                 DeputyEvent::Signal(info) => {
@@ -148,13 +146,19 @@ impl Home {
 
     /// Somebody at home has killed a deputy: its guest dies too.
     pub(super) fn deputy_died(&mut self, pid: i32, detail: &str) -> bool {
-        if let Place::Away(away) = &mut self.place {
-            self.witnesses.pass_kills(away);
-            away.members.retain(|member| member.deputy.pid() != pid);
-            away.host.kill_guest(Some(pid));
-            self.checkpoints.journal_stays = away.members.is_empty();
+        const LAST_WORD_WITHIN: std::time::Duration = std::time::Duration::from_millis(200);
+        let Place::Away(away) = &mut self.place else { return self.none_left(detail) };
+        self.witnesses.pass_kills(away);
+        away.members.retain(|member| member.deputy.pid() != pid);
+        away.host.kill_guest(Some(pid));
+        self.checkpoints.journal_stays = away.members.is_empty();
+        let link = away.host.link.clone();
+        let is_over = self.none_left(detail);
+        if is_over {
+            // A host that has not heard of the kill takes home for lost.
+            link.await_end(LAST_WORD_WITHIN);
         }
-        self.none_left(detail)
+        is_over
     }
 
     /// Ends the shepherd's work if no process of the subtree is left; `true` in that case.

@@ -1,11 +1,11 @@
 //! Has deputies run the errands of their guests ([`Errand`]).
 
-use super::{Away, Home, Member, Place};
+use super::{Away, Home, Place};
 use crate::messages::session::Reply;
 use crate::preflight::process_group;
 use crate::syscalls::{AT_HOME_ONLY, Errand, NO_DEPUTY};
 use crate::terminal;
-use checkpoint::deputy::{Deputy, births};
+use checkpoint::deputy::Deputy;
 use checkpoint::inspect::tree;
 use checkpoint::tracee::TraceeError;
 use nix::errno::Errno;
@@ -87,43 +87,6 @@ impl Home {
 }
 
 impl Away {
-    /// Makes a group at home whose leader had ended before it had a deputy, and puts the deputies of its members in.
-    pub(super) fn found_group(&mut self, group: i32) {
-        let is_stray = |member: &Member| {
-            member.born && member.image.pgid == group && process_group(member.deputy.pid()) != Some(group)
-        };
-        let is_able = |member: &Member| is_stray(member) && !member.deputy.is_stopped();
-        let Some(at) = self.members.iter().position(is_able) else { return };
-        if group <= 1 || linux::wait::kill(-group, 0) != Err(Errno::ESRCH) {
-            return;
-        }
-        self.family.insert(group);
-        let pid = self.members[at].deputy.pid();
-        let member = self.members.remove(at).with_deputy(|deputy, image| {
-            let (mut tracee, caught) = deputy.freeze()?;
-            let founded = births::bear(&mut tracee, group, 0).and_then(|mut leader| {
-                births::relate(&mut leader, group, image.sid);
-                births::relate(&mut tracee, group, image.sid);
-                births::unmake(&mut tracee, leader)
-            });
-            if let Err(error) = founded {
-                tracing::warn!(group, %error, "a group that was made away cannot be made at home");
-            }
-            Deputy::park_prefilled(tracee, caught)
-        });
-        match member {
-            Ok(member) => self.members.insert(at, member),
-            Err(error) => {
-                tracing::error!(pid, %error, "a deputy cannot be handled");
-                self.host.kill_guest(Some(pid));
-            }
-        }
-        for member in self.members.iter_mut().filter(|member| is_stray(member)) {
-            // A deputy that cannot be handled shows that at its next turn.
-            let _ = member.deputy.call(libc::SYS_setpgid, [0, group as u64, 0]);
-        }
-    }
-
     /// Has the deputy `pid` make a call. `EINTR`: the deputy is stopped.
     fn have_done(
         &mut self,

@@ -19,6 +19,7 @@ mod flush;
 mod frozen;
 mod groups;
 mod held_away;
+mod leaders;
 mod limit;
 mod listen;
 mod locks;

@@ -6,8 +6,8 @@ use super::move_home::{Homewards, no_view};
 use super::objects::{self, AtHome};
 use super::pull::Pull;
 use super::record::{self, Record};
-use super::serve::{end_deputy, is_echo};
-use super::{Home, Member, MoveError, addresses, descriptors};
+use super::serve::is_echo;
+use super::{Home, Member, MoveError, addresses, descriptors, leaders};
 use crate::messages::session::WITH_AFFINITIES;
 use crate::target::{Filling, ImageInput, Pages, in_order, receive_objects};
 use checkpoint::deputy::{self, SigInfo, births};
@@ -59,23 +59,15 @@ impl Homewards {
     /// image has ended on the host, and its deputy ends here.
     fn freeze(&mut self, images: &[ProcessImage], home: &Home) -> Result<(), MoveError> {
         let mut members = std::mem::take(&mut self.members);
+        // The leader of a session ends when the deputies of the session's orphans are made.
         let ended = members.extract_if(.., |member| {
             let pid = member.deputy.pid();
-            !images.iter().any(|image| image.pid == pid)
+            !images.iter().any(|image| image.pid == pid || image.sid == pid)
         });
-        let zombies = || images.iter().flat_map(|image| &image.zombies);
-        for member in ended {
-            let pid = member.deputy.pid();
-            // If its parent has waited for the process already, any status will do.
-            let status = zombies().find(|zombie| zombie.pid == pid).map_or(0, |zombie| zombie.status);
-            end_deputy(member.deputy, status);
-        }
+        ended.for_each(|member| leaders::end(member.deputy, images));
         let mut died = None;
         for image in images {
             let Some(at) = members.iter().position(|member| member.deputy.pid() == image.pid) else {
-                if let Err(error) = self.bear(image, images, &home.users) {
-                    died.get_or_insert(error);
-                }
                 continue;
             };
             let mut member = match self.inherit(members.remove(at), image, images) {
@@ -91,29 +83,17 @@ impl Homewards {
             if image.signals.stopped_by.is_none() && !image.signals.pending.iter().any(is_stop) {
                 member.continue_deputy();
             }
-            let Member { deputy, image, carried, born, continued, .. } = member;
-            match deputy.freeze() {
-                Ok((tracee, queued)) => {
-                    self.stand(tracee, image, carried, false);
-                    if let Some(frozen) = self.frozen.last_mut() {
-                        (frozen.queued, frozen.born) = (queued, born);
-                        (frozen.stopped, frozen.continued) = (stopped, continued);
-                    }
-                }
-                Err(error) => drop(died.get_or_insert(error.into())),
-            }
+            died = died.or(self.freeze_one(member, stopped).err());
         }
-        if let Some(error) = died {
-            return Err(error);
+        for member in members {
+            let stopped = member.stopping.is_some();
+            died = died.or(self.freeze_one(member, stopped).err());
         }
-        // A group can be joined once its leader has made it.
-        for leaders in [true, false] {
-            for (frozen, image) in self.frozen.iter_mut().zip(images) {
-                if frozen.born && leaders == (image.pgid == image.pid) {
-                    births::relate(&mut frozen.tracee, image.pgid, image.sid);
-                }
-            }
-        }
+        died.map_or(Ok(()), Err)?;
+        self.bear_all(images, &home.users)?;
+        self.end_leaders(images)?;
+        let places: BTreeMap<i32, usize> = images.iter().map(|image| image.pid).zip(0..).collect();
+        self.frozen.sort_by_key(|frozen| places.get(&frozen.image.pid).copied());
         for (frozen, image) in
             self.frozen.iter_mut().zip(images).filter(|(_, image)| !image.zombies.is_empty())
         {
@@ -122,12 +102,24 @@ impl Homewards {
             let left = births::leave_zombies(&mut frozen.tracee, &image.zombies);
             self.memory.after_births(image.pid, &mut frozen.tracee).and(left).map_err(MoveError::failed)?;
         }
+        self.join_groups(images);
         let others = std::mem::take(&mut self.frozen).into_iter().zip(images);
         for (mut frozen, image) in others {
             if frozen.born {
                 frozen = self.run_program(frozen, image, home)?;
             }
             self.frozen.push(frozen);
+        }
+        Ok(())
+    }
+
+    fn freeze_one(&mut self, member: Member, stopped: bool) -> Result<(), MoveError> {
+        let Member { deputy, image, carried, born, continued, .. } = member;
+        let (tracee, queued) = deputy.freeze()?;
+        self.stand(tracee, image, carried, false);
+        if let Some(frozen) = self.frozen.last_mut() {
+            (frozen.queued, frozen.born) = (queued, born);
+            (frozen.stopped, frozen.continued) = (stopped, continued);
         }
         Ok(())
     }

@@ -38,8 +38,19 @@ impl Host {
 
     /// The guests that can be followed, parents first.
     pub(super) fn candidates(&self) -> Vec<Candidate> {
+        let all = self.candidates_but(&[]);
+        // The target would take the leader of such an orphan's session for gone, and give its number to another process.
+        let comes_later = |sid: i32| all.iter().all(|one| one.kin.pid != sid) && self.wiring.is_relative(sid);
+        let orphans = all.iter().filter(|one| one.parent.is_none() && comes_later(one.kin.sid));
+        let orphans: Vec<i32> = orphans.map(|one| one.pid).collect();
+        if orphans.is_empty() { all } else { self.candidates_but(&orphans) }
+    }
+
+    fn candidates_but(&self, left_out: &[i32]) -> Vec<Candidate> {
         let mut all: Vec<Candidate> = Vec::new();
-        for guest in self.guests.iter().filter(|guest| self.may_follow(guest)) {
+        for guest in
+            self.guests.iter().filter(|guest| self.may_follow(guest) && !left_out.contains(&guest.pid))
+        {
             let parent =
                 preflight::parent(guest.pid).filter(|&parent| !guest.top && self.is_of_the_job(parent));
             // The target makes each task as a child of its parent's.

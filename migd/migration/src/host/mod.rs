@@ -135,6 +135,8 @@ struct Guest {
     /// The guest's parent in the house, and the CPU time that home was told last.
     parent: i32,
     cpu_ms: u64,
+    /// Home has had it killed.
+    is_killed: bool,
     stop: stops::Stop,
     /// Tracks the guest's writes to memory that home has retained.
     tracking: Option<Tracking>,
@@ -410,7 +412,9 @@ impl Host {
             false => format!("home was lost: {why}"),
         };
         self.is_cut = true;
-        if let Some(welcome) = self.welcome.as_ref().filter(|_| !self.guests.is_empty()) {
+        if let Some(welcome) =
+            self.welcome.as_ref().filter(|_| self.guests.iter().any(|guest| !guest.is_killed))
+        {
             let (home, pid) = (&welcome.home, welcome.pid);
             tracing::error!(home, pid, "a guest is ended, as {}", self.why);
         }

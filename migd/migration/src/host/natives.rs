@@ -38,6 +38,8 @@ pub(super) struct Staff {
     /// home's can be made here.
     groups: HashMap<i32, i32>,
     sessions: HashMap<i32, i32>,
+    /// The groups of all that came, also of zombies. These may have further members elsewhere.
+    brought: BTreeSet<i32>,
     /// The guests are in several groups, or have been.
     has_groups: bool,
     /// PIDs in the house of guests from home that have changed their group or session here.
@@ -94,7 +96,8 @@ impl Staff {
             let kin = Found::of(pid)?.kin;
             at_home.get(&kin.pid).map(|&(pgid, sid)| ((kin.pgid, pgid), (kin.sid, sid)))
         };
-        let (groups, sessions): (HashMap<_, _>, _) = guests.iter().filter_map(both).unzip();
+        // Where two of home's are one here, the first guest's counts.
+        let (groups, sessions): (HashMap<_, _>, _) = guests.iter().rev().filter_map(both).unzip();
         Staff {
             init,
             pids,
@@ -102,6 +105,7 @@ impl Staff {
             has_groups: groups.len() > 1,
             groups,
             sessions,
+            brought: at_home.values().map(|&(pgid, _)| pgid).collect(),
             regrouped: BTreeSet::new(),
         }
     }
@@ -125,6 +129,11 @@ impl Wiring {
     /// Whether a group of the house stands for one that has another number at home.
     pub fn is_stand_in(&self, group: i32) -> bool {
         lock(&self.staff).groups.get(&group).is_some_and(|&at_home| at_home != group)
+    }
+
+    /// Whether a group was there before the guests came.
+    pub fn was_brought(&self, group: i32) -> bool {
+        lock(&self.staff).brought.contains(&group)
     }
 
     /// The PIDs on this node of all guests, with or without a deputy.
@@ -253,15 +262,23 @@ impl Host {
 
     /// Tells home of natives that stay. `all`: of the others too, as a relative is about to end at home.
     pub(super) fn tell_natives(&mut self, all: bool) {
-        let natives = self.natives();
+        let mut natives = self.natives();
         let mut known = std::mem::take(&mut self.natives);
         let now = Instant::now();
+        let stays = |found: &Found| all || known.get(&found.pid).is_some_and(|it| it.seen.elapsed() >= STAYS);
+        let staying = natives.iter().filter(|found| stays(found));
+        let leaders: BTreeSet<i32> = staying.flat_map(|found| [found.kin.pgid, found.kin.sid]).collect();
+        // A leader cannot get its deputy once home has made its group without it.
+        let all = all || natives.iter().any(|found| leaders.contains(&found.kin.pid) && !stays(found));
+        let ended = self.ended_leaders(&leaders, &natives);
+        let living = natives.len();
+        natives.extend(ended);
         let mut kins = Vec::new();
         self.natives = HashMap::with_capacity(natives.len());
-        for found in &natives {
+        for (at, found) in natives.iter().enumerate() {
             let mut native =
                 known.remove(&found.pid).unwrap_or(Native { inside: found.kin.pid, seen: now, told: None });
-            let is_due = all || native.seen.elapsed() >= STAYS;
+            let is_due = all || at >= living || native.seen.elapsed() >= STAYS;
             if is_due && native.told.is_none_or(|told| told.elapsed() >= ASK_AGAIN) {
                 native.told = Some(now);
                 kins.push((self.at_home(found.kin), found.owner));
@@ -276,6 +293,21 @@ impl Host {
                 false => ToHome::Born { kins: kins.into_iter().map(|(kin, _)| kin).collect() },
             });
         }
+    }
+
+    /// The zombies among these leaders, unless home has their groups and sessions already (`home/leaders.rs`).
+    fn ended_leaders(&self, leaders: &BTreeSet<i32>, natives: &[Found]) -> Vec<Found> {
+        let has_ended = |&inside: &i32| {
+            natives.iter().all(|found| found.kin.pid != inside)
+                && self.guests.iter().all(|guest| guest.inside != inside)
+                && self.wiring.is_relative(inside)
+        };
+        let is_at_home = |inside: i32| {
+            let known = self.guests.iter().filter_map(|guest| Found::of(guest.pid));
+            known.into_iter().any(|found| [found.kin.pgid, found.kin.sid].contains(&inside))
+        };
+        let ended = leaders.iter().copied().filter(has_ended).filter(|&inside| !is_at_home(inside));
+        ended.filter_map(|inside| Found::of(self.wiring.pid_here(inside)?)).collect()
     }
 
     /// Tells home that all guests have ended, those included for which it may have made deputies too late.
@@ -352,6 +384,12 @@ impl Host {
         self.wiring.relation_of(pid).unwrap_or_default()
     }
 
+    /// The groups and sessions at home of the children of `pid`, by their numbers in the house.
+    pub(super) fn relations_of_children(&self, pid: i32) -> HashMap<i32, (i32, i32)> {
+        let children = tree::children(pid).into_iter().filter_map(Found::of);
+        children.map(|Found { kin, .. }| (kin.pid, self.wiring.relation(kin.pgid, kin.sid))).collect()
+    }
+
     /// Home has made deputies for these natives: they are known from here on.
     pub(super) fn have_deputies(&mut self, pids: &[i32]) {
         let natives = self.natives();
@@ -365,13 +403,25 @@ impl Host {
             let relation = self.wiring.relation(found.kin.pgid, found.kin.sid);
             self.relations.insert(inside, relation);
             let (parent, cpu_ms) = (found.kin.ppid, 0);
-            let guest =
-                Guest { pid, inside, pidfd, top: false, born: true, parent, cpu_ms, stop, tracking: None };
+            let guest = Guest {
+                pid,
+                inside,
+                pidfd,
+                top: false,
+                born: true,
+                parent,
+                cpu_ms,
+                is_killed: false,
+                stop,
+                tracking: None,
+            };
             self.guests.push(guest);
         }
         // The deputies of those that have ended meanwhile are to end too.
         for &pid in pids.iter().filter(|pid| !self.guests.iter().any(|guest| guest.inside == **pid)) {
-            let status = 0;
+            let is_zombie = self.wiring.is_relative(pid);
+            let zombie = is_zombie.then(|| self.wiring.pid_here(pid)).flatten();
+            let status = zombie.and_then(preflight::exit_status).unwrap_or(0);
             self.tell(&ToHome::Event(crate::sandbox::HouseEvent::Ended { pid, status }));
         }
         self.tell_appearances();

@@ -212,8 +212,19 @@ impl Host {
             self.supervisors.push(supervisor);
             // The others are natives here as they were on their last host.
             if let Some(&born) = deputies.get(&inside) {
-                let (parent, cpu_ms) = (0, 0);
-                self.guests.push(Guest { pid, inside, pidfd, top, born, parent, cpu_ms, stop, tracking });
+                let (parent, cpu_ms, is_killed) = (0, 0, false);
+                self.guests.push(Guest {
+                    pid,
+                    inside,
+                    pidfd,
+                    top,
+                    born,
+                    parent,
+                    cpu_ms,
+                    is_killed,
+                    stop,
+                    tracking,
+                });
             }
         }
         syscalls::admit_trackers(&self.supervisors);
@@ -326,7 +337,7 @@ impl Host {
         if !coming.stands {
             let mut guests: Vec<_> =
                 images.iter().map(|image| coming.kin_of(image)).zip(&mut family.0).collect();
-            sandbox::join_groups(&mut guests, &house.groups());
+            sandbox::join_groups(&mut guests);
         }
         for (image, tracee) in images.iter_mut().zip(&mut family.0) {
             // A process that was not seen to stand still may have gone elsewhere since its task entered a directory.

@@ -277,10 +277,15 @@ impl Host {
     /// Replaces groups and sessions by those at home.
     fn name_relations(&self, pid: i32, image: &mut ProcessImage) {
         (image.pgid, image.sid) = self.relation_at_home(pid, image.pid);
+        if image.zombies.is_empty() {
+            return;
+        }
+        let here = self.relations_of_children(pid);
         for zombie in &mut image.zombies {
-            if let Some(&(pgid, sid)) = self.relations.get(&zombie.pid) {
-                (zombie.pgid, zombie.sid) = (pgid, sid);
-            }
+            // A zombie that has come with a move is in its own group here only if it leads that.
+            let (here, known) = (here.get(&zombie.pid), self.relations.get(&zombie.pid));
+            let leads = here.filter(|(pgid, _)| *pgid == zombie.pid);
+            (zombie.pgid, zombie.sid) = *leads.or(known).or(here).unwrap_or(&(image.pgid, image.sid));
         }
     }
 }

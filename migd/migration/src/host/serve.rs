@@ -53,11 +53,11 @@ impl Host {
         }
         let natives = if pid.is_none() { self.natives() } else { Vec::new() };
         let Some(house) = &mut self.house else { return };
-        let guests = self
-            .guests
-            .iter()
-            .map(|guest| guest.inside)
-            .filter(|inside| pid.is_none_or(|pid| pid == *inside));
+        let meant = self.guests.iter_mut().filter(|guest| pid.is_none_or(|pid| pid == guest.inside));
+        let guests = meant.map(|guest| {
+            guest.is_killed |= signal == libc::SIGKILL;
+            guest.inside
+        });
         let new = pid.filter(|pid| self.new_deputies.contains(pid));
         for inside in guests.chain(new).chain(natives.iter().map(|found| found.kin.pid)) {
             let _ = house.kill(inside, signal);
@@ -269,6 +269,10 @@ impl SupervisorHooks for Hooks {
 
     fn is_stand_in(&self, group: i32) -> bool {
         self.wiring.is_stand_in(group)
+    }
+
+    fn was_brought(&self, group: i32) -> bool {
+        self.wiring.was_brought(group)
     }
 
     fn has_group(&self, group: i32) -> bool {

@@ -47,9 +47,9 @@ impl Coming {
         if tasks.len() != kins.len() {
             bail!("no memory has come of some processes");
         }
-        // The filter depends on the groups. A group without its leader goes to its first member.
+        // The filter depends on the groups. One whose number cannot be had here goes to its first member.
         tasks.sort_by_key(|(kin, _)| kins.iter().position(|other| other == kin));
-        sandbox::join_groups(&mut tasks, &house.groups());
+        sandbox::join_groups(&mut tasks);
         for (kin, tracee) in tasks {
             let prefill = self.memory.prefills.get(&kin.pid).context("nothing has come of its memory")?;
             if !self.is_back {

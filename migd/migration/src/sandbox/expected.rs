@@ -7,9 +7,11 @@ use super::ancestors::{self, Ancestors};
 use super::family::{Family, await_made, base_of, hold_still};
 use super::files::{self, Given, Sources, lift};
 use super::protocol::{self, Kin, Member, Setup};
+use super::sessions::Tops;
 use anyhow::{Context, Result, bail};
 use checkpoint::image::objects::ObjectKey;
 use checkpoint::inspect::relations::{Relation, is_older_than_its_parents_session};
+use checkpoint::restore::shell::forget_ends_of_children;
 use linux::fork::{Side, exit_now, fork};
 use linux::{fd, wait};
 use nix::sys::resource::{Resource, getrlimit};
@@ -79,8 +81,9 @@ pub fn make(kins: &[Kin], setup: &Setup) -> Result<(Vec<Expected>, Option<Ancest
     let pairs: std::io::Result<Vec<_>> = kins.iter().map(|_| UnixStream::pair()).collect();
     let (ours, theirs): (Vec<UnixStream>, Vec<UnixStream>) =
         pairs.context("cannot make pairs of sockets")?.into_iter().unzip();
-    let waiting = Waiting { kins, setup, sockets: RefCell::new((ours, theirs)) };
-    let births = || (0..kins.len()).filter(|&who| kins[who].ppid == 0).try_for_each(|who| waiting.spawn(who));
+    let tops = Tops::of(&kins.iter().map(relation).collect::<Vec<_>>(), &[], setup);
+    let waiting = Waiting { kins, setup, tops, sockets: RefCell::new((ours, theirs)) };
+    let births = || waiting.tops.bear_first(&|who| waiting.spawn(who));
     let ancestors = ancestors::make(setup, &births)?;
     let (ours, theirs) = waiting.sockets.take();
     drop(theirs);
@@ -93,6 +96,7 @@ pub fn make(kins: &[Kin], setup: &Setup) -> Result<(Vec<Expected>, Option<Ancest
 struct Waiting<'a> {
     kins: &'a [Kin],
     setup: &'a Setup,
+    tops: Tops,
     /// PID 1's ends of the sockets, and the processes' ends.
     sockets: RefCell<(Vec<UnixStream>, Vec<UnixStream>)>,
 }
@@ -111,7 +115,7 @@ impl Waiting<'_> {
     }
 
     fn wait_as(&self, who: usize) -> Result<Infallible> {
-        hold_still()?;
+        hold_still(self.tops.is_fostered(who))?;
         let me = relation(&self.kins[who]);
         let children = self.kins.iter().enumerate().filter(|(_, kin)| kin.ppid == me.pid);
         let (older, younger): (Vec<_>, Vec<_>) =
@@ -123,6 +127,8 @@ impl Waiting<'_> {
             setsid().context("cannot make a session")?;
         }
         younger.into_iter().try_for_each(|(child, _)| self.spawn(child))?;
+        self.tops.bear_for(me.pid, &|who| self.spawn(who))?;
+        forget_ends_of_children().context("cannot take SIGCHLD")?;
         // The ends of the other processes are to close with them.
         let (_, mut theirs) = self.sockets.take();
         let socket = theirs.swap_remove(who);
@@ -154,7 +160,7 @@ fn await_orders(socket: UnixStream, setup: &Setup) -> Result<Infallible> {
     let objects = objects.into_iter().collect();
     let with_names = files::have_names(members.iter().map(|member| &member.files));
     let sources = Sources { setup, objects: &objects, with_names };
-    let family = Family { members: &members, sources, given: &given, base, expected: &expected };
+    let family = Family::of(&members, sources, &given, base, &expected);
     family.become_leader(who, OwnedFd::from(socket))
 }
 
@@ -173,10 +179,16 @@ impl Expected {
 /// Kills the processes that have ended at the source meanwhile. Returns the PIDs of the others.
 pub fn match_with(expected: &[Expected], members: &[Member]) -> Result<Vec<i32>> {
     let mut there = Vec::with_capacity(expected.len());
+    let is_zombie = |pid| members.iter().flat_map(|member| &member.zombies).any(|zombie| zombie.pid == pid);
+    let is_leader = |pid| {
+        expected.iter().any(|Expected { kin, .. }| kin.pid != pid && [kin.pgid, kin.sid].contains(&pid))
+    };
     for Expected { kin, .. } in expected {
         match members.iter().find(|member| member.pid == kin.pid) {
             Some(member) if (member.ppid, member.sid) == (kin.ppid, kin.sid) => there.push(kin.pid),
             Some(_) => bail!("process {} {OTHER_KIN}", kin.pid),
+            // Its zombie could not get the number of a group or session.
+            None if is_zombie(kin.pid) && is_leader(kin.pid) => bail!("process {} {OTHER_KIN}", kin.pid),
             None => {
                 let _ = wait::kill(kin.pid, libc::SIGKILL);
                 if kin.ppid == 0 {

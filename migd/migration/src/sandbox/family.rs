@@ -9,7 +9,10 @@ use super::ancestors::{self, Ancestors};
 use super::expected::{self, Expected};
 use super::files::{self, Given, Objects, Sources};
 use super::protocol::{Kin, Member, Setup};
+use super::sessions::Tops;
 use anyhow::{Context, Result, bail};
+use checkpoint::deputy::groups::{self, Joiner};
+use checkpoint::image::ZombieImage;
 use checkpoint::inspect::relations::{Relation, is_older_than_its_parents_session};
 use checkpoint::restore::shell::{forget_ends_of_children, leave_zombie};
 use checkpoint::tracee::Tracee;
@@ -19,6 +22,7 @@ use nix::fcntl::OFlag;
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{SigSet, SigmaskHow, Signal, sigprocmask};
 use nix::unistd::{pause, pipe2, setsid};
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fs::File;
 use std::io::{Read, Write};
@@ -51,10 +55,12 @@ pub(super) fn await_made(child: i32, told: impl Read) -> Result<i32> {
     }
 }
 
-/// Readies a new process: it dies with its parent until it is filled, and signals that it is sent before that
-/// have to wait.
-pub(super) fn hold_still() -> Result<()> {
-    set_pdeathsig(Signal::SIGKILL).context("cannot ask to die with the parent")?;
+/// Readies a new process: signals that it is sent have to wait until it is filled. It dies with its parent until then,
+/// unless it `is_fostered` by one that ends at once.
+pub(super) fn hold_still(is_fostered: bool) -> Result<()> {
+    if !is_fostered {
+        set_pdeathsig(Signal::SIGKILL).context("cannot ask to die with the parent")?;
+    }
     sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::all()), None).context("cannot block signals")
 }
 
@@ -78,17 +84,15 @@ pub fn make(
     let there = expected::match_with(&expected, members)?;
     let base = base_of(members)?;
     let given = files::open_shared(members, sources, base)?;
-    let family = Family { members, sources, given: &given, base, expected: &there };
+    let family = Family::of(members, sources, &given, base, &there);
     let made = expected::tell(&expected, &family);
-    let tops: Vec<usize> = (0..members.len()).filter(|&who| members[who].ppid == 0).collect();
-    let missing: Vec<usize> = tops.iter().copied().filter(|&who| !family.is_there(who)).collect();
-    let births = || missing.iter().try_for_each(|&who| family.spawn(who).map(drop));
+    let births = || family.tops.bear_first(&|who| family.spawn(who));
     let born = made.and_then(|()| match ancestors {
-        None if !missing.is_empty() => ancestors::make(setup, &births).map(|made| *ancestors = made),
+        None if family.tops.need_ancestors() => ancestors::make(setup, &births).map(|made| *ancestors = made),
         _ => births(),
     });
     files::close_shared(given);
-    born.map(|()| tops.into_iter().map(|who| members[who].pid).collect())
+    born.map(|()| members.iter().filter(|member| member.ppid == 0).map(|member| member.pid).collect())
 }
 
 pub(super) struct Family<'a> {
@@ -99,15 +103,29 @@ pub(super) struct Family<'a> {
     pub base: i32,
     /// PIDs of the processes that exist already.
     pub expected: &'a [i32],
+    tops: Tops,
 }
 
-impl Family<'_> {
+impl<'a> Family<'a> {
+    pub fn of(
+        members: &'a [Member],
+        sources: Sources<'a>,
+        given: &'a Given,
+        base: i32,
+        expected: &'a [i32],
+    ) -> Family<'a> {
+        let zombies =
+            members.iter().flat_map(|member| member.zombies.iter().map(|zombie| of_zombie(zombie, member)));
+        let all: Vec<Relation> = members.iter().map(relation).chain(zombies).collect();
+        Family { members, sources, given, base, expected, tops: Tops::of(&all, expected, sources.setup) }
+    }
+
     fn is_there(&self, who: usize) -> bool {
         self.expected.contains(&self.members[who].pid)
     }
 
     /// Makes process `who` and its descendants.
-    fn spawn(&self, who: usize) -> Result<i32> {
+    fn spawn(&self, who: usize) -> Result<()> {
         let pid = self.members[who].pid;
         let (ours, theirs) = pipe2(OFlag::O_CLOEXEC).context("cannot make a pipe")?;
         match fork(0, Some(pid)).with_context(|| format!("cannot make a process with PID {pid}"))? {
@@ -119,7 +137,7 @@ impl Family<'_> {
             }
             Side::Parent(child) => {
                 drop(theirs);
-                await_made(child, File::from(ours))
+                await_made(child, File::from(ours)).map(drop)
             }
         }
     }
@@ -142,15 +160,23 @@ impl Family<'_> {
 
     fn prepare(&self, who: usize, keep: i32) -> Result<()> {
         let member = &self.members[who];
-        hold_still()?;
-        for zombie in &member.zombies {
-            leave_zombie(zombie, member.owner.0)?;
+        let (me, was_there) = (relation(member), self.is_there(who));
+        if !was_there {
+            hold_still(self.tops.is_fostered(who))?;
         }
-        let me = relation(member);
+        let leave_zombies = |older: bool| {
+            let is_due = |zombie: &&ZombieImage| {
+                is_older_than_its_parents_session(&of_zombie(zombie, member), &me) == older
+            };
+            member.zombies.iter().filter(is_due).try_for_each(|zombie| {
+                let with_orphans = self.tops.leave_zombie(zombie, member.owner.0, &|who| self.spawn(who));
+                with_orphans.unwrap_or_else(|| Ok(leave_zombie(zombie, member.owner.0)?))
+            })
+        };
+        leave_zombies(true)?;
         let (older, younger): (Vec<usize>, Vec<usize>) = (who + 1..self.members.len())
             .filter(|&child| self.members[child].ppid == member.pid && !self.is_there(child))
             .partition(|&child| is_older_than_its_parents_session(&relation(&self.members[child]), &me));
-        let was_there = self.is_there(who);
         if was_there && !older.is_empty() {
             bail!("a process has joined an older session than its parent's");
         }
@@ -166,9 +192,11 @@ impl Family<'_> {
         } else if member.sid == member.pid {
             setsid().context("cannot make a session")?;
         }
+        leave_zombies(false)?;
         for child in younger {
             self.spawn(child)?;
         }
+        self.tops.bear_for(member.pid, &|who| self.spawn(who))?;
         // Pending signals come from the image.
         forget_ends_of_children().context("cannot take SIGCHLD")?;
         files::build(&member.files, &self.given.of[who], self.sources, self.base, keep)
@@ -179,26 +207,27 @@ fn relation(member: &Member) -> Relation {
     Relation { pid: member.pid, ppid: member.ppid, pgid: member.pgid, sid: member.sid, ended: false }
 }
 
-/// Puts the guests into their groups, the leaders first. `led`: groups whose leader is no guest. A group
-/// without a leader here is replaced by one that its first member leads. Best effort: where a group is not
-/// right, home is asked (`supervisor::install`).
-pub fn join_groups(guests: &mut [(Kin, &mut Tracee)], led: &[i32]) {
-    let kins: Vec<Kin> = guests.iter().map(|(kin, _)| *kin).collect();
-    let stand_in = |kin: &Kin| {
-        let leads = led.contains(&kin.pgid) || kins.iter().any(|other| other.pid == kin.pgid);
-        let first = kins.iter().find(|other| other.pgid == kin.pgid && other.sid == kin.sid);
-        if leads { kin.pgid } else { first.map_or(kin.pid, |first| first.pid) }
-    };
-    for leaders in [true, false] {
-        for (kin, tracee) in guests.iter_mut() {
-            let group = stand_in(kin);
-            if kin.sid == kin.pid || leaders != (group == kin.pid) {
-                continue;
-            }
-            let args = [0, group as u64, 0, 0, 0, 0];
-            if let Err(error) = tracee.must(0, "joining its process group", libc::SYS_setpgid, args) {
-                tracing::warn!(pid = kin.pid, group, %error, "a guest is not in its process group");
-            }
+fn of_zombie(zombie: &ZombieImage, parent: &Member) -> Relation {
+    Relation { pid: zombie.pid, ppid: parent.pid, pgid: zombie.pgid, sid: zombie.sid, ended: true }
+}
+
+/// Puts the guests into their groups. One whose number cannot be had here is replaced by a group that its first member leads,
+/// and questions about it are reported (`supervisor::install`).
+pub fn join_groups(guests: &mut [(Kin, &mut Tracee)]) {
+    let first_in = |group| guests.iter().find(|(kin, _)| kin.pgid == group).map_or(0, |(kin, _)| kin.pid);
+    // 0 is a group outside of home's PID namespace.
+    let groups: Vec<i32> =
+        guests.iter().map(|(kin, _)| if kin.pgid > 1 { kin.pgid } else { first_in(kin.pgid) }).collect();
+    let joiners = guests.iter_mut().zip(groups).filter(|((kin, _), _)| kin.sid != kin.pid);
+    let mut joiners: Vec<Joiner> =
+        joiners.map(|((kin, tracee), group)| Joiner { pid: kin.pid, group, tracee }).collect();
+    let mut stand_ins = BTreeMap::new();
+    for (at, why) in groups::join_all(&mut joiners) {
+        let Joiner { pid, group, ref mut tracee } = joiners[at];
+        let stand_in = *stand_ins.entry(group).or_insert(pid);
+        tracing::debug!(pid, group, stand_in, %why, "a group has another number here");
+        if let Err(error) = groups::join(tracee, stand_in) {
+            tracing::warn!(pid, group, %error, "a guest is not in its process group");
         }
     }
 }

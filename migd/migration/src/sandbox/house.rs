@@ -69,7 +69,6 @@ pub struct GuestHouse {
     writes_back: bool,
     /// PIDs of the guests' ancestors in the house, outermost first.
     ancestors: Vec<i32>,
-    groups: Vec<i32>,
     /// Other processes in the house that this thread traces.
     traced: Vec<i32>,
     /// Serves the files that are opened in the house.
@@ -98,7 +97,6 @@ impl GuestHouse {
             gone: false,
             writes_back: false,
             ancestors: Vec::new(),
-            groups: Vec::new(),
             traced: Vec::new(),
             view: None,
         })
@@ -107,7 +105,6 @@ impl GuestHouse {
     /// Finishes a house for these guests. The other end of its device must be served already.
     pub fn settle(&mut self, setup: &Setup) -> Result<(), HouseError> {
         self.ancestors = setup.ancestors.iter().map(|kin| kin.pid).collect();
-        self.groups = setup.groups();
         match self.command(&Command::Setup(setup.clone())) {
             // guest-init has told why it has ended.
             Ok(()) | Err(HouseError::Ended) => {}
@@ -221,11 +218,6 @@ impl GuestHouse {
             line.extend(line.last().and_then(|&parent| find_child(parent, pid)));
         }
         line
-    }
-
-    /// Process groups in the house whose leader is no guest.
-    pub fn groups(&self) -> Vec<i32> {
-        self.groups.clone()
     }
 
     /// Gives the house the names that home has by now.

@@ -67,12 +67,6 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// Process groups whose leaders are no guests.
-    pub fn groups(&self) -> Vec<i32> {
-        let own = (!self.ancestors.is_empty()).then_some(self.root.pgid);
-        self.ancestors.iter().filter(|kin| kin.pgid == kin.pid).map(|kin| kin.pid).chain(own).collect()
-    }
-
     /// The path in home's tree at which an open file of home's is found.
     pub fn handle_path(&self, handle: u64) -> PathBuf {
         homefs::token_path(&self.token, handle)

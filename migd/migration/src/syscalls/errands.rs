@@ -50,7 +50,7 @@ pub(super) fn inside(tid: i32) -> i32 {
 }
 
 /// The group of a thread, by its number in the house.
-fn group_of(tid: i32) -> i32 {
+pub(super) fn group_of(tid: i32) -> i32 {
     Status::read(tid).ok().and_then(|status| status.numbers("NSpgid").last().copied()).unwrap_or(0) as i32
 }
 

@@ -75,6 +75,10 @@ pub trait SupervisorHooks: Send + Sync {
     fn is_stand_in(&self, _group: i32) -> bool {
         false
     }
+    /// Whether a group was there before the guests came. It may have further members elsewhere.
+    fn was_brought(&self, _group: i32) -> bool {
+        false
+    }
     /// Whether a living guest is in this group of the house.
     fn has_group(&self, _group: i32) -> bool {
         false

@@ -1,8 +1,8 @@
 //! Rows of the feature table about processes.
 
 use super::{
-    Feature, GUEST_VIEW, Instead, JOBS, MOVED_TREES, OPEN_FILES, ORDINARY_USER, Refused, SHARES, TREE, TREES,
-    TREES_EDGES, VICTIMS, Yes,
+    Feature, GUEST_VIEW, Instead, JOBS, LEADERS, MOVED_TREES, OPEN_FILES, ORDINARY_USER, Refused, SHARES,
+    TREE, TREES, TREES_EDGES, VICTIMS, Yes,
 };
 
 pub const FEATURES: &[Feature] = &[
@@ -47,7 +47,7 @@ pub const FEATURES: &[Feature] = &[
     (
         "sessions, process groups",
         Yes(TREES, "a_tree_with_one_of_everything"),
-        Instead("the deputy stays in its own"),
+        Yes(LEADERS, "groups_and_sessions_come_home_without_their_leaders"),
         "one whose leader is gone is made by a temporary process with its number",
     ),
     (

@@ -148,7 +148,7 @@ impl Away {
             }
             for member in &mut self.members {
                 member.image.zombies.clear();
-                member.deputy.reap(&member.image)?;
+                member.deputy.reap(&member.image, |_| false)?;
             }
             std::thread::sleep(Duration::from_millis(1));
         }

@@ -1,0 +1,64 @@
+//! Tests groups and sessions whose leaders end, as those of daemons, of `timeout`, and of pipelines in a shell.
+
+use crate::steps::{go_on, lab, start, tour};
+use std::fs;
+use systest::require_labs;
+
+/// Moves the job of `leaders.py` to each node, and has it take the steps there. `first` is done at home.
+fn leaders(first: &str, stops: &[(&str, &str)]) {
+    let lab = lab();
+    let (nodes, steps): (Vec<&str>, Vec<&str>) = stops.iter().copied().unzip();
+    let steps = [&steps[..], &["end"]].concat();
+    let program = format!("{first}\nSTEPS = {steps:?}\n{}", include_str!("../../programs/leaders.py"));
+    let running = start(&lab, &program);
+    tour(&lab, &nodes);
+    go_on(&lab, &nodes.len().to_string());
+    assert_eq!(running.end().ok(), "right\n");
+    let logs = ["node1", "node2", "node3"].map(|node| lab.verb("logs", &[node]).stdout).concat();
+    assert!(!logs.contains("WARN") && !logs.contains("comes home"), "{logs}");
+}
+
+#[test]
+fn groups_and_sessions_come_home_without_their_leaders() {
+    require_labs!();
+    leaders("", &[("node2", "make"), ("node1", "check"), ("node3", "check")]);
+}
+
+#[test]
+fn groups_and_sessions_go_on_to_another_host_without_their_leaders() {
+    require_labs!();
+    leaders(
+        "os.setsid()",
+        &[("node2", "make"), ("node3", "check rest"), ("node2", "check"), ("node1", "check")],
+    );
+}
+
+/// The job's shell has executed another program away. It leads a group in which a process at home is too.
+#[test]
+fn a_program_that_was_started_away_reaches_its_whole_group() {
+    require_labs!();
+    let lab = lab();
+    let script = "cd /srv/jobs; mosctl policy set balance=off >/dev/null; set -m
+        mosrun --on node2 sh -c 'until [ -e waits ]; do sleep 0.02; done
+            exec perl -e \"\\$SIG{USR1} = q(IGNORE); kill q(USR1), 0\"' |
+        perl -e '$SIG{USR1} = sub { print q(reached); exit }; mkdir q(waits); sleep 20'";
+    fs::write(lab.srv("node1", "jobs/script"), script).expect("written");
+    assert_eq!(lab.sh("node1", "bash /srv/jobs/script").ok(), "reached");
+}
+
+#[test]
+fn processes_stay_in_their_groups_and_sessions_between_quick_moves() {
+    require_labs!();
+    let lab = lab();
+    fs::write(lab.srv("node1", "jobs/relatives.py"), include_str!("../../programs/relatives.py"))
+        .expect("written");
+    let moves = std::env::var("RELATIVES_MOVES").unwrap_or("30".into());
+    // A move may fail because an orphan has ended. The pipe stays open until all have.
+    let script = format!(
+        "cd /srv/jobs; setsid -w mosrun -J relatives python3 relatives.py 2>&1 | cat & moves=0
+        while [ $moves -lt {moves} ] && kill -0 $!; do
+            migrate job:relatives node$(shuf -n1 -i1-3) >/dev/null 2>&1 && moves=$((moves + 1))
+        done; touch end; wait"
+    );
+    assert_eq!(lab.sh("node1", &script).ok(), "");
+}
