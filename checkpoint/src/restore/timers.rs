@@ -36,8 +36,12 @@ pub fn set(
 ) -> Result<(), RestoreError> {
     let mut calls = Vec::new();
     for (which, &(interval, value)) in (0u64..).zip(&image.timers.itimers) {
-        let is_told = which == libc::ITIMER_REAL as u64 && has_alarm(image);
-        let Some(value) = left_of_interval_timer(interval, value, is_told) else { continue };
+        let value = match which == libc::ITIMER_REAL as u64 {
+            true => left_of_interval_timer(interval, value, has_alarm(image)),
+            // A timer of CPU time keeps its interval when it is stopped (`set_cpu_itimer`, kernel/time/itimer.c).
+            false => ((interval, value) != (0, 0)).then_some(value),
+        };
+        let Some(value) = value else { continue };
         let words = [interval / 1_000_000, interval % 1_000_000, value / 1_000_000, value % 1_000_000];
         let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
         calls.push(Call::must("setitimer", libc::SYS_setitimer, [which, 0, 0, 0, 0, 0]).input(1, &bytes));
@@ -66,9 +70,9 @@ pub fn set(
     Ok(())
 }
 
-/// The value to which an interval timer is set, ns. `None`: the timer is not set. `is_told`: its signal is pending.
+/// The value to which an `ITIMER_REAL` is set, ns. `None`: the timer is not set. `is_told`: its signal is pending.
 ///
-/// An `ITIMER_REAL` that has gone off stands still until its signal is taken, and has nothing left until then
+/// One that has gone off stands still until its signal is taken, and has nothing left until then
 /// (`it_real_fn` and `dequeue_signal`, kernel/signal.c). A timer that is not set has no interval either. While the
 /// signal is pending, another one would not be seen.
 fn left_of_interval_timer(interval_ns: u64, value_ns: u64, is_told: bool) -> Option<u64> {
