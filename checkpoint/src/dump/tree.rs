@@ -42,6 +42,7 @@ pub struct FrozenTree {
     waits: Waits,
     connections: Connections,
     others: Others,
+    owns_pipes: bool,
 }
 
 /// Freezes one process of a tree, given its PID.
@@ -100,6 +101,7 @@ impl FrozenTree {
         }
         waits.frozen();
         Ok(FrozenTree {
+            owns_pipes: false,
             members: parents_first(members),
             waits,
             connections: Connections::default(),
@@ -137,6 +139,11 @@ impl FrozenTree {
         self.others = others;
     }
 
+    /// Takes all pipes of the processes for their own, as those in a house are. No other process is looked at for them.
+    pub fn own_all_pipes(&mut self) {
+        self.owns_pipes = true;
+    }
+
     /// Reads everything but memory, including the contents of pipes and sockets between the processes.
     pub fn read(&mut self) -> Result<Vec<ProcessImage>, DumpError> {
         let family = Family::of(self.pids());
@@ -167,7 +174,7 @@ impl FrozenTree {
     }
 
     fn read_states_with(&mut self, guards: bool) -> Result<Vec<ProcessImage>, DumpError> {
-        let family = Family::of(self.pids());
+        let family = Family::of(self.pids()).owning_pipes(self.owns_pipes);
         let mut images = self.read_each(&family, guards)?;
         share_files(&family, &mut images, &mut InFlight::default());
         for (image, &pid) in images.iter_mut().zip(family.iter()) {

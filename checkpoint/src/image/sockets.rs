@@ -74,7 +74,11 @@ impl SocketFile {
 impl SocketImage {
     /// Whether others can connect or send to the socket, now or later, if it has an address.
     pub fn can_be_called(&self) -> bool {
-        self.peer == Peer::None || self.kind == libc::SOCK_DGRAM
+        // Among datagram sockets, only a pair tells the process that made it.
+        let is_of_pair = self.family == libc::AF_UNIX
+            && self.peer_ids.is_some()
+            && matches!(self.peer, Peer::Socket(_) | Peer::Gone { .. });
+        self.peer == Peer::None || self.kind == libc::SOCK_DGRAM && !is_of_pair
     }
 }
 

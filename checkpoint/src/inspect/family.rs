@@ -24,6 +24,8 @@ pub struct Family {
     grows: bool,
     /// Other processes that are known to have no memory or mapped file in common with the family.
     cleared: BTreeSet<i32>,
+    /// No program outside has an end of the family's pipes.
+    owns_pipes: bool,
     pipes_outside: Outside<u64>,
     two_ended: OnceLock<Option<BTreeSet<u64>>>,
     fifos_outside: Outside<(u64, u64)>,
@@ -81,6 +83,16 @@ impl Family {
     /// Spares these processes the looks for common memory and mapped files.
     pub fn with_cleared(self, cleared: BTreeSet<i32>) -> Family {
         Family { cleared, ..self }
+    }
+
+    /// Says whether all pipes without a name are the family's own. A copy of an end that a tracer has then counts for nothing.
+    pub fn owning_pipes(self, owns_pipes: bool) -> Family {
+        Family { owns_pipes, ..self }
+    }
+
+    /// See [`Family::owning_pipes`].
+    pub fn owns_pipes(&self) -> bool {
+        self.owns_pipes
     }
 
     /// The other processes of the machine that are not cleared.

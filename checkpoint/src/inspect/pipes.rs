@@ -29,6 +29,7 @@ pub fn mark_internal(pid: i32, family: &Family, image: &mut FilesImage) {
         // A missing end may be a relative's, or in flight in a socket. A FIFO may be waiting for its first writer.
         if !has_sockets
             && !named
+            && !family.owns_pipes()
             && ends.get(&identity(file)).is_some_and(|&(reads, writes)| !(reads && writes))
             && (family.len() <= 1 || !family.may_have_both_ends(identity(file).1))
             && !other_end_is_gone(pid, fd)
@@ -48,7 +49,7 @@ pub fn mark_internal(pid: i32, family: &Family, image: &mut FilesImage) {
         let alone = ends.contains_key(&identity(file))
             && match file.link.first() {
                 Some(b'/') => !family.is_fifo_outside(identity(file)),
-                _ => !family.is_pipe_outside(file.stat.1),
+                _ => family.owns_pipes() || !family.is_pipe_outside(file.stat.1),
             };
         if let FileKind::Pipe { internal } = &mut file.kind {
             *internal = alone;

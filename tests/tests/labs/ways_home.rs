@@ -183,3 +183,46 @@ fn a_parent_hears_of_each_stop_and_end_of_its_children_once_wherever_it_goes() {
     tour(&lab, &["node2", "node3", "node1", "node2"]);
     assert_eq!(running.end().ok(), "");
 }
+
+/// With `SO_PASSCRED`, a socket takes a name when it first sends. One pair is named at home, and one away.
+const NAMED_PAIRS: &str = r#"
+def pair():
+    ends = socket.socketpair(type=socket.SOCK_DGRAM)
+    ends[0].setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1); ends[0].send(b"one")
+    ends[1].send(b"other")
+    return *ends, ends[0].getsockname()
+pairs = [pair()]
+wait("0")
+pairs.append(pair())
+wait("1")
+wait("2")
+for one, other, name in pairs:
+    assert name and (one.recv(9), other.recvfrom(9)) == (b"other", (b"one", name))
+"#;
+
+#[test]
+fn pairs_of_datagram_sockets_come_home_with_their_names() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, NAMED_PAIRS);
+    tour(&lab, &["node2", "node1", "node3"]);
+    running.end().ok();
+}
+
+const STOPPED_TIMERS: &str = r#"
+import signal
+timers = signal.ITIMER_VIRTUAL, signal.ITIMER_PROF
+for timer in timers: signal.setitimer(timer, 0, 0.5)
+for step in "01":
+    wait(step)
+    assert [signal.getitimer(timer) for timer in timers] == [(0, 0.5)] * 2
+"#;
+
+#[test]
+fn a_stopped_timer_of_cpu_time_stays_stopped() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, STOPPED_TIMERS);
+    tour(&lab, &["node2", "node1"]);
+    running.end().ok();
+}

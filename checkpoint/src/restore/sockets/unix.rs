@@ -147,6 +147,10 @@ fn make_pairs(sockets: &mut Sockets<'_>, ids: Option<Ids>, pairs: &[Pair]) -> Re
     let made = sockets.act_as_many(ids, image, "socketpair", || pairs.iter().map(one).collect())?;
     let ends: Vec<[OwnedFd; 2]> = made.into_iter().map(|ends| ends.map(own)).collect();
     for (&(place, other), [a, b]) in pairs.iter().zip(ends) {
+        if let Some(reserved) = sockets.reserved() {
+            // No socket that has held a name can become the end of a pair, so it gives the name up.
+            [place].into_iter().chain(other).for_each(|end| drop(reserved.take(&sockets.images[end])));
+        }
         give_name(sockets, a.as_fd(), place)?;
         sockets.made.insert(place, a);
         match other {

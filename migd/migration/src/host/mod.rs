@@ -534,7 +534,8 @@ impl Host {
         let result = loop {
             let pids: Vec<i32> = self.guests.iter().map(|guest| guest.pid).chain(self.orphans()).collect();
             let tree = FrozenTree::freeze_with(&pids, &mut |pid| self.freeze_one(pid));
-            let Ok(tree) = tree else { break tree };
+            let Ok(mut tree) = tree else { break tree };
+            tree.own_all_pipes();
             // A process whose parent has ended meanwhile is found by the next look.
             if self.natives().iter().all(|found| tree.face_of(found.pid).is_some()) {
                 break Ok(tree);
