@@ -149,6 +149,13 @@ fn appends_are_appends() {
         m.arrive();
         let text = fs::read_to_string(&path).expect("read");
         assert!(text.starts_with("Xap") && text.ends_with("hapEND"), "{text}");
+        // So it is before the first write to a file that has come along.
+        let (_, token) = hand_over(m, &at_home, REGULAR);
+        let away = OpenOptions::new().append(true).open(token).expect("open");
+        fcntl(&away, FcntlArg::F_SETFL(OFlag::empty())).expect("F_SETFL");
+        away.write_at(b"Y", 0).expect("write");
+        m.arrive();
+        assert_eq!(fs::read_to_string(&path).expect("read"), text.replacen('X', "Y", 1));
     });
 }
 

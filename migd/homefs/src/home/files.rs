@@ -140,6 +140,8 @@ pub(super) fn open(call: &mut Call<'_>, body: Request) -> Answer<Done> {
     }
     if let Body::Handle(..) = &node.body {
         let handle = call.shared.handles.open(call.connection.id, node.view)?;
+        // A second open by way of `/proc` has flags of its own, and the same handle.
+        handle.append_seen.fetch_and(wanted(flags).contains(OFlag::O_APPEND), Ordering::SeqCst);
         put_open(call, &handle);
         return Ok(Done::Reply);
     }
@@ -342,7 +344,7 @@ impl Shared {
             open_flags,
             handed_over: true,
             append: AtomicBool::new(flags.contains(OFlag::O_APPEND)),
-            append_seen: AtomicBool::new(false),
+            append_seen: AtomicBool::new(flags.contains(OFlag::O_APPEND)),
             last_change: Default::default(),
         })?;
         Ok(handle.id)

@@ -99,7 +99,7 @@ pub struct Handle {
     pub handed_over: bool,
     /// The description has O_APPEND.
     pub append: AtomicBool,
-    /// The guest's last request had O_APPEND. A request without it then means that the guest has taken the flag off.
+    /// The guest's open or its last write had O_APPEND. A request without it then means that the guest has taken the flag off.
     pub append_seen: AtomicBool,
     /// For a regular file: its last change.
     pub last_change: LastChange,

@@ -100,7 +100,11 @@ impl HostView {
         static WARNED: Once = Once::new();
         let Some(root) = self.names.root() else { return false };
         let Err(error) = self.stale_pages.open(root, node, size) else { return true };
-        if error.raw_os_error() != Some(libc::ESTALE) {
+        // The file, the house or home is gone.
+        if !matches!(
+            error.raw_os_error(),
+            Some(libc::ESTALE | libc::ENOENT | libc::ENOTCONN | libc::ECONNABORTED)
+        ) {
             WARNED.call_once(|| {
                 tracing::warn!(%error, "a guest may see the old length or old bytes of a file: see `mosctl doctor`")
             });
