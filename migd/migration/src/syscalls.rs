@@ -80,6 +80,7 @@ use super::messages::session::{IdentityQuestion, Question, Reply};
 use crate::priority;
 use caller::{has_thread, person_of, process_of, table_of};
 use checkpoint::image::cpu::CpuImage;
+use checkpoint::inspect::tree;
 use checkpoint::restore::has_protection_keys;
 use checkpoint::tracee::{Tracee, TraceeError};
 use freezing::Waiting;
@@ -109,6 +110,12 @@ const RETREAT_AGAIN: Duration = Duration::from_secs(5);
 /// The outcome of a look at a call.
 enum Outcome {
     Answer(Answer),
+    /// The call returns `value`, with these bytes at the address.
+    Filled {
+        address: u64,
+        bytes: Vec<u8>,
+        value: i64,
+    },
     Retreat(String),
     /// Home could not answer: the call is looked at again later.
     Again,
@@ -307,6 +314,12 @@ impl Shared {
                     false => self.own(call, rule, is_own),
                 }
             }
+            // A child that has no deputy yet would get it in the new session.
+            What::OwnSelf
+                if call.nr == libc::SYS_setsid && !tree::children(process_of(call.tid)).is_empty() =>
+            {
+                self.settle(call, Outcome::Retreat("setsid of a process with children".into()));
+            }
             What::OwnSelf => self.own(call, rule, true),
             What::Settings => {
                 let is_right = || self.hooks.is_native(call.tid) || settings::is_allowed_alike(&call);
@@ -490,7 +503,7 @@ impl Shared {
                 self.once(call, || network::decide(call, name, guest, hooks))
             }
             What::Network => network::decide(call, name, guest, hooks),
-            What::Uring => urings::decide(call, name, guest, self.listener.as_fd(), hooks),
+            What::Uring => urings::decide(self, call, name, guest),
             What::Flush => file_system::flush(call, guest, hooks),
             What::CopyBytes => descriptors::copy(call, name, guest, hooks),
             What::Map => descriptors::map(call, guest, hooks),
@@ -563,6 +576,7 @@ impl Shared {
         let retreat = match outcome {
             Outcome::Nothing => return,
             Outcome::Answered => return self.forget(&call),
+            Outcome::Filled { address, bytes, value } => return self.fill(&call, address, &bytes, value),
             Outcome::Answer(answer) => {
                 // ENOENT: a freeze was quicker, and the call is repeated; or the thread was killed.
                 let _ = seccomp::answer(self.listener.as_fd(), call.id, answer);

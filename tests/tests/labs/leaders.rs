@@ -1,6 +1,6 @@
 //! Tests groups and sessions whose leaders end, as those of daemons, of `timeout`, and of pipelines in a shell.
 
-use crate::steps::{go_on, lab, start, tour};
+use crate::steps::{await_step, go_on, lab, start, tour};
 use std::fs;
 use systest::require_labs;
 
@@ -61,4 +61,28 @@ fn processes_stay_in_their_groups_and_sessions_between_quick_moves() {
         done; touch end; wait"
     );
     assert_eq!(lab.sh("node1", &script).ok(), "");
+}
+
+const OLDER_CHILD: &str = r#"
+wait("0")
+place = os.getpgid(0), os.getsid(0)
+if not (leader := os.fork()):
+    child = os.fork() or wait("child") or os._exit((os.getpgid(0), os.getsid(0)) != place)
+    os.setsid()
+    wait("leader")
+    os._exit(os.waitpid(child, 0)[1] != 0)
+sys.exit(os.waitpid(leader, 0)[1] != 0)
+"#;
+
+#[test]
+fn a_child_stays_out_of_the_session_that_its_parent_begins() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, OLDER_CHILD);
+    tour(&lab, &["node2"]);
+    await_step(&lab, "leader");
+    lab.migrate("away", "node3");
+    lab.migrate("away", "node1");
+    ["leader", "child"].into_iter().for_each(|step| go_on(&lab, step));
+    running.end().ok();
 }

@@ -200,3 +200,23 @@ fn no_update_is_lost_of_a_database_that_others_visit() {
         wait_for("the job's end", || lab.job("node1", "away").is_none().then_some(()));
     }
 }
+
+/// The answer replaces the question in the caller's memory, and is no valid question.
+const ASKER: &str = r#"
+import fcntl, struct
+file = open("file", "w")
+while not os.path.exists("end"):
+    for _ in range(100):
+        answer = fcntl.fcntl(file, fcntl.F_GETLK, struct.pack("hhqqq", fcntl.F_WRLCK, 0, 0, 0, 0))
+        assert answer[0] == fcntl.F_UNLCK
+"#;
+
+#[test]
+fn a_question_about_a_lock_is_answered_once_in_a_move() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, ASKER);
+    let moves = "for n in $(seq 20); do migrate job:away node2 && migrate job:away node3 || break; done";
+    lab.sh("node1", &format!("{moves}; touch /srv/jobs/end")).ok();
+    running.end().ok();
+}

@@ -109,16 +109,11 @@ fn ask(
         return Outcome::Answer(Answer::Error(errno_of(reply.result)));
     }
     if let Argument::Out(len) = argument {
-        if !waits() {
-            return Outcome::Nothing;
-        }
         // Home is trusted only so far: no more is written than the program expects.
         if reply.bytes.len() != len {
             return Outcome::Answer(Answer::Error(Errno::EIO));
         }
-        if memory::write(call.tid, address, &reply.bytes).is_err() {
-            return Outcome::Answer(Answer::Error(Errno::EFAULT));
-        }
+        return Outcome::Filled { address, bytes: reply.bytes, value: reply.result };
     }
     Outcome::Answer(Answer::Value(reply.result))
 }

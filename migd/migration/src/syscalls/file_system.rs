@@ -1,10 +1,10 @@
 //! Calls about whole file systems of home's.
 
 use super::errands::{AT_HOME_ONLY, retreat};
-use super::{Outcome, SupervisorHooks, descriptors, errno_of, memory, program};
+use super::{Outcome, SupervisorHooks, descriptors, errno_of, program};
 use crate::messages::session::Question;
 use linux::path_call::path_at;
-use linux::seccomp::{Answer, Call};
+use linux::seccomp::Call;
 use nix::errno::Errno;
 use std::os::fd::BorrowedFd;
 
@@ -16,10 +16,10 @@ pub fn describe(call: &Call, hooks: &dyn SupervisorHooks) -> Outcome {
     let native = Outcome::NATIVE;
     let Some(place) = place_of(call) else { return native };
     let Ok(reply) = hooks.ask(Question::FileSystem(place)) else { return Outcome::Again };
-    if reply.result < 0 || memory::write(call.tid, call.args[1], &reply.bytes).is_err() {
+    if reply.result < 0 {
         return native;
     }
-    Outcome::Answer(Answer::Value(0))
+    Outcome::Filled { address: call.args[1], bytes: reply.bytes, value: 0 }
 }
 
 /// Has home write a file system, or all of them, to its disks.

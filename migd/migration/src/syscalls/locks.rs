@@ -146,10 +146,8 @@ pub(super) fn lock(shared: &Shared, call: &Call, name: &str, guest: BorrowedFd<'
             Err(_) => return Outcome::Again,
         };
         if reply.result >= 0 {
-            if reply.bytes.len() == RANGE_BYTES
-                && memory::write(call.tid, call.args[2], &reply.bytes).is_err()
-            {
-                return Outcome::Answer(Answer::Error(Errno::EFAULT));
+            if reply.bytes.len() == RANGE_BYTES {
+                return Outcome::Filled { address: call.args[2], bytes: reply.bytes, value: reply.result };
             }
             return Outcome::Answer(Answer::Value(reply.result));
         }

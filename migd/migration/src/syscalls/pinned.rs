@@ -4,8 +4,9 @@
 //! answered it. A deputy is not asked once home has ordered a freeze, and all other questions of such calls must be named in
 //! `Question::holds_freeze_up`.
 
-use super::{Outcome, Shared};
+use super::{Outcome, Shared, memory};
 use linux::seccomp::{self, Answer, Call};
+use nix::errno::Errno;
 use std::os::fd::AsFd;
 
 /// A call that no freeze lets go. When this is dropped, the call waits as any other.
@@ -24,6 +25,17 @@ impl Shared {
                 Outcome::Answered
             }
             other => other,
+        }
+    }
+
+    /// Ends a call with `value`, and with bytes in its memory. A call that is made again would take these for its arguments, and
+    /// a thread that has gone on uses the memory for something else.
+    pub(super) fn fill(&self, call: &Call, address: u64, bytes: &[u8], value: i64) {
+        if let Some(pinned) = self.pin(call) {
+            pinned.answer(
+                memory::write(call.tid, address, bytes)
+                    .map_or_else(|_| Answer::Error(Errno::EFAULT), |()| Answer::Value(value)),
+            );
         }
     }
 

@@ -1,7 +1,7 @@
 //! io_uring(7). The filter cannot see a ring's requests, and a job cannot come home while one is under way. So a guest may
 //! have the rings of an event loop ([`linux::uring`]), and goes home before the kernel takes any other request.
 
-use super::{Outcome, SupervisorHooks, descriptors, memory};
+use super::{Outcome, Shared, descriptors, memory};
 use crate::messages::session::Question;
 use checkpoint::inspect::limits::bounds_address_space;
 use linux::fd::pidfd_getfd;
@@ -11,20 +11,15 @@ use nix::errno::Errno;
 use std::os::fd::{AsFd, BorrowedFd};
 
 /// Decides about io_uring_setup(2) or io_uring_enter(2).
-pub fn decide(
-    call: &Call,
-    name: &str,
-    guest: BorrowedFd<'_>,
-    listener: BorrowedFd<'_>,
-    hooks: &dyn SupervisorHooks,
-) -> Outcome {
+pub(super) fn decide(shared: &Shared, call: &Call, name: &str, guest: BorrowedFd<'_>) -> Outcome {
+    let hooks = &shared.hooks;
     if call.nr == libc::SYS_io_uring_setup {
         return match Layout::here() {
             Ok(layout) if can_come_home(call) => {
                 Outcome::native_if(hooks.ask(Question::MakesUring(layout)), 1, name)
             }
             Ok(layout) if wants_polled(call) => match hooks.ask(Question::MakesPolledUring(layout)) {
-                Ok(reply) if reply.result == 1 => match give_stand_in(call, listener) {
+                Ok(reply) if reply.result == 1 => match give_stand_in(shared, call) {
                     Ok(()) => Outcome::Answered,
                     Err(errno) => Outcome::Answer(Answer::Error(errno)),
                 },
@@ -53,15 +48,15 @@ fn wants_polled(setup: &Call) -> bool {
         && !bounds_address_space(setup.tid)
 }
 
-fn give_stand_in(setup: &Call, listener: BorrowedFd<'_>) -> Result<(), Errno> {
+fn give_stand_in(shared: &Shared, setup: &Call) -> Result<(), Errno> {
     // The end of a ring interrupts the thread that has made it.
     let maker = std::thread::Builder::new().spawn(polled::stand_in).map_err(|_| Errno::ENOMEM)?;
     let (ring, told) = maker.join().map_err(|_| Errno::ENOMEM)??;
-    if !seccomp::is_waiting(listener, setup.id) {
-        return Err(Errno::ENOENT);
-    }
+    let pinned = shared.pin(setup).ok_or(Errno::ENOENT)?;
     memory::write(setup.tid, setup.args[1], &told)?;
-    seccomp::answer_with_file(listener, setup.id, ring.as_fd(), true)
+    seccomp::answer_with_file(shared.listener.as_fd(), setup.id, ring.as_fd(), true)?;
+    pinned.has_ended();
+    Ok(())
 }
 
 fn can_come_home(setup: &Call) -> bool {
