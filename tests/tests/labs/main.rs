@@ -6,6 +6,7 @@
 //! cargo test --release -p systest owners:: -- --nocapture        # those of a module
 //! ```
 
+mod actors;
 mod backlogs;
 mod balance;
 mod belongings;

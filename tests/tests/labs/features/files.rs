@@ -81,7 +81,7 @@ pub const FEATURES: &[Feature] = &[
         "locks: flock, open file description locks",
         Yes(OPEN_FILES, "locks_and_leases"),
         Same,
-        "migckpt: taken again, or refused if somebody else has them; with migrate they stay at home",
+        "migckpt: taken again, or refused if somebody else has them; with migrate they stay at home. One that only a mapping holds ends",
     ),
     (
         "POSIX locks",
