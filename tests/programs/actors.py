@@ -3,6 +3,7 @@
 The same seed gives the same lines, wherever the family runs. It works in its working directory, which has to be empty.
 """
 import ctypes, errno, fcntl, json, mmap, os, random, resource, select, signal, socket, stat, struct, sys, termios
+from concurrent.futures import ThreadPoolExecutor
 
 ACTORS, NAMES = 5, ["a", "b", "c", "d/a", "d/b"]
 # Descriptors: those that come and go, those that epolls watch, the pipes to and from each actor, and the ends of other pipes.
@@ -12,7 +13,7 @@ SIGNALS = [signal.SIGUSR1, signal.SIGHUP, signal.SIGCHLD, signal.SIGPIPE, 40, 41
 OF_OPENING = os.O_NOFOLLOW | os.O_TMPFILE | 0o100000
 libc = ctypes.CDLL(None, use_errno=True)
 libc.mmap.restype = libc.syscall.restype = ctypes.c_long
-script, calls, maps, timers = os.path.abspath(sys.argv[0]), [], [], []
+script, calls, maps, timers, pool = os.path.abspath(sys.argv[0]), [], [], [], []
 me = {"number": 0, "director": os.getpid(), "top": os.getcwd(), "kinds": {}}
 dice = random.Random()
 
@@ -188,7 +189,9 @@ def transfer():
 def describe():
     found = os.fstat(pick())
     flags = [fcntl.fcntl(me["fd"], command) & ~OF_OPENING for command in (fcntl.F_GETFD, fcntl.F_GETFL)]
-    return oct(found.st_mode), found.st_nlink, stat.S_ISREG(found.st_mode) and found.st_size, flags
+    # Away, these two look like empty files.
+    is_alike = me["kinds"][str(me["fd"])] not in ("queue", "inotify")
+    return is_alike and (oct(found.st_mode), found.st_nlink, stat.S_ISREG(found.st_mode) and found.st_size), flags
 
 
 @call(2)
@@ -346,6 +349,56 @@ def own_timer():
 
 
 @call(1)
+def make_watcher():
+    fd = system(294, os.O_NONBLOCK)
+    return system(254, fd, (me["top"] + "/d").encode(), 0x3C0), keep("inotify", fd)
+
+
+@call(2)
+def read_events():
+    events, found = os.read(pick("inotify"), 9999), []
+    while events:
+        _, mask, _, length = struct.unpack_from("iIII", events)
+        found, events = found + [(mask, events[16 : 16 + length].rstrip(b"\0"))], events[16 + length :]
+    return found[-5:]
+
+
+@call(1)
+def open_queue():
+    return keep("queue", system(240, b"actors%d" % me["director"], os.O_RDWR | os.O_NONBLOCK, 0, 0))
+
+
+@call(2)
+def use_queue():
+    room = ctypes.create_string_buffer(dice.randbytes(4), 8192)
+    length = system(242, pick("queue"), room, 4, dice.randrange(3), 0) if dice.randrange(2) else system(243, pick("queue"), room, 8192, 0, 0)
+    return length, room.raw[:4]
+
+
+@call(1)
+def count_semaphore():
+    system(65, me["semaphore"], struct.pack("Hhh", 0, dice.choice([1, 1, -1, -2]), 0o4000), 1)
+    return system(66, me["semaphore"], 0, 12, 0)
+
+
+@call(1)
+def open_place():
+    return keep("place", os.open(dice.choice([path(), me["top"] + "/d"]), os.O_PATH))
+
+
+@call(2)
+def use_place():
+    found = os.stat(dice.choice(["a", "..", "../a"]), dir_fd=pick("place", "folder"))
+    return stat.S_ISREG(found.st_mode) and found.st_size
+
+
+@call(1)
+def read_link():
+    name = os.readlink(f"/proc/self/fd/{pick('socket', 'memfd', 'eventfd', 'timer', 'epoll')}")
+    return name.split("[")[0]
+
+
+@call(1)
 def open_process():
     return keep("pidfd", os.pidfd_open(dice.choice([pid for pid in me["pids"] if pid])))
 
@@ -456,11 +509,19 @@ def fork(number):
         return pid
     me["number"] = number
     timers.clear()
+    pool.clear()
     serve()
 
 
 def execute():
     os.execv(sys.executable, [sys.executable, "-S", script, "again", json.dumps(me)])
+
+
+def in_thread(function):
+    """The thread stays, so the process has two from then on."""
+    if not pool:
+        pool.append(ThreadPoolExecutor(1))
+    return pool[0].submit(function).result
 
 
 def serve(first=None):
@@ -472,7 +533,7 @@ def serve(first=None):
         dice.seed(seed)
         function, me["fd"] = dice.choice(calls), None
         try:
-            result = eval(order) if order else function()
+            result = eval(order) if order else (function if seed % 8 else in_thread(function))()
         except OSError as error:
             result = errno.errorcode.get(error.errno)
         said = result if order else f"{function.__name__} {me['fd']} {me['kinds'].get(str(me['fd']))}: {result}"
@@ -490,6 +551,8 @@ def direct(seed, steps):
         os.dup2(fd, number)
         os.close(fd)
     signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
+    me["semaphore"] = system(64, 0, 1, 0o600)
+    os.close(system(240, b"actors%d" % me["director"], os.O_RDWR | os.O_CREAT, 0o600, 0))
     pids, parents, zombies, plan = [fork(0)] + [0] * (ACTORS - 1), {}, set(), random.Random(seed)
 
     def ask(actor, order="", is_answered=True):
@@ -519,6 +582,8 @@ def direct(seed, steps):
     for actor in range(ACTORS):
         ask(actor, "os._exit(0)", False)
     os.wait()
+    system(66, me["semaphore"], 0, 0, 0)
+    system(241, b"actors%d" % me["director"])
 
 
 if sys.argv[1] == "again":

@@ -4,6 +4,7 @@
 //! that one has ended, a child with its number leads the group until a member is in.
 
 use super::births;
+use crate::image::ZombieImage;
 use crate::restore::RestoreError;
 use crate::tracee::{Call, Offspring, Tracee, TraceeError};
 
@@ -39,6 +40,15 @@ pub fn join_all(all: &mut [Joiner<'_>]) -> Vec<(usize, RestoreError)> {
 /// Puts a process into a group that exists. 0 is the group with its own number.
 pub fn join(tracee: &mut Tracee, group: i32) -> Result<(), TraceeError> {
     tracee.must(0, JOINING, libc::SYS_setpgid, [0, group as u64, 0, 0, 0, 0]).map(drop)
+}
+
+/// Puts the ended children of a process into their groups, by which it may wait for them. One whose group is gone stays where it is.
+pub fn put_zombies(parent: &mut Tracee, zombies: &[ZombieImage]) -> Result<(), TraceeError> {
+    let members = zombies.iter().filter(|zombie| zombie.pgid > 0 && zombie.pgid != zombie.pid);
+    let put = |zombie: &ZombieImage| {
+        Call::may(JOINING, libc::SYS_setpgid, [zombie.pid as u64, zombie.pgid as u64, 0, 0, 0, 0])
+    };
+    parent.must_all(0, &members.map(put).collect::<Vec<_>>()).map(drop)
 }
 
 /// Makes a group whose leader has ended, and puts `member` in. The number must be free.

@@ -86,3 +86,24 @@ fn a_child_stays_out_of_the_session_that_its_parent_begins() {
     ["leader", "child"].into_iter().for_each(|step| go_on(&lab, step));
     running.end().ok();
 }
+
+/// A shell waits for the programs of a pipeline by their group. Each of these has ended on the node before.
+const PIPELINE: &str = r#"
+import subprocess
+first = subprocess.Popen(["sleep", "99"], process_group=0)
+for step in "012":
+    child = subprocess.Popen(["true"], process_group=first.pid)
+    os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
+    wait(step)
+    assert os.waitpid(-first.pid, os.WNOHANG) == (child.pid, 0)
+first.kill()
+"#;
+
+#[test]
+fn an_ended_child_is_waited_for_by_its_group() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, PIPELINE);
+    tour(&lab, &["node2", "node3", "node1"]);
+    running.end().ok();
+}

@@ -226,3 +226,23 @@ fn a_stopped_timer_of_cpu_time_stays_stopped() {
     tour(&lab, &["node2", "node1"]);
     running.end().ok();
 }
+
+const SERVER_RESTARTS: &str = r#"
+def closed_by_its_server(port):
+    with socket.create_server(("127.0.0.1", port)) as server:
+        client = socket.create_connection(server.getsockname()); server.accept()[0].close()
+    return client
+for step in 0, 1, 2:
+    with closed_by_its_server(20000 + step):
+        wait(str(step))
+        socket.create_server(("127.0.0.1", 20000 + step)).close()
+"#;
+
+#[test]
+fn a_server_listens_again_while_a_client_has_its_closed_connection() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, SERVER_RESTARTS);
+    tour(&lab, &["node2", "node3", "node1"]);
+    running.end().ok();
+}

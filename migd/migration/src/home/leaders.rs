@@ -128,7 +128,7 @@ impl Homewards {
     }
 
     /// Puts the deputies of processes that were born away into their groups. They are frozen in the order of the images.
-    pub(super) fn join_groups(&mut self, images: &[ProcessImage]) {
+    pub(super) fn join_groups(&mut self, images: &[ProcessImage]) -> Result<(), MoveError> {
         let mut joiners = Vec::new();
         for (frozen, image) in self.frozen.iter_mut().zip(images).filter(|(frozen, _)| frozen.born) {
             let (pid, group, tracee) = (image.pid, image.pgid, &mut frozen.tracee);
@@ -142,6 +142,8 @@ impl Homewards {
             let Joiner { pid, group, .. } = joiners[at];
             tracing::warn!(pid, group, %error, "a process is in another group at home");
         }
+        let mut all = self.frozen.iter_mut().zip(images);
+        Ok(all.try_for_each(|(frozen, image)| groups::put_zombies(&mut frozen.tracee, &image.zombies))?)
     }
 }
 

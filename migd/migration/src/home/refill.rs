@@ -102,7 +102,7 @@ impl Homewards {
             let left = births::leave_zombies(&mut frozen.tracee, &image.zombies);
             self.memory.after_births(image.pid, &mut frozen.tracee).and(left).map_err(MoveError::failed)?;
         }
-        self.join_groups(images);
+        self.join_groups(images)?;
         let others = std::mem::take(&mut self.frozen).into_iter().zip(images);
         for (mut frozen, image) in others {
             if frozen.born {

@@ -22,6 +22,7 @@ use crate::target::{Ahead, Filling, Pages, in_order, receive_objects};
 use crate::transport::link::{ImageReader, Link};
 use crate::transport::page_streams::inbound::Inbound;
 use anyhow::{Context, bail};
+use checkpoint::deputy::groups;
 use checkpoint::image::objects::ObjectKey;
 use checkpoint::image::stream::StreamReader;
 use checkpoint::image::{Backing, ProcessImage};
@@ -338,6 +339,9 @@ impl Host {
             let mut guests: Vec<_> =
                 images.iter().map(|image| coming.kin_of(image)).zip(&mut family.0).collect();
             sandbox::join_groups(&mut guests);
+            for (image, tracee) in images.iter().zip(&mut family.0) {
+                groups::put_zombies(tracee, &image.zombies).context("readying a guest's ended children")?;
+            }
         }
         for (image, tracee) in images.iter_mut().zip(&mut family.0) {
             // A process that was not seen to stand still may have gone elsewhere since its task entered a directory.
