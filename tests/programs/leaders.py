@@ -8,11 +8,11 @@ signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1, signal.SIGUSR2])
 
 def tell(who, name):
     with open(name, "a") as file:
-        file.write(f"{who} {os.getpgrp()} {os.getsid(0)}\n")
+        file.write(f"{who} {os.getpgrp()} {os.getsid(0)} {who == 'child' or os.getppid() == 1}\n")
 
 
 def member(name):
-    """Tells where it is and where a new child is, whenever its group gets a signal."""
+    """Tells that it is an orphan, where it is and where a new child is, whenever its group gets a signal."""
     for stream in range(3):
         os.close(stream)
     tell(os.getpid(), name)
@@ -59,7 +59,7 @@ class Case:
 
     def check(self):
         os.killpg(self.leader, signal.SIGUSR1)
-        wanted = sorted("%s %d %d" % (who, *self.place) for who in self.members + ["child"] * 2)
+        wanted = sorted("%s %d %d True" % (who, *self.place) for who in self.members + ["child"] * 2)
         assert (told := heard(self.name, 4)) == wanted, f"{self.name}: {told} instead of {wanted}"
         seen = {(os.getpgid(pid), os.getsid(pid)) for pid in self.members}
         assert seen == {self.place}, f"{self.name}: seen in {seen} instead of {self.place}"

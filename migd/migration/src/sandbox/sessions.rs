@@ -1,8 +1,9 @@
-//! Brings orphans into the sessions that their job has made. A session is entered by birth only (setsid(2)).
+//! Makes the orphans among the guests, each in its session. A session is entered by birth only (setsid(2)).
 //!
 //! | the session | who bears the orphan |
 //! |---|---|
-//! | has a process in the house | a child of that process, which ends at once |
+//! | is that of the job's ancestors | a child of the last ancestor, which ends at once |
+//! | has a guest in the house | a child of that guest, which ends at once |
 //! | is led by a zombie | that one, before it ends |
 //! | has lost its leader | a process with the leader's number, which ends at once |
 //!
@@ -31,6 +32,8 @@ const MAX_TEXT: usize = 4096;
 pub enum Bearer {
     /// The last of the stand-ins for its ancestors, or PID 1.
     Ancestor,
+    /// A passing child of that ancestor.
+    Passing,
     /// The guest with this PID, living or a zombie.
     Guest(i32),
     /// A passing leader of this session.
@@ -47,8 +50,12 @@ impl Tops {
             let is_inherited = setup.ancestors.iter().any(|kin| kin.sid == sid || kin.pid == sid);
             let knows_way =
                 |other: &&Relation| other.sid == sid && (other.pid == sid || there.contains(&other.pid));
+            let needs_no_session = sid <= 1 || sid == pid || is_inherited;
             match all.iter().find(knows_way) {
-                _ if sid <= 1 || sid == pid || is_inherited => Bearer::Ancestor,
+                _ if needs_no_session && (pid == setup.root.pid || setup.ancestors.is_empty()) => {
+                    Bearer::Ancestor
+                }
+                _ if needs_no_session => Bearer::Passing,
                 Some(guest) => Bearer::Guest(guest.pid),
                 None => Bearer::Leader(sid),
             }
@@ -77,6 +84,7 @@ impl Tops {
             let births = || tops.iter().try_for_each(|&who| spawn(who));
             match *bearer {
                 Bearer::Ancestor => births(),
+                Bearer::Passing => through(None, &births, &|| exit_now(0)).map(reap),
                 Bearer::Guest(_) => Ok(()),
                 Bearer::Leader(session) => through(Some(session), &births, &|| exit_now(0)).map(reap),
             }
