@@ -38,10 +38,11 @@ fn groups_and_sessions_go_on_to_another_host_without_their_leaders() {
 fn a_program_that_was_started_away_reaches_its_whole_group() {
     require_labs!();
     let lab = lab();
-    let script = "cd /srv/jobs; mosctl policy set balance=off >/dev/null; set -m
-        mosrun --on node2 sh -c 'until [ -e waits ]; do sleep 0.02; done
+    let script = "cd /srv/jobs; set -m
+        mosrun -J away sh -c 'until [ -e away ]; do sleep 0.02; done
             exec perl -e \"\\$SIG{USR1} = q(IGNORE); kill q(USR1), 0\"' |
-        perl -e '$SIG{USR1} = sub { print q(reached); exit }; mkdir q(waits); sleep 20'";
+        perl -e '$SIG{USR1} = sub { print q(reached); exit };
+            sleep 1 while system q(migrate job:away node2 >/dev/null 2>&1); mkdir q(away); sleep 20'";
     fs::write(lab.srv("node1", "jobs/script"), script).expect("written");
     assert_eq!(lab.sh("node1", "bash /srv/jobs/script").ok(), "reached");
 }
