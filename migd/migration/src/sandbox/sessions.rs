@@ -27,7 +27,7 @@ use std::io::{Read, Write};
 /// Longest text of a failure, bytes. The text is written at once.
 const MAX_TEXT: usize = 4096;
 
-/// Who bears a process whose parent is no guest.
+/// The maker of a process whose parent is no guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Bearer {
     /// The last of the stand-ins for its ancestors, or PID 1.

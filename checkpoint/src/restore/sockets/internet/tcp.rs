@@ -449,7 +449,7 @@ fn shut(sockets: &mut Sockets<'_>, place: usize, image: &SocketImage) -> Result<
         }
         Peer::Gone { .. } => {
             if let Some(closed) = closed {
-                // What is left of this end keeps its port for a minute, at which a server may want to listen again.
+                // A closed end keeps its port for a minute, at which a server may want to listen again.
                 for name in [libc::SO_REUSEADDR, libc::SO_REUSEPORT] {
                     socket::set_option(closed.as_fd(), libc::SOL_SOCKET, name, &1i32.to_ne_bytes())
                         .map_err(|errno| failed(image, "closing its other end", errno))?;
