@@ -18,6 +18,8 @@ use nix::sys::stat::fstat;
 
 /// Sizes of the files that are worth it, bytes. Smaller ones come with the answer to their open.
 const SIZES: std::ops::Range<i64> = 64 << 10..512 << 20;
+/// The same for programs such as `cat`. Each start reads one five times, and each of these reads is a request.
+const OF_PROGRAMS: std::ops::Range<i64> = 32 << 10..SIZES.end;
 /// Number of names in the folder.
 const SLOTS: u64 = 16_381;
 /// Most files that wait to be hashed.
@@ -42,11 +44,11 @@ impl Version {
     pub fn of(file: BorrowedFd<'_>) -> Option<Version> {
         let found = fstat(file).ok()?;
         let libc::stat { st_dev, st_ino, st_size, st_ctime, st_ctime_nsec, .. } = found;
-        (found.st_uid == 0 && found.st_mode & libc::S_IROTH != 0 && SIZES.contains(&st_size)).then(|| {
-            Version {
-                slot: (st_ino ^ st_dev) % SLOTS,
-                text: format!("{st_dev} {st_ino} {st_size} {st_ctime}.{st_ctime_nsec} "),
-            }
+        let is_worth_it =
+            || SIZES.contains(&st_size) || OF_PROGRAMS.contains(&st_size) && is_program(file, found.st_mode);
+        (found.st_uid == 0 && found.st_mode & libc::S_IROTH != 0 && is_worth_it()).then(|| Version {
+            slot: (st_ino ^ st_dev) % SLOTS,
+            text: format!("{st_dev} {st_ino} {st_size} {st_ctime}.{st_ctime_nsec} "),
         })
     }
 
@@ -69,6 +71,12 @@ impl Version {
         let target = fs::read_link(folder.join(self.slot.to_string())).ok()?;
         Hash::from_hex(target.to_str()?.strip_prefix(&self.text)?).ok()
     }
+}
+
+/// Whether a file is a compiled program. People edit scripts in place.
+fn is_program(file: BorrowedFd<'_>, mode: u32) -> bool {
+    let mut magic = [0; 4];
+    mode & libc::S_IXOTH != 0 && nix::sys::uio::pread(file, &mut magic, 0).is_ok() && magic == *b"\x7fELF"
 }
 
 /// The caller has to act as root, as the thread that is started here keeps its ids.
@@ -97,4 +105,21 @@ fn make(folder: &Path, file: &File) -> Option<()> {
     let link = folder.join(version.slot.to_string());
     let _ = fs::remove_file(&link);
     symlink(format!("{}{hash}", version.text), link).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Write;
+
+    #[test]
+    fn scripts_and_libraries_are_no_programs() {
+        for (start, mode, wanted) in
+            [("\x7fELF", 0o755, true), ("\x7fELF", 0o644, false), ("#!/bin/sh", 0o755, false)]
+        {
+            let mut file = tempfile::tempfile().expect("made");
+            file.write_all(start.as_bytes()).expect("written");
+            assert_eq!(is_program(file.as_fd(), mode), wanted, "{start:?} {mode:o}");
+        }
+    }
 }

@@ -72,7 +72,10 @@ impl Looks {
         let _looking = shared.looking.lock().unwrap_or_else(PoisonError::into_inner);
         // A file that a guest closes meanwhile must not stay open: its locks end with it.
         let mut changed: Vec<Weak<Handle>> = shared.handles.regular().iter().map(Arc::downgrade).collect();
-        let has_changed = |it: Arc<Handle>| !only_writes(&it) && it.last_change.renew(it.file.as_fd());
+        let has_changed = |it: Arc<Handle>| {
+            let file = it.file.as_fd();
+            it.last_change.is_old(file) && !only_writes(&it) && it.last_change.renew(file)
+        };
         changed.retain(|handle| handle.upgrade().is_some_and(has_changed));
         let before = std::mem::replace(&mut self.changed, changed);
         let handles = before.iter().chain(&self.changed).filter_map(Weak::upgrade);
