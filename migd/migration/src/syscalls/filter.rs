@@ -4,6 +4,8 @@
 //! not listed. So the kernel knows that such calls are always allowed, and does not run the program for them
 //! at all (`seccomp_cache_prepare`, kernel/seccomp.c, since 5.11). Only calls that would be told are compared
 //! with the stub's addresses, from where a tracer's injected calls come.
+//!
+//! The kernel compiles the program for each guest, mostly in its freeze, and needs a microsecond for two instructions.
 
 use super::policy::{CARRIED_OPTIONS, MEMORY, Native, RULES, Rule, SPECIAL, When};
 use linux::seccomp::ARCH_X86_64;
@@ -76,7 +78,7 @@ fn assemble(own: i32, rules: &[Rule], stub: Option<u64>) -> Vec<Instruction> {
     asm.push(JGE, 0, 1, X32);
     asm.push(RET, 0, 0, ERRNO | libc::ENOSYS as u32);
     let mut told = Vec::new();
-    asm.tree(rules, &mut told);
+    asm.tree(&spans(rules), &mut told);
     let end = asm.code.len();
     for at in told {
         asm.land(at, end);
@@ -88,6 +90,20 @@ fn assemble(own: i32, rules: &[Rule], stub: Option<u64>) -> Vec<Instruction> {
     asm.land(foreign, end);
     asm.push(RET, 0, 0, NOTIFY);
     asm.code
+}
+
+/// Calls that are treated alike: the first number, and their rule if they have one. A span ends where the next one begins.
+type Span = (u32, Option<When>);
+
+fn spans(rules: &[Rule]) -> Vec<Span> {
+    let mut spans = vec![(0, None)];
+    for rule in rules {
+        let nr = rule.nr as u32;
+        spans.pop_if(|(first, _)| *first == nr);
+        spans.extend([(nr, Some(rule.when)), (nr + 1, None)]);
+    }
+    spans.dedup_by_key(|(_, when)| *when);
+    spans
 }
 
 /// The program as the kernel reads it.
@@ -130,20 +146,23 @@ impl Assembler {
 
     /// Decides by the number of the call, which is in the accumulator. Jumps of calls that are to be told are
     /// added to `told`.
-    fn tree(&mut self, rules: &[Rule], told: &mut Vec<usize>) {
-        match rules {
-            [] => self.push(RET, 0, 0, ALLOW),
-            [rule] => {
-                self.push(JEQ, 1, 0, rule.nr as u32);
-                self.push(RET, 0, 0, ALLOW);
-                self.rule(rule.when, told);
-            }
+    fn tree(&mut self, spans: &[Span], told: &mut Vec<usize>) {
+        match spans {
+            [] | [(_, None)] => self.push(RET, 0, 0, ALLOW),
+            [(_, Some(when))] => self.rule(*when, told),
             _ => {
-                let (left, right) = rules.split_at(rules.len() / 2);
-                let jump = self.far(JGE, right[0].nr as u32, true);
-                self.tree(left, told);
-                let here = self.code.len();
-                self.land(jump, here);
+                let (left, right) = spans.split_at(spans.len() / 2);
+                let (mut lower, mut told_there) = (Assembler { code: Vec::new(), own: self.own }, Vec::new());
+                lower.tree(left, &mut told_there);
+                match u8::try_from(lower.code.len()) {
+                    Ok(length) => self.push(JGE, length, 0, right[0].0),
+                    Err(_) => {
+                        let jump = self.far(JGE, right[0].0, true);
+                        self.land(jump, jump + 1 + lower.code.len());
+                    }
+                }
+                told.extend(told_there.iter().map(|at| at + self.code.len()));
+                self.code.append(&mut lower.code);
                 self.tree(right, told);
             }
         }
@@ -194,9 +213,7 @@ impl Assembler {
                     self.push(LD, 0, 0, low(1));
                     let other = self.far(JEQ, level, false);
                     self.push(LD, 0, 0, low(2));
-                    for &name in names {
-                        self.allow_if(JEQ, name);
-                    }
+                    self.allow_if_in(names);
                     told.push(self.jump());
                     let next = self.code.len();
                     self.land(other, next);
@@ -228,9 +245,7 @@ impl Assembler {
             }
             When::DeviceRequest => {
                 self.push(LD, 0, 0, low(1));
-                for request in LOCAL_REQUESTS {
-                    self.allow_if(JEQ, request);
-                }
+                self.allow_if_in(&LOCAL_REQUESTS);
                 self.push(AND, 0, 0, 0xff00);
                 self.tell_if_in(&REQUEST_TYPES, told);
                 return self.push(RET, 0, 0, ALLOW);
@@ -244,9 +259,21 @@ impl Assembler {
         self.push(RET, 0, 0, ALLOW);
     }
 
+    fn allow_if_in(&mut self, values: &[u32]) {
+        self.if_in(values, |asm| asm.push(RET, 0, 0, ALLOW));
+    }
+
     fn tell_if_in(&mut self, values: &[u32], told: &mut Vec<usize>) {
-        for &value in values {
-            told.push(self.far(JEQ, value, true));
+        self.if_in(values, |asm| told.push(asm.jump()));
+    }
+
+    /// Runs the one instruction that `then` adds if the accumulator has one of the values.
+    fn if_in(&mut self, values: &[u32], mut then: impl FnMut(&mut Assembler)) {
+        for some in values.chunks(u8::MAX.into()) {
+            for (&value, behind) in some.iter().zip((0..some.len() as u8).rev()) {
+                self.push(JEQ, behind, (behind == 0).into(), value);
+            }
+            then(self);
         }
     }
 
