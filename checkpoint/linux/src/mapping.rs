@@ -143,6 +143,7 @@ pub enum Backing {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MappedFile {
     /// Path in the process' mount namespace, as bytes, without ` (deleted)`.
+    #[serde(with = "serde_bytes")]
     pub path: Vec<u8>,
     /// The name is gone, or stands for another file.
     pub deleted: bool,

@@ -22,6 +22,8 @@ pub const IS_SWAPPED: u64 = 1 << 4;
 pub const IS_PFNZERO: u64 = 1 << 5;
 /// The page was written since it was armed, or was never armed. A missing page counts as written too.
 pub const IS_WRITTEN: u64 = 1 << 1;
+/// The page's mapping is registered for tracking (`PAGE_IS_WPALLOWED`).
+const IS_TRACKED: u64 = 1 << 0;
 /// The page is a guard page (`MADV_GUARD_INSTALL`). Linux 6.16 and later report it.
 const IS_GUARD: u64 = 1 << 8;
 /// First version of the kernel with guard pages.

@@ -19,6 +19,8 @@ const BATCH: u64 = 4096;
 /// Smallest number of entries that are read at a time. Small mappings mostly stand side by side, and the kernel gives
 /// a page of entries at a time.
 const AHEAD: u64 = 512;
+/// The bits of an entry that name its frame.
+const FRAME: u64 = (1 << 55) - 1;
 
 /// The owner of a page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -127,6 +129,18 @@ impl Frames {
         Ok(out)
     }
 
+    /// The pages of a range that other processes have too: addresses and frames. Without the right to see frames there are none.
+    pub fn common(&mut self, start: u64, end: u64) -> std::io::Result<Vec<(u64, u64)>> {
+        let mut found = Vec::new();
+        for at in (start..end).step_by((BATCH * PAGE) as usize) {
+            let entries = self.own.read(at / PAGE, BATCH.min((end - at) / PAGE))?.chunks_exact(8).map(word);
+            let is_common = |&(_, entry): &(u64, u64)| whose(entry, 0) == Whose::Common && entry & FRAME != 0;
+            let pages = (at..).step_by(PAGE as usize).zip(entries).filter(is_common);
+            found.extend(pages.map(|(page, entry)| (page, entry & FRAME)));
+        }
+        Ok(found)
+    }
+
     /// The end of the part that begins at `at`, at most `end`, and whether its pages may be the parent's.
     fn next_part(&self, at: u64, end: u64) -> (u64, bool) {
         let Some((kept, _)) = &self.parent else { return (end, false) };
@@ -146,7 +160,6 @@ fn word(bytes: &[u8]) -> u64 {
 fn whose(mine: u64, theirs: u64) -> Whose {
     const PRESENT_OR_SWAPPED: u64 = 3 << 62;
     const EXCLUSIVE: u64 = 1 << 56;
-    const FRAME: u64 = (1 << 55) - 1;
     // Both entries name one frame, or one place in the swap.
     let what = PRESENT_OR_SWAPPED | FRAME;
     if mine & PRESENT_OR_SWAPPED != 0 && mine & FRAME != 0 && mine & what == theirs & what {

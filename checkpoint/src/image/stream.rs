@@ -327,6 +327,12 @@ impl<W: Write> StreamWriter<W> {
         Ok(())
     }
 
+    /// Passes on all frames that were written so far.
+    pub fn flush(&mut self) -> Result<(), StreamError> {
+        self.write_small()?;
+        Ok(self.out.flush()?)
+    }
+
     /// The output. It may lack the last small frames.
     pub fn output(&mut self) -> &mut W {
         &mut self.out

@@ -3,7 +3,7 @@
 use super::{Blocker, Rules};
 use crate::image::{Backing, HUGE_PAGE_SHIFTS, MappedFile, Vma, VmaFlags};
 use linux::in_person::Person;
-use linux::pagemap_scan::{IS_FILE, Part, Scanner};
+use linux::pagemap_scan::{IS_FILE, Scanner};
 use linux::proc::status::Status;
 use linux::proc::{self, maps};
 use linux::vm_flags;
@@ -187,16 +187,16 @@ fn owner(pid: i32) -> Option<Person> {
 /// Clears the userfaultfd flag of mappings where somebody only notes which pages are written, as [`crate::live`] does.
 /// Such tracking holds nobody up, and is not the process' own. A userfaultfd that the process itself uses stays.
 pub(crate) fn forget_tracking(pid: i32, vmas: &mut [Vma]) {
-    let is_registered = |vma: &&mut Vma| vma.flags.contains(VmaFlags::USERFAULT);
-    let mut registered = vmas.iter_mut().filter(is_registered).peekable();
-    if registered.peek().is_none() {
+    let is_registered = |vma: &Vma| vma.flags.contains(VmaFlags::USERFAULT);
+    if !vmas.iter().any(is_registered) {
         return;
     }
     let Ok(mut scanner) = Scanner::open(pid) else { return };
-    for vma in registered {
-        let first = Part { start: vma.start, end: vma.start + 4096, own: false };
-        // The scan is refused where writes wait for the owner of the userfaultfd.
-        if scanner.written(first).is_ok() {
+    let runs = vmas.chunk_by_mut(|one, next| is_registered(one) == is_registered(next));
+    for run in runs.filter(|run| is_registered(&run[0])) {
+        // Memory whose writes wait for the owner of the userfaultfd does not count as tracked.
+        let are_all = scanner.is_tracked(run[0].start, run[run.len() - 1].end);
+        for vma in run.iter_mut().filter(|vma| are_all || scanner.is_tracked(vma.start, vma.end)) {
             vma.flags.remove(VmaFlags::USERFAULT);
         }
     }

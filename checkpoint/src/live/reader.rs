@@ -71,6 +71,13 @@ impl Reader {
         self.frames = may_be_common.then(|| Frames::of_running(pid).ok()).flatten();
     }
 
+    /// See [`Frames::common`].
+    pub fn common_frames(&mut self, start: u64, end: u64) -> Vec<(u64, u64)> {
+        let Some(frames) = self.frames.as_mut().filter(|_| end - start > SHORT) else { return Vec::new() };
+        frames.forget();
+        frames.common(start, end).unwrap_or_default()
+    }
+
     /// Adds a range to read. Calls `each` with the contents that were read meanwhile.
     pub fn add<E>(
         &mut self,

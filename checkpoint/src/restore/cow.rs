@@ -26,11 +26,15 @@ pub struct Inherited {
     pub is_partial: bool,
 }
 
-/// Unmaps what `tracee`, a fresh child with its parent's memory, does not keep. Gives the parts that it keeps.
-pub fn empty(tracee: &mut Tracee, image: &ProcessImage, parent: &MmImage) -> Result<Vec<Kept>, RestoreError> {
+/// Unmaps what `tracee`, a fresh child with its parent's memory, does not keep. Gives the parts that it keeps, and the
+/// kernel's own mappings.
+pub fn empty(
+    tracee: &mut Tracee,
+    image: &ProcessImage,
+    parent: &MmImage,
+) -> Result<(Vec<Kept>, Vec<Vma>), RestoreError> {
     let kept = kept(parent, &image.mm);
-    unmap_others(tracee, &kept)?;
-    Ok(kept)
+    unmap_others(tracee, &kept).map(|special| (kept, special))
 }
 
 /// Makes the mappings that the child has besides the kept parts.
@@ -63,8 +67,8 @@ pub fn map_around(
     mappings::map_all(tracee, &missing, mm, files, keys)
 }
 
-/// Unmaps all of the task's own memory but the kept parts.
-pub fn unmap_others(tracee: &mut Tracee, kept: &[Kept]) -> Result<(), RestoreError> {
+/// Unmaps all of the task's own memory but the kept parts. Gives the kernel's own mappings.
+pub fn unmap_others(tracee: &mut Tracee, kept: &[Kept]) -> Result<Vec<Vma>, RestoreError> {
     super::layout::empty_but(tracee, &kept.iter().map(|part| (part.start, part.end)).collect::<Vec<_>>())
 }
 

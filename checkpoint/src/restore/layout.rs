@@ -9,13 +9,13 @@ use nix::sys::stat::Mode;
 use std::fs;
 use std::os::fd::{AsRawFd, OwnedFd};
 
-/// Unmaps everything but the stub and the kernel's own mappings.
-pub fn empty(tracee: &mut Tracee) -> Result<(), RestoreError> {
+/// Unmaps everything but the stub and the kernel's own mappings, which it returns.
+pub fn empty(tracee: &mut Tracee) -> Result<Vec<Vma>, RestoreError> {
     empty_but(tracee, &[])
 }
 
-/// Unmaps everything but the stub, the kernel's own mappings and `kept` (starts and ends, in rising order).
-pub fn empty_but(tracee: &mut Tracee, kept: &[(u64, u64)]) -> Result<(), RestoreError> {
+/// Like [`empty`], but also leaves `kept` (starts and ends, in rising order).
+pub fn empty_but(tracee: &mut Tracee, kept: &[(u64, u64)]) -> Result<Vec<Vma>, RestoreError> {
     let (stub, stub_len) = tracee.stub_range().ok_or_else(no_stub)?;
     let maps = parsed_maps(tracee.pid())?;
     // The vDSO, its data, vsyscall.
@@ -30,7 +30,7 @@ pub fn empty_but(tracee: &mut Tracee, kept: &[(u64, u64)]) -> Result<(), Restore
         Call::must("unmapping", libc::SYS_munmap, [start, end - start, 0, 0, 0, 0])
     };
     tracee.must_all(0, &ranges.into_iter().map(unmap).collect::<Vec<Call>>())?;
-    Ok(())
+    Ok(maps.into_iter().filter(is_special).collect())
 }
 
 /// Ranges to unmap: all that is mapped outside of `stays`, with the gaps between, as each munmap(2) may have to
@@ -61,11 +61,8 @@ pub fn all_ranges(tracee: &Tracee) -> Result<Vec<(u64, u64)>, RestoreError> {
 }
 
 fn parsed_maps(pid: i32) -> Result<Vec<Vma>, RestoreError> {
-    Ok(linux::proc::maps::parse(&read_maps(pid)?))
-}
-
-fn read_maps(pid: i32) -> Result<Vec<u8>, RestoreError> {
     linux::proc::read(pid, "maps")
+        .map(|text| linux::proc::maps::parse(&text))
         .map_err(|source| RestoreError::File { what: "reading maps".into(), source })
 }
 
@@ -76,15 +73,6 @@ pub fn is_special(vma: &Vma) -> bool {
 
 pub fn no_stub() -> RestoreError {
     RestoreError::Unfit("there is no stub in the task".into())
-}
-
-/// Ranges of the vDSO, its data and vsyscall.
-pub fn special_ranges(pid: i32) -> Result<Vec<(Backing, u64, u64)>, RestoreError> {
-    let maps = read_maps(pid)?;
-    // Their names stand in brackets, and few others do.
-    let lines = maps.split(|&byte| byte == b'\n').filter(|line| line.ends_with(b"]"));
-    let special = lines.flat_map(linux::proc::maps::parse).filter(is_special);
-    Ok(special.map(|vma| (vma.backing, vma.start, vma.end)).collect())
 }
 
 /// Place of a task's program.
@@ -99,20 +87,15 @@ pub enum Program {
     At(Vec<u8>),
 }
 
-/// Sets the memory layout that the kernel keeps, for `ps` and `brk` among others: `PR_SET_MM_MAP` (prctl(2)).
+/// Calls that set the memory layout that the kernel keeps, for `ps` and `brk` among others: `PR_SET_MM_MAP` (prctl(2)).
 ///
-/// Sets the program too, if `exe` is true or the task has its program open already.
+/// They set the program too, if `exe` is true or the task has its program open already.
 pub fn set_mm(
     tracee: &mut Tracee,
     image: &ProcessImage,
     exe: bool,
     program: &Program,
-) -> Result<(), RestoreError> {
-    let scratch = tracee.scratch();
-    let auxv = scratch + 256;
-    if image.mm.auxv.len() > Tracee::SCRATCH_LEN - 256 {
-        return Err(RestoreError::Unfit("its auxiliary vector is too long".into()));
-    }
+) -> Result<Vec<Call>, RestoreError> {
     // The kernel refuses to replace a program that is mapped, even by itself.
     let is_set = !matches!(program, Program::At(_))
         && linux::proc::link(tracee.pid(), "exe").is_ok_and(|now| now == image.mm.program());
@@ -122,23 +105,21 @@ pub fn set_mm(
         Program::Named if exe && !is_set => Some(open_program(tracee, image.mm.program(), &image.mm.vmas)?),
         _ => None,
     };
-    tracee.write_mem(auxv, &image.mm.auxv)?;
     let mut map: Vec<u8> = image.mm.layout.iter().flat_map(|word| word.to_le_bytes()).collect();
-    map.extend_from_slice(&auxv.to_le_bytes());
+    let auxv_at = map.len();
+    map.extend_from_slice(&[0; 8]);
     map.extend_from_slice(&(image.mm.auxv.len() as u32).to_le_bytes());
     map.extend_from_slice(&exe_fd.filter(|_| !is_set).map_or(u32::MAX, |fd| fd as u32).to_le_bytes());
-    tracee.write_mem(scratch, &map)?;
-    let args = [libc::PR_SET_MM as u64, libc::PR_SET_MM_MAP as u64, scratch, map.len() as u64, 0, 0];
-    let mut calls = vec![Call::must("setting the memory layout", libc::SYS_prctl, args)];
+    let args = [libc::PR_SET_MM as u64, libc::PR_SET_MM_MAP as u64, 0, map.len() as u64, 0, 0];
+    let set = Call::must("setting the memory layout", libc::SYS_prctl, args);
+    let mut calls = vec![set.input(2, &map).within(auxv_at, &image.mm.auxv)];
     if let Some(fd) = exe_fd {
         calls.push(Call::must("closing a file", libc::SYS_close, [fd as u64, 0, 0, 0, 0, 0]));
     }
-    tracee.must_all(0, &calls)?;
     let pid = tracee.pid();
     let _ = fs::write(format!("/proc/{pid}/coredump_filter"), format!("{:#x}", image.mm.coredump_filter));
-    let huge_pages = super::process_settings::huge_pages(&image.mm, &image.traits);
-    tracee.must_all(0, &huge_pages.into_iter().collect::<Vec<Call>>())?;
-    Ok(())
+    calls.extend(super::process_settings::huge_pages(&image.mm, &image.traits));
+    Ok(calls)
 }
 
 /// Makes an open file the task's program, before its memory layout is known. `false`: the kernel refuses, as it does

@@ -114,8 +114,7 @@ pub fn map_all(
             Backing::File(file) => {
                 let key = key_of(file, vma);
                 if !open.contains_key(&key) {
-                    plan.run(tracee)?;
-                    close_all(
+                    plan.run_and_close(
                         tracee,
                         std::mem::take(&mut open).into_values().filter(|&fd| !files.is_lent(fd)),
                     )?;
@@ -130,8 +129,7 @@ pub fn map_all(
                 Source::File(ours) => {
                     let key = (*key, vma.shared && *may_write);
                     if objects.len() >= OPEN_FILES && !objects.contains_key(&key) {
-                        plan.run(tracee)?;
-                        close_all(tracee, std::mem::take(&mut objects).into_values())?;
+                        plan.run_and_close(tracee, std::mem::take(&mut objects).into_values())?;
                     }
                     let fd = match (objects.get(&key), key.1) {
                         (Some(&fd), _) => fd,
@@ -153,8 +151,10 @@ pub fn map_all(
             plan.push(vma, advise(vma, libc::MADV_HUGEPAGE));
         }
     }
-    plan.run(tracee)?;
-    close_all(tracee, open.into_values().filter(|&fd| !files.is_lent(fd)).chain(objects.into_values()))?;
+    plan.run_and_close(
+        tracee,
+        open.into_values().filter(|&fd| !files.is_lent(fd)).chain(objects.into_values()),
+    )?;
     for group in shared.values() {
         map_shared(tracee, group)?;
     }
@@ -236,6 +236,18 @@ impl<'a> Plan<'a> {
         self.push(vma, Call::must(ATTACHING, libc::SYS_shmat, args));
     }
 
+    /// Runs the calls, and closes files in the same batch.
+    fn run_and_close(
+        &mut self,
+        tracee: &mut Tracee,
+        open: impl Iterator<Item = i32>,
+    ) -> Result<(), RestoreError> {
+        // A descriptor is gone whatever close(2) returns.
+        let close = |fd: i32| Call::may("closing a file", libc::SYS_close, [fd as u64, 0, 0, 0, 0, 0]);
+        self.calls.extend(open.map(close));
+        self.run(tracee)
+    }
+
     /// Runs the calls, and forgets them.
     fn run(&mut self, tracee: &mut Tracee) -> Result<(), RestoreError> {
         let replies = tracee.batch(0, &self.calls)?;
@@ -275,12 +287,6 @@ fn name(vma: &Vma) -> String {
         Backing::Object { .. } => "of a file without a name".into(),
         _ => "of anonymous memory".into(),
     }
-}
-
-fn close_all(tracee: &mut Tracee, open: impl Iterator<Item = i32>) -> Result<(), RestoreError> {
-    let close = |fd: i32| Call::must("closing a file", libc::SYS_close, [fd as u64, 0, 0, 0, 0, 0]);
-    tracee.must_all(0, &open.map(close).collect::<Vec<Call>>())?;
-    Ok(())
 }
 
 /// Makes all mappings of the same shared memory. The memory is made once where there is room. mremap(2) then duplicates

@@ -164,11 +164,11 @@ impl<'a> Rebuild<'a> {
     ) -> Result<Rebuild<'a>, RestoreError> {
         check_all(image, tracee, options)?;
         threads::unregister_rseq(tracee)?;
-        layout::empty(tracee)?;
+        let special = layout::empty(tracee)?;
         if options.place_vdso {
-            vdso::place(tracee, image, options.copies_vdso)?;
+            vdso::place(tracee, &special, image, options.copies_vdso)?;
         }
-        let keys = Keys::arrange(tracee, &image.mm)?;
+        let keys = Keys::arrange(tracee, &image.mm, false)?;
         let contents = mappings::map_all(tracee, &image.mm.vmas, &image.mm, files, keys)?;
         process_settings::set_policies(tracee, &image.traits, None)?;
         let filled = Filled::with(contents, None, program_of(image, files)?).wiping(image, options);
@@ -208,11 +208,11 @@ impl<'a> Rebuild<'a> {
     ) -> Result<Rebuild<'a>, RestoreError> {
         check_all(image, tracee, options)?;
         threads::unregister_rseq(tracee)?;
-        let kept = cow::empty(tracee, image, inherited)?;
+        let (kept, special) = cow::empty(tracee, image, inherited)?;
         if options.place_vdso {
-            vdso::place(tracee, image, options.copies_vdso)?;
+            vdso::place(tracee, &special, image, options.copies_vdso)?;
         }
-        let keys = Keys::arrange(tracee, &image.mm)?;
+        let keys = Keys::arrange(tracee, &image.mm, false)?;
         let (contents, mut inherited) = cow::fit(tracee, image, kept, files, keys)?;
         inherited.is_partial = parent.is_none();
         process_settings::set_policies(tracee, &image.traits, parent.map(|parent| &parent.traits))?;
@@ -232,12 +232,11 @@ impl<'a> Rebuild<'a> {
     ) -> Result<Rebuild<'a>, RestoreError> {
         check_all(image, tracee, options)?;
         threads::unregister_rseq(tracee)?;
-        let contents = prefill.complete(tracee, &image.mm, files, |tracee| {
-            if options.place_vdso {
-                vdso::place(tracee, image, options.copies_vdso)?;
-            }
-            Keys::arrange(tracee, &image.mm)
-        })?;
+        let contents =
+            prefill.complete(tracee, &image.mm, files, |tracee, special| match options.place_vdso {
+                true => vdso::place(tracee, special, image, options.copies_vdso),
+                false => Ok(()),
+            })?;
         process_settings::set_policies(tracee, &image.traits, None)?;
         let filled = Filled::with(contents, None, Program::Named);
         Ok(Rebuild { tracee, image, options, filled })
@@ -397,11 +396,12 @@ impl<'a> Rebuild<'a> {
             urings::map_all(tracee, image)?;
         }
         contents.settle(tracee)?;
+        let mut calls = Vec::new();
         if image.shares.memory == 0 {
-            layout::set_mm(tracee, image, options.exe, &program)?;
+            calls = layout::set_mm(tracee, image, options.exe, &program)?;
         }
         let directories = Directories::of(tracee.tid(0), &image.fs, options.place)?;
-        let mut calls = process_settings::lock_future(image);
+        calls.extend(process_settings::lock_future(image));
         calls.extend(layout::membarrier(image));
         calls.extend(signals::actions(tracee.pid(), image));
         directories.give(tracee, 0, calls)?;

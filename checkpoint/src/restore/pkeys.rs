@@ -53,15 +53,21 @@ pub fn check(mm: &MmImage, here: &CpuImage) -> Result<(), RestoreError> {
     Ok(())
 }
 
+/// Whether a task has allocated no key.
+pub fn has_none(tracee: &mut Tracee) -> Result<bool, RestoreError> {
+    Ok(!are_here(CpuImage::here()) || allocated(&tracee.must_all(0, &questions())?) | 1 == 1)
+}
+
 impl Keys {
-    /// Gives the task the keys of the image, whatever keys it has inherited or had before.
-    pub fn arrange(tracee: &mut Tracee, mm: &MmImage) -> Result<Keys, RestoreError> {
+    /// Gives the task the keys of the image, whatever keys it has inherited or had before. `is_keyless`: [`has_none`] is known
+    /// to be true.
+    pub fn arrange(tracee: &mut Tracee, mm: &MmImage, is_keyless: bool) -> Result<Keys, RestoreError> {
         if !are_here(CpuImage::here()) {
             return Ok(Keys::default());
         }
         let execute_only = execute_only(mm);
         let in_use = mm.vmas.iter().fold(mm.pkeys, |keys, vma| keys | 1 << vma.pkey);
-        if in_use | 1 == 1 && allocated(&tracee.must_all(0, &questions())?) | 1 == 1 {
+        if in_use | 1 == 1 && (is_keyless || has_none(tracee)?) {
             return Ok(Keys { here: true, ..Keys::default() });
         }
         let allocate = Call::may("pkey_alloc", libc::SYS_pkey_alloc, [0; 6]);

@@ -17,7 +17,7 @@ pub use heritage::{Heritage, WORTH_A_FORK, keep_common};
 
 use super::super::ranges::Ranges;
 use super::mappings::{self, Contents};
-use super::pkeys::Keys;
+use super::pkeys::{self, Keys};
 use super::{FileSource, RestoreError, layout};
 use crate::image::inherited::{Kept, outside};
 use crate::image::{MmImage, Vma};
@@ -70,6 +70,10 @@ pub struct Prefill {
     arms: bool,
     /// Calls that undo the marks of mappings that were there before.
     marks: Vec<Call>,
+    /// The process' vDSO and its data, as of the last change of its other mappings.
+    special: Vec<Vma>,
+    /// The task was found to have no protection keys.
+    is_keyless: bool,
 }
 
 /// Memory of a process that several threads place.
@@ -193,10 +197,12 @@ impl Prefill {
     }
 
     /// Unmaps all of the task's own memory but the stub: the task never goes back to its program. It stands in its
-    /// stub.
+    /// stub. That makes room for the vDSO.
     pub fn unmap_own(&self, tracee: &mut Tracee) -> Result<(), RestoreError> {
         super::threads::unregister_rseq(tracee)?;
-        layout::empty_but(tracee, &self.vmas.iter().map(|vma| (vma.start, vma.end)).collect::<Vec<_>>())
+        let here =
+            layout::empty_but(tracee, &self.vmas.iter().map(|vma| (vma.start, vma.end)).collect::<Vec<_>>())?;
+        super::vdso::place_ahead(tracee, &here, &self.special)
     }
 
     /// Whether the task has ended meanwhile.
@@ -219,6 +225,7 @@ impl Prefill {
         if self.writer.is_none() {
             self.writer = Some(Arc::new(Writer::of(tracee, self.arms)?));
             self.begin_kept(tracee)?;
+            self.is_keyless = pkeys::has_none(tracee)?;
         }
         let wanted: Vec<Vma> = told(vmas).map(Cow::into_owned).collect();
         self.drop_stale(tracee)?;
@@ -226,6 +233,7 @@ impl Prefill {
             return Ok(());
         }
         self.wanted = wanted;
+        self.special = vmas.iter().filter(|vma| layout::is_special(vma)).cloned().collect();
         let taken = self.taken(tracee)?;
         let free = outside(&self.wanted, &taken);
         let kept = kept_of(&self.vmas, &free);
@@ -493,7 +501,7 @@ impl Prefill {
         tracee: &mut Tracee,
         mm: &MmImage,
         files: &mut dyn FileSource,
-        between: impl FnOnce(&mut Tracee) -> Result<Keys, RestoreError>,
+        place_vdso: impl FnOnce(&mut Tracee, &[Vma]) -> Result<(), RestoreError>,
     ) -> Result<Contents, RestoreError> {
         if !self.whole {
             self.forget(tracee)?;
@@ -504,8 +512,9 @@ impl Prefill {
         self.wanted.clone_from(&mm.vmas);
         let mut kept = kept_of(&self.vmas, &mm.vmas);
         self.save_unlike(&kept)?;
-        super::cow::unmap_others(tracee, &kept)?;
-        let keys = between(tracee)?;
+        let special = super::cow::unmap_others(tracee, &kept)?;
+        place_vdso(tracee, &special)?;
+        let keys = Keys::arrange(tracee, mm, self.is_keyless)?;
         // Mappings that were made ahead have no protection keys yet.
         for part in &mut kept {
             let vma = &mm.vmas[mm.vmas.partition_point(|vma| vma.end <= part.start)];
@@ -534,5 +543,5 @@ pub fn worth_keeping(vmas: &[Vma]) -> impl Iterator<Item = &Vma> {
 /// Files are mapped ahead anew, as for a new process. The task stands in its stub.
 pub fn unmap_others(tracee: &mut Tracee, mm: &MmImage) -> Result<(), RestoreError> {
     let kept: Vec<Vma> = worth_keeping(&mm.vmas).cloned().collect();
-    super::cow::unmap_others(tracee, &kept_of(&kept, &kept))
+    super::cow::unmap_others(tracee, &kept_of(&kept, &kept)).map(drop)
 }

@@ -15,7 +15,6 @@
 //! finds its own vDSO at home again ([`Native`]).
 
 use super::RestoreError;
-use super::layout::special_ranges;
 use crate::image::inherited::outside;
 use crate::image::{Backing, ProcessImage, Vma};
 use crate::tracee::{Call, Tracee, forget_additions, mark_copy_of_vdso};
@@ -49,14 +48,10 @@ struct Place {
 }
 
 impl Place {
-    fn of(mappings: impl Iterator<Item = (Backing, u64, u64)>) -> Option<Place> {
-        let ours: Vec<(Backing, u64, u64)> =
-            mappings.filter(|(backing, ..)| matches!(backing, Backing::Vdso | Backing::Vvar)).collect();
-        let code = ours.iter().find(|(backing, ..)| *backing == Backing::Vdso)?;
-        Some(Place {
-            code: (code.1, code.2),
-            ranges: ours.iter().map(|&(_, start, end)| (start, end)).collect(),
-        })
+    fn of(vmas: &[Vma]) -> Option<Place> {
+        let code = vmas.iter().find(|vma| vma.backing == Backing::Vdso)?;
+        let ranges = vmas.iter().filter(|vma| is_native(vma)).map(|vma| (vma.start, vma.end)).collect();
+        Some(Place { code: (code.start, code.end), ranges })
     }
 
     fn start(&self) -> u64 {
@@ -117,11 +112,20 @@ fn unfit(what: impl Into<String>) -> RestoreError {
     RestoreError::Unfit(what.into())
 }
 
-/// Puts the vDSO in its place. `copies`: the image may have the vDSO of another kernel.
-pub fn place(tracee: &mut Tracee, image: &ProcessImage, copies: bool) -> Result<(), RestoreError> {
-    let was = Place::of(image.mm.vmas.iter().map(|vma| (vma.backing.clone(), vma.start, vma.end)));
-    let here = Place::of(special_ranges(tracee.pid())?.into_iter());
-    let (Some(was), Some(here)) = (was, here) else { return Ok(()) };
+/// Moves the vDSO from `here` to where a process that still runs has one of the same shape. [`place`] decides whether it stays.
+pub fn place_ahead(tracee: &mut Tracee, here: &[Vma], wanted: &[Vma]) -> Result<(), RestoreError> {
+    let (Some(here), Some(wanted)) = (Place::of(here), Place::of(wanted)) else { return Ok(()) };
+    if here.shape() == wanted.shape() { move_to(tracee, &here, wanted.start()) } else { Ok(()) }
+}
+
+/// Puts the vDSO in its place. `here`: the kernel's own mappings in the task. `copies`: the image may have the vDSO of another kernel.
+pub fn place(
+    tracee: &mut Tracee,
+    here: &[Vma],
+    image: &ProcessImage,
+    copies: bool,
+) -> Result<(), RestoreError> {
+    let (Some(was), Some(here)) = (Place::of(&image.mm.vmas), Place::of(here)) else { return Ok(()) };
     let code = read(tracee, here.code)?;
     if fits(&was, &here, image, &code) {
         move_to(tracee, &here, was.start())?;

@@ -63,7 +63,6 @@ pub fn pass_directly(
     let door = Door::open(tracee, &BTreeSet::from([fd]))?;
     let open = linux::proc::fds(tracee.pid());
     let gaps = (0..fd).filter(|number| !open.contains(number));
-    let close = |fd: i32| Call::may("closing a descriptor", libc::SYS_close, [fd as u64, 0, 0, 0, 0, 0]);
     let fill = |gap: i32| {
         Call::must("placing a descriptor", libc::SYS_dup3, [door.inside as u64, gap as u64, 0, 0, 0, 0])
     };
@@ -76,10 +75,16 @@ pub fn pass_directly(
 /// Gives the process one descriptor, close-on-exec, under a free number. Returns the number.
 pub fn pass_one(tracee: &mut Tracee, file: BorrowedFd<'_>) -> Result<i32, TraceeError> {
     let _lifted = Lifted::of(tracee.pid(), &[libc::RLIMIT_NOFILE]);
-    let door = Door::open(tracee, &BTreeSet::new())?;
-    let got = door.send(tracee.pid(), &[file]).and_then(|()| door.receive_inside(tracee, 1));
-    tracee.syscall(0, libc::SYS_close, [door.inside as u64, 0, 0, 0, 0, 0])?;
-    got.map(|numbers| numbers[0])
+    let (door, other) = Door::with_both_ends(tracee)?;
+    let closes = [door.inside, other].map(close);
+    if let Err(error) = door.send(tracee.pid(), &[file]) {
+        return tracee.must_all(0, &closes).and(Err(error));
+    }
+    door.receive_inside(tracee, 1, &closes).map(|numbers| numbers[0])
+}
+
+fn close(fd: i32) -> Call {
+    Call::may("closing a descriptor", libc::SYS_close, [fd as u64, 0, 0, 0, 0, 0])
 }
 
 /// Sets or clears close-on-exec of descriptors in the process.
@@ -138,6 +143,13 @@ struct Door {
 
 impl Door {
     fn open(tracee: &mut Tracee, taken: &BTreeSet<i32>) -> Result<Door, TraceeError> {
+        let (door, other) = Door::with_both_ends(tracee)?;
+        tracee.must_all(0, &[close(other)])?;
+        Ok(Door { inside: Door::move_aside(tracee, door.inside, taken)?, ..door })
+    }
+
+    /// Returns too the number under which the process still has this program's end.
+    fn with_both_ends(tracee: &mut Tracee) -> Result<(Door, i32), TraceeError> {
         let pid = tracee.pid();
         let arguments =
             [libc::AF_UNIX as u64, (libc::SOCK_SEQPACKET | libc::SOCK_CLOEXEC) as u64, 0, 0, 0, 0];
@@ -146,11 +158,10 @@ impl Door {
         let (ends, _) = made[0].answer(0).as_chunks::<4>();
         let [inside, other] = [ends[0], ends[1]].map(i32::from_le_bytes);
         let ours = pidfd_open(pid).and_then(|process| pidfd_getfd(process.as_fd(), other));
-        tracee.syscall(0, libc::SYS_close, [other as u64, 0, 0, 0, 0, 0])?;
         match ours {
-            Ok(ours) => Ok(Door { ours, inside: Door::move_aside(tracee, inside, taken)? }),
+            Ok(ours) => Ok((Door { ours, inside }, other)),
             Err(errno) => {
-                tracee.syscall(0, libc::SYS_close, [inside as u64, 0, 0, 0, 0, 0])?;
+                tracee.must_all(0, &[inside, other].map(close))?;
                 Err(TraceeError::Kernel { operation: "taking a socket", tid: pid, errno })
             }
         }
@@ -184,13 +195,18 @@ impl Door {
     /// Passes a part of a table, in rising order. All wanted numbers below this part are in use already.
     fn pass(&self, tracee: &mut Tracee, part: &[(i32, BorrowedFd<'_>, bool)]) -> Result<(), TraceeError> {
         self.send(tracee.pid(), &part.iter().map(|(_, file, _)| *file).collect::<Vec<_>>())?;
-        let got = self.receive_inside(tracee, part.len())?;
+        let got = self.receive_inside(tracee, part.len(), &[])?;
         let calls = placing(&got, part.iter().map(|&(fd, _, cloexec)| (fd, cloexec)));
         tracee.must_all(0, &calls).map(drop)
     }
 
-    /// Runs recvmsg(2) in the process. Returns the numbers of the received descriptors, all of them close-on-exec.
-    fn receive_inside(&self, tracee: &mut Tracee, count: usize) -> Result<Vec<i32>, TraceeError> {
+    /// Runs recvmsg(2) in the process, and `then` further calls. Returns the numbers of the received descriptors, all of them close-on-exec.
+    fn receive_inside(
+        &self,
+        tracee: &mut Tracee,
+        count: usize,
+        then: &[Call],
+    ) -> Result<Vec<i32>, TraceeError> {
         let pid = tracee.pid();
         let base = tracee.scratch();
         let (byte, iov, msghdr, control) = (base, base + 16, base + 64, base + 256);
@@ -201,7 +217,11 @@ impl Door {
         tracee.write_mem(msghdr, &words(&[0, 0, iov, 1, control, length as u64, 0]))?;
         let flags = libc::MSG_CMSG_CLOEXEC as u64;
         let args = [self.inside as u64, msghdr, flags, 0, 0, 0];
-        tracee.must(0, "receiving descriptors", libc::SYS_recvmsg, args)?;
+        let operation = "receiving descriptors";
+        let calls = [&[Call::may(operation, libc::SYS_recvmsg, args)], then].concat();
+        if let Some(errno) = tracee.must_all(0, &calls)?[0].errno() {
+            return Err(TraceeError::Inside { operation, tid: pid, errno });
+        }
         // struct cmsghdr: len, level, type, then the descriptors.
         let mut cmsg = vec![0; length];
         tracee.read_mem(control, &mut cmsg)?;

@@ -2,6 +2,7 @@
 //! and the rest follows when they are frozen.
 
 pub mod candidates;
+mod last_looks;
 pub mod precopy;
 mod push;
 mod shared_memory;
@@ -257,6 +258,7 @@ fn send_images(
             Ok(stream.data(offset, bytes)?)
         })?;
     }
+    let mut is_first = true;
     for (index, pid) in tree.pids().into_iter().enumerate() {
         if index > 0 || !objects.is_empty() {
             stream.process(index)?;
@@ -268,6 +270,10 @@ fn send_images(
                 Run::Data { addr, bytes } => stream.data(addr, bytes)?,
                 Run::Zero { addr, len } => stream.zero(addr, len)?,
                 Run::Same { addr, len } => stream.same(addr, len)?,
+            }
+            // The target makes descriptors and mappings while the rest comes. It knows the end of the states by the next frame.
+            if std::mem::take(&mut is_first) {
+                stream.flush()?;
             }
             Ok(())
         })?;

@@ -6,12 +6,16 @@
 //! registered.
 
 use super::{
-    ARM, IS_FILE, IS_GUARD, IS_PFNZERO, IS_PRESENT, IS_SWAPPED, IS_WRITTEN, PAGE, Part, Question, REGISTERED,
-    Region, SOME, Scanner, all, all_by_one, ask, between,
+    ARM, IS_FILE, IS_GUARD, IS_PFNZERO, IS_PRESENT, IS_SWAPPED, IS_TRACKED, IS_WRITTEN, PAGE, Part, Question,
+    REGISTERED, Region, SOME, Scanner, all, all_by_one, ask, between,
 };
+use crate::userfaultfd::Tracking;
 use crate::{kernel, parallel};
 use nix::errno::Errno;
+use nix::sys::mman::{MapFlags, ProtFlags, mmap_anonymous, munmap};
 use std::fs::File;
+use std::num::NonZeroUsize;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Changed ranges with a smaller gap than this are joined. Looking at the gap takes no longer than another call (2 µs,
@@ -51,6 +55,13 @@ impl Scanner {
     pub fn present(&mut self, part: Part) -> Result<(&[Region], u64), Errno> {
         let question = self.there(part);
         self.tracked(part, &question)
+    }
+
+    /// Whether all mappings in a range are registered. The kernel looks at no page table for this question.
+    pub fn is_tracked(&mut self, start: u64, end: u64) -> bool {
+        let question =
+            Question { flags: REGISTERED, inverted: IS_TRACKED, all_of: IS_TRACKED, ..Question::default() };
+        self.step(start, end, &question).is_ok()
     }
 
     /// The first existing page, registered or not. Arms nothing.
@@ -111,13 +122,16 @@ impl Scanner {
     /// Ranges of shared memory whose pages were written since they were armed, or are not in the page table. They may overlap.
     ///
     /// The question of [`Scanner::changes`] takes a fifth of the time of any other, but not every kernel answers it for a
-    /// page table that is missing as a whole. So one page of each table is asked for besides.
+    /// page table that is missing as a whole. There, one page of each table is asked for besides.
     pub fn written_or_missing(&mut self, start: u64, end: u64) -> Result<Vec<(u64, u64)>, Errno> {
         if !tells_swapped() {
             return self.not_armed(start, end);
         }
         let written = all_by_one(&self.pagemap, &mut self.batch, start, end, &ONLY_WRITTEN)?;
         let mut found: Vec<(u64, u64)> = written.iter().map(|region| (region.start, region.end)).collect();
+        if tells_missing_tables() {
+            return Ok(found);
+        }
         let there = self.there(Part { start, end, own: false });
         for table in (start / TABLE * TABLE..end).step_by(TABLE as usize) {
             let first = table.max(start);
@@ -192,10 +206,34 @@ fn tells_swapped() -> bool {
     kernel::version() >= (6, 18)
 }
 
+/// Whether the kernel's quick answer has the ranges of shared memory that lack a page table. It is tried once, on new memory.
+fn tells_missing_tables() -> bool {
+    const LENGTH: NonZeroUsize = NonZeroUsize::new(2 * TABLE as usize).expect("not zero");
+    static TELLS: OnceLock<bool> = OnceLock::new();
+    let is_told = |start: u64| {
+        let tracking = Tracking::of_this_process().ok()?;
+        tracking.register(start, start + TABLE).ok()?;
+        let pagemap = File::open("/proc/self/pagemap").ok()?;
+        let found = all(&pagemap, start, start + TABLE, &ONLY_WRITTEN).ok()?;
+        Some(between(&found, start, start + TABLE).is_empty())
+    };
+    *TELLS.get_or_init(|| {
+        let protection = ProtFlags::PROT_READ | ProtFlags::PROT_WRITE;
+        // SAFETY: a new mapping where the kernel finds room.
+        let Ok(at) = (unsafe { mmap_anonymous(None, LENGTH, protection, MapFlags::MAP_SHARED) }) else {
+            return false;
+        };
+        let start = (at.addr().get() as u64).next_multiple_of(TABLE);
+        let tells = is_told(start) == Some(true);
+        // SAFETY: that mapping, to which no reference exists.
+        let _ = unsafe { munmap(at, LENGTH.get()) };
+        tells
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::userfaultfd::Tracking;
     use std::collections::BTreeSet;
 
     #[test]
@@ -215,6 +253,7 @@ mod tests {
         (0..3 * 512).for_each(write);
         tracking.register(start, end).expect("registered");
         let mut scanner = Scanner::open(std::process::id() as i32).expect("a page table");
+        assert!(scanner.is_tracked(start, end) && !scanner.is_tracked(start, end + PAGE));
         scanner.rearm(Part { start, end: page(3 * 512), own: false }).expect("armed");
         [5, 9].into_iter().chain(512..1024).for_each(write);
         for (number, count) in [(9, 1), (512, 512)] {

@@ -138,21 +138,15 @@ const HUGE_ANONYMOUS: &[u8] = b"/anon_hugepage (deleted)";
 
 /// Replaces `\ooo`, which stands for a newline in a path (fs/seq_file.c, `mangle_path`).
 fn unescape(name: &[u8]) -> Vec<u8> {
+    const NEWLINE: &[u8] = br"\012";
     let mut out = Vec::with_capacity(name.len());
     let mut at = 0;
-    while at < name.len() {
-        let octal = name.get(at + 1..at + 4).and_then(|digits| std::str::from_utf8(digits).ok());
-        match octal.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
-            Some(byte) if name[at] == b'\\' && byte == b'\n' => {
-                out.push(byte);
-                at += 4;
-            }
-            _ => {
-                out.push(name[at]);
-                at += 1;
-            }
-        }
+    for escape in memchr::memchr_iter(b'\\', name).filter(|&escape| name[escape..].starts_with(NEWLINE)) {
+        out.extend_from_slice(&name[at..escape]);
+        out.push(b'\n');
+        at = escape + NEWLINE.len();
     }
+    out.extend_from_slice(&name[at..]);
     out
 }
 

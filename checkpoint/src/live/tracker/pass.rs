@@ -10,7 +10,7 @@ use crate::live::mapping_kind::{Kind, Untracked, can_come_late};
 use crate::live::reader::Page;
 use crate::live::{Change, LiveError, in_flight};
 use crate::page_set::PageSet;
-use crate::ranges::Ranges;
+use crate::ranges::{Ranges, without};
 use linux::pagemap_scan::{IS_PFNZERO, IS_SWAPPED, Part, Region};
 use nix::errno::Errno;
 
@@ -111,6 +111,9 @@ impl<E: From<LiveError>, F: FnMut(Change<'_>) -> Result<(), E>> Pass<'_, F> {
         }
         let has_digests = own && vma.prot & libc::PROT_WRITE as u32 != 0;
         if has_digests && self.digests.cover(vma.start, vma.end) {
+            if self.look == Look::Arm && vma.end - vma.start <= WINDOW {
+                self.digests.note_common(self.watch.reader.common_frames(vma.start, vma.end));
+            }
             return self.windows(vma.start, vma.end, own, true);
         }
         let mut at = vma.start;
@@ -134,6 +137,11 @@ impl<E: From<LiveError>, F: FnMut(Change<'_>) -> Result<(), E>> Pass<'_, F> {
             let found = self.watch.table.present(Part { start: at, end: vma.end, own: true });
             let (found, until) = found.map_err(|errno| self.failed("PAGEMAP_SCAN", at, errno))?;
             let Pass { pid, watch, digests, round, each, .. } = self;
+            let mut doubtful = Vec::new();
+            for &Region { start, end, .. } in &found {
+                let unmoved = digests.unmoved(&watch.reader.common_frames(start, end));
+                doubtful.extend(without((start, end), &unmoved));
+            }
             let mut page = |page: Page<'_>| match page {
                 Page::Data(addr, bytes) => digests.differing(addr, &bytes).try_for_each(|(addr, page)| {
                     round.data_pages += 1;
@@ -141,7 +149,7 @@ impl<E: From<LiveError>, F: FnMut(Change<'_>) -> Result<(), E>> Pass<'_, F> {
                 }),
                 Page::Unread(addr, errno) => Err(LiveError::Unreadable { addr, pid: *pid, errno }.into()),
             };
-            found.iter().try_for_each(|region| watch.reader.add(region.start, region.end, &mut page))?;
+            doubtful.into_iter().try_for_each(|(start, end)| watch.reader.add(start, end, &mut page))?;
             watch.reader.flush(&mut page)?;
             at = until;
         }

@@ -108,7 +108,7 @@ impl Host {
 
     /// Runs the target's state machine of [`crate::commit`] from this event on.
     pub(super) fn as_target(&mut self, epoch: u64, event: TargetEvent) -> anyhow::Result<Next> {
-        let mut events = VecDeque::from([event]);
+        let (mut events, mut staff) = (VecDeque::from([event]), Staff::default());
         while let Some(event) = events.pop_front() {
             for action in self.target.step(event) {
                 match action {
@@ -128,9 +128,11 @@ impl Host {
                     }
                     TargetAction::TellReady => {
                         self.reply(epoch, StepKind::Ready);
+                        // Home's verdict takes a round trip and a write.
+                        staff = self.staff();
                         events.push_back(TargetEvent::Order(self.await_verdict(epoch)));
                     }
-                    TargetAction::Release => self.release(epoch)?,
+                    TargetAction::Release => self.release(epoch, std::mem::take(&mut staff))?,
                     // Home was told a moment before.
                     TargetAction::TellRunning => self.tell_daemon("running"),
                     TargetAction::TellFailed => self.fail(epoch, &anyhow::anyhow!(self.why.clone())),
@@ -147,6 +149,11 @@ impl Host {
             }
         }
         Ok(Next::Go)
+    }
+
+    fn staff(&self) -> Staff {
+        let pids: Vec<i32> = self.built.iter().map(|built| built.tracee.pid()).collect();
+        Staff::of(self.house.as_ref().map_or(0, GuestHouse::init), &pids, &self.relations)
     }
 
     fn build_failed(&mut self, error: &anyhow::Error) -> TargetEvent {
@@ -182,10 +189,9 @@ impl Host {
     /// Lets the guests run, which is the last step that can fail. Home is told just before: whatever a guest
     /// asks of home then comes behind that word on the link. If the link breaks in between, home has done
     /// nothing for a copy that it takes for one that never ran.
-    fn release(&mut self, epoch: u64) -> anyhow::Result<()> {
+    fn release(&mut self, epoch: u64, staff: Staff) -> anyhow::Result<()> {
         self.wiring.view.get().inspect(|view| view.renew_changed_files());
         preflight::await_clock(self.seen_ns, || clocks_ns().0.saturating_add_signed(self.clock_ahead_ns));
-        let pids: Vec<i32> = self.built.iter().map(|built| built.tracee.pid()).collect();
         let deputies: HashMap<i32, bool> = std::mem::take(&mut self.deputies).into_iter().collect();
         // Deputies without a guest are those of children that ended just before the freeze. Home is told when they are taken in.
         self.new_deputies
@@ -196,8 +202,7 @@ impl Host {
             .filter_map(|built| Some((built.inside, (built.tracee.pid(), *deputies.get(&built.inside)?))));
         lock(&self.wiring.guests).extend(known);
         self.wiring.leaving.store(false, Ordering::Release);
-        *lock(&self.wiring.staff) =
-            Staff::of(self.house.as_ref().map_or(0, GuestHouse::init), &pids, &self.relations);
+        *lock(&self.wiring.staff) = staff;
         self.supervisors.clear();
         // All supervisors listen before the first guest can make a call.
         for built in &mut self.built {
@@ -236,6 +241,8 @@ impl Host {
         self.apply_patience();
         self.watch_shortage();
         self.reply(epoch, StepKind::Running);
+        // Guests that run would keep the others from their last stop. An error comes again in the release.
+        self.built.iter_mut().for_each(|built| _ = built.tracee.settle());
         // Children are released first, so that a parent that waits for one finds it at work.
         for built in std::mem::take(&mut self.built).into_iter().rev() {
             match built.tracee.release() {

@@ -6,8 +6,8 @@
 //! else of a round is told by [`crate::messages::rounds`].
 
 use super::candidates::{Candidate, with_own_memory};
+use super::last_looks;
 use super::shared_memory::{Frozen, SharedSource};
-use super::side_by_side::write_parts;
 use crate::messages::rounds::{self, MAX_FOLLOWED};
 use crate::messages::session::{RoundFigures, SendFigures};
 use crate::move_error::MoveError;
@@ -22,7 +22,7 @@ use checkpoint::image::stream::{self, Options, StreamError};
 use checkpoint::inspect::proc_files::has_memory_open;
 use checkpoint::inspect::{self, tree};
 use checkpoint::live::convergence::{Costs, Measured, Rule, Verdict};
-use checkpoint::live::source::{Carried, Sent, Source, SourceError};
+use checkpoint::live::source::{Carried, Source, SourceError};
 use checkpoint::live::{Later, LiveError, Parent, Tracker, Untracked, hot, in_use};
 use checkpoint::page_set::PageSet;
 use checkpoint::ranges::Ranges;
@@ -42,7 +42,7 @@ const LONG: Duration = Duration::from_millis(20);
 const PAGE: u64 = 4096;
 /// How long the freeze may last for the sake of pages that are dirty by then.
 const PAGES_LIMIT: Duration = Duration::from_millis(4);
-/// With fewer dirty pages than this, the last round goes over the link, with everything else.
+/// With fewer dirty pages than this, the last round of a single process goes over the link, with everything else.
 const MANY_PAGES: u64 = 2048;
 /// Most rounds that only tell which pages come late.
 const MOST_LEAVING: u32 = 6;
@@ -513,10 +513,12 @@ impl PreCopy {
         let many = !leaves && (left || self.measured.last().is_some_and(|round| round.pages > MANY_PAGES));
         // Other threads than this one could not read memory without PROT_READ.
         let may_share = self.sources.len() > 1 && !linux::process_vm::only_tracers_force();
-        let mut looked = match !leaves && !many && may_share {
-            true => self.look_side_by_side(out, pids)?,
-            false => BTreeMap::new(),
-        };
+        let mut looked = BTreeMap::new();
+        if let Some(lanes) = self.lanes.as_mut().filter(|_| !leaves && !many && may_share) {
+            let frozen = self.sources.iter_mut().filter(|followed| pids.contains(&followed.source.pid()));
+            looked = last_looks::take(out, lanes, frozen.map(|one| (one.inside, &mut one.source)).collect())?;
+        }
+        let by_lanes = many || !looked.is_empty();
         for Followed { inside, source, later, .. } in &mut self.sources {
             let Some(image) = pids.iter().zip(images).find(|(pid, _)| **pid == source.pid()) else {
                 continue;
@@ -564,7 +566,7 @@ impl PreCopy {
         }
         let mut frozen: Vec<&mut Tracker> = trackers(&mut self.sources);
         frozen.retain(|tracker| pids.contains(&tracker.pid()));
-        let lanes = self.lanes.as_mut().filter(|_| many);
+        let lanes = self.lanes.as_mut().filter(|_| by_lanes);
         let (pages, ahead) =
             self.shared
                 .last(&mut frozen, &Frozen { pids, objects: shared }, out, lanes, &mut || pulse.beat())?;
@@ -573,7 +575,7 @@ impl PreCopy {
         }
         (figures.pages, self.shared_ahead) = (figures.pages + pages, ahead);
         self.bytes += pages * PAGE;
-        if many {
+        if by_lanes {
             self.end_of_round(out, &mut || pulse.beat())?;
         }
         figures.wire_bytes += self.lanes.as_ref().map_or(0, Outbound::take_wire_bytes);
@@ -582,21 +584,6 @@ impl PreCopy {
             self.rounds.push(figures);
         }
         Ok(carried)
-    }
-
-    /// Takes the last looks at the frozen processes in `pids` at the same time: with few dirty pages, the time goes into
-    /// their page tables. Returns what was sent, by PIDs at home.
-    fn look_side_by_side(
-        &mut self,
-        out: &mut ImageWriter,
-        pids: &[i32],
-    ) -> Result<BTreeMap<i32, Sent>, SourceError> {
-        let frozen = self.sources.iter_mut().filter(|followed| pids.contains(&followed.source.pid()));
-        let look = |followed: &mut Followed, mut part| {
-            rounds::round(&mut part, followed.inside)?;
-            Ok((followed.inside, followed.source.last(part)?))
-        };
-        write_parts(out, frozen.collect(), look).map_err(StreamError::from)?.into_iter().collect()
     }
 
     /// Whether all of these processes are followed. Their guard pages then need no look of their own
