@@ -37,6 +37,8 @@ use crate::tracee::{ALL_SIGNALS, STOP_LIMIT, Tracee, TraceeError, is_continued, 
 use linux::file_lock::RANGE_BYTES;
 use linux::ptrace::{self, Regs, SIGINFO_LEN, Stop, SyscallSide};
 use nix::errno::Errno;
+use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
+use nix::unistd::Pid;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
@@ -102,6 +104,12 @@ impl Deputy {
     /// PID of the deputy.
     pub fn pid(&self) -> i32 {
         self.pid
+    }
+
+    /// Whether the deputy was killed. Its parent does not hear of that before [`Deputy::poll`] reports it.
+    pub fn is_killed(&self) -> bool {
+        let look = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT | WaitPidFlag::__WALL;
+        matches!(waitid(Id::Pid(Pid::from_raw(self.pid)), look), Ok(WaitStatus::Signaled(..)))
     }
 
     /// The next event, if there is one. This never blocks. A SIGCHLD tells that there may be an event.

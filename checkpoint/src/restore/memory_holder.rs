@@ -4,6 +4,7 @@
 //! memory over later, and gets everything else anew. No page is copied or read.
 
 use crate::tracee::{Offspring, Tracee, TraceeError};
+use linux::ptrace::{self, Stop};
 
 /// Flags of clone(2) for a task with the same memory and the same parent.
 const SIBLING: u64 = (libc::CLONE_VM | libc::CLONE_PARENT) as u64;
@@ -49,6 +50,24 @@ impl Keeper {
         // The stub belongs to the new process from here on.
         task.forget_stub();
         Ok(made)
+    }
+
+    /// Kills the task. Its end may take long: the last user of the memory waits until mapped files are written.
+    pub fn dismiss(self) -> Dismissed {
+        let pid = self.0.as_ref().map(Tracee::pid);
+        Dismissed(pid.filter(|&pid| linux::wait::kill(pid, libc::SIGKILL).is_ok()))
+    }
+}
+
+/// A [`Keeper`] that was killed. By default there is none.
+#[derive(Default)]
+pub struct Dismissed(Option<i32>);
+
+impl Dismissed {
+    /// Whether the task has let go of the memory. This never blocks.
+    pub fn is_gone(&mut self) -> bool {
+        self.0.take_if(|pid| matches!(ptrace::wait(*pid, false), Ok(Some(Stop::Gone(_))) | Err(_)));
+        self.0.is_none()
     }
 }
 

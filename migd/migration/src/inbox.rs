@@ -74,6 +74,11 @@ impl<T> Inbox<T> {
         queue.iter().position(is_wanted).and_then(|at| queue.remove(at))
     }
 
+    /// Whether an event of a kind waits.
+    pub fn has(&self, is_wanted: impl Fn(&T) -> bool) -> bool {
+        self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner).iter().any(is_wanted)
+    }
+
     /// Puts an event back to the front.
     pub fn unpop(&self, event: T) {
         self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner).push_front(event);

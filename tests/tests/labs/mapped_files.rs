@@ -343,3 +343,39 @@ fn what_cannot_be_written_back_is_named() {
     say(&lab, "stop");
     assert_eq!(running.end().ok(), "b'away'\n0\n");
 }
+
+/// Writes through memory away, and ends at once in the way that its second argument names.
+const ENDS: &str = r#"
+import mmap, os, sys, time
+(where, how), home = sys.argv[1:], os.readlink("/proc/self/ns/pid")
+def mapped(): file = open("data", "w+b"); file.truncate(8 << 20); return mmap.mmap(file.fileno(), 0)
+if where != "away": memory = mapped()
+if where == "child" and os.fork(): os.wait(); sys.exit()
+open("ready", "w").close()
+while not os.path.exists("moved"): time.sleep(0.01)
+if where == "away": memory = mapped()
+assert os.readlink("/proc/self/ns/pid") != home
+memory[:] = b"x" * len(memory)
+if how == "exit": os._exit(0)
+if how == "abort": os.abort()
+if how == "exec": os.execv("/bin/true", ["true"])
+print(os.getpid(), file=open("done", "w"), flush=True); time.sleep(60)
+"#;
+
+#[test]
+fn the_last_writes_are_home_when_the_parent_hears_of_any_end() {
+    require_labs!();
+    let lab = lab(2, &[]);
+    fs::write(lab.srv("node1", "jobs/script"), ENDS).expect("written");
+    for place in ["home", "away", "child"] {
+        for how in ["exit", "abort", "exec", "TERM", "KILL"] {
+            let run = format!(
+                "cd /srv/jobs; rm -f ready moved done; ulimit -c 0; mosrun python3 script {place} {how} &
+                 until [ -e ready ]; do sleep 0.01; done; migrate $! node2 >&2; touch moved
+                 case {how} in TERM|KILL) until [ -s done ]; do sleep 0.01; done; kill -{how} $(cat done); esac
+                 wait; tail -c 1 data; tr -d x <data | wc -c"
+            );
+            assert_eq!(lab.sh("node1", &run).ok(), "x0\n", "{place} {how}");
+        }
+    }
+}

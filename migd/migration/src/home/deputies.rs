@@ -1,14 +1,19 @@
 //! Signals, stops and ends of the deputies at home, which are passed on to their guests.
 
-use super::{Away, Home, Place, serve};
+use super::{Away, Event, Home, Place, serve};
 use crate::messages::control::Fate;
-use crate::messages::session::ToHost;
+use crate::messages::session::{ToHome, ToHost};
+use crate::sandbox::HouseEvent;
 use checkpoint::deputy::{Deputy, DeputyEvent, signal_number};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// Signals to single threads are rare. They are looked for this often, on this many threads at most.
 const THREADS_EVERY: Duration = Duration::from_secs(1);
 const THREADS_LIMIT: usize = 256;
+/// The last pages of a killed guest are awaited until its host has sent nothing for so long, and so long in all.
+const LAST_PAGES_PAUSE: Duration = Duration::from_secs(2);
+const LAST_PAGES_LIMIT: Duration = Duration::from_secs(60);
 
 impl Home {
     /// Handles what has happened to the deputies; `true`: the shepherd's work is done.
@@ -42,6 +47,13 @@ impl Home {
 
     /// Handles what has happened to one deputy.
     fn attend(&mut self, pid: i32) -> anyhow::Result<bool> {
+        let has_mapped = self.view.as_ref().is_some_and(|view| view.has_mapped());
+        let is_killed =
+            |away: &Away| away.members.iter().any(|one| one.deputy.pid() == pid && one.deputy.is_killed());
+        let is_awaited = has_mapped && matches!(&self.place, Place::Away(away) if is_killed(away));
+        if is_awaited {
+            self.await_last_pages(pid);
+        }
         // Bounded, so that a flood of signals cannot keep orders waiting.
         for _ in 0..256 {
             let Place::Away(away) = &mut self.place else { return Ok(false) };
@@ -94,6 +106,9 @@ impl Home {
                 }
                 DeputyEvent::Continued => member.stopping = None,
                 DeputyEvent::Died(status) => {
+                    if has_mapped && !is_awaited {
+                        self.await_last_pages(pid);
+                    }
                     let detail = format!("its deputy was killed (status {status:#x})");
                     return Ok(self.deputy_died(pid, &detail));
                 }
@@ -141,6 +156,37 @@ impl Home {
                 away.host.kill_guest(Some(pid));
                 Ok(self.none_left("the deputy is gone"))
             }
+        }
+    }
+
+    /// Kills the guest of a dead deputy, and waits for its end, with which its mapped files come home. SIGKILL takes nothing from
+    /// a file that a process has written through memory.
+    fn await_last_pages(&mut self, pid: i32) {
+        let Place::Away(away) = &self.place else { return };
+        self.witnesses.pass_kills(away);
+        let host = &away.host;
+        host.kill_guest(Some(pid));
+        let is_end = |event: &Event| match event {
+            Event::Message(from, ToHome::Event(HouseEvent::Ended { pid: ended, .. })) => {
+                (*from, *ended) == (host.number, pid)
+            }
+            Event::Lost(from, _) => *from == host.number,
+            _ => false,
+        };
+        let (begun, mut calls) = (Instant::now(), 0);
+        let mut last_call = begun;
+        while !self.put_off.iter().any(is_end) && !self.inbox.has(is_end) {
+            let now = host.traffic.calls.load(Ordering::Relaxed);
+            if std::mem::replace(&mut calls, now) != now {
+                last_call = Instant::now();
+            }
+            if last_call.elapsed() > LAST_PAGES_PAUSE || begun.elapsed() > LAST_PAGES_LIMIT {
+                return tracing::warn!(
+                    pid,
+                    "a killed guest has not ended: its mapped files may lack its last writes"
+                );
+            }
+            std::thread::sleep(Duration::from_millis(1));
         }
     }
 

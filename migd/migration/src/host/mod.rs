@@ -52,7 +52,7 @@ use checkpoint::dump::tree::FrozenTree;
 use checkpoint::image::MmImage;
 use checkpoint::live;
 use checkpoint::restore::NativeVdso;
-use checkpoint::restore::memory_holder::Keeper;
+use checkpoint::restore::memory_holder::{Dismissed, Keeper};
 use checkpoint::series::Series;
 use checkpoint::tracee::{Pause, Tracee, TraceeError};
 use linux::userfaultfd::Tracking;
@@ -201,6 +201,9 @@ struct Host {
     standing: Option<FrozenTree>,
     /// Holds the memory of the one guest that runs here, for the time after it has gone home.
     keeper: Option<Keeper>,
+    dismissed: Dismissed,
+    /// The PID and the status of a guest that has ended, while its keeper still writes its mapped files.
+    ending: Option<(i32, i32)>,
     /// Home has said that the guest may come back.
     may_come_back: bool,
     /// The guest's mappings at the time when it left.
@@ -263,6 +266,7 @@ impl Host {
             if let Some(why) = self.attend_house()? {
                 return Ok(why);
             }
+            self.attend_keeper();
             if self.is_vacated {
                 return Ok("the guests have ended".into());
             }
@@ -288,7 +292,8 @@ impl Host {
             let house = self.house.as_ref().map(|house| house.as_fd());
             let ends = self.guests.iter().filter(|guest| !guest.top).map(|guest| guest.pidfd.as_fd());
             let more: Vec<BorrowedFd<'_>> = house.into_iter().chain(ends).collect();
-            let rest = if is_eager { Duration::from_millis(5) } else { self.next_look() };
+            let rest =
+                if is_eager || self.ending.is_some() { Duration::from_millis(5) } else { self.next_look() };
             self.inbox.wait(Instant::now() + rest, &more)?;
         }
     }
@@ -515,6 +520,9 @@ impl Host {
 
     fn ended(&mut self, inside: i32, status: i32) {
         let Some(at) = self.guests.iter().position(|guest| guest.inside == inside) else { return };
+        if at == 0 && !self.dismiss_keeper() {
+            return self.ending = Some((inside, status));
+        }
         lock(&self.wiring.guests).remove(&inside);
         let guest = self.guests.remove(at);
         *self.told_ms.entry(guest.parent).or_default() += guest.cpu_ms;

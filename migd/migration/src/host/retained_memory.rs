@@ -3,6 +3,8 @@
 //! A task that shares the guest's memory is made while the guest is still being built ([`Keeper`]). When the
 //! guest has gone, the house remains with that task in it. A guest that returns gets its memory from there,
 //! and everything else anew. Home closes the link when the memory is no longer wanted.
+//!
+//! The keeper must not outlast the guest's program here: the kernel writes a mapped file when its memory's last user ends.
 
 use super::receive::Coming;
 use super::{Host, lock};
@@ -71,6 +73,28 @@ impl Host {
         self.kept = Some(Kept { keeper, inside, mm: std::mem::take(&mut self.mm) });
         self.control.send(&HostEvent::Left { bytes });
         Ok(())
+    }
+
+    /// Dismisses the keeper of a guest that runs another program, and reports an end that has waited for a keeper.
+    pub(super) fn attend_keeper(&mut self) {
+        let has_executed =
+            |inside| lock(&self.wiring.guests).get(&inside).is_some_and(|&(_, is_native)| is_native);
+        if self.guests.first().is_some_and(|guest| has_executed(guest.inside)) {
+            self.dismiss_keeper();
+        }
+        if let Some((inside, status)) = self.ending.take() {
+            self.ended(inside, status);
+        }
+    }
+
+    /// Ends the keeper; `true`: home has all that was written through its memory.
+    pub(super) fn dismiss_keeper(&mut self) -> bool {
+        if let Some(keeper) = self.keeper.take() {
+            self.dismissed = keeper.dismiss();
+        }
+        let has_mapped = self.wiring.has_mapped.load(Ordering::Acquire)
+            || self.house.as_ref().is_some_and(GuestHouse::writes_back);
+        self.dismissed.is_gone() || !has_mapped
     }
 
     /// The reason why retained memory or a vacant house has to go now, if it has to.

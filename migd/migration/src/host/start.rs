@@ -146,6 +146,8 @@ impl Host {
             pulled: None,
             standing: None,
             keeper: None,
+            dismissed: Default::default(),
+            ending: None,
             may_come_back: false,
             mm: MmImage::default(),
             kept: None,
