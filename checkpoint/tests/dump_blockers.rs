@@ -227,10 +227,8 @@ fn mappings() {
     let secret = "f = libc.syscall(447, 0); os.ftruncate(f, 4096) if f >= 0 else None";
     let found = refusals(secret, Rules::Standalone);
     assert!(found.is_empty() || found[0].contains("secret memory (memfd_secret)"), "{found:?}");
-    refused(
-        "i = libc.shmget(0, 4096, 0o600); libc.shmat.restype = ctypes.c_void_p; libc.shmat(i, None, 0); libc.shmctl(i, 0, None)",
-        "System V shared memory",
-    );
+    let segment = "i = libc.shmget(0, 4096, 0o600); libc.shmat(i, None, 0); libc.shmctl(i, 0, None)";
+    assert_eq!(refusals(segment, Rules::Homed), Vec::<String>::new());
 }
 
 #[test]

@@ -19,6 +19,7 @@ mod park;
 pub mod program;
 pub mod refork;
 pub mod rights;
+pub mod segments;
 mod taken;
 mod witness;
 

@@ -41,6 +41,8 @@ struct Which {
     deleted: Option<BTreeSet<ObjectKey>>,
     /// Files that are mapped private, such as programs and libraries, become objects although they have a name.
     programs: bool,
+    /// System V segments become objects. Otherwise they stay at home.
+    segments: bool,
 }
 
 impl Which {
@@ -86,7 +88,13 @@ fn find(
     let mut copies = Copies::default();
     let mut several = shared_by_several(images);
     several.extend(memories);
-    let which = Which { several, temporary: temporary_files(images), deleted, programs };
+    let which = Which {
+        several,
+        temporary: temporary_files(images),
+        deleted,
+        programs,
+        segments: rules == Rules::Standalone,
+    };
     if rules == Rules::Standalone {
         for (image, &pid) in images.iter_mut().zip(pids) {
             find_other_names(pid, &mut image.files);
@@ -251,6 +259,7 @@ fn of_mapping(
     let (offset, may_write) = match &vma.backing {
         // Huge pages are always mapped from a file, because mremap(2) makes no second mapping of them.
         Backing::SharedAnon { id, offset } if which.several.contains(id) || vma.is_huge() => (*offset, true),
+        Backing::File(file) if segment_of(file).is_some() && !which.segments => return Ok(None),
         Backing::File(file) if file.deleted || which.programs && !vma.shared => (file.offset, file.may_write),
         _ => return Ok(None),
     };

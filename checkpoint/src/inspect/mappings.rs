@@ -236,7 +236,7 @@ fn why_not(vma: &Vma, rules: Rules) -> Option<&'static str> {
         return Some("sealed (mseal): it could not be given back");
     }
     match &vma.backing {
-        Backing::File(file) => why_not_file(file, rules),
+        Backing::File(file) => why_not_file(file),
         // The files that the context reads and writes are at home.
         Backing::Aio { .. } if rules == Rules::Homed => Some("an asynchronous I/O context"),
         Backing::Aio { .. } if vma.prot & libc::PROT_WRITE as u32 == 0 => {
@@ -263,13 +263,11 @@ fn why_not_huge(vma: &Vma, rules: Rules) -> Option<&'static str> {
     }
 }
 
-fn why_not_file(file: &MappedFile, rules: Rules) -> Option<&'static str> {
+fn why_not_file(file: &MappedFile) -> Option<&'static str> {
     let path = file.path.as_slice();
     let is = |prefix: &[u8]| path.starts_with(prefix);
     // The kernel's names for files without a name are fixed.
-    if file.deleted && is(b"/SYSV") {
-        (rules == Rules::Homed).then_some("System V shared memory")
-    } else if file.deleted && is(b"/memfd:") {
+    if file.deleted && (is(b"/SYSV") || is(b"/memfd:")) {
         None
     } else if file.deleted && is(b"/[aio]") {
         // A ring that is mapped whole has a backing of its own (`Backing::Aio`).
@@ -332,18 +330,18 @@ mod tests {
 
     #[test]
     fn names_what_it_refuses() {
-        let why = |path: &[u8], deleted, rules| why_not_file(&file(path, deleted), rules);
-        assert_eq!(why(b"/SYSV00000000", true, Rules::Homed), Some("System V shared memory"));
+        let why = |path: &[u8], deleted| why_not_file(&file(path, deleted));
+        assert_eq!(why(b"/secretmem", true), Some("secret memory (memfd_secret)"));
         // A user's file with such a name is an ordinary file.
-        assert_eq!(why(b"/SYSV00000000", false, Rules::Homed), None);
-        assert_eq!(why(b"/memfd:x", true, Rules::Homed), None);
-        assert_eq!(why(b"anon_inode:[perf_event]", false, Rules::Homed), Some("a kernel object"));
-        assert_eq!(why(b"/dev/shm/x", false, Rules::Homed), None);
-        assert_eq!(why(b"/dev/mem", false, Rules::Homed), Some("memory of a device"));
-        assert_eq!(why(b"/lib/x.so", true, Rules::Homed), None);
+        assert_eq!(why(b"/secretmem", false), None);
+        assert_eq!(why(b"/memfd:x", true), None);
+        assert_eq!(why(b"anon_inode:[perf_event]", false), Some("a kernel object"));
+        assert_eq!(why(b"/dev/shm/x", false), None);
+        assert_eq!(why(b"/dev/mem", false), Some("memory of a device"));
+        assert_eq!(why(b"/lib/x.so", true), None);
         // In an image that stands alone, these files are objects.
-        assert_eq!(why(b"/lib/x.so", true, Rules::Standalone), None);
-        assert_eq!(why(b"/memfd:x", true, Rules::Standalone), None);
-        assert!(why(b"/secretmem", true, Rules::Standalone).is_some_and(|why| why.contains("secret")));
+        assert_eq!(why(b"/lib/x.so", true), None);
+        assert_eq!(why(b"/memfd:x", true), None);
+        assert!(why(b"/secretmem", true).is_some_and(|why| why.contains("secret")));
     }
 }

@@ -8,6 +8,7 @@ mod aio;
 pub mod cpu;
 pub mod family;
 pub mod files;
+mod homed_segments;
 pub mod limits;
 pub mod locks;
 pub mod mapped_files;

@@ -26,6 +26,10 @@ pub struct Segment {
     pub size: u64,
     /// Owner: user id, group id.
     pub owner: (u32, u32),
+    /// PID of the process that has made the segment.
+    pub maker: i32,
+    /// The number of its mappings.
+    pub attached: usize,
 }
 
 /// The segments of this IPC namespace.
@@ -51,6 +55,8 @@ fn parse_segments(text: &str) -> Vec<Segment> {
             removed: mode & SHM_DEST != 0,
             size: words.get(3)?.parse().ok()?,
             owner: (words.get(7)?.parse().ok()?, words.get(8)?.parse().ok()?),
+            maker: words.get(4)?.parse().ok()?,
+            attached: words.get(6)?.parse().ok()?,
         })
     };
     text.lines().skip(1).filter_map(of_line).collect()
@@ -106,6 +112,7 @@ pub fn blockers(pid: i32, family: &Family, vmas: &[Vma], rules: Rules, blockers:
     match rules {
         Rules::Standalone => segments_in_parts(vmas, blockers),
         Rules::Homed => {
+            super::homed_segments::blockers(pid, family, vmas, blockers);
             let written = vmas.iter().filter(|vma| writes_to_deleted(vma));
             blockers.extend(written.clone().filter_map(|vma| why_not_deleted(pid, family, vma)));
             let written: BTreeSet<(u64, u64, &[u8])> = written.filter_map(without_name).collect();
@@ -181,7 +188,7 @@ fn segments_in_parts(vmas: &[Vma], blockers: &mut Vec<Blocker>) {
     }
 }
 
-fn maps_one_of(pid: i32, wanted: &BTreeSet<(u64, u64, &[u8])>) -> bool {
+pub(super) fn maps_one_of(pid: i32, wanted: &BTreeSet<(u64, u64, &[u8])>) -> bool {
     let Ok(text) = proc::read(pid, "maps") else { return false };
     if !text.windows(9).any(|window| window == b"(deleted)") {
         return false;
@@ -212,7 +219,16 @@ mod tests {
         let found = parse_segments(text);
         assert_eq!(
             found,
-            [Segment { id: 3, key: 1_234_567, mode: 0o600, removed: true, size: 65536, owner: (33, 44) }]
+            [Segment {
+                id: 3,
+                key: 1_234_567,
+                mode: 0o600,
+                removed: true,
+                size: 65536,
+                owner: (33, 44),
+                maker: 11,
+                attached: 2
+            }]
         );
     }
 }

@@ -8,7 +8,7 @@
 use super::state::State;
 use super::{Daemon, checkpoints, moves, shepherds};
 use api::{MigrationInfo, ProcessInfo};
-use checkpoint::deputy::Deputy;
+use checkpoint::deputy::{Deputy, segments};
 use checkpoint::inspect::tree::descendants;
 use checkpoint::tracee::{Recovered, TraceeError, recover};
 use linux::proc::status::Status;
@@ -187,6 +187,9 @@ fn is_traced(pid: i32) -> bool {
 fn settle(pid: i32, record: Option<&Record>, user: &User) -> Result<Finding, TraceeError> {
     // The process itself stands here, unless its deputy was being filled again and still lacks something.
     let deputy = record.is_some_and(|record| record.refilling);
+    if !deputy && let Err(error) = segments::lift_all(pid) {
+        tracing::debug!(pid, %error, "its System V segments were not looked at");
+    }
     if !deputy && recover(pid)? != Recovered::Parked {
         return Ok(Finding::Runs);
     }

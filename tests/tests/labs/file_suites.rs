@@ -124,7 +124,7 @@ fn a_close_on_one_node_shows_at_the_next_open_on_the_others() {
     require_labs!();
     let Some(lab) = lab_with(3, "fio") else { return };
     let nodes = ["node1", "node2", "node3"];
-    // fio uses System V shared memory, for which a job goes home. So it runs beside guests.
+    // fio makes a System V segment at its start, for which a job goes home. So it runs beside guests.
     let [(_second, in_house), (_third, _)] = ["node2", "node3"].map(|node| house_on(&lab, node));
     let run = |node: &str, options: &str| {
         let place = if node == "node1" { "" } else { in_house };

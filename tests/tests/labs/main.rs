@@ -61,6 +61,7 @@ mod rounds;
 mod sandboxes;
 mod scheduling;
 mod seen_at_home;
+mod segments;
 mod settings;
 mod shared_memory;
 mod shelves;

@@ -208,6 +208,8 @@ fn carry_mapped(
         let writes = named_and_written(vma).is_some() || inspect::objects::writes_to_deleted(vma);
         let (start, end) = (vma.start, vma.end);
         let Backing::File(file) = &mut vma.backing else { continue };
+        let segment = inspect::objects::segment_of(file);
+        let writes = writes || segment.is_some() && file.may_write;
         if !file.deleted && !writes {
             continue;
         }
@@ -227,11 +229,15 @@ fn carry_mapped(
                             "the mapped file {name} cannot be opened for the guest: {error}"
                         ))
                     })?;
-                if writes && let Err(error) = home.guard_mapped(view, opened.as_fd()) {
+                if writes
+                    && segment.is_none()
+                    && let Err(error) = home.guard_mapped(view, opened.as_fd())
+                {
                     tracing::warn!(pid, %error, "others can open a mapped file unseen while the job is away");
                 }
                 let path = view.add_mapped(opened).map_err(MoveError::failed)?;
                 let path = path.into_os_string().into_vec();
+                segment.inspect(|&id| home.segments.note_handle(id, &path));
                 known.insert(key, path.clone());
                 path
             }

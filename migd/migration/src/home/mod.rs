@@ -43,6 +43,7 @@ mod refill;
 mod refork;
 mod retained_memory;
 mod run;
+mod segments;
 mod serve;
 mod sockets;
 mod stops;
@@ -271,6 +272,7 @@ pub(super) struct Home {
     /// Addresses that the job uses while it is away.
     addresses: Arc<Addresses>,
     mapped_files: mapped_files::MappedFiles,
+    segments: segments::Segments,
     wide_locks: wide_locks::WideLocks,
     witnesses: groups::Witnesses,
     new_pids: new_pids::NewPids,
@@ -375,6 +377,7 @@ impl Home {
             parent: None,
             addresses: Arc::default(),
             mapped_files: Default::default(),
+            segments: Default::default(),
             wide_locks: Default::default(),
             witnesses: Default::default(),
             patience: super::host::SILENCE_LIMIT,
@@ -547,6 +550,7 @@ impl Home {
         self.addresses.clear();
         self.checkpoints.let_files_go();
         self.mapped_files = Default::default();
+        self.segments = Default::default();
         self.wide_locks = Default::default();
     }
 
@@ -556,6 +560,7 @@ impl Home {
         }
         record::remove(&self.args.record);
         self.checkpoints.let_files_go();
+        self.segments = Default::default();
         let told = self.control.send(&HomeEvent::Gone { how, detail: detail.into() });
         if !told && how == Fate::Lost {
             let (pid, epoch, node, pids) =

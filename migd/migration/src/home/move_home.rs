@@ -277,6 +277,7 @@ impl Phases for Homewards {
         // Parents come first.
         self.members.extend(members.into_iter().rev());
         self.objects.empty();
+        home.bar_segments_again();
     }
 
     fn abort_source(&mut self, home: &mut Home) {

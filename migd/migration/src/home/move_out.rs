@@ -103,7 +103,7 @@ impl Home {
         // Dropping the tree thaws the processes, should they still stand here.
         drop(tree);
         host.link.close();
-        (self.view, self.mapped_files) = Default::default();
+        (self.view, self.mapped_files, self.segments) = Default::default();
         record::remove(&self.args.record);
         match course.not_made() {
             Err(MoveError::Ended) => (Place::Gone, Err(MoveError::Ended)),
@@ -535,7 +535,9 @@ impl SourceNode for FromHome<'_> {
     }
 
     fn name_files(&mut self, images: &mut [ProcessImage], objects: &mut [Object]) -> Result<(), MoveError> {
+        self.home.hold_segments(images)?;
         *self.carried = self.home.carry_out(images, objects, self.ahead)?;
+        self.home.segments.bar()?;
         self.home.check_outsiders(
             images.iter().map(|image| image.pid).collect(),
             &self.shareable,

@@ -8,7 +8,7 @@ use super::{Home, MoveError};
 use crate::preflight;
 use checkpoint::image::{Backing, FilesImage, Vma};
 use checkpoint::inspect::mapped_files::named_and_written;
-use checkpoint::inspect::objects::writes_to_deleted;
+use checkpoint::inspect::objects::{segment_of, writes_to_deleted};
 use checkpoint::inspect::{self, family::Family, tree};
 use nix::fcntl::{OFlag, open};
 use nix::sys::stat::{Mode, fstat};
@@ -37,7 +37,11 @@ pub(super) struct Cleared {
 
 fn key_of(vma: &Vma) -> Option<Key> {
     match &vma.backing {
-        Backing::File(file) if vma.shared && file.may_write || file.path.starts_with(b"/memfd:") => {
+        Backing::File(file)
+            if vma.shared && file.may_write
+                || file.path.starts_with(b"/memfd:")
+                || segment_of(file).is_some() =>
+        {
             Some((file.dev, file.ino))
         }
         _ => vma.anonymous_id().map(|id| (0, id)),

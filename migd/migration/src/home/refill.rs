@@ -166,6 +166,7 @@ impl Homewards {
         let objects =
             receive_objects(stream, &self.memory.pages.inbound.intake, &mut |image| self.objects.give(image));
         let objects = objects.map_err(MoveError::failed)?;
+        home.segments.lift();
         let mut next = Some(0);
         while let Some(who) = next {
             let (Some(frozen), Some(image)) = (self.frozen.get_mut(who), images.get(who)) else {
@@ -312,6 +313,7 @@ impl Home {
         let goes_on = || self.limit.check();
         let (mut rebuild, next) =
             filling.fill(tracee, image, &mut files, stream, &pages.inbound.intake, &goes_on)?;
+        self.segments.attach(&view, rebuild.tracee(), &image.mm.vmas)?;
         locks.renew(rebuild.tracee())?;
         if takes_locks {
             deputy::copy_locks(rebuild.tracee(), &image.files)?;

@@ -127,6 +127,9 @@ impl Home {
         let detail = format!("it ended on {node}");
         if let Some(at) = away.members.iter().position(|member| member.deputy.pid() == pid) {
             let last = away.members.len() == 1;
+            if last {
+                self.segments = Default::default();
+            }
             // The guest's open files are closed before its parent can hear of the end.
             if last && self.vacancy.keep(&away.host) {
                 self.view.iter().for_each(|view| view.release_awaited(self.terminal));
@@ -186,6 +189,7 @@ impl Home {
     /// Closes the deputies' descriptors of a file that the guests have closed for good.
     pub(super) fn handle_closed(&mut self, handle: u64) {
         let Place::Away(away) = &mut self.place else { return };
+        self.view.iter().for_each(|view| self.segments.release_unused(view));
         for member in &mut away.members {
             let fds: Vec<i32> =
                 member.carried.fds.iter().filter(|&(_, &of)| of == handle).map(|(&fd, _)| fd).collect();

@@ -53,8 +53,8 @@ pub const FEATURES: &[Feature] = &[
     (
         "System V shared memory",
         Yes(OBJECTS, "system_v_segments"),
-        Refused(MAPPINGS, "System V shared memory"),
-        "a segment that is there still keeps what its other users wrote",
+        Yes("tests/tests/labs/segments.rs", "private_segments_go_with_their_family"),
+        "migckpt: a segment that is there still keeps what its other users wrote. migrate: refused if it has a key, or users outside of the tree",
     ),
     (
         "explicit huge pages (hugetlb): private, shared, memfds, System V segments; of 2 MiB and 1 GiB",

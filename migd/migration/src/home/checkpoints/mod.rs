@@ -237,6 +237,12 @@ impl Home {
         if host.link.version() == OLDEST {
             return Err(format!("the migd of node {}, where it runs, is too old for checkpoints", host.name));
         }
+        if !self.segments.is_empty() {
+            let pid = self.args.pid;
+            return Err(format!(
+                "its System V shared memory is saved only at home: run `migrate {pid} home` first"
+            ));
+        }
         let epoch = self.next_epoch();
         let marking = self.checkpoints.marking(epoch, &shelf, first);
         host.expect_stands(Arc::clone(&marking));

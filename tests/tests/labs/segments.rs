@@ -1,0 +1,129 @@
+//! Tests System V shared memory in jobs that are away.
+
+use crate::steps::{expect_at, go_on, lab, start, tour};
+use systest::lab::{Lab, wait_for};
+use systest::require_labs;
+
+const CALLS: &str = r#"
+import ctypes, errno, struct
+libc = ctypes.CDLL(None, use_errno=True); libc.shmat.restype = word = ctypes.c_long
+READ_ONLY, REMOVE, get = 0o10000, 0, ctypes.string_at
+def put(at, text): ctypes.memmove(at, text, len(text))
+def users(id):
+    found = ctypes.create_string_buffer(112)
+    return struct.unpack_from("Q", found, 88)[0] if libc.shmctl(id, 2, found) == 0 else None
+"#;
+
+/// The first bytes that root finds in a segment at home, or the error. A node's first segments have the numbers 0, 1 and so on.
+fn seen_at_home(lab: &Lab, id: u32) -> String {
+    let look = "print(errno.errorcode[ctypes.get_errno()] if at < 0 else get(at).decode(), end=str())";
+    lab.sh("node1", &format!("python3 -c '{CALLS}at = libc.shmat({id}, None, 0)\n{look}'")).ok()
+}
+
+fn segments(lab: &Lab) -> usize {
+    lab.sh("node1", "cat /proc/sysvipc/shm").ok().lines().count() - 1
+}
+
+const FAMILY: &str = r#"
+kept, removed = libc.shmget(0, 3 << 20, 0o600), libc.shmget(77, 20000, 0o1600)
+large, view, small = libc.shmat(kept, None, 0), libc.shmat(kept, None, READ_ONLY), libc.shmat(removed, None, 0)
+libc.shmctl(removed, REMOVE, None)
+def echo(at):
+    parent = os.getpid()
+    if pid := os.fork(): return pid
+    while (asked := get(small, 1)) != b"q" and os.getppid() == parent: put(large + at, asked); time.sleep(0.002)
+    os._exit(0)
+children, noise = [echo(0)], b""
+for step in range(5):
+    wait(str(step))
+    assert get(view + 4096, len(noise)) == noise
+    put(large + 4096, noise := os.urandom(2 << 20))
+    if step == 0:
+        children.append(echo(1))
+        assert libc.mprotect(word(small + 4096), 4096, 1) == libc.munmap(word(small + 12288), 4096) == 0
+    put(small, b"%d" % step); put(small + 20479, b"%d" % step)
+    while get(view, 2) != b"%d" % step * 2: time.sleep(0.002)
+wait("5")
+assert (users(kept), users(removed), get(small + 20479, 1)) == (6, 6, b"4")
+assert [line.split()[1] for line in open("/proc/self/maps") if "/SYSV0000004d" in line] == ["rw-s", "r--s", "rw-s", "rw-s"]
+assert libc.mprotect(word(view), 4096, 3) < 0 and get(libc.shmat(kept, None, 0) + 4096, len(noise)) == noise
+put(small, b"q")
+assert [os.waitpid(pid, 0)[1] for pid in children] == [0, 0]
+assert [libc.shmdt(word(at)) for at in (large, view, small)] == [0] * 3
+assert (users(kept), users(removed), libc.shmctl(kept, REMOVE, None)) == (1, None, 0)
+"#;
+
+#[test]
+fn private_segments_go_with_their_family() {
+    require_labs!();
+    let lab = lab();
+    let job = start(&lab, &format!("{CALLS}{FAMILY}"));
+    tour(&lab, &["node2", "node3", "node1", "node3", "node2"]);
+    expect_at(&lab, "5", "node2");
+    go_on(&lab, "5");
+    job.end().ok();
+    assert_eq!(segments(&lab), 0);
+}
+
+const ENDS_AWAY: &str = r#"
+kept, unmapped, removed = (libc.shmat(libc.shmget(0, 4096, 0o600), None, 0) for _ in range(3))
+libc.shmctl(2, REMOVE, None); put(kept, b"old")
+wait("0")
+put(unmapped, b"early"); libc.munmap(word(unmapped), 4096)
+wait("1")
+put(kept, b"last"); os._exit(0)
+"#;
+
+#[test]
+fn nobody_at_home_writes_to_a_segment_before_its_contents_are_there() {
+    require_labs!();
+    let lab = lab();
+    let job = start(&lab, &format!("{CALLS}{ENDS_AWAY}"));
+    expect_at(&lab, "0", "node1");
+    lab.sh("node1", "migrate --dry-run job:away node2").ok();
+    assert_eq!(seen_at_home(&lab, 0), "old");
+    for to in ["node2", "node1", "node2"] {
+        lab.migrate("away", to);
+        assert_eq!(seen_at_home(&lab, 0), if to == "node1" { "old" } else { "EACCES" });
+    }
+    lab.sh("node1", "migrate --dry-run job:away home").ok();
+    assert_eq!([0, 1, 2].map(|id| seen_at_home(&lab, id)), ["EACCES"; 3]);
+    let refused = lab.sh("node1", "mosctl checkpoint job:away").stderr;
+    assert!(refused.contains("is saved only at home"), "{refused}");
+    go_on(&lab, "0");
+    assert_eq!(
+        wait_for("a free segment", || Some(seen_at_home(&lab, 1)).filter(|it| it != "EACCES")),
+        "early"
+    );
+    expect_at(&lab, "1", "node2");
+    go_on(&lab, "1");
+    job.end().ok();
+    assert_eq!((seen_at_home(&lab, 0).as_str(), segments(&lab)), ("last", 2));
+}
+
+const OF_OTHERS: &str = r#"
+at = libc.shmat(0, None, READ_ONLY); wait("0"); libc.shmdt(word(at))
+at = libc.shmat(libc.shmget(0x4d, 4096, 0o1600), None, 0); wait("1"); libc.shmdt(word(at))
+at = libc.shmat(libc.shmget(0, 4096, 0o400), None, READ_ONLY); wait("2"); libc.shmdt(word(at))
+libc.shmat(libc.shmget(0, 4096, 0o600), None, 0)
+if os.fork() == 0: os.fork() or wait("3"); os._exit(0)
+os.wait(); wait("4")
+"#;
+
+#[test]
+fn a_segment_that_others_may_use_keeps_its_job_at_home() {
+    require_labs!();
+    let lab = lab();
+    lab.sh("node1", &format!("python3 -c '{CALLS}libc.shmget(0, 4096, 0o666)'")).ok();
+    let job = start(&lab, &format!("{CALLS}open('pid', 'w').write(str(os.getpid())){OF_OTHERS}"));
+    for (step, why) in
+        [("0", "has made"), ("1", "key 0x4d"), ("2", "to attach again"), ("4", "attached as well")]
+    {
+        crate::steps::await_step(&lab, step);
+        let refused = lab.sh("node1", "migrate $(cat /srv/jobs/pid) node2").stderr;
+        assert!(refused.contains("System V shared memory") && refused.contains(why), "{refused}");
+        go_on(&lab, step);
+    }
+    go_on(&lab, "3");
+    job.end().ok();
+}
