@@ -346,16 +346,20 @@ fn what_cannot_be_written_back_is_named() {
 
 /// Writes through memory away, and ends at once in the way that its second argument names.
 const ENDS: &str = r#"
-import mmap, os, sys, time
+import ctypes, mmap, os, sys, time
+libc, SIZE = ctypes.CDLL(None), 8 << 20; libc.mmap.restype = word = ctypes.c_long
 (where, how), home = sys.argv[1:], os.readlink("/proc/self/ns/pid")
-def mapped(): file = open("data", "w+b"); file.truncate(8 << 20); return mmap.mmap(file.fileno(), 0)
-if where != "away": memory = mapped()
+def mapped(rights=3):
+    file = open("data", "w+b"); file.truncate(SIZE)
+    return word(libc.mmap(None, SIZE, rights, mmap.MAP_SHARED, file.fileno(), word(0)))
+if where in ("home", "child"): memory = mapped()
 if where == "child" and os.fork(): os.wait(); sys.exit()
 open("ready", "w").close()
 while not os.path.exists("moved"): time.sleep(0.01)
 if where == "away": memory = mapped()
+if where == "mprotect": libc.mprotect(memory := mapped(mmap.PROT_READ), SIZE, 3)
 assert os.readlink("/proc/self/ns/pid") != home
-memory[:] = b"x" * len(memory)
+libc.memset(memory, ord("x"), SIZE)
 if how == "exit": os._exit(0)
 if how == "abort": os.abort()
 if how == "exec": os.execv("/bin/true", ["true"])
@@ -367,7 +371,7 @@ fn the_last_writes_are_home_when_the_parent_hears_of_any_end() {
     require_labs!();
     let lab = lab(2, &[]);
     fs::write(lab.srv("node1", "jobs/script"), ENDS).expect("written");
-    for place in ["home", "away", "child"] {
+    for place in ["home", "away", "child", "mprotect"] {
         for how in ["exit", "abort", "exec", "TERM", "KILL"] {
             let run = format!(
                 "cd /srv/jobs; rm -f ready moved done; ulimit -c 0; mosrun python3 script {place} {how} &

@@ -29,9 +29,8 @@ impl Shared {
 
     /// Notes that a file is mapped by this handle. `false`: guests cannot write it in that way.
     pub(super) fn note_mapped(&self, handle: &Arc<Handle>) -> bool {
-        let flags = fcntl(&handle.file, FcntlArg::F_GETFL).unwrap_or(libc::O_RDONLY);
         let Ok(found) = self.devices.find(handle.file.as_fd()) else { return false };
-        if flags & libc::O_ACCMODE != libc::O_RDWR || !matches!(handle.kind, Kind::Regular(_)) {
+        if !reads_and_writes(handle) || !matches!(handle.kind, Kind::Regular(_)) {
             return false;
         }
         let (mut mapped, handle) = (self.mapped(), Arc::downgrade(handle));
@@ -53,6 +52,10 @@ impl Shared {
         let mut handles = mapped.get(&found.device.inode(found.st.stx_ino)).into_iter().flatten();
         handles.any(|handle| handle.strong_count() > 0)
     }
+}
+
+fn reads_and_writes(handle: &Handle) -> bool {
+    fcntl(&handle.file, FcntlArg::F_GETFL).is_ok_and(|flags| flags & libc::O_ACCMODE == libc::O_RDWR)
 }
 
 /// Has the host read again the whole pages of a mapped file that a write(2) through its cache has changed.
@@ -88,6 +91,11 @@ impl HomeView {
     /// Whether guests write any file through memory.
     pub fn has_mapped(&self) -> bool {
         self.shared.mapped().values().flatten().any(|handle| handle.strong_count() > 0)
+    }
+
+    /// Whether guests could write any file through memory. Home does not hear of a mapping that mprotect(2) makes writable.
+    pub fn may_have_mapped(&self) -> bool {
+        self.shared.handles.regular().iter().any(|handle| reads_and_writes(handle))
     }
 
     /// Whether a file lies on a disk or in the memory of this node, where each open and each lock is this kernel's.

@@ -47,10 +47,9 @@ impl Home {
 
     /// Handles what has happened to one deputy.
     fn attend(&mut self, pid: i32) -> anyhow::Result<bool> {
-        let has_mapped = self.view.as_ref().is_some_and(|view| view.has_mapped());
         let is_killed =
             |away: &Away| away.members.iter().any(|one| one.deputy.pid() == pid && one.deputy.is_killed());
-        let is_awaited = has_mapped && matches!(&self.place, Place::Away(away) if is_killed(away));
+        let is_awaited = matches!(&self.place, Place::Away(away) if is_killed(away));
         if is_awaited {
             self.await_last_pages(pid);
         }
@@ -106,7 +105,7 @@ impl Home {
                 }
                 DeputyEvent::Continued => member.stopping = None,
                 DeputyEvent::Died(status) => {
-                    if has_mapped && !is_awaited {
+                    if !is_awaited {
                         self.await_last_pages(pid);
                     }
                     let detail = format!("its deputy was killed (status {status:#x})");
@@ -163,6 +162,9 @@ impl Home {
     /// a file that a process has written through memory.
     fn await_last_pages(&mut self, pid: i32) {
         let Place::Away(away) = &self.place else { return };
+        if !self.view.as_ref().is_some_and(|view| view.may_have_mapped()) {
+            return;
+        }
         self.witnesses.pass_kills(away);
         let host = &away.host;
         host.kill_guest(Some(pid));
@@ -180,7 +182,10 @@ impl Home {
             if std::mem::replace(&mut calls, now) != now {
                 last_call = Instant::now();
             }
-            if last_call.elapsed() > LAST_PAGES_PAUSE || begun.elapsed() > LAST_PAGES_LIMIT {
+            // A cut link costs the pause once, not for each process.
+            if last_call.elapsed().max(host.link.silence()) > LAST_PAGES_PAUSE
+                || begun.elapsed() > LAST_PAGES_LIMIT
+            {
                 return tracing::warn!(
                     pid,
                     "a killed guest has not ended: its mapped files may lack its last writes"

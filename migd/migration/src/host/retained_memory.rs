@@ -92,9 +92,7 @@ impl Host {
         if let Some(keeper) = self.keeper.take() {
             self.dismissed = keeper.dismiss();
         }
-        let has_mapped = self.wiring.has_mapped.load(Ordering::Acquire)
-            || self.house.as_ref().is_some_and(GuestHouse::writes_back);
-        self.dismissed.is_gone() || !has_mapped
+        self.dismissed.is_gone()
     }
 
     /// The reason why retained memory or a vacant house has to go now, if it has to.

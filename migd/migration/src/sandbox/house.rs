@@ -266,11 +266,6 @@ impl GuestHouse {
         self.command(&Command::WriteBack)
     }
 
-    /// Whether guests have had files mapped for writing.
-    pub fn writes_back(&self) -> bool {
-        self.writes_back
-    }
-
     /// Makes a process a guest that is a child of PID 1, but was not made by it. Takes its PID in the house,
     /// and as the caller sees it.
     pub fn adopt(&mut self, inside: i32, pid: i32) -> Result<(), HouseError> {
