@@ -59,6 +59,8 @@ impl Tracee {
             None => return Err(TraceeError::Died { tid }),
             Some(group) => self.group_stop = group,
         }
+        // The thread may have been in execve(2). The memory opened before is then gone, or its parent's after vfork(2).
+        self.mem = tasks::open_mem(self.pid)?;
         // Suspending filters is not allowed everywhere, and needed only where there are filters.
         let _ = ptrace::set_options(tid, self.options | ptrace::O_SUSPEND_SECCOMP);
         self.threads.push(Thread::read(&self.mem, tid)?);
@@ -73,5 +75,30 @@ impl Tracee {
         }
         let gate = self.gate(&self.maps()?)?;
         self.call_at_gate(gate, nr, args)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::process::Command;
+
+    #[test]
+    fn a_thread_that_is_held_during_its_exec_has_the_new_memory() {
+        const AGAIN: &str = r#"[ $1 -gt 0 ] && exec sh -c "$0" "$0" $(($1 - 1))"#;
+        let mut child = Command::new("sh").args(["-c", AGAIN, AGAIN, "100000"]).spawn().expect("a shell");
+        let pid = child.id() as i32;
+        let ask = |_| {
+            std::thread::sleep(Duration::from_micros(300));
+            // On a busy machine the thread may not stop in time.
+            let mut held = Tracee::hold_one(pid, pid).ok()?;
+            let said = held.call_without_stub(libc::SYS_getpid, [0; 6]);
+            Some(held.thaw().and(said))
+        };
+        let said: Result<Vec<i64>, _> = (0..300).filter_map(ask).collect();
+        child.kill().and_then(|()| child.wait()).expect("ended");
+        let mut said = said.expect("each call is made");
+        said.dedup();
+        assert_eq!(said, [i64::from(pid)]);
     }
 }
