@@ -1,5 +1,6 @@
 //! Tests guests that go home and come again while their host still retains their memory.
 
+use crate::steps;
 use std::time::Duration;
 use systest::lab::{Lab, Running, wait_for};
 use systest::{require_labs, worker};
@@ -104,4 +105,25 @@ fn what_nobody_comes_back_for_is_forgotten() {
     assert!(running.runs(), "it is the worker that goes on");
     assert!(lab.migrate_bytes("w", "node2") >= ALL, "nothing was left to come back to");
     assert_eq!(running.end().ok(), worker::expected(&lab, "node1", MIB, STEPS));
+}
+
+#[test]
+fn a_host_keeps_nothing_of_a_program_that_has_executed_another() {
+    require_labs!();
+    let lab = steps::lab();
+    let program = r#"
+memory = os.urandom(64 << 20); wait("0")
+os.execlp("sh", "sh", "-c", "touch 1; until [ -e 1.on ]; do sleep 0.05; done")"#;
+    let job = steps::start(&lab, program);
+    steps::await_step(&lab, "0");
+    lab.migrate("away", "node2");
+    let has_much =
+        || lab.sh("node2", "cat /proc/[0-9]*/status | awk '/RssAnon/ && $2 > 65000'").stdout.contains("kB");
+    assert!(has_much());
+    steps::go_on(&lab, "0");
+    steps::expect_at(&lab, "1", "node2");
+    wait_for("the memory to go", || (!has_much()).then_some(()));
+    lab.migrate("away", "home");
+    steps::go_on(&lab, "1");
+    job.end().ok();
 }
