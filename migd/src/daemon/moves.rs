@@ -153,6 +153,10 @@ fn begin_within(daemon: &Arc<Daemon>, wish: Wish, within: Option<u64>) -> Result
     let process = first.and_then(|first| state.jobs.processes.get(&first)).unwrap_or(process);
     let wish = Wish { pid: process.kept.pid, ..wish };
     let root = process.with.unwrap_or(wish.pid);
+    if state.forsaken.contains(&root) && process.node != state.own.name {
+        let next = "wait a few seconds; `mosps` then shows whether it runs on or is lost";
+        return Err(error(ErrorKind::Failed, what, "its shepherd has died", next));
+    }
     let family = state.jobs.moves_with(wish.pid);
     let is_apart = |pid: &i32| *pid != root && process.with.is_none() && family.contains(pid);
     if let Some(other) =

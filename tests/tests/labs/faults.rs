@@ -121,6 +121,11 @@ fn homes_shepherd_is_killed_while_the_job_is_away() {
     let deputies = "touch /srv/go; pgrep -cxf 'sleep 1000'";
     wait_for("their deputies", || (lab.sh("node1", deputies).stdout == "2\n").then_some(()));
     lab.sh("node1", &format!("pkill -9 -f '[s]hepherd home.*--pid {pid} '")).ok();
+    wait_for("the daemon to notice", || {
+        lab.verb("logs", &["node1"]).stdout.contains("shepherd has died").then_some(())
+    });
+    let refused = lab.sh("node1", &format!("migrate {pid} home")).stderr;
+    assert!(refused.contains("its shepherd has died"), "{refused}");
     // The guest cannot outlive home's shepherd, and nobody must wait for a guest that is gone.
     assert_eq!(job.end().ok(), "121\n");
     let rid = |node: &str, of: &str| !lab.sh(node, "ps -eo args").stdout.contains(of);
