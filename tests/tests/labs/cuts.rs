@@ -83,7 +83,10 @@ fn short_cuts_at_any_moment_do_no_harm() {
         lab.await_up("node1", 3);
         if let Some(moved) = moving.map(systest::lab::Running::end) {
             println!("   {}{}", moved.stdout, moved.stderr);
-            assert!(moved.status == 0 || moved.stderr.contains("runs on where it was"), "{}", moved.stderr);
+            // On a busy machine, the cut may come before the move has begun.
+            let stays =
+                ["runs on where it was", "cannot be reached"].iter().any(|said| moved.stderr.contains(said));
+            assert!(moved.status == 0 || stays, "{}", moved.stderr);
         }
         assert!(lab.job("node1", "s").is_some(), "the job goes on");
     }
