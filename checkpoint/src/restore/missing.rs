@@ -246,7 +246,9 @@ impl Missing {
 
     /// Gives up the missing pages: from here on they are zeros. Only for a process that is never to run with them.
     pub fn give_up(&self) {
-        self.lock().memories.clear();
+        let State { memories, witness } = &mut *self.lock();
+        // While the witness has its copy, each munmap(2) in the process waits for a reader of its event.
+        memories.drain(..).for_each(|memory| witness(memory.faults.as_fd()));
     }
 
     /// Places pages, as far as they are still missing. `addr`: their address at the source.

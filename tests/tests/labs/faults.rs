@@ -1,6 +1,7 @@
 //! Tests moves in whose middle something dies. The job must go on at its source with nothing lost, and the next move
 //! must work.
 
+use crate::steps;
 use serde_json::Value;
 use std::fs;
 use systest::lab::{Lab, Ran, wait_for};
@@ -277,4 +278,25 @@ print(os.waitpid(child, 0)[1], hashlib.sha256(data).digest() == known)
     let said: Value = serde_json::from_str(&moving.end().ok()).expect("JSON");
     let report = said.get(0).or_else(|| said["reports"].get(0)).unwrap_or(&said);
     assert!(report["post_copy"]["pages"].as_u64() > Some(10_000), "{said}");
+}
+
+#[test]
+fn a_way_home_is_given_up_while_pages_are_missing() {
+    require_labs!();
+    let lab = steps::lab();
+    let program = r#"
+memory, turn = bytearray(16 << 20), 0
+wait("0")
+while not os.path.exists("end.on"):
+    assert set(memory[::4096]) == {turn}
+    memory[::4096] = [turn := (turn + 1) % 256] * 4096
+"#;
+    let job = steps::start(&lab, program);
+    steps::tour(&lab, &["node2"]);
+    for how in ["--dry-run", "--dry-run", ""] {
+        steps::expect_at(&lab, "0", "node2");
+        lab.sh("node1", &format!("timeout -s KILL 120 migrate {how} --post-copy job:away home")).ok();
+    }
+    steps::go_on(&lab, "end");
+    job.end().ok();
 }
