@@ -298,7 +298,10 @@ impl Missing {
                     drop(state);
                     std::thread::sleep(CHANGING);
                 }
-                Err(Errno::ESRCH) => drop(state.memories.swap_remove(n)),
+                Err(Errno::ESRCH) => {
+                    let ended = state.memories.swap_remove(n);
+                    (state.witness)(ended.faults.as_fd());
+                }
                 Err(errno) => return Err(errno),
             }
         }
