@@ -91,9 +91,8 @@ fn descriptors() {
     refused("f = open('/proc/self/status', 'rb', 0); f.read(1)", "a file of the process file system");
     refused("f = open('/proc/1/status')", "a file of the process file system");
     refused("f = open('/proc/self/ns/net')", "a kernel file, net:");
-    refused(
+    goes_along(
         "import os, select\nr, w = os.pipe(); p = select.epoll(); p.register(r); c = os.dup(r); os.close(r)",
-        "an epoll that watches a file which was closed as fd",
     );
 }
 

@@ -184,6 +184,19 @@ fn in_memory(path: &[u8]) -> ObjectKind {
     ObjectKind::Memfd { name: path.to_vec(), seals: 0 }
 }
 
+/// Adds the memfds that are only in flight inside a socket. `flight` has this program's copies.
+pub fn add_in_flight(flight: &FilesImage, objects: &mut Vec<Object>) -> Result<(), DumpError> {
+    let us = std::process::id() as i32;
+    for (file, fd) in flight.files.iter().zip(&flight.fds) {
+        let key = (file.stat.0, file.stat.1);
+        if file.kind == FileKind::Memfd && objects.iter().all(|object| object.image.key != key) {
+            let opened = open(us, format!("fd/{}", fd.fd))?;
+            objects.push(Object::new(us, key, memfd(us, &opened, &file.link)?, opened)?);
+        }
+    }
+    Ok(())
+}
+
 /// Files in flight inside a socket whose contents cannot be read, because no process has them open.
 pub fn unreachable(images: &[ProcessImage], objects: &[Object]) -> Vec<Blocker> {
     let in_flight = images.iter().flat_map(|image| &image.files.in_flight);

@@ -5,6 +5,7 @@
 
 use super::pipes::read_pipe;
 use super::sockets::backlog::{Backlog, Waiting};
+use super::sockets::moving::Passed;
 use super::sockets::{self, Connections, InFlight};
 use super::{DumpError, Run, Waits, for_each_run, for_each_run_of_child, read_states_of};
 use super::{aio, reports, terminals, write_back};
@@ -41,6 +42,7 @@ pub struct FrozenTree {
     members: Vec<Member>,
     waits: Waits,
     connections: Connections,
+    flight: InFlight,
     others: Others,
     owns_pipes: bool,
 }
@@ -105,6 +107,7 @@ impl FrozenTree {
             members: parents_first(members),
             waits,
             connections: Connections::default(),
+            flight: InFlight::default(),
             others: Others::default(),
         })
     }
@@ -185,13 +188,34 @@ impl FrozenTree {
 
     /// Adds the contents of the pipes that the processes have among themselves to images that [`Self::read_states`] has
     /// read. The contents stay in the pipes.
-    pub fn read_pipes(&self, images: &mut [ProcessImage]) -> Result<(), DumpError> {
-        read_pipes(&self.pids(), images, &mut InFlight::default())
+    pub fn read_pipes(&mut self, images: &mut [ProcessImage]) -> Result<(), DumpError> {
+        read_pipes(&self.pids(), images, &mut self.flight)
     }
 
     /// Reads the sockets that go along with the processes.
-    pub fn read_sockets(&self, images: &mut [ProcessImage], waiting: Waiting) -> Result<Backlog, DumpError> {
-        sockets::moving::read(&self.pids(), images, waiting)
+    pub fn read_sockets(
+        &mut self,
+        images: &mut [ProcessImage],
+        waiting: Waiting,
+        passed: Passed,
+    ) -> Result<Backlog, DumpError> {
+        let pids = self.pids();
+        let (flight, backlog) = sockets::moving::read(&pids, images, waiting, passed)?;
+        self.flight = flight;
+        if !self.flight.files.files.is_empty() {
+            share_files(&pids, images, &mut self.flight);
+        }
+        Ok(backlog)
+    }
+
+    /// This program's copies of the descriptors in flight that [`Self::read_sockets`] has found.
+    pub fn flight(&self) -> &FilesImage {
+        &self.flight.files
+    }
+
+    /// Takes these copies, which are closed with the result.
+    pub fn take_flight(&mut self) -> InFlight {
+        std::mem::take(&mut self.flight)
     }
 
     /// Lets each process write back the data that it has written into mapped files ([`write_back::mapped_files`]).
@@ -322,7 +346,7 @@ impl FrozenTree {
     /// Lets all processes run on. Returns the first error after all have been tried.
     pub fn thaw(self) -> Result<(), TraceeError> {
         // The copies go first: otherwise a socket that a process closes would stay open.
-        drop(self.connections);
+        drop((self.connections, self.flight));
         let results: Vec<_> = self.members.into_iter().map(|member| member.tracee.thaw()).collect();
         results.into_iter().collect()
     }

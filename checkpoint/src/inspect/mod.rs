@@ -370,11 +370,6 @@ fn why_not_file(file: &OpenFile, fd: i32, rules: Rules) -> Option<String> {
             }
             FileKind::HugeMemfd => Some("a memfd of huge pages (MFD_HUGETLB)".into()),
             FileKind::Namespace => Some(format!("a kernel file, {}", name())),
-            FileKind::Epoll { targets } => {
-                // A relative may have the epoll too, which only the images tell.
-                let moved = targets.iter().find(|target| target.at.0 == 0 && target.at.1 != target.fd)?;
-                Some(format!("an epoll that watches a file which was closed as fd {}", moved.fd))
-            }
             _ => None,
         },
         Rules::Standalone => match &file.kind {

@@ -358,7 +358,7 @@ pub(super) fn make_inside(
         let made = tracee.must(0, "making an epoll", libc::SYS_epoll_create1, args)?;
         place_inside(tracee, files, index, made)?;
     }
-    (0..files.files.len()).try_for_each(|index| watch(tracee, files, index))
+    super::watches::watch_at_hand(tracee, files)
 }
 
 /// Opens a guest's files of `/proc`, whose numbers other files have held so far. The task has its own credentials by now.
@@ -419,24 +419,6 @@ pub(super) fn place_inside(
     }
     if !placed {
         close_inside(tracee, made as i32)?;
-    }
-    Ok(())
-}
-
-fn watch(tracee: &mut Tracee, files: &FilesImage, index: usize) -> Result<(), RestoreError> {
-    let (FileKind::Epoll { targets } | FileKind::SharedEpoll { targets }) = &files.files[index].kind else {
-        return Ok(());
-    };
-    let Some(epoll) = number_of(files, index) else { return Ok(()) };
-    let scratch = tracee.scratch();
-    for target in targets {
-        // struct epoll_event is packed on x86-64.
-        let mut event = target.events.to_le_bytes().to_vec();
-        event.extend_from_slice(&target.data.to_le_bytes());
-        tracee.write_mem(scratch, &event)?;
-        let add = libc::EPOLL_CTL_ADD as u64;
-        // A target that was closed and lives on in a copy cannot be named any more.
-        tracee.syscall(0, libc::SYS_epoll_ctl, [epoll as u64, add, target.fd as u64, scratch, 0, 0])?;
     }
     Ok(())
 }

@@ -61,6 +61,7 @@ pub use sockets::backlog;
 pub use sockets::moving::Site;
 pub use sockets::moving::{MovingSockets, Reserved};
 pub use vdso::Native as NativeVdso;
+pub use watches::watch_closed;
 
 use crate::image::objects::ObjectKey;
 use crate::image::{Backing, MappedFile, ProcessImage, Vma, VmaFlags};

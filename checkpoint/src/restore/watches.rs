@@ -1,17 +1,17 @@
 //! Restores what epolls and inotifies watch, when all of it is there.
 //!
 //! The kernel knows an epoll's target by its file and the number under which it was added. So a process that has the
-//! file under that number adds it: the epoll's own process, or, if the number was closed or is another file's, a child
+//! file under that number adds it: the epoll's own process, or, if the number was closed or is another file's, a thread
 //! of this program that puts the file there.
 
 use super::RestoreError;
-use crate::image::{EpollTarget, FileKind, OpenFile, ProcessImage, WatchImage};
+use crate::image::{EpollTarget, FileKind, FilesImage, OpenFile, ProcessImage, WatchImage};
+use crate::inspect::shared_epolls::is_at_hand;
 use crate::inspect::watches::{Mounts, ONLY_FLAGS, is_same, is_watched};
 use crate::tracee::{Call, Tracee};
 use linux::close_range::place;
 use linux::fd::{pidfd_getfd, pidfd_open};
-use linux::fork::{Side, exit_now, fork};
-use linux::{inotify, pipe, wait};
+use linux::{apart, inotify, pipe, proc};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open};
 use nix::sys::epoll::{Epoll, EpollEvent, EpollFlags, EpollTimeout};
@@ -36,6 +36,68 @@ pub(super) fn watch_all(images: &[ProcessImage], tracees: &mut [Tracee]) -> Resu
         FileKind::Inotify { watches } => watch_files(images, images[who].pid, fd, watches, &mut mounts),
         _ => Ok(()),
     })
+}
+
+/// Each epoll in the table of a process that moves: its number, and the targets that this process is to add.
+fn epolls_of(files: &FilesImage) -> impl Iterator<Item = (i32, &[EpollTarget])> {
+    files.files.iter().zip(files.first_fds()).filter_map(|(file, fd)| match &file.kind {
+        FileKind::Epoll { targets } | FileKind::SharedEpoll { targets } => Some((fd?, &targets[..])),
+        _ => None,
+    })
+}
+
+/// Has a process that moves add the targets that it has under their numbers. Edges are told again, as another one may have come
+/// meanwhile. A target can be refused: only a host's kernel watches regular files.
+pub(super) fn watch_at_hand(tracee: &mut Tracee, files: &FilesImage) -> Result<(), RestoreError> {
+    for (fd, targets) in epolls_of(files) {
+        let change = |how, target: &EpollTarget| control(Call::may, how, fd, target);
+        let (mut disarmed, mut rest): (Vec<_>, Vec<_>) =
+            targets.iter().filter(|target| is_at_hand(target)).partition(|target| is_disarmed(target));
+        // The wait below could take the event of a target that a relative has added.
+        let is_empty = |info: Vec<u8>| memchr::memmem::find(&info, b"tfd:").is_none();
+        if !disarmed.is_empty() && !proc::read(tracee.pid(), &format!("fdinfo/{fd}")).is_ok_and(is_empty) {
+            rest.append(&mut disarmed);
+        }
+        for target in disarmed {
+            // The kernel adds errors and hang-ups to each target. Only an event takes these away.
+            let take = Call::may("taking an event", libc::SYS_epoll_wait, [fd as u64, 0, 1, 0, 0, 0]);
+            let both = [change(libc::EPOLL_CTL_ADD, &armed(target)), take.output(1, size_of::<EpollEvent>())];
+            if tracee.must_all(0, &both)?[1].value != 1 {
+                tracee.must_all(0, &[change(libc::EPOLL_CTL_DEL, target)])?;
+                rest.push(target);
+            }
+        }
+        let calls: Vec<Call> = rest.into_iter().map(|target| change(libc::EPOLL_CTL_ADD, target)).collect();
+        tracee.must_all(0, &calls)?;
+    }
+    Ok(())
+}
+
+/// Adds the other targets, when all processes of a move have their descriptors. `pids`: their numbers on this node.
+pub fn watch_closed(images: &[ProcessImage], pids: &[i32]) -> Result<(), RestoreError> {
+    for (image, &pid) in images.iter().zip(pids) {
+        for (fd, targets) in epolls_of(&image.files) {
+            for target in targets.iter().filter(|target| !is_at_hand(target)) {
+                let holder = if target.at.0 == 0 { image.pid } else { target.at.0 };
+                let (_, &holder) =
+                    images.iter().zip(pids).find(|(it, _)| it.pid == holder).ok_or_else(no_holder)?;
+                match change_elsewhere((pid, fd), holder, target, libc::EPOLL_CTL_ADD) {
+                    Ok(()) | Err(Errno::EPERM) => {}
+                    Err(errno) => return Err(failed(image.pid, fd)(errno)),
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+fn no_holder() -> RestoreError {
+    RestoreError::Unfit("the image is not consistent: what an epoll watches".into())
+}
+
+/// Whether a one-shot target has told its event.
+fn is_disarmed(target: &EpollTarget) -> bool {
+    target.events & !ONLY_FLAGS == 0
 }
 
 /// Calls `work` with each open file description: the index of a process that has it, its number there, and the file.
@@ -85,25 +147,23 @@ fn watch(
     let is_nested = |target: &&EpollTarget| matches!(kind(target), Some(FileKind::Epoll { .. })) == nested;
     let mut rest = Vec::new();
     for target in targets.iter().filter(is_nested) {
-        let own = target.at == (0, target.fd);
+        let own = is_at_hand(target);
         if own && !target.spent {
             rest.push(*target);
             continue;
         }
         // These targets come first, as long as nothing else in the epoll can be ready.
         let at = failed(image.pid, fd);
-        let Some(of) = holder(target) else {
-            return Err(RestoreError::Unfit("the image is not consistent: what an epoll watches".into()));
-        };
-        let epoll = Epoll(copy_of(image.pid, fd).map_err(&at)?);
-        let file = copy_of(of.pid, target.at.1).map_err(&at)?;
+        let of = holder(target).ok_or_else(no_holder)?.pid;
         match own {
             true => add_all(tracee, fd, &[armed(target)])?,
-            false => change_elsewhere(&epoll, &file, &armed(target), libc::EPOLL_CTL_ADD).map_err(&at)?,
+            false => {
+                change_elsewhere((image.pid, fd), of, &armed(target), libc::EPOLL_CTL_ADD).map_err(&at)?
+            }
         }
         if target.spent {
             let is_pipe = matches!(kind(target), Some(FileKind::Pipe { internal: true }));
-            spend(tracee, (fd, &epoll), &file, is_pipe, target)?;
+            spend(tracee, (image.pid, fd), of, is_pipe, target)?;
         }
     }
     add_all(tracee, fd, &rest)
@@ -113,64 +173,58 @@ fn watch(
 /// it tell once more.
 fn armed(target: &EpollTarget) -> EpollTarget {
     let all = EpollFlags::EPOLLIN | EpollFlags::EPOLLOUT | EpollFlags::EPOLLPRI | EpollFlags::EPOLLRDHUP;
-    let disarmed = target.events & !ONLY_FLAGS == 0;
-    EpollTarget { events: target.events | if disarmed { all.bits() as u32 } else { 0 }, ..*target }
+    EpollTarget { events: target.events | if is_disarmed(target) { all.bits() as u32 } else { 0 }, ..*target }
 }
 
 fn add_all(tracee: &mut Tracee, epoll: i32, targets: &[EpollTarget]) -> Result<(), RestoreError> {
-    let calls: Vec<Call> = targets.iter().map(|target| control(libc::EPOLL_CTL_ADD, epoll, target)).collect();
+    let calls: Vec<Call> =
+        targets.iter().map(|target| control(Call::must, libc::EPOLL_CTL_ADD, epoll, target)).collect();
     tracee.must_all(0, &calls)?;
     Ok(())
 }
 
-fn control(how: i32, epoll: i32, target: &EpollTarget) -> Call {
+fn control(
+    call: fn(&'static str, libc::c_long, [u64; 6]) -> Call,
+    how: i32,
+    epoll: i32,
+    target: &EpollTarget,
+) -> Call {
     // struct epoll_event is packed on x86-64.
     let mut event = target.events.to_le_bytes().to_vec();
     event.extend_from_slice(&target.data.to_le_bytes());
     let args = [epoll as u64, how as u64, target.fd as u64, 0, 0, 0];
-    Call::must("watching a file", libc::SYS_epoll_ctl, args).input(3, &event)
+    call("watching a file", libc::SYS_epoll_ctl, args).input(3, &event)
 }
 
-/// Adds or changes a target whose number does not lead to its file any more.
-fn change_elsewhere(epoll: &Epoll, file: &OwnedFd, target: &EpollTarget, how: i32) -> Result<(), Errno> {
-    // Neither descriptor may be in the way of the number.
-    let above =
-        |fd: &OwnedFd| nix::fcntl::fcntl(fd, nix::fcntl::FcntlArg::F_DUPFD_CLOEXEC(3)).map(linux::fd::own);
-    let (mut epoll, mut file) = (above(&epoll.0)?, above(file)?);
-    if epoll.as_raw_fd() == target.fd {
-        epoll = above(&epoll)?;
-    }
-    if file.as_raw_fd() == target.fd {
-        file = above(&file)?;
-    }
-    match fork(0, None)? {
-        Side::Child => {
-            let mut event = EpollEvent::new(EpollFlags::from_bits_retain(target.events as i32), target.data);
-            let changed = place(file.as_raw_fd(), target.fd, true).and_then(|()| {
-                let number = linux::fd::own(target.fd);
-                match how {
-                    libc::EPOLL_CTL_MOD => Epoll(epoll).modify(number, &mut event),
-                    _ => Epoll(epoll).add(number, event),
-                }
-            });
-            exit_now(changed.err().map_or(0, |errno| errno as i32))
+/// Adds or changes a target whose number does not lead to its file any more. The process `holder` has the file.
+fn change_elsewhere((pid, fd): (i32, i32), holder: i32, target: &EpollTarget, how: i32) -> Result<(), Errno> {
+    let change = || {
+        apart::enter();
+        let mut file = copy_of(holder, target.at.1)?;
+        if file.as_raw_fd() != target.fd {
+            place(file.as_raw_fd(), target.fd, true)?;
+            file = linux::fd::own(target.fd);
         }
-        Side::Parent(child) => match wait::child(child)? {
-            0 => Ok(()),
-            status => Err(Errno::from_raw(libc::WEXITSTATUS(status))),
-        },
-    }
+        let epoll = Epoll(copy_of(pid, fd)?);
+        let mut event = EpollEvent::new(EpollFlags::from_bits_retain(target.events as i32), target.data);
+        if how == libc::EPOLL_CTL_MOD { epoll.modify(file, &mut event) } else { epoll.add(file, event) }
+    };
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, change).map_err(|_| Errno::EAGAIN)?;
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
 }
 
 /// Takes the event of a target, as the event had been taken before the dump.
 fn spend(
     tracee: &mut Tracee,
-    (fd, epoll): (i32, &Epoll),
-    file: &OwnedFd,
+    (pid, fd): (i32, i32),
+    holder: i32,
     is_pipe: bool,
     target: &EpollTarget,
 ) -> Result<(), RestoreError> {
-    let at = failed(tracee.pid(), fd);
+    let at = failed(pid, fd);
+    let (epoll, file) = (Epoll(copy_of(pid, fd).map_err(&at)?), copy_of(holder, target.at.1).map_err(&at)?);
     let take = || {
         let mut events = [EpollEvent::empty()];
         epoll.wait(&mut events, EpollTimeout::ZERO)
@@ -178,7 +232,7 @@ fn spend(
     if take().map_err(&at)? > 0 {
         return Ok(());
     }
-    if is_pipe && target.events & !ONLY_FLAGS == 0 {
+    if is_pipe && is_disarmed(target) {
         // A byte is written to the pipe, and read again.
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
         let both = open(path.as_str(), OFlag::O_RDWR | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC, Mode::empty());
@@ -191,14 +245,14 @@ fn spend(
             }
         }
     }
-    if target.events & !ONLY_FLAGS != 0 {
+    if !is_disarmed(target) {
         return Ok(());
     }
     // The target is not ready for anything. It gets the events that it had, to which the kernel adds errors and
     // hang-ups.
-    match target.at == (0, target.fd) {
-        true => tracee.must_all(0, &[control(libc::EPOLL_CTL_MOD, fd, target)]).map(drop)?,
-        false => change_elsewhere(epoll, file, target, libc::EPOLL_CTL_MOD).map_err(&at)?,
+    match is_at_hand(target) {
+        true => tracee.must_all(0, &[control(Call::must, libc::EPOLL_CTL_MOD, fd, target)]).map(drop)?,
+        false => change_elsewhere((pid, fd), holder, target, libc::EPOLL_CTL_MOD).map_err(&at)?,
     }
     Ok(())
 }

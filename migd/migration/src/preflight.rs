@@ -1,10 +1,11 @@
 //! Facts about a process before and during a move, gathered without stopping it.
 
 use super::home::outsiders::Shareable;
-use super::messages::session::{WITH_CONFINEMENT, WITH_USERS};
+use super::messages::session::{WITH_CLOSED_TARGETS, WITH_CONFINEMENT, WITH_USERS};
 use super::rights::{self, Users};
 use super::sandbox::Kin;
 use api::{Blocker, Explanation};
+use checkpoint::dump::sockets::moving;
 use checkpoint::image::ProcessImage;
 use checkpoint::inspect::sockets::staying;
 use checkpoint::inspect::{self, InventoryError, Rules};
@@ -100,18 +101,19 @@ pub(crate) fn of_each(root: i32, found: impl IntoIterator<Item = (i32, inspect::
     found.into_iter().flat_map(name).collect()
 }
 
-/// Blockers in images that were just read.
-pub fn blockers_of_images(images: &[ProcessImage]) -> Vec<Blocker> {
+/// Blockers in images that were just read, for a target that speaks this version of the session protocol.
+pub fn blockers_of_images(images: &[ProcessImage], version: u32) -> Vec<Blocker> {
     let root = images.first().map_or(0, |image| image.pid);
     let mut out = Vec::new();
     for image in images {
         let mut blockers = named(inspect::image_blockers(image, Rules::Homed));
-        if let Some(what) = inspect::shared_epolls::lost_target(image, images).filter(|_| blockers.is_empty())
-        {
+        let lost = inspect::shared_epolls::lost_target(image, images, version >= WITH_CLOSED_TARGETS);
+        if let Some(what) = lost.filter(|_| blockers.is_empty()) {
             blockers.push(Blocker { kind: "fd".into(), what });
         }
         out.extend(blockers.into_iter().map(|blocker| of_one(root, image.pid, blocker)));
     }
+    out.extend(named(images.iter().flat_map(|image| moving::blockers_in_flight(&image.files)).collect()));
     let mut strangers = Vec::new();
     inspect::owners::not_in_image(images, Rules::Homed, &mut strangers);
     out.extend(named(strangers));

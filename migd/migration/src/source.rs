@@ -34,8 +34,10 @@ use std::time::{Duration, Instant};
 
 /// The node that processes leave, as far as home and a host differ.
 pub(crate) trait SourceNode {
+    /// The version of the session protocol that the target speaks.
+    fn target_version(&self) -> u32;
     /// Reads the sockets that go along, and marks those that stay on this node.
-    fn read_sockets(&mut self, tree: &FrozenTree, images: &mut [ProcessImage]) -> Result<(), MoveError>;
+    fn read_sockets(&mut self, tree: &mut FrozenTree, images: &mut [ProcessImage]) -> Result<(), MoveError>;
     /// All processes, as they are related at home, if the target may go on before their state comes.
     fn relations(&self) -> Option<Vec<Candidate>> {
         None
@@ -149,13 +151,15 @@ impl Leaving {
         let mut images = images.map_err(|error| MoveError::while_("reading its state", error))?;
         node.read_sockets(tree, &mut images)?;
         node.translate(tree, &mut images)?;
-        let blockers = preflight::blockers_of_images(&images);
+        let blockers = preflight::blockers_of_images(&images, node.target_version());
         if !blockers.is_empty() {
             return Err(MoveError::Blocked(blockers));
         }
         checkpoint::inspect::shared_epolls::divide(&mut images);
         let objects = objects::collect(&pids, &mut images, Rules::Homed, &memory.shared_sent());
         let mut objects = objects.map_err(|error| MoveError::while_("looking at what they share", error))?;
+        objects::add_in_flight(&tree.take_flight().files, &mut objects)
+            .map_err(|error| MoveError::while_("looking at its descriptors in flight", error))?;
         let name_here = |Object { image, .. }: &Object| match image.kind {
             ObjectKind::SharedAnon => (0, image.key.1),
             _ => image.key,

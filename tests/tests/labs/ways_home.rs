@@ -73,11 +73,11 @@ fn signal_driven_sockets_locked_memory_and_files_of_ended_processes_do_not_hold_
 }
 
 const HELD: &str = r#"
-import ctypes, threading
+import ctypes, select, threading
 wait("0")
 receiver, sender = socket.socketpair()
 with receiver:
-    socket.send_fds(sender, [b"x"], [os.eventfd(0)])
+    socket.send_fds(sender, [b"x"], [(epoll := select.epoll()).fileno()])
     threading.Thread(target=ctypes.CDLL(None).setpriority, args=(1, 1 << 30, 0)).start()
     wait("told")
 "#;
@@ -92,7 +92,7 @@ fn the_user_learns_why_a_guest_waits_that_cannot_come_home() {
     go_on(&lab, "told");
     let ended = running.end();
     assert_eq!(ended.stderr.matches("cannot come home").count(), 1, "{ended:?}");
-    assert!(ended.stderr.contains("descriptors in flight") && ended.status == 0, "{ended:?}");
+    assert!(ended.stderr.contains("descriptor in flight") && ended.status == 0, "{ended:?}");
 }
 
 /// At the dry run, the output is redirected, a lock is held, and a young child has threads.

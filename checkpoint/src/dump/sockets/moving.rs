@@ -4,11 +4,11 @@
 //! sockets of the loopback device. All other sockets stay what they are.
 
 use super::backlog::{Backlog, Waiting};
-use super::{DumpError, Others, connecting};
+use super::{DumpError, InFlight, Others, connecting};
 use crate::image::sockets::{Peer, SocketImage};
-use crate::image::{FileKind, ProcessImage};
-use crate::inspect::Rules;
+use crate::image::{FileKind, FilesImage, OpenFile, ProcessImage};
 use crate::inspect::sockets::internet::{events, is_of_loopback};
+use crate::inspect::{Blocker, Rules};
 use linux::fd::{pidfd_getfd, pidfd_open};
 use linux::{proc, socket};
 use nix::sched::{CloneFlags, setns};
@@ -17,14 +17,29 @@ use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
 
-/// Reads the sockets of frozen processes, with what is in them, into the first image. Returns the connections that are to follow.
-pub fn read(pids: &[i32], images: &mut [ProcessImage], waiting: Waiting) -> Result<Backlog, DumpError> {
+/// The treatment of descriptors in flight.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Passed {
+    /// A socket that has one does not go along.
+    Refused,
+    /// They go along. The processes are in a house, so nobody else has their pipes.
+    Carried,
+}
+
+/// Reads the sockets of frozen processes, with what is in them, into the first image. Returns the descriptors in flight, and the
+/// connections that are to follow.
+pub fn read(
+    pids: &[i32],
+    images: &mut [ProcessImage],
+    waiting: Waiting,
+    passed: Passed,
+) -> Result<(InFlight, Backlog), DumpError> {
     pids.iter().zip(images.iter_mut()).for_each(|(&pid, image)| note_route_sockets(pid, image));
     let is_socket = |image: &ProcessImage| {
         image.files.files.iter().any(|file| matches!(file.kind, FileKind::Socket { .. }))
     };
     let Some(&first) = pids.first().filter(|_| images.iter().any(is_socket)) else {
-        return Ok(Backlog::default());
+        return Ok(Default::default());
     };
     let failed = |source: io::Error| DumpError::Proc { what: "sockets", pid: first, source };
     // The mappings of a process may be many, and do not matter here.
@@ -33,17 +48,20 @@ pub fn read(pids: &[i32], images: &mut [ProcessImage], waiting: Waiting) -> Resu
     images.iter_mut().zip(maps).for_each(|(image, mm)| image.mm = mm);
     // The kernel tells only of the sockets of the caller's network.
     let network = File::open(format!("/proc/{}/ns/net", proc::face(first))).map_err(failed)?;
-    let backlog = std::thread::scope(|scope| {
+    let InFlight { files, copies, backlog, .. } = std::thread::scope(|scope| {
         let look = || {
             setns(&network, CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into()))?;
-            super::read(pids, &mut read, Others::Refuse, Rules::Homed, waiting).map(|flight| flight.backlog)
+            super::read(pids, &mut read, Others::Refuse, Rules::Homed, waiting)
         };
         scope.spawn(look).join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })?;
-    let Some(root) = read.first_mut() else { return Ok(backlog) };
-    let all = std::mem::take(&mut root.files.sockets);
-    let with_descriptors: BTreeSet<u64> =
-        all.iter().filter(|it| has_descriptors(it)).map(|it| it.ino).collect();
+    let mut flight = match passed {
+        Passed::Refused => InFlight::default(),
+        Passed::Carried => InFlight { files, copies, ..InFlight::default() },
+    };
+    let mut all = std::mem::take(&mut read[0].files.sockets);
+    let refused = all.extract_if(.., |it| passed == Passed::Refused && has_descriptors(it));
+    let with_descriptors: BTreeSet<u64> = refused.map(|it| it.ino).collect();
     let sockets = closed(all);
     let carried: BTreeSet<u64> = sockets.iter().map(|socket| socket.ino).collect();
     for (image, read) in images.iter_mut().zip(read) {
@@ -64,11 +82,42 @@ pub fn read(pids: &[i32], images: &mut [ProcessImage], waiting: Waiting) -> Resu
             }
         }
     }
+    for file in &mut flight.files.files {
+        match &mut file.kind {
+            FileKind::Socket { .. } if carried.contains(&file.stat.1) => file.kind = FileKind::MovingSocket,
+            FileKind::Pipe { internal } => *internal = true,
+            _ => {}
+        }
+    }
     if let Some(root) = images.first_mut() {
         root.files.sockets = sockets;
     }
     connecting::end_calls(images);
-    Ok(backlog)
+    Ok((flight, backlog))
+}
+
+/// Whether home can put such a file into a socket. Other kinds are made by a process, or with its rights.
+pub fn may_be_in_flight(file: &OpenFile) -> bool {
+    match file.kind {
+        FileKind::Foreign { .. }
+        | FileKind::MovingSocket
+        | FileKind::Pipe { internal: true }
+        | FileKind::LocalDevice => true,
+        FileKind::EventFd { .. } | FileKind::TimerFd { .. } | FileKind::SignalFd { .. } => true,
+        FileKind::Memfd | FileKind::Regular { deleted: true } => file.locks.is_empty(),
+        _ => false,
+    }
+}
+
+/// The descriptors in flight that keep a job from coming home.
+pub fn blockers_in_flight(files: &FilesImage) -> impl Iterator<Item = Blocker> {
+    files.in_flight.iter().filter(|file| !may_be_in_flight(file)).map(|file| {
+        let what = match &file.kind {
+            FileKind::Unsupported { what } | FileKind::Socket { what } => what.into(),
+            _ => String::from_utf8_lossy(&file.link),
+        };
+        Blocker { kind: "fd", what: format!("a descriptor in flight in a socket: {what}") }
+    })
 }
 
 /// Marks the sockets that can be made anew, as nothing is in them. Programs make such a socket for a moment when they look
@@ -124,7 +173,7 @@ fn goes_along(socket: &SocketImage) -> bool {
             && is_of_loopback(&socket.name)
             && is_of_loopback(&socket.peer_name);
     }
-    !has_descriptors(socket) && !matches!(socket.peer, Peer::Server { .. })
+    !matches!(socket.peer, Peer::Server { .. })
 }
 
 fn has_descriptors(socket: &SocketImage) -> bool {

@@ -8,7 +8,7 @@ use crate::restore::traces::Traces;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 /// Sockets that have held the addresses of a job while it was away.
 pub trait Reserved {
@@ -30,10 +30,11 @@ pub enum Site<'a> {
 pub struct MovingSockets(BTreeMap<u64, OwnedFd>);
 
 impl MovingSockets {
-    /// Makes the sockets that the tables of a family tell of.
+    /// Makes the sockets that the tables of a family tell of. `in_flight` makes the files that their messages carry.
     pub fn make<'a>(
         mut tables: impl Iterator<Item = &'a FilesImage>,
         site: Site<'_>,
+        in_flight: &mut dyn FnMut(&MovingSockets) -> Result<Vec<OwnedFd>, RestoreError>,
     ) -> Result<MovingSockets, RestoreError> {
         let Some(images) = tables.next().map(|files| &files.sockets).filter(|images| !images.is_empty())
         else {
@@ -58,8 +59,12 @@ impl MovingSockets {
         internet::make_all(&mut sockets)?;
         let copies = sockets.made.iter().map(|(&place, made)| Ok((images[place].ino, made.try_clone()?)));
         let copies: std::io::Result<_> = copies.collect();
-        sockets.finish(&[])?;
-        copies.map(MovingSockets).map_err(|source| RestoreError::File { what: "a socket".into(), source })
+        let made = copies
+            .map(MovingSockets)
+            .map_err(|source| RestoreError::File { what: "a socket".into(), source })?;
+        let files = in_flight(&made)?;
+        sockets.finish(&files.iter().map(|file| Some(file.as_raw_fd())).collect::<Vec<_>>())?;
+        Ok(made)
     }
 
     pub(super) fn get(&self, ino: u64) -> Option<BorrowedFd<'_>> {

@@ -87,6 +87,19 @@ impl Home {
         }
         Ok(locks)
     }
+
+    /// The open file of a handle that is in flight in a socket. `is_shared`: processes at home have its position too.
+    pub(super) fn file_in_flight(
+        &self,
+        handle: u64,
+        file: &OpenFile,
+        is_shared: bool,
+    ) -> Result<OwnedFd, MoveError> {
+        let view = self.view.as_ref().ok_or_else(no_view)?;
+        let ours = view.handle_file(handle).ok_or_else(|| MoveError::failed("its file is closed at home"))?;
+        settle(ours.as_fd(), file, !is_shared && !view.is_left_at(handle, file.pos));
+        Ok(ours)
+    }
 }
 
 /// Opens a file of `/proc` that a guest had open on its host, with the rights of its deputy. A host may name any file,

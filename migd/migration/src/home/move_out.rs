@@ -27,6 +27,7 @@ use crate::transport::page_streams::{self, TlsStream};
 use checkpoint::deputy::Deputy;
 use checkpoint::dump::objects::Object;
 use checkpoint::dump::sockets::backlog::Waiting;
+use checkpoint::dump::sockets::moving::Passed;
 use checkpoint::dump::tree::FrozenTree;
 use checkpoint::image::ProcessImage;
 use checkpoint::inspect::{self, Rules};
@@ -494,6 +495,10 @@ struct FromHome<'a> {
 }
 
 impl SourceNode for FromHome<'_> {
+    fn target_version(&self) -> u32 {
+        self.version
+    }
+
     fn relations(&self) -> Option<Vec<Candidate>> {
         Candidate::all_at_home(self.home.args.pid)
     }
@@ -502,9 +507,9 @@ impl SourceNode for FromHome<'_> {
         self.home.view.as_ref().is_some_and(|view| pids.iter().all(|&pid| view.works_where_shown(pid)))
     }
 
-    fn read_sockets(&mut self, tree: &FrozenTree, images: &mut [ProcessImage]) -> Result<(), MoveError> {
+    fn read_sockets(&mut self, tree: &mut FrozenTree, images: &mut [ProcessImage]) -> Result<(), MoveError> {
         self.home.leave_sockets(images)?;
-        let read = tree.read_sockets(images, Waiting::ListedAndLeft);
+        let read = tree.read_sockets(images, Waiting::ListedAndLeft, Passed::Refused);
         read.map(drop).map_err(|error| MoveError::while_("reading its sockets", error))
     }
 

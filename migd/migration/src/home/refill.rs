@@ -11,12 +11,13 @@ use super::{Home, Member, MoveError, addresses, descriptors, leaders};
 use crate::messages::session::WITH_AFFINITIES;
 use crate::target::{Filling, ImageInput, Pages, in_order, receive_objects};
 use checkpoint::deputy::{self, SigInfo, births};
+use checkpoint::dump::sockets::moving;
 use checkpoint::image::stream::StreamReader;
 use checkpoint::image::{FileKind, OpenFile, ProcessImage, ThreadImage};
 use checkpoint::restore::objects::Objects;
 use checkpoint::restore::pipes::Pipes;
 use checkpoint::restore::prefill::Prefill;
-use checkpoint::restore::{self, MovingSockets, RebuildOptions, reports};
+use checkpoint::restore::{self, MovingSockets, RebuildOptions, RestoreError, reports};
 use checkpoint::tracee::Tracee;
 use linux::rlimit::{self, Lifted};
 use std::collections::{BTreeMap, BTreeSet};
@@ -147,8 +148,7 @@ impl Homewards {
         images: &[ProcessImage],
         stream: &mut StreamReader<impl ImageInput>,
     ) -> Result<(), MoveError> {
-        let mut shared = BTreeMap::new();
-        let mut pipes = Pipes::make(images.iter().map(|image| (&image.files, image.creds.owner())))
+        let pipes = Pipes::make(images.iter().map(|image| (&image.files, image.creds.owner())))
             .map_err(MoveError::failed)?;
         for Frozen { tracee, image, carried, .. } in &mut self.frozen {
             reports::forget_continued(tracee, images).map_err(MoveError::failed)?;
@@ -158,14 +158,11 @@ impl Homewards {
                 tracee.syscall(0, libc::SYS_close, [fd as u64, 0, 0, 0, 0, 0])?;
             }
         }
-        let sockets = MovingSockets::make(
-            images.iter().map(|image| &image.files),
-            restore::Site::Home(&*home.addresses),
-        )
-        .map_err(MoveError::failed)?;
         let objects =
             receive_objects(stream, &self.memory.pages.inbound.intake, &mut |image| self.objects.give(image));
         let objects = objects.map_err(MoveError::failed)?;
+        let mut makers = Makers { shared: BTreeMap::new(), pipes, objects: &objects };
+        let sockets = self.make_sockets(home, images, &mut makers)?;
         home.segments.lift();
         let mut next = Some(0);
         while let Some(who) = next {
@@ -186,42 +183,56 @@ impl Homewards {
                 self.tracking = frozen.prefill.as_ref().and_then(Prefill::tracking);
             }
             let late = (&mut self.pull, &self.memory.pages);
-            let (shared, pipes) = (&mut shared, &mut pipes);
             let takes_locks = self.takes_locks;
             // The images of a checkpoint have the masks of the host.
             let has_affinities = !takes_locks && self.host.link.version() >= WITH_AFFINITIES;
-            let mut files = Files {
-                parent,
-                shared,
-                pipes,
-                sockets: &sockets,
-                objects: &objects,
-                late,
-                takes_locks,
-                has_affinities,
-            };
+            let mut files =
+                Files { parent, makers: &mut makers, sockets: &sockets, late, takes_locks, has_affinities };
             let then = home.refill(frozen, image, &self.family, &mut files, stream)?;
             next = in_order(then, who, images.len())?;
         }
         for (image, frozen) in images.iter().zip(&mut self.frozen) {
             reports::take_stops(&mut frozen.tracee, image.pid, images).map_err(MoveError::failed)?;
         }
+        let pids: Vec<i32> = images.iter().map(|image| image.pid).collect();
+        restore::watch_closed(images, &pids).map_err(MoveError::failed)?;
         self.sockets = sockets;
         objects.seal().map(|segments| segments.keep()).map_err(MoveError::failed)
+    }
+
+    /// Makes the sockets, with the descriptors that are in flight in them.
+    fn make_sockets(
+        &self,
+        home: &Home,
+        images: &[ProcessImage],
+        makers: &mut Makers<'_>,
+    ) -> Result<MovingSockets, MoveError> {
+        let mut make = |file: &OpenFile, sockets: &MovingSockets| match file.kind {
+            FileKind::Foreign { handle } => {
+                let is_shared = self.frozen.iter().any(|frozen| frozen.carried.shared.contains(&handle));
+                home.file_in_flight(handle, file, is_shared)
+            }
+            _ if moving::may_be_in_flight(file) => makers.make(file, images[0].pid, sockets),
+            _ => Err(MoveError::failed("no such file can come home")),
+        };
+        let mut in_flight = |sockets: &MovingSockets| {
+            let made = images[0].files.in_flight.iter().map(|file| make(file, sockets));
+            made.collect::<Result<_, _>>()
+                .map_err(|error| RestoreError::Unfit(format!("a descriptor in flight: {}", error.why())))
+        };
+        let tables = images.iter().map(|image| &image.files);
+        MovingSockets::make(tables, restore::Site::Home(&*home.addresses), &mut in_flight)
+            .map_err(MoveError::failed)
     }
 }
 
 /// The sources from which the descriptors and the memory of deputies are made.
-struct Files<'a> {
+struct Files<'a, 'b> {
     /// The parent, if it comes home too: memory in common is there.
     parent: Option<i32>,
-    /// Files that were made here and that several deputies share, by the image's numbers.
-    shared: &'a mut BTreeMap<u32, OwnedFd>,
-    /// Pipes that the processes have among themselves.
-    pipes: &'a mut Pipes,
+    makers: &'a mut Makers<'b>,
     /// Sockets that go along.
     sockets: &'a MovingSockets,
-    objects: &'a Objects,
     /// Memory that comes when the processes run.
     late: (&'a mut Pull, &'a Pages),
     /// See [`Homewards::takes_locks`].
@@ -229,12 +240,21 @@ struct Files<'a> {
     has_affinities: bool,
 }
 
-impl Files<'_> {
-    fn make(&mut self, file: &OpenFile, deputy: i32) -> Result<OwnedFd, MoveError> {
+/// Makes the open files that come along.
+struct Makers<'a> {
+    /// Files that were made here and that several deputies share, by the image's numbers.
+    shared: BTreeMap<u32, OwnedFd>,
+    /// Pipes that the processes have among themselves.
+    pipes: Pipes,
+    objects: &'a Objects,
+}
+
+impl Makers<'_> {
+    fn make(&mut self, file: &OpenFile, deputy: i32, sockets: &MovingSockets) -> Result<OwnedFd, MoveError> {
         let mut make = || match file.kind {
             FileKind::Memfd | FileKind::Regular { .. } => objects::open(self.objects, file),
             FileKind::Pipe { .. } => self.pipes.open(file).map_err(MoveError::failed),
-            FileKind::MovingSocket => self.sockets.open(file).map_err(MoveError::failed),
+            FileKind::MovingSocket => sockets.open(file).map_err(MoveError::failed),
             FileKind::Proc { .. } => descriptors::open_of_proc(file, deputy),
             FileKind::Directory | FileKind::Path { .. } => descriptors::open_by_path(file, deputy),
             _ => restore::make_local(file).map_err(MoveError::failed),
@@ -259,7 +279,7 @@ impl Home {
         frozen: &mut Frozen,
         image: &ProcessImage,
         family: &BTreeSet<i32>,
-        files: &mut Files<'_>,
+        files: &mut Files<'_, '_>,
         stream: &mut StreamReader<impl ImageInput>,
     ) -> Result<Option<usize>, MoveError> {
         let Frozen {
@@ -290,7 +310,9 @@ impl Home {
         tracee.make_way(&wanted)?;
         let unknown: Vec<i32> = image.zombies.iter().map(|zombie| zombie.pid).collect();
         deputy::reap_ended_children(tracee, &unknown)?;
-        let locks = self.place_files(tracee, image, carried, &mut |file| files.make(file, image.pid))?;
+        let locks = self.place_files(tracee, image, carried, &mut |file| {
+            files.makers.make(file, image.pid, files.sockets)
+        })?;
         // Only a guest that stopped a moment ago has a deputy that is not stopped yet.
         let stop = image.signals.stopped_by.is_some() && !*stopped;
         let options = RebuildOptions {
@@ -308,7 +330,7 @@ impl Home {
             Filling { options, prefill: prefill.take(), heritage: heritage.take(), parent: files.parent };
         let ((pull, pages), takes_locks) = (&mut files.late, files.takes_locks);
         let view = self.view.clone().ok_or_else(no_view)?;
-        let mut files = AtHome { objects: files.objects, view: &view, locks: &locks };
+        let mut files = AtHome { objects: files.makers.objects, view: &view, locks: &locks };
         known.clone_from(image);
         let goes_on = || self.limit.check();
         let (mut rebuild, next) =

@@ -118,12 +118,11 @@ impl Host {
         let mut images = tree.read_states().map_err(|error| MoveError::while_("reading its state", error))?;
         node.read_sockets(tree, &mut images)?;
         node.translate(tree, &mut images)?;
-        let blockers = preflight::blockers_of_images(&images);
+        let blockers = preflight::blockers_of_images(&images, node.target_version());
         if !blockers.is_empty() {
             return Err(MoveError::Blocked(blockers));
         }
-        let is_older = node.host.wiring.link.get().is_some_and(|link| link.version() < WITH_SHARED_EPOLLS);
-        if is_older && checkpoint::inspect::shared_epolls::any(&images) {
+        if node.target_version() < WITH_SHARED_EPOLLS && checkpoint::inspect::shared_epolls::any(&images) {
             return Err(MoveError::Failed(
                 "its processes share an epoll, which needs a newer migd at home".into(),
             ));

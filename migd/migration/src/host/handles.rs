@@ -10,7 +10,7 @@
 
 use super::lock;
 use anyhow::Context;
-use checkpoint::image::{FileKind, ProcessImage};
+use checkpoint::image::{FileKind, FilesImage};
 use homefs;
 use linux::fd::{pidfd_getfd, pidfd_open};
 use linux::{apart, file_identity, kcmp};
@@ -61,10 +61,9 @@ impl Handles {
         told
     }
 
-    /// Replaces files of the home file system, in the image of a frozen guest, by home's handles.
-    pub fn name(&self, pid: i32, image: &mut ProcessImage) -> anyhow::Result<()> {
-        let first = image.files.first_fds();
-        for (fd, file) in first.iter().zip(&mut image.files.files) {
+    /// Replaces files of the home file system, in the table of a frozen guest, by home's handles.
+    pub fn name(&self, pid: i32, table: &mut FilesImage) -> anyhow::Result<()> {
+        for (fd, file) in table.first_fds().iter().zip(&mut table.files) {
             // A file that was opened with O_PATH answers no ioctl(2). Its place is known without.
             if let (Some(fd), FileKind::Path { .. }) = (fd, &file.kind)
                 && let Some(handle) =
@@ -73,7 +72,12 @@ impl Handles {
                 file.kind = FileKind::Foreign { handle };
             }
         }
-        let files = first.into_iter().zip(&mut image.files.files);
+        self.name_open(pid, table)
+    }
+
+    /// Like [`Handles::name`], but for files of `O_PATH`. The table may be that of this process.
+    pub fn name_open(&self, pid: i32, table: &mut FilesImage) -> anyhow::Result<()> {
+        let files = table.first_fds().into_iter().zip(&mut table.files);
         let is_named = |kind: &FileKind| matches!(kind, FileKind::Regular { .. } | FileKind::Directory);
         let (fds, files): (Vec<i32>, Vec<_>) =
             files.filter_map(|(fd, file)| Some((fd?, file)).filter(|(_, file)| is_named(&file.kind))).unzip();

@@ -193,6 +193,8 @@ struct Host {
     target_speaks: Option<(u64, u32)>,
     /// See [`ToHost::TakesBacklog`].
     backlog_move: Option<(u64, u32)>,
+    /// See [`ToHost::TakesDescriptors`].
+    move_home: Option<u64>,
     /// The connections that are to follow the image that was just sent.
     backlog: checkpoint::dump::sockets::backlog::Backlog,
     /// The result of post-copy, of which home is to hear when the guests run.
@@ -329,6 +331,7 @@ impl Host {
             Event::Message(ToHost::TargetSpeaks { epoch, version }) => {
                 self.target_speaks = Some((epoch, version))
             }
+            Event::Message(ToHost::TakesDescriptors(epoch)) => self.move_home = Some(epoch),
             Event::Message(ToHost::TakesBacklog { epoch, most }) => self.backlog_move = Some((epoch, most)),
             Event::Message(ToHost::NothingKept) => self.forget_writes(),
             Event::Message(ToHost::HaveDeputies { pids }) => self.new_deputies.extend(pids),

@@ -71,7 +71,8 @@ impl Known {
                     *key = name;
                 }
             }
-            for file in image.files.files.iter_mut().filter(|file| file.kind == FileKind::Memfd) {
+            let files = image.files.files.iter_mut().chain(&mut image.files.in_flight);
+            for file in files.filter(|file| file.kind == FileKind::Memfd) {
                 let here = (file.stat.0, file.stat.1);
                 let Some(&name) = names.get(&here) else { continue };
                 (file.stat.0, file.stat.1) = name;

@@ -391,6 +391,8 @@ impl Host {
         for (image, tracee) in images.iter().zip(&mut family.0) {
             reports::take_stops(tracee, image.pid, &images).context("taking the reports of stops")?;
         }
+        let pids: Vec<i32> = family.0.iter().map(Tracee::pid).collect();
+        checkpoint::restore::watch_closed(&images, &pids).context("completing their epolls")?;
         super::mapped_rights::check(&family.0, &images, &token)?;
         objects.seal().context("sealing what they share")?.keep();
         house.let_go().context("letting go of what they share")?;

@@ -13,6 +13,7 @@ use crate::transport::page_streams::outbound::{Outbound, Pace};
 use anyhow::Context;
 use checkpoint::dump::objects::Object;
 use checkpoint::dump::sockets::backlog::Waiting;
+use checkpoint::dump::sockets::moving::Passed;
 use checkpoint::dump::tree::FrozenTree;
 use checkpoint::image::codec;
 use checkpoint::image::{Backing, ProcessImage, Vma};
@@ -201,7 +202,7 @@ impl Host {
         });
         let mut leaving = Leaving::begin(epoch, out, &candidates, self.manner, known.collect());
         self.thawed();
-        if self.target_speaks.take().is_some_and(|(of, version)| of == epoch && version >= WITH_FILES_AHEAD) {
+        if self.target_speaks.is_some_and(|(of, version)| of == epoch && version >= WITH_FILES_AHEAD) {
             leaving.parts()?.0.follow_files(self.objects.names_at_home());
         }
         let sent = if leaving.goes_ahead() { self.send_rounds(&mut leaving) } else { Ok(()) };
@@ -314,12 +315,20 @@ impl FromHost<'_> {
 }
 
 impl SourceNode for FromHost<'_> {
-    fn read_sockets(&mut self, tree: &FrozenTree, images: &mut [ProcessImage]) -> Result<(), MoveError> {
+    fn target_version(&self) -> u32 {
+        match self.host.target_speaks {
+            Some((epoch, version)) if epoch == self.epoch => version,
+            _ => self.host.wiring.link.get().map_or(0, |link| link.version()),
+        }
+    }
+
+    fn read_sockets(&mut self, tree: &mut FrozenTree, images: &mut [ProcessImage]) -> Result<(), MoveError> {
         let waiting = match self.host.backlog_move {
             Some((epoch, most)) if epoch == self.epoch => Waiting::Later(most),
             _ => Waiting::Listed,
         };
-        let read = tree.read_sockets(images, waiting);
+        let passed = if self.host.move_home == Some(self.epoch) { Passed::Carried } else { Passed::Refused };
+        let read = tree.read_sockets(images, waiting, passed);
         self.host.backlog = read.map_err(|error| MoveError::while_("reading its sockets", error))?;
         Ok(())
     }
@@ -354,10 +363,17 @@ impl SourceNode for FromHost<'_> {
             self.host.wiring.affinities.leave(image);
             // No descendant of a confined guest can lose `no_new_privs`.
             image.supplement.is_confined = self.host.has_confined && image.creds.no_new_privs;
-            self.host.wiring.handles.name(tracee.pid(), image).map_err(MoveError::failed)?;
+            self.host.wiring.handles.name(tracee.pid(), &mut image.files).map_err(MoveError::failed)?;
             self.host.name_mapped(tracee.pid(), image).map_err(MoveError::failed)?;
             self.host.name_relations(tracee.pid(), image);
         }
+        let mut flight = tree.flight().clone();
+        self.host
+            .wiring
+            .handles
+            .name_open(std::process::id() as i32, &mut flight)
+            .map_err(MoveError::failed)?;
+        images[0].files.in_flight = flight.files;
         self.view()?.without_disk(|| tree.write_back(images)).map_err(MoveError::failed)
     }
 

@@ -141,6 +141,7 @@ impl Host {
             known: Vec::new(),
             target_speaks: None,
             backlog_move: None,
+            move_home: None,
             stops_asked: 0,
             backlog: Default::default(),
             pulled: None,

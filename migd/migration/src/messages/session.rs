@@ -27,7 +27,11 @@ use std::collections::BTreeSet;
 
 /// Version of these messages. Two shepherds speak the newest that both know ([`crate::transport::link::Link::version`]).
 /// So a new version adds messages at the ends of the lists, and changes none.
-pub const VERSION: u32 = 39;
+pub const VERSION: u32 = 40;
+/// The first version that has [`ToHost::TakesDescriptors`].
+pub const WITH_DESCRIPTORS_IN_FLIGHT: u32 = 40;
+/// The first version that gives an epoll the targets that were closed under their numbers.
+pub const WITH_CLOSED_TARGETS: u32 = 40;
 /// The first version that has [`ToHost::AskStops`] and [`ToHome::Stop`].
 pub const WITH_STOP_NUMBERS: u32 = 39;
 /// The first version that has [`ToHost::TakesBacklog`].
@@ -160,6 +164,8 @@ pub enum ToHost {
     },
     /// Asks for a [`ToHome::Stop`] of each guest. Each question has a higher number.
     AskStops(u64),
+    /// Home is the target of the move with this number, and takes descriptors that are in flight in sockets.
+    TakesDescriptors(u64),
 }
 
 impl ToHost {

@@ -142,7 +142,10 @@ impl Streams {
         setup: &Setup,
     ) -> Result<Streams> {
         let files = SocketFiles { setup, failure: Cell::new(Ok(())) };
-        let sockets = MovingSockets::make(tables.clone().map(|(table, _)| table), Site::Host(&files))
+        let sockets =
+            MovingSockets::make(tables.clone().map(|(table, _)| table), Site::Host(&files), &mut |_| {
+                Ok(Vec::new())
+            })
             .context("making the sockets")?;
         files.failure.get().context("binding a socket to its file")?;
         Ok(Streams { pipes: Pipes::make(tables).context("making the pipes")?, sockets })

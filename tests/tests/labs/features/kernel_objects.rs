@@ -22,8 +22,8 @@ pub const FEATURES: &[Feature] = &[
     (
         "epoll: a target closed under its number",
         Yes(WATCHING, "an_epoll_of_two_processes"),
-        Refused(INVENTORY, "an epoll that watches a file which was closed as fd"),
-        "",
+        Yes("tests/tests/labs/epolls.rs", "targets_that_were_closed_under_their_numbers_go_along"),
+        "a process of the job must still have the file",
     ),
     (
         "O_ASYNC, F_SETOWN, F_SETSIG",

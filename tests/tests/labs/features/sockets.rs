@@ -10,7 +10,7 @@ pub const FEATURES: &[Feature] = &[
         "pairs of Unix sockets (socketpair)",
         Yes(SOCKETS, "pairs"),
         Yes(NATIVES, "pairs_of_sockets_go_along"),
-        "SO_PEERCRED tells another PID after a move; with migrate no descriptors may be in flight",
+        "SO_PEERCRED tells another PID after a move",
     ),
     (
         "other Unix sockets between processes of the image, with what is in their queues",
@@ -27,8 +27,8 @@ pub const FEATURES: &[Feature] = &[
     (
         "descriptors and credentials in flight",
         Yes(SOCKETS, "descriptors_in_flight"),
-        Refused(DESCRIBE, "Unix {kind} socket"),
-        "",
+        Yes("tests/tests/labs/in_flight.rs", "descriptors_in_flight_come_home"),
+        "migrate: only on the way home",
     ),
     (
         "Unix sockets as standard streams (systemd, children of Node.js)",
