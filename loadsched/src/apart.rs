@@ -8,10 +8,10 @@ use crate::decision::Candidate;
 use crate::move_cost::{move_ms, residency_left};
 use crate::{Cluster, Process, Settings};
 
-/// A process must get at least so many times as much on a node of its own.
+/// A process must get at least so many times as much by itself on another node.
 const WORTH_PARTING: f64 = 1.5;
 /// Time that the processes spend at home before the last one has left, ms.
-const AT_HOME_MS: f64 = 2000.0;
+const AT_HOME_MS: f64 = 1000.0;
 
 /// The way home of a family that is to part: the present place of each of its processes, the best place for the next one
 /// that leaves, and the cost of the move home, ms.
@@ -30,7 +30,7 @@ pub(crate) fn apart(
     let count = f64::from(process.movers);
     let one = Load { demand: 1.0, left_ms: process.mover_ms as f64, bytes: who.bytes / count };
     let mut here = places.cost(process, who, process.node, true, None);
-    let there = places.best(process, &one).filter(|there| places.has_room(there.node, &one))?;
+    let there = places.best(process, &one)?;
     here.node = process.node;
     let move_ms = move_ms(settings, places, process, home);
     // Each process moves twice, and waits for the others at home.
@@ -80,6 +80,8 @@ mod tests {
         assert!(why.contains("3 of its family run for long") && why.contains("on third"), "{why}");
         let others = Process { movers: 1, ..Process::default() };
         assert_ne!(decided(0.0, others).0, Action::Move(0), "the others end soon");
+        let lately_used = decided(0.2, Process { movers: 3, ..Process::default() });
+        assert_eq!(lately_used.1, Reason::Parts(3), "a little load is no obstacle: {}", lately_used.2);
         let crowded = decided(2.0, Process { movers: 3, ..Process::default() });
         assert_eq!(crowded.0, Action::Stay, "no node has room: {}", crowded.2);
     }

@@ -18,6 +18,9 @@ const LONG_MS: u64 = 1000;
 /// CPU time of a member that runs for long, where most children of its parent have ended soon, ms. The next children will
 /// as well, and would have to stay at home as long as one of them is away by itself.
 const LONG_AMONG_SHORT_MS: u64 = 16_000;
+/// A child also runs for long if it has used so many times as much as its parent with all ended children. These may have been
+/// the helpers of a script that then executed the program.
+const OUTWEIGHS: u64 = 4;
 
 /// Length of the children that a process starts, as those tell that have ended.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -67,7 +70,9 @@ impl Member {
     fn is_long(&self, used_ms: u64) -> bool {
         match self.starts {
             Starts::Unknown => used_ms >= LONG_MS,
-            Starts::ShortOnes => used_ms >= LONG_AMONG_SHORT_MS,
+            Starts::ShortOnes => {
+                used_ms >= self.used_ms.saturating_mul(OUTWEIGHS).clamp(LONG_MS, LONG_AMONG_SHORT_MS)
+            }
             Starts::LongOnes => true,
         }
     }
@@ -258,6 +263,15 @@ mod tests {
             [Leads, Follows(10), Follows(10), Follows(10)],
             "until then it moves as a whole"
         );
+    }
+
+    #[test]
+    fn the_helpers_of_a_start_script_do_not_keep_workers_together() {
+        let with_parent = |used_ms| {
+            let parent = Member { starts: Starts::ShortOnes, used_ms, ..member(10, 1, 2.0) };
+            of(&[parent, old(11, 10, 1.0), old(12, 10, 1.0)])[0]
+        };
+        assert_eq!([300, 3000].map(with_parent), [LetsGo, Leads]);
     }
 
     #[test]

@@ -388,9 +388,14 @@ fn carry_out(daemon: &Arc<Daemon>, errand: Errand) {
     let wish =
         Wish { pid, to, cause: Cause::Balancer, dry_run: false, manner: Manner::default(), limit: LIMIT };
     let Ok((_, moving)) = moves::begin(daemon, wish) else { return };
+    // The end of the move wakes the balancer, which has to know them by then.
+    daemon.lock().policy.parting.extend(&parting);
     let daemon = Arc::clone(daemon);
     tokio::spawn(async move {
         let result = moving.await;
+        if !matches!(result, Ok(Ok(_))) {
+            daemon.lock().policy.parting.retain(|pid| !parting.contains(pid));
+        }
         if let Ok(Err(error)) = &result
             && error.kind == ErrorKind::NotMigratable
         {
@@ -409,7 +414,6 @@ fn carry_out(daemon: &Arc<Daemon>, errand: Errand) {
                     policy.parting.remove(&pid);
                     policy.needs.insert(pid, needs);
                 }
-                policy.parting.extend(parting);
                 if let Some(rate) = loses {
                     policy.hopes.gave_up(pid, rate);
                     jobs.lost_away(pid, rate);

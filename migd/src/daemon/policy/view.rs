@@ -237,7 +237,7 @@ fn seen(
             Some("the balancer is off (`mosctl policy set balance=on`)".to_string())
         } else if process.is_being_spread() {
             Some("`mosrun --spread` has just placed it".to_string())
-        } else if is_away || job.spec.cpu_bound {
+        } else if is_away || is_parting || job.spec.cpu_bound {
             None
         } else if !is_known(state, process, part) {
             Some("it has had too little CPU time to show what it does".to_string())
