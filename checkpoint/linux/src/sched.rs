@@ -29,6 +29,17 @@ pub fn is_deadline(attributes: &[u8]) -> bool {
     attributes.get(4..8) == Some(&(libc::SCHED_DEADLINE as u32).to_ne_bytes()[..])
 }
 
+/// Whether attributes are those of SCHED_IDLE.
+pub fn is_idle(attributes: &[u8]) -> bool {
+    attributes.get(4..8) == Some(&libc::SCHED_IDLE.to_ne_bytes()[..])
+}
+
+/// Sets the nice value of a task. [`set_attributes`] does so only for the policies that heed it.
+pub fn set_nice(tid: i32, nice: i32) -> Result<(), Errno> {
+    // SAFETY: no pointers.
+    Errno::result(unsafe { libc::setpriority(libc::PRIO_PROCESS, tid as libc::id_t, nice) }).map(drop)
+}
+
 /// The nice value in attributes: the field `sched_nice`.
 pub fn nice_of(attributes: &[u8]) -> i32 {
     attributes.get(16..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| i32::from_ne_bytes(*bytes))

@@ -154,6 +154,10 @@ impl Schedule {
         // Some policies are not allowed everywhere (real time, a better nice value). The thread then runs as others do
         // here.
         if options.limits && lacks(|has, thread| has.attributes.as_ref() == Some(&thread.sched)) {
+            // A guest's task is born with the priority of its shepherd.
+            if options.is_guest || sched::is_idle(&thread.sched) {
+                let _ = sched::set_nice(tid, sched::nice_of(&thread.sched));
+            }
             let _ = sched::set_attributes(tid, &thread.sched);
         }
         if options.limits && lacks(|has, thread| has.io_priority == Some(thread.ioprio)) {

@@ -1,6 +1,6 @@
 //! Tests guests that choose CPUs and priorities for their threads, as OpenMP, .NET and Bun do.
 
-use crate::steps::{expect_at, go_on, lab, start};
+use crate::steps::{expect_at, go_on, lab, start, tour};
 use systest::require_labs;
 
 const CHOOSES: &str = r#"
@@ -49,4 +49,20 @@ fn threads_get_their_cpus_and_priorities_away_and_bring_them_home() {
         go_on(&lab, &step);
     }
     running.end().ok();
+}
+
+const IDLE: &str = r#"
+os.setpriority(0, 0, 3); os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
+for step in range(3):
+    wait(str(step))
+    print(os.sched_getscheduler(0) == os.SCHED_IDLE, os.nice(1))
+"#;
+
+#[test]
+fn an_idle_process_keeps_its_nice_value() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, IDLE);
+    tour(&lab, &["node2", "node3", "node1"]);
+    assert_eq!(running.end().ok(), "True 4\nTrue 5\nTrue 6\n");
 }
