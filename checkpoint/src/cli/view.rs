@@ -295,7 +295,7 @@ fn kind_of(kind: &FileKind) -> (&'static str, String) {
         FileKind::Path { .. } => ("path", String::new()),
         FileKind::Pidfd { pid: 0 } => ("pidfd", "a process that has ended".into()),
         FileKind::Pidfd { pid } => ("pidfd", format!("process {pid}")),
-        FileKind::Proc { pid: 0 } => ("proc", String::new()),
+        FileKind::Proc { pid: 0 } | FileKind::Maps(_) => ("proc", String::new()),
         FileKind::Proc { pid } => ("proc", format!("of process {pid}")),
         FileKind::Namespace => ("namespace", String::new()),
         FileKind::Inotify { watches } => ("inotify", format!("watches {}", watches.len())),

@@ -286,6 +286,8 @@ pub enum FileKind {
     },
     /// An io_uring(7) in which no request is under way.
     Uring(Box<linux::uring::Uring>),
+    /// A list of mappings in `/proc` that is being read. Only guests on their way home have it.
+    Maps(linux::proc::bookmark::Bookmark),
 }
 
 impl OpenFile {

@@ -3,7 +3,12 @@
 
 use super::Blocker;
 use crate::image::{FileKind, FilesImage, OpenFile, ProcessImage};
+use linux::fd::{pidfd_getfd, pidfd_open};
 use linux::proc;
+use linux::proc::bookmark::Bookmark;
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd;
 
 /// The files of a process, and of the system, that a guest gets from its host if it opens them there.
 const OWN: [&str; 9] = ["io", "maps", "mem", "schedstat", "smaps", "smaps_rollup", "stat", "statm", "status"];
@@ -44,10 +49,40 @@ pub fn has_memory_open(pid: i32) -> bool {
     links.any(|link| link.starts_with(b"/proc/") && link.ends_with(b"/mem"))
 }
 
-/// The files that keep a process from moving at all. Many programs read their mappings when they start, and the lines
-/// of these have other lengths on another node.
+/// Lists of mappings that are being read, as by many programs when they start. Their lines have other lengths on another node.
 pub(super) fn half_read(files: &FilesImage) -> Vec<Blocker> {
-    named(files, |file| file.pos > 0 && file.link.ends_with(b"maps"))
+    named(files, is_half_read)
+}
+
+fn is_half_read(file: &OpenFile) -> bool {
+    matches!(file.kind, FileKind::Proc { .. }) && file.pos > 0 && file.link.ends_with(b"maps")
+}
+
+/// Replaces the positions in these lists by bookmarks, with which a frozen guest can go home.
+pub fn mark_half_read(pid: i32, files: &mut FilesImage) {
+    for (fd, file) in files.first_fds().into_iter().zip(&mut files.files) {
+        let Some(fd) = fd.filter(|_| is_half_read(file)) else { continue };
+        match copy_of(pid, fd).and_then(|copy| Bookmark::of(&copy)) {
+            Ok(mark) => (file.kind, file.pos) = (FileKind::Maps(mark), 0),
+            // The list is of a process that has ended.
+            Err(error) if error.raw_os_error() == Some(libc::ESRCH) => file.pos = 0,
+            Err(_) => {}
+        }
+    }
+}
+
+/// Has the lists of a process go on at their bookmarks, when all processes have their mappings again.
+pub fn go_to_marks(image: &ProcessImage) -> io::Result<()> {
+    for (fd, file) in image.files.first_fds().into_iter().zip(&image.files.files) {
+        if let (Some(fd), FileKind::Maps(mark)) = (fd, &file.kind) {
+            mark.go_to(&copy_of(image.pid, fd)?)?;
+        }
+    }
+    Ok(())
+}
+
+fn copy_of(pid: i32, fd: i32) -> io::Result<File> {
+    Ok(pidfd_getfd(pidfd_open(pid)?.as_fd(), fd)?.into())
 }
 
 fn named(files: &FilesImage, blocks: impl Fn(&OpenFile) -> bool) -> Vec<Blocker> {

@@ -25,7 +25,9 @@ fn survive(cases: &str) {
 #[test]
 fn victims_check_themselves_after_all_ways() {
     require_labs!();
-    survive("memory stacks threads futexes membarrier signals altstack files");
+    survive(
+        "memory stacks threads futexes membarrier signals altstack files timers clocks deadlines waits restart",
+    );
 }
 
 #[test]

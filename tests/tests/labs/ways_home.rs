@@ -1,7 +1,7 @@
 //! Tests that what a guest has made away does not keep it from coming home. It would wait for ever in a call that needs
 //! home.
 
-use crate::steps::{await_step, go_on, lab, start, tour};
+use crate::steps::{await_step, expect_at, go_on, lab, start, tour};
 use nix::fcntl::{Flock, FlockArg};
 use systest::lab::wait_for;
 use systest::require_labs;
@@ -244,5 +244,33 @@ fn a_server_listens_again_while_a_client_has_its_closed_connection() {
     let lab = lab();
     let running = start(&lab, SERVER_RESTARTS);
     tour(&lab, &["node2", "node3", "node1"]);
+    running.end().ok();
+}
+
+/// The new mappings come before the place of each reader.
+const READS_MAPPINGS: &str = r#"
+import mmap, re
+wait("0")
+def libraries(text): return re.findall(rb"(?m)^([0-9a-f]{8,12})-[0-9a-f]+ r-xp .*(/.*)$", text)
+files = [open("/proc/self/" + name, "rb", 0) for name in ("maps", "smaps", "maps")]
+wanted, texts = libraries(files[2].read()), [b"", b""]
+for at in 0, 1:
+    while b"libc.so" not in texts[at]: texts[at] += files[at].read(37)
+more = [mmap.mmap(-1, 4 << 20) for _ in range(9)]
+wait("read")
+socket.if_nameindex()
+for at in 0, 1: assert libraries(text := texts[at] + files[at].read()) == wanted, text
+assert files[2].read() == b"" and files[2].seek(0) == 0 and libraries(files[2].read()) == wanted
+"#;
+
+#[test]
+fn a_guest_comes_home_while_it_reads_its_mappings() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, READS_MAPPINGS);
+    tour(&lab, &["node2"]);
+    expect_at(&lab, "read", "node2");
+    lab.sh("node1", "migrate --dry-run job:away home").ok();
+    go_on(&lab, "read");
     running.end().ok();
 }

@@ -1,5 +1,6 @@
 //! Parsers of `/proc/PID/*`. They work with bytes, as a path may contain anything, and never panic.
 
+pub mod bookmark;
 pub mod elf;
 pub mod fdinfo;
 pub mod maps;

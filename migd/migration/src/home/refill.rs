@@ -14,6 +14,7 @@ use checkpoint::deputy::{self, SigInfo, births};
 use checkpoint::dump::sockets::moving;
 use checkpoint::image::stream::StreamReader;
 use checkpoint::image::{FileKind, OpenFile, ProcessImage, ThreadImage};
+use checkpoint::inspect::proc_files;
 use checkpoint::restore::objects::Objects;
 use checkpoint::restore::pipes::Pipes;
 use checkpoint::restore::prefill::Prefill;
@@ -196,6 +197,10 @@ impl Homewards {
         }
         let pids: Vec<i32> = images.iter().map(|image| image.pid).collect();
         restore::watch_closed(images, &pids).map_err(MoveError::failed)?;
+        images
+            .iter()
+            .try_for_each(proc_files::go_to_marks)
+            .map_err(|error| MoveError::while_("reading its list of mappings", error))?;
         self.sockets = sockets;
         objects.seal().map(|segments| segments.keep()).map_err(MoveError::failed)
     }
@@ -255,6 +260,8 @@ impl Makers<'_> {
             FileKind::Memfd | FileKind::Regular { .. } => objects::open(self.objects, file),
             FileKind::Pipe { .. } => self.pipes.open(file).map_err(MoveError::failed),
             FileKind::MovingSocket => sockets.open(file).map_err(MoveError::failed),
+            // A host may name any file, and this one is read to its end.
+            FileKind::Maps(_) if file.link.ends_with(b"maps") => descriptors::open_of_proc(file, deputy),
             FileKind::Proc { .. } => descriptors::open_of_proc(file, deputy),
             FileKind::Directory | FileKind::Path { .. } => descriptors::open_by_path(file, deputy),
             _ => restore::make_local(file).map_err(MoveError::failed),

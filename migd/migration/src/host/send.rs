@@ -18,7 +18,7 @@ use checkpoint::dump::tree::FrozenTree;
 use checkpoint::image::codec;
 use checkpoint::image::{Backing, ProcessImage, Vma};
 use checkpoint::inspect::mapped_files::named_and_written;
-use checkpoint::inspect::tree;
+use checkpoint::inspect::{proc_files, tree};
 use checkpoint::restore::NativeVdso;
 use homefs;
 use std::collections::VecDeque;
@@ -309,6 +309,11 @@ pub(super) struct FromHost<'a> {
 }
 
 impl FromHost<'_> {
+    /// Whether the target is a home that has sent [`crate::messages::session::ToHost::TakesDescriptors`].
+    fn goes_home(&self) -> bool {
+        self.host.move_home == Some(self.epoch)
+    }
+
     fn view(&self) -> Result<&Arc<homefs::HostView>, MoveError> {
         self.host.wiring.view.get().ok_or(MoveError::Failed("home's files are not served".into()))
     }
@@ -327,7 +332,7 @@ impl SourceNode for FromHost<'_> {
             Some((epoch, most)) if epoch == self.epoch => Waiting::Later(most),
             _ => Waiting::Listed,
         };
-        let passed = if self.host.move_home == Some(self.epoch) { Passed::Carried } else { Passed::Refused };
+        let passed = if self.goes_home() { Passed::Carried } else { Passed::Refused };
         let read = tree.read_sockets(images, waiting, passed);
         self.host.backlog = read.map_err(|error| MoveError::while_("reading its sockets", error))?;
         Ok(())
@@ -360,6 +365,9 @@ impl SourceNode for FromHost<'_> {
                 return Err(MoveError::Failed("it has entered a user namespace on its host".into()));
             }
             image.forget_filters();
+            if self.goes_home() {
+                proc_files::mark_half_read(tracee.pid(), &mut image.files);
+            }
             self.host.wiring.affinities.leave(image);
             // No descendant of a confined guest can lose `no_new_privs`.
             image.supplement.is_confined = self.host.has_confined && image.creds.no_new_privs;

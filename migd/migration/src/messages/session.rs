@@ -164,7 +164,7 @@ pub enum ToHost {
     },
     /// Asks for a [`ToHome::Stop`] of each guest. Each question has a higher number.
     AskStops(u64),
-    /// Home is the target of the move with this number, and takes descriptors that are in flight in sockets.
+    /// Home is the target of the move with this number, and takes descriptors in flight and [`FileKind::Maps`].
     TakesDescriptors(u64),
 }
 
