@@ -476,7 +476,9 @@ impl Shared {
         self.hooks.close_stale_copies();
         match program::needs_home(call) {
             Some(reason) if vfork::holds_its_parent(process_of(call.tid)) => {
-                if let Err(errno) = vfork::begin_program(call, self.listener.as_fd()) {
+                if let Err(errno) =
+                    vfork::begin_program(call, self.listener.as_fd(), program::only_runs(call))
+                {
                     tracing::warn!(%errno, reason, "a program that needs its home could not be begun");
                 }
                 Outcome::Answered

@@ -39,9 +39,10 @@ pub fn needs_home(call: &Call) -> Option<&'static str> {
         let program = in_house(call.tid, &path, true)?;
         // The look-up of the name has just brought the attributes.
         let found = statx::statx_fd(program.as_fd(), libc::AT_STATX_DONT_SYNC).map_err(|_| Errno::EIO)?;
+        let is_read_by_owner = ids.0 == Some(found.stx_uid) && u32::from(found.stx_mode) & libc::S_IRUSR != 0;
         Ok(match gives_rights(program.as_fd(), &found, ids) {
             true => Some("a program that gives other rights"),
-            false => (is_secret(&found) && ids.0 != Some(0) && ids.0 != Some(found.stx_uid))
+            false => (is_secret(&found) && ids.0 != Some(0) && !is_read_by_owner)
                 .then_some("a program that may not be read"),
         })
     };
@@ -50,7 +51,23 @@ pub fn needs_home(call: &Call) -> Option<&'static str> {
 
 /// Whether some users may run a program and not read it. Home does not send them its bytes.
 fn is_secret(found: &libc::statx) -> bool {
-    [0, 3].iter().any(|class| found.stx_mode >> class & 0o5 == 0o1)
+    [0, 3, 6].iter().any(|class| found.stx_mode >> class & 0o5 == 0o1)
+}
+
+/// Whether the mode of the program lets the caller run it, and not read it.
+pub fn only_runs(call: &Call) -> bool {
+    let look = || {
+        let (path, caller) = (path_of(call)?, Status::read(call.tid).ok()?);
+        let found =
+            statx::statx_fd(in_house(call.tid, &path, true).ok()?.as_fd(), libc::AT_STATX_DONT_SYNC).ok()?;
+        let (uid, gid) = super::person_of(call.tid);
+        let is_of_group = gid == found.stx_gid || caller.numbers("Groups").contains(&found.stx_gid);
+        let class = if uid == found.stx_uid { 6 } else { 3 * u16::from(is_of_group) };
+        Some(
+            u32::from(found.stx_mode) & libc::S_IFMT == libc::S_IFREG && found.stx_mode >> class & 0o5 == 0o1,
+        )
+    };
+    apart::ask(look).unwrap_or(false)
 }
 
 /// Whether the program is known to need no home. Nobody is asked for that: what this node's kernel remembers of the path has to

@@ -2,6 +2,7 @@
 //! family cannot be frozen, so nobody can bring it home for the call.
 
 use linux::kcmp::{self, Shared};
+use linux::path_call::string_at;
 use linux::proc::status::Status;
 use linux::ptrace::{self, Stop};
 use linux::seccomp::{self, Answer, Call};
@@ -28,11 +29,17 @@ pub fn holds_its_parent(pid: i32) -> bool {
 
 /// Lets the program of the call begin, without the rights that it has at home, and has it call execve(2) for itself
 /// before its first instruction. By then, the parent runs on, and all can go home for that call.
-pub fn begin_program(call: &Call, listener: BorrowedFd<'_>) -> Result<(), Errno> {
+///
+/// Home does not send a program that `is_secret`. The shell begins in its place, and never runs either.
+pub fn begin_program(call: &Call, listener: BorrowedFd<'_>, is_secret: bool) -> Result<(), Errno> {
     let tid = call.tid;
+    let secret = string_at(tid, call.args[0]).filter(|_| is_secret && call.nr == libc::SYS_execve);
     ptrace::seize(tid, O_TRACEEXEC)?;
     // ENOENT: the thread was killed, or a freeze has taken it.
-    let let_go = seccomp::answer(listener, call.id, Answer::Continue);
+    let let_go = match secret {
+        Some(_) => begin_shell(call, listener),
+        None => seccomp::answer(listener, call.id, Answer::Continue),
+    };
     let deadline = Instant::now() + EXEC_LIMIT;
     let mut interrupted = false;
     loop {
@@ -43,7 +50,7 @@ pub fn begin_program(call: &Call, listener: BorrowedFd<'_>) -> Result<(), Errno>
         }
         match ptrace::wait(tid, interrupted)? {
             Some(Stop::Signal(signal)) if i32::from(signal) == libc::SIGTRAP => {
-                let again = call_again(tid);
+                let again = call_again(tid, secret);
                 ptrace::detach(tid, 0)?;
                 return again;
             }
@@ -56,8 +63,27 @@ pub fn begin_program(call: &Call, listener: BorrowedFd<'_>) -> Result<(), Errno>
     }
 }
 
-/// Puts a call of execve(2) with the program's own name, arguments and environment before its first instruction.
-fn call_again(tid: i32) -> Result<(), Errno> {
+/// Has a seized thread make its execve(2) again, for the shell.
+fn begin_shell(call: &Call, listener: BorrowedFd<'_>) -> Result<(), Errno> {
+    ptrace::interrupt(call.tid)?;
+    seccomp::answer(listener, call.id, Answer::Repeat)?;
+    ptrace::wait(call.tid, true)?;
+    let changed = ptrace::regs(call.tid).and_then(|mut regs| {
+        regs.set_rdi(below_stack(call.tid, regs.rsp(), b"/bin/sh")?);
+        ptrace::set_regs(call.tid, &regs)
+    });
+    ptrace::cont(call.tid, 0).and(changed)
+}
+
+/// Writes a string where the stack of a thread has nothing, and returns its address.
+fn below_stack(tid: i32, stack: u64, text: &[u8]) -> Result<u64, Errno> {
+    const RED_ZONE: u64 = 128;
+    let at = stack.wrapping_sub(RED_ZONE + text.len() as u64 + 1);
+    process_vm::write(tid, at, &[text, b"\0"].concat()).map(|()| at)
+}
+
+/// Puts a call of execve(2) before a program's first instruction, with its arguments and environment, and with its own name or an `other`.
+fn call_again(tid: i32, other: Option<Vec<u8>>) -> Result<(), Errno> {
     let mut regs = ptrace::regs(tid)?;
     let word = |index: usize| {
         let mut bytes = [0; 8];
@@ -73,9 +99,9 @@ fn call_again(tid: i32) -> Result<(), Errno> {
     while word(at)? != AT_EXECFN && word(at)? != 0 && at < MAX_WORDS {
         at += 2;
     }
-    let name = word(at + 1)?;
-    // mov eax, NUMBER; syscall; hlt. The end of the call that this is the stop of sets the register.
-    const CODE: [u8; 8] = [0xb8, libc::SYS_execve as u8, 0, 0, 0, 0x0f, 0x05, 0xf4];
+    let name = other.map_or_else(|| word(at + 1), |name| below_stack(tid, regs.rsp(), &name))?;
+    // mov eax, EXECVE; syscall; mov edi, 126; mov eax, EXIT; syscall. The end of the call that this is the stop of sets `eax`.
+    const CODE: [u8; 19] = *b"\xb8\x3b\0\0\0\x0f\x05\xbf\x7e\0\0\0\xb8\x3c\0\0\0\x0f\x05";
     let memory =
         std::fs::File::options().write(true).open(format!("/proc/{tid}/mem")).map_err(|_| Errno::ESRCH)?;
     std::os::unix::fs::FileExt::write_all_at(&memory, &CODE, regs.rip()).map_err(|_| Errno::EFAULT)?;
