@@ -4,10 +4,12 @@ use super::DumpError;
 use super::inside::{Inside, TimerAnswer};
 use crate::image::{PosixTimer, TimersImage};
 use crate::inspect::timers::{is_of_its_maker, parse};
+use crate::tracee::TraceeError;
 use crate::tracee::siginfo::is_of_timer;
 use linux::proc::status::Status;
 use linux::proc::{self, timer_list};
 use linux::timerfd::restores_ids;
+use nix::errno::Errno;
 
 /// The id that the process' next timer gets; 0 where a restore can choose any id.
 pub fn next_id(inside: &mut Inside<'_>) -> Result<i32, DumpError> {
@@ -92,7 +94,13 @@ fn owner(inside: &mut Inside<'_>, timer: &PosixTimer) -> Result<i32, DumpError> 
     }
     const FAR_NS: u64 = 1 << 60;
     if idle {
-        inside.set_timer(timer.id, FAR_NS)?;
+        match inside.set_timer(timer.id, FAR_NS) {
+            // The thread has ended.
+            Err(DumpError::Tracee(TraceeError::Inside { errno: Errno::ESRCH, .. })) => {
+                return Ok(inside.threads[hint].tid);
+            }
+            set => set?,
+        }
     }
     let mut found = hint;
     for i in std::iter::once(hint).chain((0..inside.thread_count()).filter(|&i| i != hint)) {

@@ -57,7 +57,13 @@ pub fn set(
     posix.sort_by_key(|timer| timer.id);
     for timer in posix {
         if !kept.contains(&timer.id) {
-            create(tracee, thread(timer.owner), timer)?;
+            match (create(tracee, thread(timer.owner), timer), stand_in(timer, image)) {
+                (
+                    Err(RestoreError::Tracee(TraceeError::Inside { errno: Errno::EINVAL, .. })),
+                    Some(silent),
+                ) => create(tracee, 0, &silent)?,
+                (made, _) => made?,
+            }
         }
         arm(tracee, thread(timer.tid), image, timer, clocks)?;
     }
@@ -68,6 +74,21 @@ pub fn set(
         }
     }
     Ok(())
+}
+
+/// The timer that takes the place of one whose task has ended, as profilers leave them behind. The kernel makes none that tells such
+/// a task, or counts its time.
+fn stand_in(timer: &PosixTimer, image: &ProcessImage) -> Option<PosixTimer> {
+    let tells_nobody =
+        timer.notify == libc::SIGEV_THREAD_ID && image.threads.iter().all(|thread| thread.tid != timer.tid);
+    let stands_still = timer.clock < 0 && timer.value_ns == 0;
+    let clock = if stands_still { libc::CLOCK_MONOTONIC } else { timer.clock };
+    (tells_nobody || stands_still).then(|| PosixTimer {
+        clock,
+        notify: libc::SIGEV_NONE,
+        tid: 0,
+        ..timer.clone()
+    })
 }
 
 /// The value to which an `ITIMER_REAL` is set, ns. `None`: the timer is not set. `is_told`: its signal is pending.
@@ -212,7 +233,13 @@ fn kept(tracee: &mut Tracee, image: &ProcessImage) -> Result<BTreeSet<i32>, Rest
         let of =
             |timer: &PosixTimer, tid| (timer.id, timer.clock, timer.notify, timer.signo, timer.value, tid);
         let tid = if timer.tid == 0 { 0 } else { inside(timer.tid) };
-        image.timers.posix.iter().any(|wanted| of(wanted, wanted.tid) == of(timer, tid))
+        let silent = stand_in(&PosixTimer { tid, ..timer.clone() }, image).map(|it| of(&it, 0));
+        image
+            .timers
+            .posix
+            .iter()
+            .map(|wanted| of(wanted, wanted.tid))
+            .any(|wanted| wanted == of(timer, tid) || Some(wanted) == silent)
     };
     let (stay, go): (Vec<PosixTimer>, Vec<PosixTimer>) = there.into_iter().partition(is_wanted);
     let delete = |timer: &PosixTimer| {

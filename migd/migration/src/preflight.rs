@@ -130,6 +130,10 @@ pub fn blockers_for_hosts(images: &[ProcessImage]) -> Vec<Blocker> {
             let what = "its first thread has ended, and the others run on".into();
             found.push(Blocker { kind: "kernel".into(), what });
         }
+        if image.limits.iter().any(|&(resource, soft, _)| (resource, soft) == (libc::RLIMIT_FSIZE, 0)) {
+            let what = "its limit of file sizes is 0 (ulimit -f), to which a host would hold its pipes and terminals too".into();
+            found.push(Blocker { kind: "kernel".into(), what });
+        }
         found.into_iter().map(move |blocker| of_one(root, pid, blocker))
     };
     images.iter().flat_map(of_image).collect()

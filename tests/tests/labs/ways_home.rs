@@ -274,3 +274,66 @@ fn a_guest_comes_home_while_it_reads_its_mappings() {
     go_on(&lab, "read");
     running.end().ok();
 }
+
+/// Timers and files of tasks that have ended, and a mapping of a file that may be opened no more.
+const LEFT_OVER: &str = r#"
+import ctypes, mmap, struct, subprocess, threading
+libc, timers = ctypes.CDLL(None), []
+def timer(clock, tid):
+    made = ctypes.c_int()
+    assert libc.syscall(222, clock, struct.pack("qiii44x", 0, 34, 4, tid), ctypes.byref(made)) == 0
+    timers.append(made)
+def profile():
+    thread = threading.Thread(target=lambda: [timer(clock, threading.get_native_id()) for clock in (1, 3)])
+    thread.start(); thread.join()
+    while len(os.listdir("/proc/self/task")) > 2: time.sleep(0.01)
+threading.Thread(target=time.sleep, args=[1000], daemon=True).start()
+profile()
+wait("0")
+profile()
+reaped, ended = (subprocess.Popen(["sleep", "600"]) for _ in range(2))
+timer(~reaped.pid << 3 | 2, os.getpid()); reaped.kill(); reaped.wait()
+environment = open(f"/proc/{ended.pid}/environ")
+ended.kill(); os.waitid(os.P_PID, ended.pid, os.WEXITED | os.WNOWAIT)
+with open("closed", "w+b", 0) as file: file.write(b"bytes"); memory = mmap.mmap(file.fileno(), 5, mmap.MAP_PRIVATE)
+os.chmod("closed", 0)
+wait("1")
+assert memory[:] == b"bytes" and [libc.syscall(226, made) for made in timers] == [0] * 5
+"#;
+
+#[test]
+fn what_cannot_be_made_again_does_not_hold_a_guest() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, LEFT_OVER);
+    tour(&lab, &["node2", "node1"]);
+    running.end().ok();
+}
+
+/// A host would refuse the program and the write.
+const ONLY_AT_HOME: &str = r#"
+import resource, shutil, subprocess
+os.mkfifo("fifo"); fifo = os.open("fifo", os.O_RDWR)
+os.chmod(shutil.copy("/bin/sh", "secret"), 0o100)
+wait("0")
+assert subprocess.check_output(["name", "-c", "echo $0 $A; cat /proc/$$/comm; :"], executable="./secret", env={"A": "a"}) == b"name a\nsecret\n"
+wait("1")
+resource.setrlimit(resource.RLIMIT_FSIZE, (0, 0)); os.write(fifo, b"x")
+wait("2")
+"#;
+
+#[test]
+fn an_unreadable_program_runs_and_a_pipe_has_no_limit_of_size() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, ONLY_AT_HOME);
+    for (step, answer) in [("0", "node2"), ("1", "node2"), ("2", "ulimit -f")] {
+        await_step(&lab, step);
+        wait_for("the answer", || {
+            let ran = lab.sh("node1", "migrate job:away node2");
+            (if step == "2" { ran.stderr } else { ran.stdout }).contains(answer).then_some(())
+        });
+        go_on(&lab, step);
+    }
+    running.end().ok();
+}

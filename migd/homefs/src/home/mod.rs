@@ -450,6 +450,14 @@ impl HomeView {
         handle.file.try_clone().ok()
     }
 
+    /// Opens a file only for reading that the guests have open to read it. Hosts know it by this inode number.
+    pub fn file_for_reading(&self, inode: u64) -> Option<OwnedFd> {
+        let handle = files::handle_of_inode(&self.shared, inode)?;
+        let flags = nix::fcntl::fcntl(&handle.file, nix::fcntl::FcntlArg::F_GETFL).ok()?;
+        (flags & libc::O_PATH == 0)
+            .then(|| self.shared.reopen(&handle.file, nix::fcntl::OFlag::O_RDONLY).ok())?
+    }
+
     /// Takes the working directory that a thread of a guest had when its host last told it. `None`: the directory is
     /// not home's, and has the same name on every node.
     pub fn take_directory(&self, thread: i32) -> Option<OwnedFd> {

@@ -5,6 +5,7 @@ use super::move_home::no_view;
 use super::{Home, MoveError};
 use checkpoint::deputy::{self, Locks};
 use checkpoint::image::{FileKind, OpenFile, ProcessImage};
+use checkpoint::inspect::tree;
 use checkpoint::tracee::Tracee;
 use linux::proc::status::Status;
 use linux::rights::Rights;
@@ -119,7 +120,9 @@ pub(super) fn open_of_proc(file: &OpenFile, deputy: i32) -> Result<OwnedFd, Move
         with_rights_of(deputy, || openat2(&proc, &below, how))
     };
     let opened = open().or_else(|error| match file.kind {
-        FileKind::Proc { pid: 1.. } if error.kind() == io::ErrorKind::NotFound => of_an_ended_process(file),
+        FileKind::Proc { pid: pid @ 1.. } if error.kind() == io::ErrorKind::NotFound || !tree::lives(pid) => {
+            of_an_ended_process(file)
+        }
         _ => Err(error),
     });
     let opened = opened.map_err(|error| MoveError::while_(&format!("opening {}", path.display()), error))?;

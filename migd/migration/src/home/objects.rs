@@ -131,7 +131,11 @@ impl FileSource for AtHome<'_> {
                         ours.map_err(|source| RestoreError::File { what, source })?.as_fd(),
                     )?)
                 }
-                None => restore::open_inside(tracee, &file.path, writable),
+                // The user may have lost the right to open a file that the guest has had open all along.
+                None => restore::open_inside(tracee, &file.path, writable).or_else(|error| {
+                    let ours = self.view.file_for_reading(file.ino).filter(|_| !writable).ok_or(error)?;
+                    Ok(deputy::pass_one(tracee, ours.as_fd())?)
+                }),
             }
         };
         files.iter().map(open).collect()

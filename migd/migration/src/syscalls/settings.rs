@@ -38,9 +38,17 @@ pub fn may_be_native(call: &Call) -> bool {
     let policy = match call.nr {
         libc::SYS_sched_setscheduler => Some(call.args[1] as i32 & !libc::SCHED_RESET_ON_FORK),
         libc::SYS_sched_setattr => attributes(call).map(|(policy, _)| policy),
+        libc::SYS_setrlimit => return !forbids_writes(call.tid, call.args[0], call.args[1]),
+        libc::SYS_prlimit64 => return !forbids_writes(call.tid, call.args[1], call.args[2]),
         _ => return true,
     };
     matches!(policy, Some(libc::SCHED_OTHER | libc::SCHED_BATCH | libc::SCHED_IDLE))
+}
+
+/// Whether a new limit allows files no byte. The kernel here would hold home's pipes and terminals to that too.
+fn forbids_writes(tid: i32, resource: u64, at: u64) -> bool {
+    let mut soft = [0; 8];
+    resource as u32 == libc::RLIMIT_FSIZE && memory::read(tid, at, &mut soft).is_ok() && soft == [0; 8]
 }
 
 /// The policy and the nice value of a sched_setattr(2). `None`: the call asks for more, such as clamps of utilisation.
