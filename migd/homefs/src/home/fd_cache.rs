@@ -31,6 +31,9 @@ pub struct Keeper {
     open: AtomicUsize,
     clock: AtomicU64,
     limit: AtomicUsize,
+    /// An eighth of the descriptors that the process may have, and the number of open files beside those of the nodes.
+    eighth: usize,
+    handles: AtomicUsize,
     /// Number of open descriptors at which closing some is worth the next try.
     next_try: AtomicUsize,
 }
@@ -44,19 +47,38 @@ impl Keeper {
             open: AtomicUsize::new(0),
             clock: AtomicU64::new(0),
             limit: AtomicUsize::new(limit),
-            next_try: AtomicUsize::new(limit),
+            eighth: (descriptors / 8) as usize,
+            handles: AtomicUsize::new(0),
+            next_try: AtomicUsize::new(0),
         })
     }
 
     /// Sets how many descriptors are kept open.
     pub fn set_limit(&self, limit: usize) {
         self.limit.store(limit, Ordering::Relaxed);
-        self.next_try.store(limit, Ordering::Relaxed);
+        self.next_try.store(0, Ordering::Relaxed);
+    }
+
+    /// The number of descriptors that are kept open. They give way to open files, which spare a guest more.
+    fn limit(&self) -> usize {
+        let left = (6 * self.eighth).saturating_sub(self.handles.load(Ordering::Relaxed));
+        left.max(self.eighth).min(self.limit.load(Ordering::Relaxed))
+    }
+
+    /// Whether a further file may be open for long without a guest, beside so many.
+    pub fn lets_stay(&self, handles: usize) -> bool {
+        handles < 5 * self.eighth && self.has_room(handles + self.eighth / 2)
+    }
+
+    /// Whether a further one may be so for a moment. An eighth of the descriptors stays free for the files that guests do open.
+    pub fn has_room(&self, handles: usize) -> bool {
+        self.handles.store(handles, Ordering::Relaxed);
+        handles < 3 * self.eighth || handles + self.open() < 7 * self.eighth
     }
 
     /// Whether some descriptors should be closed.
     pub fn is_full(&self) -> bool {
-        self.open.load(Ordering::Relaxed) > self.next_try.load(Ordering::Relaxed)
+        self.open() > self.limit().max(self.next_try.load(Ordering::Relaxed))
     }
 
     /// Number of open descriptors.
@@ -68,7 +90,7 @@ impl Keeper {
     /// eighth of the limit, and all beyond the limit.
     pub fn close_some<'a>(&self, all: impl Iterator<Item = &'a Kept>) {
         let mut all: Vec<&Kept> = all.filter(|k| k.lock().is_some()).collect();
-        let limit = self.limit.load(Ordering::Relaxed);
+        let limit = self.limit();
         let many = (limit / 8 + self.open().saturating_sub(limit)).min(all.len());
         if many == 0 {
             return;
@@ -76,8 +98,8 @@ impl Keeper {
         all.select_nth_unstable_by_key(many - 1, |k| k.used.load(Ordering::Relaxed));
         let closed = all[..many].iter().filter(|k| k.close()).count();
         // If nothing can be closed, the next try is put off, instead of coming with every lookup.
-        let pause = if closed == 0 { self.open() + limit / 8 } else { limit };
-        self.next_try.store(pause.max(limit), Ordering::Relaxed);
+        let pause = if closed == 0 { self.open() + limit / 8 } else { 0 };
+        self.next_try.store(pause, Ordering::Relaxed);
     }
 
     /// The descriptor for `mount`, made from the directory `file` in it if there is none yet.
@@ -181,5 +203,29 @@ impl Drop for Kept {
         if self.lock().is_some() {
             self.keeper.open.fetch_sub(1, Ordering::Relaxed);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The files that stay open of a walk through 8,000, with as many descriptors.
+    fn staying(nodes_can_be_closed: bool) -> usize {
+        let (keeper, mut handles) = (Keeper::new(8000), 0);
+        for _ in 0..8000 {
+            keeper.open.fetch_add(1, Ordering::Relaxed);
+            handles += usize::from(keeper.has_room(handles) && keeper.lets_stay(handles));
+            if nodes_can_be_closed && keeper.is_full() {
+                keeper.open.store(keeper.limit(), Ordering::Relaxed);
+                assert!(handles + keeper.open() <= 6001);
+            }
+        }
+        handles
+    }
+
+    #[test]
+    fn open_files_take_the_room_of_nodes_that_can_be_found_again() {
+        assert_eq!((staying(true), staying(false)), (5000, 3250));
     }
 }

@@ -195,7 +195,7 @@ pub(super) fn outwait_deputy<T>(change: impl Fn() -> Answer<T>) -> Answer<T> {
 
 /// [`fopen::STAYS`], if there are descriptors to spare.
 fn stays(shared: &Shared) -> u32 {
-    if shared.handles.len() < shared.spare_descriptors { fopen::STAYS } else { 0 }
+    if shared.nodes.keeper.lets_stay(shared.handles.len()) { fopen::STAYS } else { 0 }
 }
 
 /// Opens and reads a small file that the guest has not asked for yet, if any change of it would show. The host's pages of
@@ -303,9 +303,9 @@ fn name_to_host(call: &mut Call<'_>, node: u64, handle: &Handle) {
 }
 
 impl Shared {
-    /// Whether files may be open that no guest has open. An eighth of the descriptors stays free for those that guests do open.
+    /// Whether files may be open that no guest has open.
     pub(super) fn has_descriptors(&self) -> bool {
-        self.handles.len() < self.spare_descriptors * 3 / 2
+        self.nodes.keeper.has_room(self.handles.len())
     }
 
     /// Ends one open of a file or folder.

@@ -56,7 +56,7 @@ pub fn offer(call: &Call<'_>, node: u64, file: BorrowedFd<'_>, path: &Path) -> O
     (connection.wire.version() >= WITH_LOANS && is_installed(path) && shared.leases.has_thread())
         .then_some(())?;
     let mut guard = connection.loans.lock();
-    let most = MOST.min(shared.spare_descriptors / 16);
+    let most = MOST.min(shared.descriptors_allowed / 64);
     let all = guard.as_mut().filter(|all| all.len() < most && !all.contains_key(&node))?;
     let lease = ReadLease::take(shared.reopen(file, OFlag::O_RDONLY).ok()?).ok()?;
     let digest = Version::of_protected(lease.as_fd())?.digest(lease.as_fd())?;

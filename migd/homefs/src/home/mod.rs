@@ -136,8 +136,8 @@ struct Shared {
     devices: Devices,
     nodes: Nodes,
     handles: Handles,
-    /// Number of handles up to which hosts may keep closed files for long.
-    spare_descriptors: usize,
+    /// Number of descriptors that this process may have.
+    descriptors_allowed: usize,
     identity: Identity,
     connections: RwLock<HashMap<u64, Arc<Connection>>>,
     next_connection: AtomicU64,
@@ -220,8 +220,7 @@ impl HomeView {
             nodes: Nodes::new(root, &found, Keeper::new(descriptors_allowed)),
             devices,
             handles: Handles::default(),
-            // Nodes may take a half, and the guests' own files need the rest.
-            spare_descriptors: (descriptors_allowed / 4) as usize,
+            descriptors_allowed: descriptors_allowed as usize,
             identity: Identity::new(groups),
             connections: RwLock::default(),
             next_connection: AtomicU64::new(1),
