@@ -6,6 +6,7 @@ pub mod bpf;
 pub mod close_range;
 pub mod cpuid;
 pub mod dirents;
+pub mod epoll;
 pub mod exit_status;
 pub mod fd;
 pub mod file_events;

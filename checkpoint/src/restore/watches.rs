@@ -9,9 +9,8 @@ use crate::image::{EpollTarget, FileKind, FilesImage, OpenFile, ProcessImage, Wa
 use crate::inspect::shared_epolls::is_at_hand;
 use crate::inspect::watches::{Mounts, ONLY_FLAGS, is_same, is_watched};
 use crate::tracee::{Call, Tracee};
-use linux::close_range::place;
 use linux::fd::{pidfd_getfd, pidfd_open};
-use linux::{apart, inotify, pipe, proc};
+use linux::{inotify, pipe, proc};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open};
 use nix::sys::epoll::{Epoll, EpollEvent, EpollFlags, EpollTimeout};
@@ -197,21 +196,10 @@ fn control(
 }
 
 /// Adds or changes a target whose number does not lead to its file any more. The process `holder` has the file.
-fn change_elsewhere((pid, fd): (i32, i32), holder: i32, target: &EpollTarget, how: i32) -> Result<(), Errno> {
-    let change = || {
-        apart::enter();
-        let mut file = copy_of(holder, target.at.1)?;
-        if file.as_raw_fd() != target.fd {
-            place(file.as_raw_fd(), target.fd, true)?;
-            file = linux::fd::own(target.fd);
-        }
-        let epoll = Epoll(copy_of(pid, fd)?);
+fn change_elsewhere(epoll: (i32, i32), holder: i32, target: &EpollTarget, how: i32) -> Result<(), Errno> {
+    linux::epoll::change_from_outside(epoll, (holder, target.at.1), target.fd, &|epoll, file| {
         let mut event = EpollEvent::new(EpollFlags::from_bits_retain(target.events as i32), target.data);
         if how == libc::EPOLL_CTL_MOD { epoll.modify(file, &mut event) } else { epoll.add(file, event) }
-    };
-    std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().spawn_scoped(scope, change).map_err(|_| Errno::EAGAIN)?;
-        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }
 

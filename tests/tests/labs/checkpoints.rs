@@ -237,7 +237,7 @@ const POLLS_A_FILE: &str = r#"
 import os, select, time
 while not os.path.exists("go"): time.sleep(0.01)
 poller, file = select.epoll(), open("/etc/passwd")
-try: poller.register(file)
+try: poller.register(file, select.EPOLLIN | select.EPOLLET)
 except PermissionError: pass
 open("made", "w").close()
 while not os.path.exists("exit"): time.sleep(0.01)

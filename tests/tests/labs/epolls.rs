@@ -65,3 +65,23 @@ fn a_one_shot_target_tells_no_second_event_after_a_move() {
     tour(&lab, &["node2", "node3", "node1"]);
     job.end().ok();
 }
+
+const REGULAR: &str = r#"
+import select
+wait("0")
+epoll, outer, file = select.epoll(), select.epoll(), open("job.py")
+for _ in range(2):
+    try: epoll.register(file, select.EPOLLIN); sys.exit("it would never be ready at home")
+    except PermissionError: assert epoll.poll(0) == []
+epoll.register(file, select.EPOLLIN | select.EPOLLET); outer.register(epoll, select.EPOLLIN)
+assert select.select([file], [], [])[0] == [file]
+"#;
+
+#[test]
+fn a_regular_file_is_refused_as_at_home() {
+    require_labs!();
+    let lab = lab();
+    let job = start(&lab, REGULAR);
+    tour(&lab, &["node2"]);
+    job.end().ok();
+}

@@ -29,6 +29,7 @@ mod owned;
 mod passthrough;
 mod picks;
 mod places;
+mod polls;
 mod readers;
 mod remembered;
 mod removals;

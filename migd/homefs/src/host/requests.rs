@@ -21,8 +21,6 @@ use linux::fuse_device;
 
 /// Pause before the kernel is asked to say again that a signal is pending.
 const AGAIN: Duration = Duration::from_micros(100);
-/// The events that poll(2) finds at a regular file.
-const ALWAYS_READY: i16 = libc::POLLIN | libc::POLLOUT | libc::POLLRDNORM | libc::POLLWRNORM;
 
 impl HostView {
     pub(super) fn request(&self, header: InHeader, frame: &[u8], body: &[u8], reply: &mut Reply) {
@@ -64,12 +62,8 @@ impl HostView {
             op::RELEASE | op::RELEASEDIR if self.keep_closed(Reader(body).u64().unwrap_or(0)) => self
                 .write(&abi::bare_reply(header.unique, 0))
                 .and_then(|()| self.close_at_home(self.closed.surplus())),
-            // Programs in Go put each file that they open into an epoll.
             op::POLL if !self.table().streams.contains_key(&Reader(body).u64().unwrap_or(0)) => {
-                return self.answer(&header, reply, |out| {
-                    out.u64(ALWAYS_READY as u64);
-                    Ok(())
-                });
+                self.poll_regular(&header)
             }
             op::FSYNC if self.spares_disk.load(Ordering::Acquire) => {
                 self.write(&abi::bare_reply(header.unique, 0))

@@ -109,20 +109,31 @@ impl Stat {
     /// Waits for the end of the call of a thread that is held ([`hold`]), corrects the call's result and lets the
     /// thread run. Returns the address at which the thread goes on.
     pub fn complete(&self, tid: i32) -> Option<u64> {
-        let signal = match ptrace::wait(tid, true) {
-            Ok(Some(Stop::Signal(signal))) => signal,
-            Ok(Some(Stop::Gone(_))) | Err(_) => return None,
-            Ok(_) => 0,
-        };
-        let home = self.state().home;
-        let behind = ptrace::regs(tid).and_then(|regs| set_right(tid, regs, home).map(|()| regs.rip()));
-        if let Err(errno) = behind {
+        let behind =
+            at_end_of_call(tid, |regs| set_right(tid, regs, self.state().home).map(|()| regs.rip()))?;
+        if let Err(errno) = behind
+            && errno != Errno::ESRCH
+        {
             tracing::warn!(tid, %errno, "a guest sees this node's number of a file system");
         }
-        // ESRCH: the thread was killed.
-        let _ = ptrace::detach(tid, signal);
         behind.ok()
     }
+}
+
+/// Waits until a thread that is held ([`hold`]) stands, calls `correct`, and lets it run. `None`: it has ended.
+pub fn at_end_of_call<T>(
+    tid: i32,
+    correct: impl FnOnce(Regs) -> Result<T, Errno>,
+) -> Option<Result<T, Errno>> {
+    let signal = match ptrace::wait(tid, true) {
+        Ok(Some(Stop::Signal(signal))) => signal,
+        Ok(Some(Stop::Gone(_))) | Err(_) => return None,
+        Ok(_) => 0,
+    };
+    let corrected = ptrace::regs(tid).and_then(correct);
+    // ESRCH: the thread was killed.
+    let _ = ptrace::detach(tid, signal);
+    Some(corrected)
 }
 
 /// The tracer of a thread; 0: it has none. `None`: the thread is gone.
