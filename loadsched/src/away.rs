@@ -31,7 +31,12 @@ pub(crate) fn bound(process: &Process) -> bool {
 
 /// Extra time that the process waits away from home over a usual link, for each second of CPU time.
 pub(crate) fn waits(process: &Process) -> f64 {
-    process.home_calls_per_sec * 140e-6 + process.home_io_bytes_per_sec as f64 / 1e8
+    waits_for(process.home_calls_per_sec, process.home_io_bytes_per_sec)
+}
+
+/// Time that so many calls home and their bytes take over a usual link, s.
+pub fn waits_for(calls: f64, bytes: u64) -> f64 {
+    calls * 140e-6 + bytes as f64 / 1e8
 }
 
 /// Whether the process would end later on the other node because it would wait for its home.

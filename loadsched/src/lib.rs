@@ -46,6 +46,7 @@ mod usher;
 mod view;
 
 pub use average::Average;
+pub use away::waits_for;
 pub use decide::decide;
 pub use decision::{Action, Candidate, Decision, Numbers, Placement, Reason};
 pub use gate::Gate;

@@ -3,6 +3,7 @@
 //! A process is known by its PID *and* its start time, so that a reused PID is never taken for it. This module only
 //! keeps books: its callers hand in what `/proc` says.
 
+mod batch;
 pub mod children;
 mod cpu_time;
 mod home_calls;
@@ -48,6 +49,9 @@ pub struct Job {
     /// The user with whose rights its checkpoints are written.
     #[serde(default)]
     pub owner: Option<migration::messages::control::Owner>,
+    /// The programs that are placed at their start without `--spread`.
+    #[serde(skip)]
+    pub batch: batch::Batch,
 }
 
 impl Job {
@@ -128,7 +132,10 @@ impl Jobs {
         let number = self.next;
         let command = spec.command.join(" ");
         let locked = spec.locked || spec.home;
-        self.jobs.insert(number, Job { number, spec, uid, cpu_time: Default::default(), owner: None });
+        self.jobs.insert(
+            number,
+            Job { number, spec, uid, cpu_time: Default::default(), owner: None, batch: Default::default() },
+        );
         self.add(home, stat, uid, number, locked, command);
         number
     }

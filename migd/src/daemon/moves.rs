@@ -245,10 +245,11 @@ async fn carry_out(daemon: &Arc<Daemon>, id: u64, root: i32, wish: Wish) -> Resu
         info.error = Some(error.why.clone());
         tracing::info!(id, pid = wish.pid, to = wish.to, why = error.why, "not moved");
     }
+    let is_in_batch = state.jobs.processes.get(&wish.pid).is_some_and(|one| state.jobs.is_in_batch(one));
     for process in state.jobs.processes.values_mut().filter(|process| process.moving == Some(id)) {
         process.moving = None;
         if result.is_ok() && !wish.dry_run {
-            process.is_sent = wish.cause == Cause::Balancer;
+            process.is_sent = wish.cause == Cause::Balancer || wish.cause == Cause::Placement && is_in_batch;
         }
         match &result {
             // A blocker of the whole subtree need not block each of its processes.

@@ -161,6 +161,8 @@ pub fn best_for_program(state: &State, pid: i32, correct: impl FnOnce(&mut Clust
     let mut cluster = view::view(state, &state.nodes());
     correct(&mut cluster);
     let process = cluster.processes.iter().find(|process| process.pid == pid)?;
+    let grown = state.jobs.grows_to(state.jobs.processes.get(&pid)?).unwrap_or(0);
+    let process = &loadsched::Process { mem_bytes: process.mem_bytes.max(grown), ..process.clone() };
     // A build starts many programs at once, and each is small.
     let settings = Settings { max_arrivals: u64::MAX, ..state.policy.measured() };
     let mut candidates = loadsched::place(&cluster, &settings, process)?.candidates;
@@ -230,6 +232,7 @@ pub async fn run(daemon: Arc<Daemon>) {
         let _ = tokio::time::timeout(patience, daemon.policy_now.notified()).await;
         load_gossip::ask_hosts(&daemon).await;
         let (errands, record) = tick(&daemon);
+        super::spreading::begin(&daemon);
         for errand in errands {
             tracing::info!(errand.pid, errand.to, errand.reason, "the balancer moves");
             carry_out(&daemon, errand);

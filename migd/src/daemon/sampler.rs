@@ -212,6 +212,8 @@ fn sample(
         let news = daemon.news_of_jobs(&state, stats);
         let mut look = state.jobs.inherit(&daemon.config.name, stats, &news.heirs);
         look.extend(state.jobs.scanned(&daemon.config.name, stats, now));
+        let (rate, min_age_ms) = (state.policy.slowest_rate(), state.policy.settings.min_age_ms);
+        state.jobs.find_batches(rate, min_age_ms, now);
         if state.settle_accounts(stats) {
             daemon.save_now.notify_one();
         }

@@ -1,4 +1,5 @@
-//! Places every program of a job that was started with `mosrun --spread`, shortly after its start.
+//! Places every program of a job that was started with `mosrun --spread`, shortly after its start. Of other jobs,
+//! only the programs of a batch are placed (`jobs/batch.rs`).
 //!
 //! The balancer looks once a second, which is too seldom for a compile. Here, new processes are looked at every few
 //! milliseconds. One that has children waits for them, and stays. One that has computed for a moment is placed like a
@@ -13,7 +14,7 @@ pub mod vacancies;
 use self::census::{Census, Counts};
 use self::glances::Glances;
 use self::programs::Programs;
-use super::jobs::Process;
+use super::jobs::{Job, Process};
 use super::moves::{self, Cause, Wish};
 use super::processes::Stat;
 use super::state::State;
@@ -44,7 +45,7 @@ const BUSY_PCT: f64 = 5.0;
 
 /// Places the programs of such jobs until there is none any more. Nothing happens if that is done already.
 pub fn begin(daemon: &Arc<Daemon>) {
-    if daemon.is_spreading.swap(true, Ordering::AcqRel) {
+    if !has_such_jobs(daemon) || daemon.is_spreading.swap(true, Ordering::AcqRel) {
         return;
     }
     let daemon = Arc::clone(daemon);
@@ -59,9 +60,7 @@ pub fn begin(daemon: &Arc<Daemon>) {
         }
         daemon.is_spreading.store(false, Ordering::Release);
         // A job may have come since the last look.
-        if has_such_jobs(&daemon) {
-            begin(&daemon);
-        }
+        begin(&daemon);
     });
 }
 
@@ -115,9 +114,8 @@ impl Spreader {
                 .jobs
                 .processes
                 .values()
-                .filter(|process| process.is_sent)
+                .filter(|process| process.is_sent && is_asked_for(&state, process))
                 .map(|process| process.kept.pid);
-            let sent = sent.filter(|&pid| spread_job(&state, pid).is_some());
             self.programs
                 .placed()
                 .map(|(pid, _)| pid)
@@ -161,13 +159,29 @@ fn count(programs: &Programs, state: &State) -> Counts {
 }
 
 fn has_such_jobs(daemon: &Daemon) -> bool {
-    daemon.lock().jobs.jobs.values().any(|job| job.spec.spread)
+    let state = daemon.lock();
+    state.jobs.jobs.values().any(|job| is_spread(&state, job))
+}
+
+/// Whether programs of a job are placed. What holds the balancer holds a batch too.
+fn is_spread(state: &State, job: &Job) -> bool {
+    job.spec.spread || !job.batch.is_empty() && places_batches(state)
+}
+
+/// Whether the switches of this node let the programs of a batch leave.
+pub fn places_batches(state: &State) -> bool {
+    state.balance && !state.switches.stay && !state.switches.lstay
+}
+
+/// Whether the job of a process was started with `--spread`.
+fn is_asked_for(state: &State, process: &Process) -> bool {
+    state.jobs.jobs.get(&process.kept.job).is_some_and(|job| job.spec.spread)
 }
 
 /// The job of a process, if it is to be spread.
 fn spread_job(state: &State, pid: i32) -> Option<u64> {
     let job = state.jobs.processes.get(&pid)?.kept.job;
-    state.jobs.jobs.get(&job)?.spec.spread.then_some(job)
+    is_spread(state, state.jobs.jobs.get(&job)?).then_some(job)
 }
 
 /// The processes of such jobs that run here, those included that no look at all of `/proc` has shown yet, each with its
@@ -184,6 +198,13 @@ fn processes_here(daemon: &Daemon) -> BTreeMap<i32, u64> {
         .collect()
 }
 
+fn may_place(state: &State, process: &Process) -> bool {
+    // A run that has grown, or has been moved, is the balancer's, which weighs its memory and its calls.
+    let is_fresh = process.kept.migrations == 0 && process.stay_until.is_none() && process.rss_bytes < LARGE;
+    let is_meant = is_asked_for(state, process) || is_fresh && state.jobs.is_in_batch(process);
+    is_meant && !process.kept.locked && process.moving.is_none()
+}
+
 fn place(daemon: &Arc<Daemon>, stat: &Stat, census: &Census, is_new: bool) {
     // A deputy's child is no program: it is about to become a witness, or another deputy.
     if Status::read(stat.pid).ok().and_then(|status| status.decimal("TracerPid")) != Some(0) {
@@ -192,10 +213,10 @@ fn place(daemon: &Arc<Daemon>, stat: &Stat, census: &Census, is_new: bool) {
     daemon.remember(stat.pid);
     let to = {
         let mut state = daemon.lock();
-        let Some(process) = state.jobs.processes.get_mut(&stat.pid) else { return };
-        if process.kept.locked || process.moving.is_some() {
+        if !state.jobs.processes.get(&stat.pid).is_some_and(|process| may_place(&state, process)) {
             return;
         }
+        let Some(process) = state.jobs.processes.get_mut(&stat.pid) else { return };
         // The balancer must find this one counted where it is, or where it goes.
         process.wants(1.0, Instant::now());
         let to =

@@ -32,6 +32,28 @@ fn a_build_runs_on_all_nodes() {
     }
 }
 
+/// Nobody asks for it here. The runs go on until some have been placed on both other nodes.
+#[test]
+fn a_batch_runs_on_all_nodes() {
+    require_labs!();
+    let lab = Lab::up_with(3, &["--cpus-per-node", "0.5"]);
+    let run = "until (-e 'enough' or (times)[0] > 1.5) { $x += $_ for 1..2_000_000 } print qq(@ARGV\\n)";
+    fs::write(lab.srv("node1", "run.pl"), run).expect("written");
+    let job =
+        lab.start("node1", "cd /srv && seq 200 >all && mosrun xargs -a all -P3 -n1 perl run.pl | sort -n");
+    for node in ["node2", "node3"] {
+        wait_for(&format!("a run that is placed on {node}"), || {
+            let history = lab.sh("node1", "mosctl history --json").ok();
+            let moves: Vec<Value> = serde_json::from_str(&history).expect("a list");
+            moves
+                .into_iter()
+                .find(|one| one["cause"] == "placement" && one["phase"] == "done" && one["to"] == node)
+        });
+    }
+    lab.sh("node1", "touch /srv/enough").ok();
+    assert!(job.end().ok().lines().eq((1..=200).map(|number| number.to_string())));
+}
+
 /// Each job that goes to another node needs two new shepherds, which the fork servers of the nodes make.
 #[test]
 fn a_fork_server_and_its_daemon_may_die() {

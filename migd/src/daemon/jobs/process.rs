@@ -130,7 +130,7 @@ pub struct Process {
     pub away_ms: u64,
     /// Number of processes that wanted to run when its host last told of it: itself, and descendants without a deputy.
     pub runnable: u32,
-    /// Until when the balancer leaves the process to `--spread`, which has placed it or a descendant.
+    /// Until when the balancer leaves the process alone, as it or a descendant was placed at its start.
     pub spread_until: Option<Instant>,
     /// Memory that the process writes to, bytes a second, as its last live move has found; 0: there was none.
     pub dirty_bytes_per_sec: u64,
@@ -148,7 +148,7 @@ impl Process {
         self.rss_bytes.saturating_sub(self.common_bytes)
     }
 
-    /// Whether `--spread` has placed the process or a descendant a moment ago.
+    /// Whether the process or a descendant was placed a moment ago.
     pub fn is_being_spread(&self) -> bool {
         self.spread_until.is_some_and(|until| Instant::now() < until)
     }

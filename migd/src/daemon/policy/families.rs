@@ -1,15 +1,18 @@
 //! Tells which processes of the jobs move together, at home and away.
 
 use super::super::jobs::{Job, Process};
+use super::super::spreading::places_batches;
 use super::super::state::State;
 use loadsched::family::{self, Member, Part, Starts};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 /// The processes of the jobs, as members of their families.
 pub struct Families {
     members: BTreeMap<i32, Member>,
     parts: BTreeMap<i32, Part>,
+    /// The runs of batches.
+    runs: BTreeSet<i32>,
 }
 
 impl Families {
@@ -20,6 +23,15 @@ impl Families {
             jobs.checkpointed().iter().map(|pid| jobs.processes[pid].parent).collect();
         let joined = jobs.processes.values().filter(|one| one.is_joined && one.with.is_some());
         let above_joined: Vec<i32> = joined.map(|one| one.parent).collect();
+        let runs = jobs.processes.values().filter(|one| places_batches(state) && jobs.is_in_batch(one));
+        let runs: BTreeSet<i32> = runs.map(|one| one.kept.pid).collect();
+        // Only at home can they start the next runs for all nodes.
+        let mut above_runs = BTreeSet::new();
+        for mut pid in runs.iter().copied() {
+            while let Some(one) = jobs.processes.get(&pid).filter(|one| above_runs.insert(one.parent)) {
+                pid = one.parent;
+            }
+        }
         let member = |process: &Process| {
             let job = jobs.jobs.get(&process.kept.job)?;
             let member = Member {
@@ -29,7 +41,9 @@ impl Families {
                 demand: process.whole_demand(),
                 used_ms: process.whole_cpu_ms(),
                 starts: starts(process),
-                must_stay: must_stay(state, process, job) || above_checkpoints.contains(&process.kept.pid),
+                must_stay: must_stay(state, process, job)
+                    || above_checkpoints.contains(&process.kept.pid)
+                    || above_runs.contains(&process.kept.pid),
                 was_refused: state.policy.refusals.why(&super::kin(process), now).is_some(),
                 must_join: state.policy.refusals.is_group(process.kept.pid)
                     || above_joined.contains(&process.kept.pid)
@@ -39,7 +53,7 @@ impl Families {
         };
         let members: BTreeMap<i32, Member> = jobs.processes.values().filter_map(member).collect();
         let parts = family::parts(&members.values().copied().collect::<Vec<_>>());
-        Families { members, parts }
+        Families { members, parts, runs }
     }
 
     /// The part of a process in the moves of its family.
@@ -59,6 +73,10 @@ impl Families {
         let family: Vec<Member> = pids.iter().filter_map(|pid| self.members.get(pid).copied()).collect();
         if family.iter().any(|member| member.with.is_none()) {
             return (0, 0);
+        }
+        // Each run of a batch stands for those that will follow it.
+        if let runs @ 2.. = pids.iter().filter(|pid| self.runs.contains(pid)).count() as u32 {
+            return (runs, family.iter().map(|one| one.used_ms).sum::<u64>() / u64::from(runs));
         }
         let movers = family::movers(&family);
         (movers.len() as u32, movers.iter().map(|one| one.used_ms).min().unwrap_or(0))

@@ -236,7 +236,7 @@ fn seen(
         settled: if !state.balance {
             Some("the balancer is off (`mosctl policy set balance=on`)".to_string())
         } else if process.is_being_spread() {
-            Some("`mosrun --spread` has just placed it".to_string())
+            Some("it, or a program that it has started, has just been placed".to_string())
         } else if is_away || is_parting || job.spec.cpu_bound {
             None
         } else if !is_known(state, process, part) {
