@@ -269,12 +269,13 @@ impl Addresses {
             return Vec::new();
         }
         // poll(2) never waits for a TCP socket that neither listens nor is connected.
-        let number =
-            |socket: &OwnedFd, name| socket::number(socket.as_fd(), libc::SOL_SOCKET, name).unwrap_or(0);
-        let is_open = |socket: &Arc<OwnedFd>| {
-            number(socket, libc::SO_TYPE) == libc::SOCK_DGRAM || number(socket, libc::SO_ACCEPTCONN) != 0
+        let is_open = |kind: i32, socket: &OwnedFd| {
+            kind == libc::SOCK_DGRAM
+                || socket::number(socket.as_fd(), libc::SOL_SOCKET, libc::SO_ACCEPTCONN) == Ok(1)
         };
-        self.sockets().into_iter().filter(is_open).collect()
+        let held = self.held();
+        let open = held.iter().flat_map(|(key, all)| all.iter().filter(|one| is_open(key.0, &one.socket)));
+        open.map(|one| Arc::clone(&one.socket)).collect()
     }
 
     /// The address at which a client has called since the last one.

@@ -268,7 +268,7 @@ fn bind(
     if socket::name(copy.as_fd()).is_ok_and(|own| address::read(&own).is_some_and(|own| own.port() != 0)) {
         return Outcome::NATIVE;
     }
-    let (mut last, mut own) = (Errno::EADDRINUSE, own_addresses::before_bind(hooks));
+    let (mut last, mut own) = (Errno::EADDRINUSE, own_addresses::before_bind(hooks, wanted.port() == 0));
     let endpoint = of(name);
     for _ in 0..TRIES {
         let Ok(reply) = hooks.ask(Question::Address(AddressRequest::Hold(endpoint.clone()))) else {

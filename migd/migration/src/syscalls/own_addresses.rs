@@ -123,10 +123,15 @@ impl HeldAddresses {
 }
 
 /// Locks the addresses for a bind(2), after home has given up those of closed sockets. `None`: they are not followed.
-pub fn before_bind(hooks: &dyn SupervisorHooks) -> Option<MutexGuard<'_, HeldAddresses>> {
+///
+/// No closed socket is in the way of a call that takes `any_port`. As a look takes time for each socket, it is then made the more seldom the
+/// more there are.
+pub fn before_bind(hooks: &dyn SupervisorHooks, any_port: bool) -> Option<MutexGuard<'_, HeldAddresses>> {
     let mut all = hooks.own_addresses()?.lock();
-    // If home cannot be asked, the next question shows that.
-    let _ = all.release_closed().map(|question| hooks.ask(question));
+    if !any_port || all.last_number.is_multiple_of((all.numbers.len() as u64 / 32).next_power_of_two()) {
+        // If home cannot be asked, the next question shows that.
+        let _ = all.release_closed().map(|question| hooks.ask(question));
+    }
     Some(all)
 }
 

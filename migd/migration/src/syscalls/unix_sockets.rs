@@ -99,7 +99,7 @@ pub fn is_of_host(path: &Path) -> bool {
 /// Takes a name at home, and then here. Home chooses the name if the guest has left that to the kernel.
 fn bind_abstract(copy: BorrowedFd<'_>, endpoint: Endpoint, hooks: &dyn SupervisorHooks) -> Outcome {
     let is_chosen = endpoint.name.len() > 2;
-    let (kind, own) = (endpoint.kind, own_addresses::before_bind(hooks));
+    let (kind, own) = (endpoint.kind, own_addresses::before_bind(hooks, false));
     let reply = hooks.ask(Question::Address(AddressRequest::Hold(endpoint)));
     if let (Ok(Reply { result: 0, bytes }), Some(mut own)) = (&reply, own) {
         own.add((kind, bytes.clone()), copy);
