@@ -16,10 +16,16 @@ const RUN_MS: Range<u64> = 750..16_000;
 const MOST_LOST: f64 = 0.25;
 /// A program is forgotten if no run ends within this time and twice the life of the last one.
 const PATIENCE: Duration = Duration::from_secs(5);
+/// How long a program is kept out after one of its runs could not leave by itself. Its family may be able to.
+const BARRED: Duration = Duration::from_secs(60);
 
 /// The programs, by their names.
 #[derive(Debug, Clone, Default)]
-pub struct Batch(BTreeMap<String, Program>);
+pub struct Batch {
+    programs: BTreeMap<String, Program>,
+    /// Programs that are kept out, and until when.
+    barred: BTreeMap<String, Instant>,
+}
 
 #[derive(Debug, Clone)]
 struct Program {
@@ -32,7 +38,7 @@ struct Program {
 impl Batch {
     /// Whether the job has no such program.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.programs.is_empty()
     }
 }
 
@@ -40,7 +46,6 @@ impl Jobs {
     /// Learns from the processes that had ended at the last look. `bytes_per_sec`: what a move carries. `min_age_ms`: the
     /// age before which the balancer moves nobody.
     pub fn find_batches(&mut self, bytes_per_sec: f64, min_age_ms: u64, now: Instant) {
-        self.jobs.values_mut().for_each(|job| job.batch.0.retain(|_, program| program.until > now));
         let ended = || self.departed.values().map(|(process, _)| process);
         for run in ended().filter(|run| run.age_ms >= min_age_ms) {
             // A program is small at its start, and a forked worker as large as its parent.
@@ -57,15 +62,26 @@ impl Jobs {
                 && let Some(job) = self.jobs.get_mut(&run.kept.job).filter(|job| is_free(&job.spec))
             {
                 let until = now + PATIENCE + 2 * Duration::from_millis(run.age_ms);
-                let bytes = job.batch.0.get(&run.comm).map_or(0, |program| program.bytes).max(run.rss_bytes);
-                job.batch.0.insert(run.comm.clone(), Program { until, bytes });
+                let bytes =
+                    job.batch.programs.get(&run.comm).map_or(0, |program| program.bytes).max(run.rss_bytes);
+                job.batch.programs.insert(run.comm.clone(), Program { until, bytes });
             }
+        }
+        let tied = self.processes.values().chain(ended()).filter(|run| is_tied(run) && self.is_in_batch(run));
+        for run in tied.collect::<Vec<_>>() {
+            if let Some(job) = self.jobs.get_mut(&run.kept.job) {
+                job.batch.barred.insert(run.comm.clone(), now + BARRED);
+            }
+        }
+        for Batch { programs, barred } in self.jobs.values_mut().map(|job| &mut job.batch) {
+            barred.retain(|_, until| *until > now);
+            programs.retain(|name, program| program.until > now && !barred.contains_key(name));
         }
     }
 
     /// The memory that earlier runs of a program of a batch have needed, bytes.
     pub fn grows_to(&self, process: &Process) -> Option<u64> {
-        Some(self.jobs.get(&process.kept.job)?.batch.0.get(&process.comm)?.bytes)
+        Some(self.jobs.get(&process.kept.job)?.batch.programs.get(&process.comm)?.bytes)
     }
 
     /// Whether a process is a run of its job's batch. The parent of forked workers has their name, and is none.
@@ -76,11 +92,14 @@ impl Jobs {
     }
 }
 
+fn is_tied(run: &Process) -> bool {
+    run.is_joined || run.retreats > 0 || run.cantmove.is_some()
+}
+
 fn was_worth_a_move(run: &Process, transfer_ms: f64) -> bool {
     let cpu_ms = run.total_cpu_ms.max(run.cpu_ms).max(run.away_ms);
     let waits = loadsched::waits_for(run.home_calls.calls_per_cpu_sec(), run.home_calls.bytes_per_cpu_sec());
-    let is_tied = run.is_joined || run.retreats > 0 || run.cantmove.is_some();
-    RUN_MS.contains(&cpu_ms) && !is_tied && waits + transfer_ms / cpu_ms as f64 <= MOST_LOST
+    RUN_MS.contains(&cpu_ms) && !is_tied(run) && waits + transfer_ms / cpu_ms as f64 <= MOST_LOST
 }
 
 /// Whether the user leaves it to the balancer how a job moves.
@@ -131,12 +150,13 @@ mod tests {
     #[test]
     fn programs_that_would_not_gain_or_may_not_go_are_none() {
         assert_eq!(batch(&after(JobSpec::default(), &[11], |_| ())), [0; 0], "one after the other");
-        let changes: [fn(&mut Process); 6] = [
+        let changes: [fn(&mut Process); 7] = [
             |run| run.total_cpu_ms = 300,
             |run| run.total_cpu_ms = 60_000,
             |run| run.age_ms = 900,
             |run| run.is_joined = true,
             |run| run.retreats = 1,
+            |run| run.cantmove = (run.kept.pid == 12).then(|| "another run shares memory".into()),
             |run| run.home_calls.away(Instant::now(), 2000, 50_000, 0),
         ];
         for (number, change) in changes.into_iter().enumerate() {
