@@ -83,13 +83,9 @@ impl Cluster {
         Ok((its.len(), its.iter().filter(|one| one.cause == "retreat").count()))
     }
 
-    /// The present CPU use of a job of node 1, per cent of one CPU: on node 1, and on all nodes.
-    pub fn cpu_use_of(&self, job: &str) -> Result<(f64, f64)> {
-        let response = Client::connect(Some(&daemon::socket(self.inits[0])))?.call(&Request::Snapshot)?;
-        let Response::Snapshot(snapshot) = response else { bail!("no list of processes") };
-        let its = || snapshot.processes.iter().filter(|one| one.job == job);
-        let here = its().filter(|one| one.node == one.home).map(|one| one.cpu_pct).sum();
-        Ok((here, its().map(|one| one.cpu_pct).sum()))
+    /// The log of node 1.
+    pub fn log(&self) -> Result<String> {
+        Ok(String::from_utf8_lossy(&std::fs::read(self.place.node_log(self.name(1)))?).into_owned())
     }
 
     /// A number that no victim has had before, not even in an earlier run.

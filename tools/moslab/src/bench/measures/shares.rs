@@ -12,7 +12,8 @@ use std::time::Duration;
 
 /// Greatest part of the CPU time that a job may spend at home.
 const WANTED: f64 = 0.1;
-/// Time between two looks at the processes of a job.
+/// Most looks for the end of a job in the log, and the time between two.
+const LOOKS: u32 = 40;
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// Files that the jobs use, in node 1's `/srv`. `STEPS` stands for the amount of work of one turn.
 const FILES: [(&str, &str); 11] = [
@@ -127,23 +128,33 @@ pub fn prepare(session: &Session<'_>) -> Result<()> {
 
 /// Runs one job to its end. Returns the part of its CPU time that it has spent at home. `None`: it has ended before anybody
 /// saw it at work, as with `--short`.
+///
+/// The daemon's count is taken, and not the CPU use in its lists. That is an average, which a process takes along to its next
+/// node, and which a placed program has only after a second.
 fn run(session: &Session<'_>, command: &str) -> Result<Option<f64>> {
     let cluster = session.cluster;
     let job = format!("share-{}", cluster.fresh_number());
     let mut start = cluster.exec(1);
     start.args(["sh", "-c", &format!("cd /srv && exec mosrun -J {job} sh -c \"$0\" > /dev/null"), command]);
-    let mut running = start.spawn()?;
-    let (mut at_home, mut all) = (0.0, 0.0);
-    let status = loop {
-        if let Some(status) = running.try_wait()? {
-            break status;
-        }
-        std::thread::sleep(LOOK_EVERY);
-        let (here, everywhere) = cluster.cpu_use_of(&job)?;
-        (at_home, all) = (at_home + here, all + everywhere);
-    };
+    let status = start.spawn()?.wait()?;
     if !status.success() {
         bail!("it ended with {status}");
     }
-    Ok((all > 0.0).then(|| at_home / all))
+    if session.plan.short {
+        return Ok(None);
+    }
+    for _ in 0..LOOKS {
+        if let Some((all, away)) = cpu_times(&cluster.log()?, &job) {
+            return Ok((all > 0.0).then(|| 1.0 - away / all));
+        }
+        std::thread::sleep(LOOK_EVERY);
+    }
+    bail!("the daemon has not logged its CPU time; leave MIGD_LOG unset, or at info")
+}
+
+/// The CPU time of a job that has ended, on all nodes and away, ms.
+fn cpu_times(log: &str, job: &str) -> Option<(f64, f64)> {
+    let (_, rest) = log.rsplit_once(&format!("a job has ended job={job:?} cpu_ms="))?;
+    let (all, away) = rest.split_once('\n')?.0.split_once(" away_ms=")?;
+    Some((all.parse().ok()?, away.parse().ok()?))
 }
