@@ -20,9 +20,9 @@ use std::os::fd::AsFd;
 /// The treatment of descriptors in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Passed {
-    /// A socket that has one does not go along.
+    /// A socket with a descriptor in flight does not go along.
     Refused,
-    /// They go along. The processes are in a house, so nobody else has their pipes.
+    /// The descriptors go along. The processes are in a house, so nobody else has their pipes.
     Carried,
 }
 

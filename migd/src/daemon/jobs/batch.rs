@@ -29,7 +29,7 @@ pub struct Batch {
 
 #[derive(Debug, Clone)]
 struct Program {
-    /// When it is forgotten.
+    /// The time at which the program is forgotten.
     until: Instant,
     /// The memory of its largest run, bytes.
     bytes: u64,
@@ -51,7 +51,7 @@ impl Jobs {
             // A program is small at its start, and a forked worker as large as its parent.
             let origin = self.processes.get(&run.parent).filter(|parent| parent.comm == run.comm);
             let transfer_ms = origin.map_or(0.0, |parent| parent.rss_bytes as f64 / bytes_per_sec * 1000.0);
-            // One that the last look has found first may be the run's successor. It has no demand yet.
+            // A process that the last look has found first may be the run's successor. It has no demand yet.
             let ran_beside = |other: &Process| {
                 (other.kept.job, &other.comm) == (run.kept.job, &run.comm)
                     && ![run.kept.pid, run.parent].contains(&other.kept.pid)

@@ -25,7 +25,7 @@ impl Families {
         let above_joined: Vec<i32> = joined.map(|one| one.parent).collect();
         let runs = jobs.processes.values().filter(|one| places_batches(state) && jobs.is_in_batch(one));
         let runs: BTreeSet<i32> = runs.map(|one| one.kept.pid).collect();
-        // Only at home can they start the next runs for all nodes.
+        // Only at home can their ancestors start the next runs for all nodes.
         let mut above_runs = BTreeSet::new();
         for mut pid in runs.iter().copied() {
             while let Some(one) = jobs.processes.get(&pid).filter(|one| above_runs.insert(one.parent)) {
