@@ -79,10 +79,10 @@ impl Spreader {
         let jobs = processes_here(daemon);
         let read = |pid| processes::read(pid, daemon.units).filter(|stat| !stat.has_ended());
         glances.renew(&jobs, Instant::now(), |pid| programs.may_go_soon(pid), read);
-        let program_of = |pid| Some((*jobs.get(&pid)?, linux::proc::link(pid, "exe").ok()?));
+        let file_of = |pid| Some((*jobs.get(&pid)?, linux::proc::link(pid, "exe").ok()?));
         let away_ms = |pid| daemon.lock().jobs.processes.get(&pid).map_or(0, |process| process.away_ms);
         let ended = |pid| linux::wait::kill(pid, 0).is_err().then(|| away_ms(pid));
-        let ready = programs.look(&glances.found, program_of, ended);
+        let ready = programs.look(&glances.found, file_of, ended);
         // One that has come home had a reason for it.
         let has_stayed =
             |pid| daemon.lock().jobs.processes.get(&pid).is_none_or(|it| it.kept.migrations == 0);
@@ -95,8 +95,8 @@ impl Spreader {
         };
         take_census(census, programs);
         for stat in ready.into_iter().chain(stayer) {
-            place(daemon, stat, census, stayer.is_none());
-            programs.has_placed(stat.pid);
+            let leaves = place(daemon, stat, &glances.found, census, stayer.is_none());
+            programs.has_placed(stat, leaves);
             take_census(census, programs);
         }
     }
@@ -205,18 +205,37 @@ fn may_place(state: &State, process: &Process) -> bool {
     is_meant && !process.kept.locked && process.moving.is_none()
 }
 
-fn place(daemon: &Arc<Daemon>, stat: &Stat, census: &Census, is_new: bool) {
+/// Takes in a program and its ancestors among `found`. The last look at all of `/proc` may have come before their births, or
+/// before its exec.
+fn catch_up(daemon: &Daemon, stat: &Stat, found: &BTreeMap<i32, Stat>) {
+    let line = std::iter::successors(Some(stat), |stat| found.get(&stat.parent)).take(found.len());
+    line.collect::<Vec<_>>().iter().rev().for_each(|stat| daemon.remember(stat.pid));
+    let rename = |process: &mut Process| std::mem::replace(&mut process.comm, stat.comm.clone()) != stat.comm;
+    if daemon.lock().jobs.processes.get_mut(&stat.pid).is_some_and(rename) {
+        let (command, owner) = (processes::command_line(stat.pid), processes::owner(stat.pid));
+        daemon.lock().jobs.looked(stat.pid, command, owner);
+    }
+}
+
+/// Gives a program its node. Returns whether it leaves.
+fn place(
+    daemon: &Arc<Daemon>,
+    stat: &Stat,
+    found: &BTreeMap<i32, Stat>,
+    census: &Census,
+    is_new: bool,
+) -> bool {
     // A deputy's child is no program: it is about to become a witness, or another deputy.
     if Status::read(stat.pid).ok().and_then(|status| status.decimal("TracerPid")) != Some(0) {
-        return;
+        return false;
     }
-    daemon.remember(stat.pid);
+    catch_up(daemon, stat, found);
     let to = {
         let mut state = daemon.lock();
         if !state.jobs.processes.get(&stat.pid).is_some_and(|process| may_place(&state, process)) {
-            return;
+            return false;
         }
-        let Some(process) = state.jobs.processes.get_mut(&stat.pid) else { return };
+        let Some(process) = state.jobs.processes.get_mut(&stat.pid) else { return false };
         // The balancer must find this one counted where it is, or where it goes.
         process.wants(1.0, Instant::now());
         let to =
@@ -226,14 +245,9 @@ fn place(daemon: &Arc<Daemon>, stat: &Stat, census: &Census, is_new: bool) {
         }
         to
     };
-    let Some(to) = to else { return };
+    let Some(to) = to else { return false };
     // A program that cannot be moved now is looked at again.
-    begin_move(
-        daemon,
-        stat.pid,
-        to,
-        Manner { stop: stat.rss_bytes < LARGE, keep_ms: 0, ..Manner::default() },
-    );
+    begin_move(daemon, stat.pid, to, Manner { stop: stat.rss_bytes < LARGE, keep_ms: 0, ..Manner::default() })
 }
 
 /// Has the balancer leave a process and its ancestors where they are, for a time.

@@ -1,7 +1,7 @@
 //! Tells which processes work for themselves, and when each is to be placed. The others start programs, and stay at home.
 
 use super::super::processes::Stat;
-use super::runs::{PARENT_MS, Program, Runs};
+use super::runs::{File, PARENT_MS, Program, Runs};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Instant;
 
@@ -17,6 +17,8 @@ struct Run {
     /// The CPU time at which the process last had a child.
     parent_at_ms: Option<u64>,
     placed: Option<Instant>,
+    /// The name that the process had when it was left at home. Another one tells of another program.
+    stays_as: Option<String>,
     /// The CPU time from which on a placed program is looked at again. `None`: it has left, or has not been placed.
     again_at_ms: Option<u64>,
 }
@@ -42,7 +44,7 @@ impl Programs {
     pub fn look<'a>(
         &mut self,
         found: &'a BTreeMap<i32, Stat>,
-        program_of: impl Fn(i32) -> Option<Program>,
+        file_of: impl Fn(i32) -> Option<File>,
         ended: impl Fn(i32) -> Option<u64>,
     ) -> Vec<&'a Stat> {
         self.seen.retain(|&pid, run| {
@@ -59,7 +61,7 @@ impl Programs {
         let parents: HashSet<i32> = parents.collect();
         let is_ready = |stat: &&Stat| {
             let is_first = !found.contains_key(&stat.parent);
-            self.is_ready(stat, (parents.contains(&stat.pid), is_first), &program_of) == Some(true)
+            self.is_ready(stat, (parents.contains(&stat.pid), is_first), &file_of) == Some(true)
         };
         found.values().filter(is_ready).collect()
     }
@@ -68,17 +70,20 @@ impl Programs {
         &mut self,
         stat: &Stat,
         (has_child, is_first): (bool, bool),
-        program_of: impl Fn(i32) -> Option<Program>,
+        file_of: impl Fn(i32) -> Option<File>,
     ) -> Option<bool> {
         let &Stat { pid, start_time, parent, cpu_ms, .. } = stat;
         let known = self.seen.get(&pid);
         // The first thread of rustc or java sleeps all the while.
         let works = stat.state == 'R' || stat.threads > 1 && cpu_ms > known.map_or(0, |run| run.cpu_ms);
-        let may_be_other =
-            |run: &Run| run.placed.is_none() && (works || has_child && run.parent_at_ms.is_none());
+        let may_be_other = |run: &Run| match run.placed {
+            None => works || has_child && run.parent_at_ms.is_none(),
+            Some(_) => run.stays_as.as_ref().is_some_and(|name| *name != stat.comm),
+        };
         if known.is_none_or(may_be_other) {
-            let program = program_of(pid)?;
-            if known.is_none_or(|run| run.program != program) {
+            let file = file_of(pid)?;
+            if known.is_none_or(|run| run.program.file != file) {
+                let program = Program { depth: self.runs_above(parent, &file), file };
                 self.seen.insert(
                     pid,
                     Run {
@@ -88,6 +93,7 @@ impl Programs {
                         cpu_ms,
                         parent_at_ms: None,
                         placed: None,
+                        stays_as: None,
                         again_at_ms: None,
                     },
                 );
@@ -103,6 +109,13 @@ impl Programs {
         }
         let due_ms = run.parent_at_ms.or(is_first.then_some(0)).map(|ms| ms + PARENT_MS);
         Some(works && cpu_ms >= due_ms.unwrap_or_else(|| self.runs.places_after_ms(&run.program)))
+    }
+
+    /// Counts the runs of a file among a process and its ancestors.
+    fn runs_above(&self, pid: i32, file: &File) -> usize {
+        let line = std::iter::successors(self.seen.get(&pid), |run| self.seen.get(&run.parent));
+        // PIDs that were used again may make a circle.
+        line.take(self.seen.len()).filter(|run| run.program.file == *file).count()
     }
 
     /// Takes a placed program that `has_stayed` at home for twice its CPU time: no node was free, or its move has failed. It
@@ -131,9 +144,10 @@ impl Programs {
         self.seen.get(&pid).is_some_and(|run| run.placed.is_some())
     }
 
-    /// Notes that a process has got its node, which may be home.
-    pub fn has_placed(&mut self, pid: i32) {
-        self.seen.entry(pid).and_modify(|run| {
+    /// Notes that a process has got its node, which is home unless it `leaves`.
+    pub fn has_placed(&mut self, stat: &Stat, leaves: bool) {
+        self.seen.entry(stat.pid).and_modify(|run| {
+            run.stays_as = (!leaves).then(|| stat.comm.clone());
             run.placed = Some(Instant::now());
             run.again_at_ms = Some(run.cpu_ms + run.cpu_ms.max(AGAIN_MS));
         });
@@ -169,7 +183,7 @@ mod tests {
         let found = [stat(FIRST, 1, 'S', 0)].into_iter().chain(all).map(|stat| (stat.pid, stat)).collect();
         let ready =
             programs.look(&found, |pid| Some((1, vec![pid as u8 / 10])), |pid| (pid != 99).then_some(0));
-        ready.iter().map(|stat| stat.pid).inspect(|&pid| programs.has_placed(pid)).collect()
+        ready.iter().inspect(|stat| programs.has_placed(stat, false)).map(|stat| stat.pid).collect()
     }
 
     #[test]
@@ -197,7 +211,7 @@ mod tests {
                 let found = [(20, stat(20, FIRST, 'R', cpu_ms))].into();
                 programs
                     .take_stayer(&found, |_| has_stayed)
-                    .inspect(|it| programs.has_placed(it.pid))
+                    .inspect(|it| programs.has_placed(it, false))
                     .is_some()
             };
             assert_eq!((100..4000).step_by(100).filter(is_placed_again).collect::<Vec<_>>(), wanted);
@@ -219,6 +233,28 @@ mod tests {
         assert_eq!(placed(&mut programs, [make(800)]), [0; 0]);
         assert_eq!(placed(&mut programs, [make(810), stat(99, FIRST, 'R', 90)]), [99]);
         assert_eq!(placed(&mut programs, [make(9000)]), [0; 0]);
+    }
+
+    #[test]
+    fn a_shell_that_works_is_told_from_the_shell_that_has_started_it() {
+        let mut programs = Programs::default();
+        let pair = |pid, cpu_ms| [stat(pid, FIRST, 'S', 0), stat(pid + 5, pid, 'R', cpu_ms)];
+        assert_eq!(placed(&mut programs, (20..23).flat_map(|pid| pair(pid, 900))), [25, 26, 27]);
+        assert_eq!(placed(&mut programs, pair(23, 0).into_iter().chain([stat(24, FIRST, 'R', 90)])), [28]);
+    }
+
+    #[test]
+    fn a_process_that_has_stayed_is_placed_again_with_its_next_program() {
+        for leaves in [false, true] {
+            let mut programs = Programs::default();
+            let is_placed_as = |name: &str| {
+                let own = Stat { comm: name.into(), ..stat(20, FIRST, 'R', 90) };
+                let found = [(FIRST, stat(FIRST, 1, 'S', 0)), (20, own)].into();
+                let ready = programs.look(&found, |_| Some((1, name.into())), |_| None);
+                ready.first().inspect(|stat| programs.has_placed(stat, leaves)).is_some()
+            };
+            assert_eq!(["perl", "perl", "sh"].map(is_placed_as), [true, false, !leaves]);
+        }
     }
 
     #[test]

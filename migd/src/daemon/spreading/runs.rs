@@ -17,7 +17,15 @@ const FEWEST: usize = 3;
 const MOST: usize = 4096;
 
 /// The number of a job, and the name of a program's file.
-pub type Program = (u64, Vec<u8>);
+pub type File = (u64, Vec<u8>);
+
+/// The runs that are expected to be alike.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub struct Program {
+    pub file: File,
+    /// The number of ancestors that run the same file. In `sh -c 'sh work.sh'`, one shell waits and the other one works.
+    pub depth: usize,
+}
 
 /// The CPU times of the last runs of each program, ms. `None`: the run has started other programs.
 #[derive(Default)]
@@ -58,9 +66,10 @@ mod tests {
     use super::*;
 
     fn after(times: &[u64]) -> u64 {
-        let (mut runs, program) = (Runs::default(), (1, b"/bin/cc".to_vec()));
+        let of_job = |job| Program { file: (job, b"/bin/cc".to_vec()), depth: 0 };
+        let (mut runs, program) = (Runs::default(), of_job(1));
         times.iter().for_each(|&ms| runs.note(program.clone(), Some(ms)));
-        assert_eq!(runs.places_after_ms(&(2, program.1.clone())), SHOWS_MS, "another job has other work");
+        assert_eq!(runs.places_after_ms(&of_job(2)), SHOWS_MS, "another job has other work");
         runs.places_after_ms(&program)
     }
 
