@@ -88,6 +88,8 @@ pub struct Ended {
     pub at: Instant,
     /// The node where it ran.
     pub node: String,
+    /// If it has moved: the node where it began, and its age, ms.
+    pub origin: Option<(String, u64)>,
     /// Number of its threads that wanted to run.
     pub demand: f64,
     /// CPU time that it was expected to need still, ms.
@@ -217,7 +219,8 @@ impl Jobs {
         }
         for process in self.processes.values().filter(|process| !alive(process)) {
             let (demand, left_ms) = (process.demand.value(), process.total_cpu_ms);
-            self.ended.push_back(Ended { at: now, node: process.node.clone(), demand, left_ms });
+            let origin = process.first_node.clone().map(|node| (node, process.least_age_ms()));
+            self.ended.push_back(Ended { at: now, node: process.node.clone(), origin, demand, left_ms });
             if process.is_counted {
                 self.habits.remember(&process.work(), process.total_cpu_ms);
                 self.habits.stayed(&process.like());
@@ -365,7 +368,7 @@ impl Jobs {
         if process.node == node {
             return;
         }
-        process.node = node.to_string();
+        let from = std::mem::replace(&mut process.node, node.to_string());
         (process.moved_at, process.is_cut_off) = (Some(now), false);
         process.recount();
         if process.kept.visited.last().map(String::as_str) != Some(node)
@@ -374,6 +377,7 @@ impl Jobs {
             process.kept.visited.push(node.to_string());
         }
         if let Some(took) = took {
+            process.first_node.get_or_insert(from);
             process.kept.migrations += 1;
             process.kept.last_freeze_ms = Some(took.freeze_ms);
             process.kept.last_move_ms = Some(took.cost_ms);

@@ -8,6 +8,7 @@ mod decision_changes;
 mod experience;
 mod families;
 mod refusals;
+mod under_way;
 mod view;
 
 use super::Daemon;

@@ -91,6 +91,8 @@ pub struct Process {
     pub cantmove: Option<String>,
     /// The time at which the process last arrived on a node.
     pub moved_at: Option<Instant>,
+    /// The node from which the process made its first move.
+    pub first_node: Option<String>,
     /// The balancer leaves the process alone until then.
     pub stay_until: Option<Instant>,
     /// How often the process came home for a call. After a long time away, the count begins anew.
@@ -148,6 +150,11 @@ impl Process {
         self.rss_bytes.saturating_sub(self.common_bytes)
     }
 
+    /// The age, ms. A program may be placed before any look at `/proc` has told that.
+    pub fn least_age_ms(&self) -> u64 {
+        self.age_ms.max(self.moved_at.map_or(0, |at| at.elapsed().as_millis() as u64 + 1))
+    }
+
     /// Whether the process or a descendant was placed a moment ago.
     pub fn is_being_spread(&self) -> bool {
         self.spread_until.is_some_and(|until| Instant::now() < until)
@@ -177,6 +184,7 @@ impl Process {
             starting: false,
             cantmove: None,
             moved_at: None,
+            first_node: None,
             stay_until: None,
             retreats: 0,
             demand: Average::default(),

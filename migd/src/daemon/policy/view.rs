@@ -5,16 +5,14 @@ use super::super::jobs::{HomeCalls, Job, Process};
 use super::super::names::means;
 use super::super::processes;
 use super::super::state::State;
+use super::Needs;
 use super::families::Families;
-use super::{Needs, REMEMBER};
+use super::under_way::under_way;
 use api::NodeInfo;
 use loadsched::family::Part;
-use loadsched::{Cluster, Node, UnderWay};
+use loadsched::{Cluster, Node};
 use migration::preflight;
 use std::time::Instant;
-
-/// Time between two looks at `/proc`, ms. A process that has ended lived for half of it after the last look.
-const LOOK_MS: u64 = 1000;
 
 /// Builds the policy's input. `nodes` are [`State::nodes`], and all indices are theirs.
 pub fn view(state: &State, nodes: &[NodeInfo]) -> Cluster {
@@ -41,80 +39,6 @@ pub fn view(state: &State, nodes: &[NodeInfo]) -> Cluster {
         under_way: under_way(state, nodes),
         dice: rand::random(),
     }
-}
-
-/// Moves, starts and ends that the nodes' averages do not show yet.
-fn under_way(state: &State, nodes: &[NodeInfo]) -> Vec<UnderWay> {
-    let index = |name: &str| nodes.iter().position(|node| node.name == name).unwrap_or(usize::MAX);
-    let since = |at: Instant| Some(at.elapsed().as_millis() as u64);
-    let moving = state.migrations.values().filter_map(|flight| {
-        let burden = state.jobs.burden(flight.info.pid)?;
-        Some(UnderWay {
-            from: index(&flight.info.from),
-            to: index(&flight.info.to),
-            demand: burden.demand,
-            left_ms: burden.cpu_ms,
-            mem_bytes: burden.rss_bytes,
-            arrived_ms: None,
-        })
-    });
-    let recent = state.policy.recent.iter().map(|recent| UnderWay {
-        from: index(&recent.from),
-        to: index(&recent.to),
-        demand: recent.demand,
-        left_ms: recent.left_ms,
-        mem_bytes: recent.mem_bytes,
-        arrived_ms: since(recent.at),
-    });
-    // Guests of other homes that were promised a place here.
-    let coming = state.announced.values().filter(|a| a.at.elapsed() < REMEMBER).map(|announced| UnderWay {
-        from: usize::MAX,
-        to: index(&state.own.name),
-        demand: 1.0,
-        left_ms: state.worked_ms.get(&(announced.pid, announced.home.clone())).copied().unwrap_or(0),
-        mem_bytes: announced.bytes,
-        arrived_ms: None,
-    });
-    let came = state.guests.values().filter(|guest| guest.since.elapsed() < REMEMBER).map(|guest| {
-        let worked_ms = guest.at_home.as_ref().and_then(|who| state.worked_ms.get(who));
-        UnderWay {
-            from: usize::MAX,
-            to: index(&state.own.name),
-            demand: 1.0,
-            left_ms: worked_ms.copied().unwrap_or(0),
-            mem_bytes: 0,
-            arrived_ms: since(guest.since),
-        }
-    });
-    // Processes that start or end show in the node's memory at once, but not in its averages.
-    let is_young =
-        |process: &&Process| process.age_ms < REMEMBER.as_millis() as u64 && process.moved_at.is_none();
-    let started = state.jobs.processes.values().filter(is_young).map(|process| UnderWay {
-        from: usize::MAX,
-        to: index(&process.node),
-        demand: process.demand.value(),
-        left_ms: process.total_cpu_ms,
-        mem_bytes: 0,
-        arrived_ms: Some(process.age_ms),
-    });
-    // The averages contain a process that has ended only as far as it has lived. Without its start, the ends of many short
-    // programs would make a busy node look idle.
-    let ended = state.jobs.ended.iter().filter(|ended| ended.at.elapsed() < REMEMBER).flat_map(|ended| {
-        let node = index(&ended.node);
-        let slower = nodes.get(node).map_or(1.0, |node| (node.runnable / node.cpus.max(0.01)).max(1.0));
-        let lived_ms = (ended.left_ms as f64 * slower) as u64 + LOOK_MS / 2;
-        let ago_ms = ended.at.elapsed().as_millis() as u64;
-        let change = |from: usize, to: usize, ago_ms: u64| UnderWay {
-            from,
-            to,
-            demand: ended.demand,
-            left_ms: ended.left_ms,
-            mem_bytes: 0,
-            arrived_ms: Some(ago_ms),
-        };
-        [change(usize::MAX, node, ago_ms + lived_ms), change(node, usize::MAX, ago_ms)]
-    });
-    moving.chain(recent).chain(coming).chain(came).chain(started).chain(ended).collect()
 }
 
 /// All nodes, with what this one has learnt about the others.

@@ -1,0 +1,123 @@
+//! Lists the changes of load that the nodes' averages do not show yet.
+
+use super::super::jobs::Jobs;
+use super::super::state::State;
+use super::REMEMBER;
+use api::NodeInfo;
+use loadsched::UnderWay;
+use std::cmp::Reverse;
+use std::time::Instant;
+
+/// Time between two looks at `/proc`, ms. A process that has ended lived for half of it after the last look.
+const LOOK_MS: u64 = 1000;
+
+fn index(nodes: &[NodeInfo], name: &str) -> usize {
+    nodes.iter().position(|node| node.name == name).unwrap_or(usize::MAX)
+}
+
+/// Moves, starts and ends that the nodes' averages do not show yet, the oldest first.
+pub fn under_way(state: &State, nodes: &[NodeInfo]) -> Vec<UnderWay> {
+    let index = |name: &str| index(nodes, name);
+    let since = |at: Instant| Some(at.elapsed().as_millis() as u64);
+    let moving = state.migrations.values().filter_map(|flight| {
+        let burden = state.jobs.burden(flight.info.pid)?;
+        Some(UnderWay {
+            from: index(&flight.info.from),
+            to: index(&flight.info.to),
+            demand: burden.demand,
+            left_ms: burden.cpu_ms,
+            mem_bytes: burden.rss_bytes,
+            arrived_ms: None,
+        })
+    });
+    let recent = state.policy.recent.iter().map(|recent| UnderWay {
+        from: index(&recent.from),
+        to: index(&recent.to),
+        demand: recent.demand,
+        left_ms: recent.left_ms,
+        mem_bytes: recent.mem_bytes,
+        arrived_ms: since(recent.at),
+    });
+    // Guests of other homes that were promised a place here.
+    let coming = state.announced.values().filter(|a| a.at.elapsed() < REMEMBER).map(|announced| UnderWay {
+        from: usize::MAX,
+        to: index(&state.own.name),
+        demand: 1.0,
+        left_ms: state.worked_ms.get(&(announced.pid, announced.home.clone())).copied().unwrap_or(0),
+        mem_bytes: announced.bytes,
+        arrived_ms: None,
+    });
+    let came = state.guests.values().filter(|guest| guest.since.elapsed() < REMEMBER).map(|guest| {
+        let worked_ms = guest.at_home.as_ref().and_then(|who| state.worked_ms.get(who));
+        UnderWay {
+            from: usize::MAX,
+            to: index(&state.own.name),
+            demand: 1.0,
+            left_ms: worked_ms.copied().unwrap_or(0),
+            mem_bytes: 0,
+            arrived_ms: since(guest.since),
+        }
+    });
+    let mut all = starts_and_ends(&state.jobs, nodes);
+    all.extend(moving.chain(recent).chain(coming).chain(came));
+    // No load falls below zero, so a departure would be lost if it came before its arrival.
+    all.sort_by_key(|change| Reverse(change.arrived_ms));
+    all
+}
+
+/// The starts and ends of this home's processes, which show in a node's memory at once. Each start counts on the node
+/// where it happened, as the moves are counted too.
+fn starts_and_ends(jobs: &Jobs, nodes: &[NodeInfo]) -> Vec<UnderWay> {
+    let young = jobs.processes.values().filter(|process| process.age_ms < REMEMBER.as_millis() as u64);
+    let started = young.map(|process| UnderWay {
+        from: usize::MAX,
+        to: index(nodes, process.first_node.as_ref().unwrap_or(&process.node)),
+        demand: process.demand.value(),
+        left_ms: process.total_cpu_ms,
+        mem_bytes: 0,
+        arrived_ms: Some(process.least_age_ms()),
+    });
+    // The averages contain a process that has ended only as far as it has lived. Without its start, the ends of many short
+    // programs would make a busy node look idle.
+    let ended = jobs.ended.iter().filter(|ended| ended.at.elapsed() < REMEMBER).flat_map(|ended| {
+        let node = index(nodes, &ended.node);
+        let slower = nodes.get(node).map_or(1.0, |node| (node.runnable / node.cpus.max(0.01)).max(1.0));
+        let (first, lived_ms) = match &ended.origin {
+            Some((first, age_ms)) => (index(nodes, first), *age_ms),
+            None => (node, (ended.left_ms as f64 * slower) as u64 + LOOK_MS / 2),
+        };
+        let ago_ms = ended.at.elapsed().as_millis() as u64;
+        let change = |from: usize, to: usize, ago_ms: u64| UnderWay {
+            from,
+            to,
+            demand: ended.demand,
+            left_ms: ended.left_ms,
+            mem_bytes: 0,
+            arrived_ms: Some(ago_ms),
+        };
+        [change(usize::MAX, first, ago_ms + lived_ms), change(node, usize::MAX, ago_ms)]
+    });
+    started.chain(ended).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::super::jobs::Took;
+    use super::super::super::processes::Stat;
+    use super::*;
+
+    #[test]
+    fn a_process_that_has_moved_starts_at_home_and_ends_away() {
+        let nodes = ["home", "host"].map(|name| NodeInfo { name: name.into(), ..NodeInfo::default() });
+        let ways = |jobs: &Jobs| -> Vec<_> {
+            starts_and_ends(jobs, &nodes).iter().map(|one| (one.from, one.to)).collect()
+        };
+        let (mut jobs, now, stat) = (Jobs::default(), Instant::now(), Stat { pid: 10, ..Stat::default() });
+        jobs.register("home", &stat, 0, api::JobSpec::default());
+        jobs.scanned("home", &[(10, stat)].into(), now);
+        jobs.arrived(10, "host", Some(Took { freeze_ms: 3.0, cost_ms: 5.0 }), now);
+        assert_eq!(ways(&jobs), [(usize::MAX, 0)]);
+        jobs.scanned("home", &[].into(), now);
+        assert_eq!(ways(&jobs), [(usize::MAX, 0), (1, usize::MAX)]);
+    }
+}
