@@ -36,6 +36,10 @@ pub enum Side {
 /// Fails unless the caller is the only thread. The kernel lists a thread for a moment after it has been joined.
 fn await_one_thread() -> Result<(), Errno> {
     const LOOKS: u32 = 1000;
+    // This call changes nothing, and fails if there are other threads (unshare(2)). In a house, each way to `/proc` is a request.
+    if nix::sched::unshare(nix::sched::CloneFlags::CLONE_THREAD).is_ok() {
+        return Ok(());
+    }
     for _ in 0..LOOKS {
         let threads =
             fs::read_dir("/proc/self/task").map_err(|e| Errno::from_raw(e.raw_os_error().unwrap_or(0)))?;

@@ -179,10 +179,11 @@ fn empty_but(
         keep.push((arg_start & !(PAGE - 1), env_end.next_multiple_of(PAGE)));
     }
     keep.sort_unstable();
-    for (start, end) in gaps(&tracee.ranges()?, &keep) {
-        tracee.must(0, "unmapping", libc::SYS_munmap, [start, end - start, 0, 0, 0, 0])?;
-    }
-    Ok(())
+    let unmap = |(start, end): (u64, u64)| {
+        Call::must("unmapping", libc::SYS_munmap, [start, end - start, 0, 0, 0, 0])
+    };
+    let calls: Vec<Call> = gaps(&tracee.ranges()?, &keep).into_iter().map(unmap).collect();
+    tracee.must_all(0, &calls).map(drop)
 }
 
 /// The mapped ranges outside `keep` (sorted), as few as possible: one munmap(2) may span holes.

@@ -13,6 +13,8 @@ pub type Answer<T> = Result<T, Errno>;
 pub const WITH_FORESIGHT: u32 = 30;
 /// The first version that has [`NOTIFY_LENT`] and [`fopen::UNREAD`].
 pub const WITH_LOANS: u32 = 31;
+/// The first version whose hosts take streams among the answers to [`op::OPEN_HANDLES`].
+pub const WITH_STREAMS_AHEAD: u32 = 41;
 
 /// Largest WRITE (and READ) this file system negotiates, bytes.
 pub const MAX_WRITE: u32 = 1 << 20;

@@ -220,7 +220,11 @@ pub fn parent(pid: i32) -> Option<i32> {
 /// them has that leader put before it, dead or alive: a session is joined by birth only.
 pub fn relations(pid: i32) -> Option<(Kin, Vec<Kin>)> {
     const MOST: usize = 32;
-    let kin = |pid| Some(Kin { pid, ppid: parent(pid)?, pgid: process_group(pid)?, sid: session(pid)? });
+    let kin = |pid| {
+        let stat = Stat::read(pid).ok()?;
+        let [ppid, pgid, sid] = [4, 5, 6].map(|field| stat.number(field).map(|number| number as i32));
+        Some(Kin { pid, ppid: ppid?, pgid: pgid?, sid: sid? })
+    };
     let root = kin(pid)?;
     let of_one = |last: &Kin| kin(last.ppid).filter(|kin| kin.pid > 1);
     let mut line: Vec<Kin> = std::iter::successors(Some(root), of_one).take(MOST).collect();

@@ -140,7 +140,7 @@ impl Leaving {
         let memory = &mut self.memory;
         let pids = tree.pids();
         node.tell_directories(tree)?;
-        let now = node.relations();
+        let now = memory.is_wanted().then(|| node.relations()).flatten();
         if memory.tell_standing(&mut out, now.as_deref(), node.work_where_shown(&pids))? {
             tree.tracees().for_each(|tracee| memory.stands_with(tracee));
         }

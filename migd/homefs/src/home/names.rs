@@ -296,14 +296,21 @@ pub(super) fn open_handles(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()>
 
 fn open_handle(call: &mut Call<'_>, id: u64) -> Answer<()> {
     let handle = call.shared.handles.get(id)?;
-    if !matches!(handle.kind, Kind::Regular(_)) {
-        return Err(Errno::ENOTSUP);
-    }
     let found = call.shared.devices.find(handle.file.as_fd())?;
-    let file = call.shared.reopen(&handle.file, OFlag::O_PATH)?;
-    let node = enter(call.shared, call.connection, file, 0, &found)?;
-    call.thread.reply.u64(id);
-    put_entry(&mut call.thread.reply, node, &found);
+    match handle.kind {
+        Kind::Regular(_) => {
+            let file = call.shared.reopen(&handle.file, OFlag::O_PATH)?;
+            let node = enter(call.shared, call.connection, file, 0, &found)?;
+            call.thread.reply.u64(id);
+            put_entry(&mut call.thread.reply, node, &found);
+        }
+        Kind::Stream(_) if call.connection.wire.version() >= crate::abi::WITH_STREAMS_AHEAD => {
+            let node = enter_handle(call, &handle, &found)?;
+            call.thread.reply.u64(id);
+            put_entry_as(&mut call.thread.reply, node, &found, Shown::StreamEntry, 0);
+        }
+        _ => return Err(Errno::ENOTSUP),
+    }
     files::put_open_of(call, &handle);
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Open files of home that the house is about to open: home is asked for all of them at once.
 //!
-//! Opening a handle takes two requests, LOOKUP and OPEN, and each would go home. For thousands of files, home gets
-//! their handles in one message instead, and gives both answers for each. The kernel's requests are then answered here.
+//! Opening a handle takes two requests, LOOKUP and OPEN, and each would go home. Home gets
+//! all handles in one message instead, and gives both answers for each. The kernel's requests are then answered here.
 //! When all files are open, home is told which ones were opened.
 
 use std::collections::{HashMap, HashSet};
@@ -13,8 +13,6 @@ use std::time::{Duration, Instant};
 use crate::Wire;
 use crate::abi::{self, ENTRY, IN_HEADER, InHeader, OPENED, OUT_HEADER, Reader, TOKEN_DIR_ID, op};
 
-/// Fewest handles for which a message of its own saves time.
-const MANY: usize = 4;
 /// Handles in one message: the answers for them fit into a frame.
 const AT_ONCE: usize = 4096;
 /// Longest wait for home's answers. Without them, each file is asked for by itself.
@@ -63,9 +61,9 @@ impl Openings {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Asks home for the answers for these handles of regular files.
+    /// Asks home for the answers for these handles of regular files and pipes.
     pub fn expect(&self, handles: &[u64], home: &Arc<dyn Wire>) -> io::Result<()> {
-        if handles.len() < MANY {
+        if handles.is_empty() {
             return Ok(());
         }
         self.is_used.store(true, Ordering::Release);

@@ -113,7 +113,7 @@ impl HostView {
             return Ok(());
         }
         let Some(mut request) =
-            self.take(header.unique, |table, request| note_open(table, request, &header, body))
+            self.take(header.unique, |table, request| note_open(table, request.opcode, header.error, body))
         else {
             return Ok(());
         };
@@ -412,9 +412,9 @@ fn reply_of(header: &OutHeader, body: &[u8]) -> Vec<u8> {
 }
 
 /// Remembers the handles that home opened as streams.
-fn note_open(table: &mut Table, request: &Request, header: &OutHeader, body: &[u8]) {
-    if header.error == 0
-        && let Some((handle, flags)) = opened(request.opcode, body)
+pub(super) fn note_open(table: &mut Table, opcode: u32, error: i32, body: &[u8]) {
+    if error == 0
+        && let Some((handle, flags)) = opened(opcode, body)
         && flags & fopen::STREAM != 0
     {
         *table.streams.entry(handle).or_default() += 1;

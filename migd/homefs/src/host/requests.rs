@@ -13,6 +13,7 @@ use super::ahead::Early;
 use super::answers::{AsksHome, Question};
 use super::board::Closure;
 use super::removals::Removals;
+use super::replies::note_open;
 use super::stat::Stat;
 use super::{HostView, InterruptReply, Request, changing, init, remembered, writes};
 use crate::abi::{self, InHeader, Reader, Reply, op};
@@ -85,7 +86,10 @@ impl HostView {
                 self.forward(&header, &frame, &frame[abi::IN_HEADER..])
             }
             _ => match self.openings.find(&header, body) {
-                Some(answer) => self.write(&answer),
+                Some(answer) => {
+                    note_open(&mut self.table(), header.opcode, 0, &answer[abi::OUT_HEADER..]);
+                    self.write(&answer)
+                }
                 None => self.forward(&header, frame, body),
             },
         };

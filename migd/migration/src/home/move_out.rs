@@ -332,14 +332,13 @@ impl Out {
         // The process runs all the while, so a link that is cut may come back.
         let (link, credits) = (self.host.link.clone(), self.host.credits.clone());
         let out = ImageWriter::new(link, credits, epoch, SILENCE_LIMIT);
-        let candidates = Candidate::at_home(pid);
+        let candidates = if manner.stop { Vec::new() } else { Candidate::at_home(pid) };
         let mut leaving = Leaving::begin(epoch, out, &candidates, manner, std::mem::take(&mut self.known));
         if self.host.link.version() >= crate::messages::session::WITH_FILES_AHEAD {
             leaving.parts()?.0.follow_files(BTreeMap::new());
         }
         let sent = match leaving.goes_ahead() {
             true => self.send_rounds(home, &mut leaving, &candidates),
-            false if manner.stop && !self.is_restless => announce(&mut leaving, &candidates),
             false => Ok(()),
         };
         self.leaving = Some(leaving);
@@ -415,6 +414,9 @@ impl Out {
         if Offsets::of(home.args.pid).ok() != self.clocks {
             return Err(MoveError::Failed("it has just entered another time namespace".into()));
         }
+        if self.course.manner.stop {
+            announce(leaving.parts()?.1, tree, self.host.link.version())?;
+        }
         if !leaving.goes_ahead() {
             home.progress(self.course.id, "copying", 0, 0);
         }
@@ -460,11 +462,15 @@ impl Out {
     }
 }
 
-/// Has the target make the task of a single process while this node freezes that and reads its state.
-fn announce(leaving: &mut Leaving, all: &[Candidate]) -> Result<(), MoveError> {
-    let [one] = all else { return Ok(()) };
-    let out = leaving.parts()?.1;
+/// Has the target make the task of a single frozen process, while this node reads its state.
+fn announce(out: &mut ImageWriter, tree: &FrozenTree, version: u32) -> Result<(), MoveError> {
+    let Some(tracee) = tree.tracees().next().filter(|_| !tree.has_children()) else { return Ok(()) };
+    let Some(&[one]) = Candidate::all_at_home(tracee.process()).as_deref() else { return Ok(()) };
     rounds::family(out, &[one.kin]).map_err(MoveError::failed)?;
+    if let Some(maps) = tracee.maps_at_freeze().filter(|_| version >= session::WITH_EARLY_TASKS) {
+        let ranges: Vec<_> = linux::proc::maps::parse(maps).iter().map(|vma| (vma.start, vma.end)).collect();
+        rounds::alone(out, one.kin.pid, &ranges).map_err(MoveError::failed)?;
+    }
     out.flush().map_err(MoveError::failed)
 }
 

@@ -19,6 +19,24 @@ pub(super) struct NewTasks {
     pub tracees: BTreeMap<i32, Tracee>,
 }
 
+impl NewTasks {
+    /// The task of a process, standing in its stub. A new stub lies outside of the ranges in `avoid`.
+    pub fn traced(
+        &mut self,
+        pid: i32,
+        avoid: impl Iterator<Item = (u64, u64)>,
+    ) -> Result<&mut Tracee, MoveError> {
+        match self.tracees.entry(pid) {
+            Entry::Occupied(there) => Ok(there.into_mut()),
+            Entry::Vacant(place) => {
+                let unknown = || MoveError::Failed("memory of a process that is not there".into());
+                let outside = *self.pids.get(&pid).ok_or_else(unknown)?;
+                Ok(place.insert(adopt(outside, &avoid.collect::<Vec<_>>()).map_err(MoveError::failed)?))
+            }
+        }
+    }
+}
+
 impl Drop for NewTasks {
     fn drop(&mut self) {
         for tracee in std::mem::take(&mut self.tracees).into_values() {
@@ -33,15 +51,9 @@ impl Tasks for NewTasks {
     }
 
     fn standing(&mut self, pid: i32, vmas: &[Vma], act: &mut Act<'_>) -> Result<(), MoveError> {
-        let tracee = match self.tracees.entry(pid) {
-            Entry::Occupied(there) => there.into_mut(),
-            Entry::Vacant(place) => {
-                let unknown = || MoveError::Failed("memory of a process that is not there".into());
-                let outside = *self.pids.get(&pid).ok_or_else(unknown)?;
-                place.insert(adopt(outside, vmas).map_err(MoveError::failed)?)
-            }
-        };
-        act(tracee, &mut self.files).map_err(MoveError::failed)
+        let mut files = self.files.clone();
+        act(self.traced(pid, vmas.iter().map(|vma| (vma.start, vma.end)))?, &mut files)
+            .map_err(MoveError::failed)
     }
 
     fn parent(&self, pid: i32) -> Option<i32> {
@@ -70,9 +82,8 @@ impl Tasks for NewTasks {
 }
 
 /// Traces a task, so that memory can be placed in it.
-fn adopt(outside: i32, vmas: &[Vma]) -> anyhow::Result<Tracee> {
+fn adopt(outside: i32, avoid: &[(u64, u64)]) -> anyhow::Result<Tracee> {
     let mut tracee = Tracee::adopt(outside).context("adopting the guest's process")?;
-    let avoid: Vec<(u64, u64)> = vmas.iter().map(|vma| (vma.start, vma.end)).collect();
-    tracee.install_stub(&avoid).context("mapping the stub")?;
+    tracee.install_stub(avoid).context("mapping the stub")?;
     Ok(tracee)
 }

@@ -552,6 +552,9 @@ impl Coming {
                 Arrival::Whole(Piece::Stands { stays }) => {
                     self.make_stand(house, stays).context("readying a guest")?
                 }
+                Arrival::Whole(Piece::Alone(pid, ranges)) => {
+                    self.make_stand_alone(house, pid, ranges).context("readying a guest")?
+                }
                 Arrival::Whole(Piece::Later(pid, pages)) if pages.is_empty() => {
                     self.may_lack.insert(pid);
                     self.memory.disarm(pid);

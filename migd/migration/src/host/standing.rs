@@ -11,7 +11,7 @@ use crate::syscalls;
 use anyhow::{Context, bail};
 use checkpoint::image::ProcessImage;
 use checkpoint::restore::prefill;
-use checkpoint::tracee::Tracee;
+use checkpoint::tracee::{Alongside, Tracee};
 use std::os::fd::OwnedFd;
 
 /// The parts that a task has before the state of its process comes.
@@ -51,14 +51,13 @@ impl Coming {
         tasks.sort_by_key(|(kin, _)| kins.iter().position(|other| other == kin));
         sandbox::join_groups(&mut tasks);
         for (kin, tracee) in tasks {
-            let prefill = self.memory.prefills.get(&kin.pid).context("nothing has come of its memory")?;
             if !self.is_back {
                 settle_in(house, tracee, kin.pid, kin.ppid == 0)?;
             }
-            let prefill = prefill::lock(prefill);
-            make_way(tracee, prefill.wanted())?;
-            prefill.unmap_own(tracee).context("unmapping its own program")?;
-            drop(prefill);
+            if let Some(prefill) = self.memory.prefills.get(&kin.pid).map(prefill::lock) {
+                make_way(tracee, prefill.wanted())?;
+                prefill.unmap_own(tracee).context("unmapping its own program")?;
+            }
             let readied = self.readied.entry(kin.pid).or_default();
             readied.opened.set_program(tracee)?;
             readied.directory = match readied.directory.filter(|_| stays) {
@@ -72,6 +71,21 @@ impl Coming {
             readied.listener = Some(listener.context("installing the filter")?);
         }
         Ok(())
+    }
+
+    /// Readies the task of a single process of which no memory comes ahead. `ranges`: those of its mappings.
+    pub(super) fn make_stand_alone(
+        &mut self,
+        house: &mut GuestHouse,
+        pid: i32,
+        ranges: Vec<(u64, u64)>,
+    ) -> anyhow::Result<()> {
+        let tracee = self.tasks.traced(pid, ranges.into_iter())?;
+        // The task was made after the freeze. It has stayed in the root if it could not enter the working directory.
+        let has_entered = linux::proc::link(tracee.pid(), "cwd").is_ok_and(|directory| directory != b"/");
+        self.readied.entry(pid).or_default().directory = has_entered.then_some(true);
+        let _alongside = Alongside::of([tracee.pid()]);
+        self.make_stand(house, true)
     }
 
     /// Whether the tasks are all that is needed, and take their files from PID 1. Otherwise they go back to their program.

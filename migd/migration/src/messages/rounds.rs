@@ -11,6 +11,8 @@
 //!                                    they can be opened ahead
 //! b"MGST" 1 or 2                     the processes that will come are those that were announced; 2:
 //!                                    they work where they did when home was last asked
+//! b"MGAL" PID, length (u32)          ranges of all mappings of the only process, by the codec: it was frozen before it
+//!                                    was announced, and no round comes
 //! b"MGIM" 0                          the image follows, without the memory that the rounds have told
 //! ```
 
@@ -30,6 +32,7 @@ const LATER: &[u8; 4] = b"MGLT";
 const IN_USE: &[u8; 4] = b"MGUS";
 const FILES: &[u8; 4] = b"MGFL";
 const STANDS: &[u8; 4] = b"MGST";
+const ALONE: &[u8; 4] = b"MGAL";
 const FAMILY: &[u8; 4] = b"MGFM";
 /// Longest list of ranges or files, bytes.
 const MAX_LIST: usize = 32 << 20;
@@ -71,6 +74,8 @@ pub enum Piece {
         /// The processes work in the directories that they had when home was last asked.
         stays: bool,
     },
+    /// The only process, and the ranges of its mappings. It was frozen before it was announced, and no round comes.
+    Alone(i32, Vec<(u64, u64)>),
     Image,
 }
 
@@ -86,6 +91,7 @@ pub fn read_next(reader: &mut impl Read) -> Result<Piece, StreamError> {
         (kind, 1 | 2) if kind == STANDS => Ok(Piece::Stands { stays: number == 2 }),
         (kind, 1..) if kind == LATER => Ok(Piece::Later(number, read_list(reader)?)),
         (kind, 1..) if kind == IN_USE => Ok(Piece::InUse(number, read_ranges(reader)?)),
+        (kind, 1..) if kind == ALONE => Ok(Piece::Alone(number, read_ranges(reader)?)),
         (kind, 1..) if kind == FILES => {
             Ok(Piece::Files(codec::decode(&read_body(reader, number as usize)?)?))
         }
@@ -161,6 +167,11 @@ pub fn stands(out: &mut impl Write, stays: bool) -> Result<(), StreamError> {
     Ok(out.flush()?)
 }
 
+/// Tells the ranges of the mappings of the only process ([`Piece::Alone`]).
+pub fn alone(out: &mut impl Write, pid: i32, ranges: &[(u64, u64)]) -> Result<(), StreamError> {
+    tell(out, ALONE, pid, &ranges)
+}
+
 fn tag(out: &mut impl Write, kind: &[u8; 4], pid: i32) -> Result<(), StreamError> {
     out.write_all(kind)?;
     Ok(out.write_all(&pid.to_le_bytes())?)
@@ -204,6 +215,7 @@ mod tests {
         let ahead = FilesAhead { program: b"/bin/x".to_vec(), ..FilesAhead::default() };
         files(&mut bytes, &ahead).expect("written");
         stands(&mut bytes, true).expect("written");
+        alone(&mut bytes, 9, &[(0x1000, 0x2000)]).expect("written");
         image(&mut bytes).expect("written");
         let mut from = bytes.as_slice();
         assert_eq!(read_next(&mut from).expect("a tag"), Piece::Family(vec![kin]));
@@ -213,6 +225,7 @@ mod tests {
         assert_eq!(read_next(&mut from).expect("a tag"), Piece::InUse(9, vec![(0x1000, 0x2000)]));
         assert_eq!(read_next(&mut from).expect("a tag"), Piece::Files(ahead));
         assert_eq!(read_next(&mut from).expect("a tag"), Piece::Stands { stays: true });
+        assert_eq!(read_next(&mut from).expect("a tag"), Piece::Alone(9, vec![(0x1000, 0x2000)]));
         assert_eq!(read_next(&mut from).expect("a tag"), Piece::Image);
         for bad in [
             *b"MGRD\0\0\0\0",

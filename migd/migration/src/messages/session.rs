@@ -27,7 +27,9 @@ use std::collections::BTreeSet;
 
 /// Version of these messages. Two shepherds speak the newest that both know ([`crate::transport::link::Link::version`]).
 /// So a new version adds messages at the ends of the lists, and changes none.
-pub const VERSION: u32 = 40;
+pub const VERSION: u32 = 41;
+/// The first version that has [`super::rounds::Piece::Alone`].
+pub const WITH_EARLY_TASKS: u32 = 41;
 /// The first version that has [`ToHost::TakesDescriptors`].
 pub const WITH_DESCRIPTORS_IN_FLIGHT: u32 = 40;
 /// The first version that gives an epoll the targets that were closed under their numbers.

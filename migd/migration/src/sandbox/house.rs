@@ -149,15 +149,14 @@ impl GuestHouse {
         files: impl Iterator<Item = &'a FilesImage>,
         open: impl FnOnce(&mut GuestHouse) -> Result<T, HouseError>,
     ) -> Result<T, HouseError> {
-        let handle = |file: &OpenFile| match file.kind {
-            FileKind::Foreign { handle } if file.stat.2 & libc::S_IFMT == libc::S_IFREG => Some(handle),
+        let files: Vec<&FilesImage> = files.collect();
+        // A few regular files are opened by their names, not by handles.
+        let by_names = have_names(files.iter().copied());
+        let handle = |file: &OpenFile| match (&file.kind, file.stat.2 & libc::S_IFMT) {
+            (FileKind::Foreign { handle }, libc::S_IFIFO) => Some(*handle),
+            (FileKind::Foreign { handle }, libc::S_IFREG) if !by_names => Some(*handle),
             _ => None,
         };
-        let files: Vec<&FilesImage> = files.collect();
-        if have_names(files.iter().copied()) {
-            // These files are few, and are opened by their names, not by handles.
-            return open(self);
-        }
         let mut handles: Vec<u64> = files.iter().flat_map(|files| &files.files).filter_map(handle).collect();
         // Several guests may have the same file.
         handles.sort_unstable();
