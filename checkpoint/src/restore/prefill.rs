@@ -52,6 +52,8 @@ pub struct Prefill {
     fits: bool,
     /// Pages that are there, and are to be dropped when the task stands in its stub again.
     stale: Ranges,
+    /// Pages that were dropped, and not placed since. Each round tells again which pages of files are not the process' own.
+    dropped: Ranges,
     /// Memory that the task has from its parent's, and of which nothing was told yet.
     inherited: Ranges,
     aside: BTreeMap<u64, Box<[u8]>>,
@@ -385,6 +387,7 @@ impl Prefill {
         }
         self.put_aside(at, part(at, end))?;
         self.stale.remove(addr, end);
+        self.dropped.remove(addr, end);
         Ok((writer, parts))
     }
 
@@ -407,9 +410,9 @@ impl Prefill {
     pub fn gone(&mut self, addr: u64, len: u64) -> Result<(), RestoreError> {
         let end = end_of(addr, len)?;
         for (from, to) in self.mapped(addr, end) {
-            // Where there never was a page, there is none to be dropped.
-            let fresh: Vec<(u64, u64)> = self.fresh.parts(from, to).collect();
-            let there = super::super::ranges::without((from, to), &fresh);
+            // Each drop is a call in the task, which may have to be frozen for it.
+            let empty: Ranges = self.fresh.parts(from, to).chain(self.dropped.parts(from, to)).collect();
+            let there = super::super::ranges::without((from, to), &empty.iter().collect::<Vec<_>>());
             there.into_iter().for_each(|(start, end)| self.stale.add(start, end));
         }
         self.forget_aside(addr, end);
@@ -450,6 +453,7 @@ impl Prefill {
             return Ok(());
         }
         for &(start, end) in &stale {
+            self.dropped.add(start, end);
             self.registered.parts(start, end).for_each(|(from, to)| self.fresh.add(from, to));
         }
         mappings::drop_pages(tracee, stale)

@@ -141,7 +141,9 @@ impl Leaving {
         let pids = tree.pids();
         node.tell_directories(tree)?;
         let now = memory.is_wanted().then(|| node.relations()).flatten();
-        if memory.tell_standing(&mut out, now.as_deref(), node.work_where_shown(&pids))? {
+        memory.tell_standing(&mut out, now.as_deref(), node.work_where_shown(&pids))?;
+        // Of processes with one memory, only the first is followed.
+        if memory.follows_all(&pids) {
             tree.tracees().for_each(|tracee| memory.stands_with(tracee));
         }
 

@@ -237,22 +237,22 @@ impl PreCopy {
     }
 
     /// Tells the target that the processes are frozen. The target goes on with what it can do before the state comes.
-    /// `now`: the processes of the subtree. Returns whether they are as they were announced, and all followed; otherwise
-    /// nothing is told. `stays`: they work in the directories that they had when home was last asked.
+    /// `now`: the processes of the subtree. Nothing is told unless they are as they were announced, and all
+    /// followed. `stays`: they work in the directories that they had when home was last asked.
     pub(crate) fn tell_standing(
         &self,
         out: &mut impl Write,
         now: Option<&[Candidate]>,
         stays: bool,
-    ) -> Result<bool, MoveError> {
+    ) -> Result<(), MoveError> {
         let is_known = now.is_some_and(|now| self.is_known(now));
         if self.is_settled {
-            return if is_known && stays { Ok(true) } else { Err(MoveError::Unsettled) };
+            return if is_known && stays { Ok(()) } else { Err(MoveError::Unsettled) };
         }
         if is_known {
             rounds::stands(out, stays).map_err(MoveError::failed)?;
         }
-        Ok(is_known)
+        Ok(())
     }
 
     /// Takes the pages that were left behind, and the page streams on which they are to go.
