@@ -5,8 +5,9 @@ use super::runs::{File, PARENT_MS, Program, Runs};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Instant;
 
-/// Least CPU time between two placements of a program that is still at home, ms.
-const AGAIN_MS: u64 = 500;
+/// Least CPU time until a program is placed again, ms: after no node was better, and after its move has failed.
+const AGAIN_MS: u64 = 100;
+const RETRY_MS: u64 = 500;
 
 /// The run of a program in a process.
 struct Run {
@@ -118,7 +119,7 @@ impl Programs {
         line.take(self.seen.len()).filter(|run| run.program.file == *file).count()
     }
 
-    /// Takes a placed program that `has_stayed` at home for twice its CPU time: no node was free, or its move has failed. It
+    /// Takes a placed program that `has_stayed` at home for a while: no node was free, or its move has failed. It
     /// counts nowhere until it has been placed again.
     pub fn take_stayer<'a>(
         &mut self,
@@ -149,7 +150,8 @@ impl Programs {
         self.seen.entry(stat.pid).and_modify(|run| {
             run.stays_as = (!leaves).then(|| stat.comm.clone());
             run.placed = Some(Instant::now());
-            run.again_at_ms = Some(run.cpu_ms + run.cpu_ms.max(AGAIN_MS));
+            let pause_ms = if leaves { run.cpu_ms.max(RETRY_MS) } else { (run.cpu_ms / 4).max(AGAIN_MS) };
+            run.again_at_ms = Some(run.cpu_ms + pause_ms);
         });
     }
 
@@ -204,17 +206,20 @@ mod tests {
 
     #[test]
     fn a_program_that_is_still_at_home_is_placed_again_ever_more_seldom() {
-        for (has_stayed, wanted) in [(true, &[600, 1200, 2400][..]), (false, &[])] {
+        let (waits, fails) = ([200, 300, 400, 500, 700, 900, 1200, 1500], [200, 700, 1400]);
+        for (has_stayed, leaves, wanted) in
+            [(true, false, &waits[..]), (true, true, &fails), (false, false, &[])]
+        {
             let mut programs = Programs::default();
             let is_placed_again = |&cpu_ms: &u64| {
                 placed(&mut programs, [stat(20, FIRST, 'R', cpu_ms)]);
                 let found = [(20, stat(20, FIRST, 'R', cpu_ms))].into();
                 programs
                     .take_stayer(&found, |_| has_stayed)
-                    .inspect(|it| programs.has_placed(it, false))
+                    .inspect(|it| programs.has_placed(it, leaves))
                     .is_some()
             };
-            assert_eq!((100..4000).step_by(100).filter(is_placed_again).collect::<Vec<_>>(), wanted);
+            assert_eq!((100..1600).step_by(100).filter(is_placed_again).collect::<Vec<_>>(), wanted);
         }
     }
 

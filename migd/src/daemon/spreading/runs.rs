@@ -6,8 +6,6 @@ use std::collections::{HashMap, VecDeque};
 pub const SHOWS_MS: u64 = 50;
 /// A run of less CPU time gains nothing by a move, ms.
 const SHORT_MS: u64 = 3 * SHOWS_MS;
-/// A run of this much CPU time gains by a move at its start, ms: it finds its files in the house of an earlier run.
-const LONG_MS: u64 = 200;
 /// CPU time after which a program is placed that is likely to start others, ms.
 pub const PARENT_MS: u64 = 500;
 /// Runs that are remembered of a program, and the fewest from which anything is concluded.
@@ -42,15 +40,16 @@ impl Runs {
         runs.push_front(cpu_ms);
     }
 
-    /// The CPU time after which the next run is placed, ms. A program that mostly runs for long goes at its start, when it
-    /// is smallest. A short one stays, unless this run is far longer than the others.
+    /// The CPU time after which the next run is placed, ms. A short program stays, unless this run is far longer than the
+    /// others. One whose runs would mostly be placed in any case goes at its start: it is smallest then, and does not wait for its
+    /// turns on a crowded home.
     pub fn places_after_ms(&self, program: &Program) -> u64 {
         let Some(runs) = self.0.get(program).filter(|runs| runs.len() >= FEWEST) else { return SHOWS_MS };
         let mostly = |is: fn(&&Option<u64>) -> bool| 2 * runs.iter().filter(is).count() > runs.len();
         match runs.iter().flatten().max() {
             _ if mostly(|ms| ms.is_none()) => PARENT_MS,
-            _ if mostly(|ms| **ms >= Some(LONG_MS)) => 0,
             Some(&longest @ ..SHORT_MS) => SHOWS_MS.max(2 * longest),
+            _ if mostly(|ms| **ms >= Some(SHOWS_MS)) => 0,
             _ => SHOWS_MS,
         }
     }
@@ -78,6 +77,7 @@ mod tests {
         assert_eq!(after(&[900, 700]), SHOWS_MS, "two runs tell too little");
         assert_eq!(after(&[900, 700, 2000]), 0);
         assert_eq!(after(&[60, 90, 70]), 180);
+        assert_eq!(after(&[60, 90, 700]), 0);
         assert_eq!(after(&[0, 10, 0]), SHOWS_MS);
         assert_eq!(after(&[900, 700, 2000, 20]), 0);
         assert_eq!(after(&[900, 700, 20, 20]), SHOWS_MS);
