@@ -3,7 +3,7 @@
 //! A process is known by its PID *and* its start time, so that a reused PID is never taken for it. This module only
 //! keeps books: its callers hand in what `/proc` says.
 
-mod batch;
+pub mod batch;
 pub mod children;
 mod cpu_time;
 mod home_calls;

@@ -276,6 +276,10 @@ impl Daemon {
         let above: Vec<i32> = above.take_while(|pid| *pid > 1).take(MAX_DEPTH).collect();
         {
             let mut state = self.lock();
+            // A look at `/proc` may have come between.
+            if state.jobs.processes.contains_key(&stat.pid) {
+                return;
+            }
             let relative = above.into_iter().find(|pid| state.jobs.processes.contains_key(pid));
             if relative.is_some_and(|relative| state.jobs.adopt(&self.config.name, stat, relative)) {
                 // A relative may be another user's.

@@ -212,8 +212,12 @@ fn sample(
         let news = daemon.news_of_jobs(&state, stats);
         let mut look = state.jobs.inherit(&daemon.config.name, stats, &news.heirs);
         look.extend(state.jobs.scanned(&daemon.config.name, stats, now));
-        let (rate, min_age_ms) = (state.policy.slowest_rate(), state.policy.settings.min_age_ms);
-        state.jobs.find_batches(rate, min_age_ms, now);
+        let terms = super::jobs::batch::Terms {
+            bytes_per_sec: state.policy.slowest_rate(),
+            min_age_ms: state.policy.settings.min_age_ms,
+            is_crowded: running.all > offer.cpus.max(1.0) + 0.5,
+        };
+        state.jobs.find_batches(terms, now);
         if state.settle_accounts(stats) {
             daemon.save_now.notify_one();
         }

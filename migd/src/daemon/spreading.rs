@@ -168,9 +168,9 @@ fn is_spread(state: &State, job: &Job) -> bool {
     job.spec.spread || !job.batch.is_empty() && places_batches(state)
 }
 
-/// Whether the switches of this node let the programs of a batch leave.
+/// Whether the programs of a batch may leave, and have a node to go to.
 pub fn places_batches(state: &State) -> bool {
-    state.balance && !state.switches.stay && !state.switches.lstay
+    !state.members.is_empty() && state.balance && !state.switches.stay && !state.switches.lstay
 }
 
 /// Whether the job of a process was started with `--spread`.
@@ -209,11 +209,20 @@ fn may_place(state: &State, process: &Process) -> bool {
 /// before its exec.
 fn catch_up(daemon: &Daemon, stat: &Stat, found: &BTreeMap<i32, Stat>) {
     let line = std::iter::successors(Some(stat), |stat| found.get(&stat.parent)).take(found.len());
-    line.collect::<Vec<_>>().iter().rev().for_each(|stat| daemon.remember(stat.pid));
-    let rename = |process: &mut Process| std::mem::replace(&mut process.comm, stat.comm.clone()) != stat.comm;
-    if daemon.lock().jobs.processes.get_mut(&stat.pid).is_some_and(rename) {
-        let (command, owner) = (processes::command_line(stat.pid), processes::owner(stat.pid));
-        daemon.lock().jobs.looked(stat.pid, command, owner);
+    let mut new = Vec::new();
+    {
+        let jobs = &mut daemon.lock().jobs;
+        for one in line.collect::<Vec<_>>().into_iter().rev() {
+            new.extend(jobs.adopt(&daemon.config.name, one, one.parent).then_some(one.pid));
+        }
+        if let Some(process) = jobs.processes.get_mut(&stat.pid).filter(|process| process.comm != stat.comm) {
+            process.comm.clone_from(&stat.comm);
+            new.push(stat.pid);
+        }
+    }
+    for pid in new {
+        let (command, owner) = (processes::command_line(pid), processes::owner(pid));
+        daemon.lock().jobs.looked(pid, command, owner);
     }
 }
 

@@ -32,15 +32,30 @@ fn a_build_runs_on_all_nodes() {
     }
 }
 
-/// Nobody asks for it here. The runs go on until some have been placed on both other nodes.
 #[test]
 fn a_batch_runs_on_all_nodes() {
     require_labs!();
+    run_batch(1.5, "perl run.pl");
+}
+
+#[test]
+fn a_batch_of_short_programs_behind_shells_runs_on_all_nodes() {
+    require_labs!();
+    run_batch(0.4, "sh -c 'perl run.pl $0; exit'");
+}
+
+/// Runs a command for each of 200 numbers, without `--spread`. `run.pl` computes for so many `seconds`, until some runs have been placed
+/// on both other nodes.
+fn run_batch(seconds: f64, command: &str) {
     let lab = Lab::up_with(3, &["--cpus-per-node", "0.5"]);
-    let run = "until (-e 'enough' or (times)[0] > 1.5) { $x += $_ for 1..2_000_000 } print qq(@ARGV\\n)";
+    let run = format!(
+        "until (-e 'enough' or (times)[0] > {seconds}) {{ $x += $_ for 1..2_000_000 }} print qq(@ARGV\\n)"
+    );
     fs::write(lab.srv("node1", "run.pl"), run).expect("written");
-    let job =
-        lab.start("node1", "cd /srv && seq 200 >all && mosrun xargs -a all -P3 -n1 perl run.pl | sort -n");
+    let job = lab.start(
+        "node1",
+        &format!("cd /srv && seq 200 >all && mosrun xargs -a all -P3 -n1 {command} | sort -n"),
+    );
     for node in ["node2", "node3"] {
         wait_for(&format!("a run that is placed on {node}"), || {
             let history = lab.sh("node1", "mosctl history --json").ok();

@@ -31,7 +31,11 @@ pub struct Census(BTreeMap<String, Count>);
 impl Census {
     /// Takes in the counts from this moment on. `passing`: runnable programs that are not placed yet.
     pub fn see(&mut self, counts: &Counts, passing: &Counts, now: Instant) {
-        counts.keys().chain(passing.keys()).for_each(|node| _ = self.0.entry(node.clone()).or_default());
+        // A batch is found when its runs are in the average already.
+        for (node, &passing) in passing {
+            self.0.entry(node.clone()).or_insert(Count { passing, ..Count::default() });
+        }
+        counts.keys().for_each(|node| _ = self.0.entry(node.clone()).or_default());
         for (node, count) in &mut self.0 {
             let (last, mut average) = count.averages.back().copied().unwrap_or((now, Average::default()));
             average.see(count.now + count.passing, (now - last).as_secs_f64());
@@ -48,7 +52,7 @@ impl Census {
             let count = self.0.get(&node.name);
             let is_reported = |(at, _): &&(Instant, Average)| (now - *at).as_millis() >= node.age_ms.into();
             let reported = count
-                .and_then(|count| count.averages.iter().rfind(is_reported))
+                .and_then(|count| count.averages.iter().rfind(is_reported).or(count.averages.front()))
                 .map_or(0.0, |it| it.1.value());
             let corrected =
                 |all: f64| (all - reported - BLUR).max(0.0) + count.map_or(0.0, |count| count.now);
@@ -67,6 +71,16 @@ impl Census {
 mod tests {
     use super::*;
     use loadsched::Node;
+
+    #[test]
+    fn programs_that_were_there_before_the_first_count_are_no_other_work() {
+        let (mut census, now) = (Census::default(), Instant::now());
+        census.see(&Counts::new(), &[("home".into(), 6.0)].into(), now);
+        let home = Node { name: "home".into(), runnable: 7.0, age_ms: 500, ..Node::default() };
+        let mut cluster = Cluster { nodes: vec![home], ..Cluster::default() };
+        census.correct(&mut cluster, now);
+        assert_eq!(cluster.nodes[0].runnable.round(), 1.0);
+    }
 
     #[test]
     fn programs_count_from_their_start_to_their_end_and_other_work_stays() {
