@@ -129,6 +129,10 @@ fn run(daemon: &Weak<Daemon>, machine: &Machine) {
             if before.is_idle || !is_cheap || seen.looks >= LOOKS {
                 note_common_pages(&daemon, &common_pages, &mut stats);
                 sample(&daemon, machine, &stats, &seen, &mut before);
+                // On a clock of its own, the balancer would decide by figures that are up to a second older.
+                if !daemon.lock().jobs.processes.is_empty() {
+                    daemon.policy_now.notify_one();
+                }
                 if daemon.lock().jobs.has_unsaved() {
                     daemon.save_now.notify_one();
                 }
