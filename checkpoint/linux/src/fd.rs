@@ -1,7 +1,7 @@
 //! Takes ownership of descriptors that a kernel interface returns as numbers.
 
 use nix::errno::Errno;
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
 /// Owns a descriptor that a system call has just returned to the caller.
 pub fn own(raw: i32) -> OwnedFd {
@@ -44,6 +44,11 @@ pub fn pidfd_getfd(pidfd: BorrowedFd<'_>, fd: i32) -> Result<OwnedFd, Errno> {
     // SAFETY: no pointers.
     let got = unsafe { libc::syscall(libc::SYS_pidfd_getfd, pidfd.as_raw_fd(), fd, 0) };
     Errno::result(got).map(|raw| own(raw as i32))
+}
+
+/// Copies descriptor `fd` of the process `pid`.
+pub fn copy_of(pid: i32, fd: i32) -> Result<OwnedFd, Errno> {
+    pidfd_getfd(pidfd_open(pid)?.as_fd(), fd)
 }
 
 /// pidfd_send_signal(2): signals a process, and never a later one with its PID.

@@ -1,11 +1,11 @@
 //! Pseudo-terminals (pty(7), ioctl_tty(2)).
 
-use super::fd::{own, pidfd_getfd, pidfd_open};
+use super::fd::{copy_of, own};
 use super::proc::status::{Stat, Status};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::stat::{fstat, stat};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
 /// Length of `struct termios2` (asm-generic/termbits.h), bytes.
 pub const TERMIOS: usize = 44;
@@ -47,7 +47,7 @@ fn is_of(pid: i32, session: i32, path: &str) -> bool {
     let user = Status::read(pid).ok().and_then(|status| status.numbers("Uid").last().copied());
     // A copy, as the process may swap its descriptors between two looks.
     let reads = |pid: i32, fd: i32| {
-        let copy = pidfd_getfd(pidfd_open(pid).ok()?.as_fd(), fd).ok()?;
+        let copy = copy_of(pid, fd).ok()?;
         let (found, flags) = (fstat(&copy).ok()?, fcntl(&copy, FcntlArg::F_GETFL).ok()?);
         Some(
             (found.st_dev, found.st_ino) == (terminal.st_dev, terminal.st_ino)

@@ -8,7 +8,6 @@ use nix::fcntl::readlinkat;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs;
-use std::os::fd::AsFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
@@ -80,7 +79,7 @@ fn removed_links(pid: i32, files: &FilesImage) -> Vec<(u32, Vec<u8>)> {
     };
     let target = |(index, _): (usize, &OpenFile)| {
         let number = files.fds.iter().find(|fd| fd.file as usize == index)?.fd;
-        let copy = fd::pidfd_getfd(fd::pidfd_open(pid).ok()?.as_fd(), number).ok()?;
+        let copy = fd::copy_of(pid, number).ok()?;
         Some((index as u32, readlinkat(copy, "").ok()?.into_vec()))
     };
     files.files.iter().enumerate().filter(|(_, file)| is_one(file)).filter_map(target).collect()

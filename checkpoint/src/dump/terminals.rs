@@ -9,7 +9,7 @@ use crate::image::terminals::TerminalImage;
 use crate::image::{FileKind, FilesImage, ProcessImage};
 use crate::inspect::terminals::{controls, mark, masters};
 use crate::restore::terminals::{by_lines, put, raw};
-use linux::fd::{pidfd_getfd, pidfd_open};
+use linux::fd::copy_of;
 use linux::pty::{self, Switch, TERMIOS};
 use linux::socket;
 use nix::errno::Errno;
@@ -36,7 +36,7 @@ pub fn read(pids: &[i32], images: &mut [ProcessImage]) -> Result<(), DumpError> 
     let mut found = Vec::with_capacity(masters.len());
     for (&index, &(pid, fd)) in &masters {
         let failed = |errno: Errno| DumpError::Proc { what: "a terminal", pid, source: errno.into() };
-        let master = pidfd_open(pid).and_then(|pidfd| pidfd_getfd(pidfd.as_fd(), fd)).map_err(failed)?;
+        let master = copy_of(pid, fd).map_err(failed)?;
         let slave = slave_of(index, pids, images).map_err(failed)?;
         match read_one(index, master.as_fd(), slave) {
             Ok(mut terminal) => {
@@ -59,7 +59,7 @@ pub fn read(pids: &[i32], images: &mut [ProcessImage]) -> Result<(), DumpError> 
 /// The modes of the terminal device at this place in the table.
 fn modes_of(pid: i32, files: &FilesImage, place: u32) -> Result<[u8; TERMIOS], Errno> {
     let number = files.first_fds().get(place as usize).copied().flatten().ok_or(Errno::EBADF)?;
-    pty::termios(pidfd_getfd(pidfd_open(pid)?.as_fd(), number)?.as_fd())
+    pty::termios(copy_of(pid, number)?.as_fd())
 }
 
 fn refuse(index: u32, why: &str, images: &mut [ProcessImage]) {
@@ -88,7 +88,7 @@ fn slave_of(index: u32, pids: &[i32], images: &[ProcessImage]) -> Result<Option<
         for fd in &image.files.fds {
             let file = image.files.files.get(fd.file as usize);
             if file.is_some_and(|file| file.kind == FileKind::PtySlave { index } && both(file.flags)) {
-                return pidfd_open(pid).and_then(|pidfd| pidfd_getfd(pidfd.as_fd(), fd.fd)).map(Some);
+                return copy_of(pid, fd.fd).map(Some);
             }
         }
     }

@@ -59,7 +59,7 @@ pub fn mark_internal(pid: i32, family: &Family, image: &mut FilesImage) {
 
 /// Whether no process has the other end of a pipe; also `true` if that cannot be asked.
 fn other_end_is_gone(pid: i32, fd: i32) -> bool {
-    let copy = fd::pidfd_open(pid).and_then(|pidfd| fd::pidfd_getfd(pidfd.as_fd(), fd));
+    let copy = fd::copy_of(pid, fd);
     let Ok(copy) = copy else { return true };
     let mut asked = [PollFd::new(copy.as_fd(), PollFlags::empty())];
     // POLLHUP and POLLERR are reported without being asked for.

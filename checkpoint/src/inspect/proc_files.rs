@@ -3,12 +3,11 @@
 
 use super::Blocker;
 use crate::image::{FileKind, FilesImage, OpenFile, ProcessImage};
-use linux::fd::{pidfd_getfd, pidfd_open};
+use linux::fd::copy_of;
 use linux::proc;
 use linux::proc::bookmark::Bookmark;
 use std::fs::File;
 use std::io;
-use std::os::fd::AsFd;
 
 /// The files of a process, and of the system, that a guest gets from its host if it opens them there.
 const OWN: [&str; 9] = ["io", "maps", "mem", "schedstat", "smaps", "smaps_rollup", "stat", "statm", "status"];
@@ -62,7 +61,7 @@ fn is_half_read(file: &OpenFile) -> bool {
 pub fn mark_half_read(pid: i32, files: &mut FilesImage) {
     for (fd, file) in files.first_fds().into_iter().zip(&mut files.files) {
         let Some(fd) = fd.filter(|_| is_half_read(file)) else { continue };
-        match copy_of(pid, fd).and_then(|copy| Bookmark::of(&copy)) {
+        match file_of(pid, fd).and_then(|copy| Bookmark::of(&copy)) {
             Ok(mark) => (file.kind, file.pos) = (FileKind::Maps(mark), 0),
             // The list is of a process that has ended.
             Err(error) if error.raw_os_error() == Some(libc::ESRCH) => file.pos = 0,
@@ -75,14 +74,14 @@ pub fn mark_half_read(pid: i32, files: &mut FilesImage) {
 pub fn go_to_marks(image: &ProcessImage) -> io::Result<()> {
     for (fd, file) in image.files.first_fds().into_iter().zip(&image.files.files) {
         if let (Some(fd), FileKind::Maps(mark)) = (fd, &file.kind) {
-            mark.go_to(&copy_of(image.pid, fd)?)?;
+            mark.go_to(&file_of(image.pid, fd)?)?;
         }
     }
     Ok(())
 }
 
-fn copy_of(pid: i32, fd: i32) -> io::Result<File> {
-    Ok(pidfd_getfd(pidfd_open(pid)?.as_fd(), fd)?.into())
+fn file_of(pid: i32, fd: i32) -> io::Result<File> {
+    Ok(copy_of(pid, fd)?.into())
 }
 
 fn named(files: &FilesImage, blocks: impl Fn(&OpenFile) -> bool) -> Vec<Blocker> {

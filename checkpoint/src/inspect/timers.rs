@@ -3,7 +3,7 @@
 use super::Blocker;
 use super::family::Family;
 use crate::image::{FileKind, PosixTimer};
-use linux::fd::{pidfd_getfd, pidfd_open};
+use linux::fd::copy_of;
 use linux::proc;
 use linux::proc::fdinfo::FdInfo;
 use linux::time_namespace::Offsets;
@@ -23,7 +23,7 @@ const ABSTIME: u32 = 1;
 pub fn timerfd(pid: i32, fd: i32) -> Option<FileKind> {
     const TRIES: usize = 16;
     const APART: Duration = Duration::from_millis(1);
-    let timer = pidfd_open(pid).and_then(|process| pidfd_getfd(process.as_fd(), fd)).ok();
+    let timer = copy_of(pid, fd).ok();
     let look = || {
         let begun = Instant::now();
         let _ = timer.as_ref().map(|timer| count_expirations(timer.as_fd()));

@@ -1,7 +1,7 @@
 //! The files that epolls and inotifies watch, and how a restore finds them again.
 
 use crate::image::{EpollTarget, FileKind, FilesImage, WatchImage};
-use linux::fd::{pidfd_getfd, pidfd_open};
+use linux::fd::{copy_of, pidfd_getfd, pidfd_open};
 use linux::file_handle::{self, FileHandle};
 use linux::file_identity::Identity;
 use linux::proc;
@@ -66,7 +66,7 @@ fn elsewhere(pid: i32, family: &[i32], ino: u64, is: &dyn Fn(i32, i32) -> bool) 
 
 /// Describes an inotify, if all watched files can be found and no event would be lost.
 pub fn inotify(pid: i32, fd: i32, mut watches: Vec<WatchImage>) -> FileKind {
-    let copy = pidfd_open(pid).and_then(|pidfd| pidfd_getfd(pidfd.as_fd(), fd));
+    let copy = copy_of(pid, fd);
     if copy.and_then(|copy| pipe::filled(copy.as_fd())).unwrap_or(0) > 0 {
         return FileKind::Unsupported { what: "an inotify with events that have not been read yet".into() };
     }

@@ -8,14 +8,14 @@
 use super::LiveError;
 use crate::inspect::tree;
 use crate::tracee::{Tracee, TraceeError};
-use linux::fd::{pidfd_getfd, pidfd_open};
+use linux::fd::copy_of;
 use linux::kcmp;
 use linux::proc;
 use linux::proc::status::Stat;
 use linux::rlimit::Lifted;
 use linux::userfaultfd::{TRACKING_FLAGS, Tracking};
 use nix::errno::Errno;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 /// Number of threads that are tried.
@@ -95,7 +95,7 @@ fn take_from(pid: i32, tid: i32) -> Result<(OwnedFd, i32), TraceeError> {
         }
         other => other?,
     } as i32;
-    let copy = pidfd_open(pid).and_then(|pidfd| pidfd_getfd(pidfd.as_fd(), made));
+    let copy = copy_of(pid, made);
     call(&mut tracee, "close", libc::SYS_close, made as u64)?;
     tracee.thaw()?;
     copy.map(|fd| (fd, made)).map_err(|errno| TraceeError::kernel("pidfd_getfd", tid, errno))

@@ -12,7 +12,7 @@ use crate::image::{Vma, VmaFlags};
 use crate::inspect;
 use crate::tracee::Tracee;
 use crate::tracee::fds::pass_one;
-use linux::fd::{pidfd_getfd, pidfd_open};
+use linux::fd::copy_of;
 use linux::pagemap_scan::Scanner;
 use linux::proc;
 use linux::rlimit::Lifted;
@@ -448,7 +448,7 @@ fn userfaultfd_of(tracee: &mut Tracee) -> Result<OwnedFd, RestoreError> {
     } else {
         made
     };
-    let copy = pidfd_open(tracee.pid()).and_then(|pidfd| pidfd_getfd(pidfd.as_fd(), inside as i32));
+    let copy = copy_of(tracee.pid(), inside as i32);
     tracee.must(0, "closing a userfaultfd", libc::SYS_close, [inside as u64, 0, 0, 0, 0, 0])?;
     copy.map_err(|errno| RestoreError::file("userfaultfd", errno))
 }

@@ -6,7 +6,7 @@
 use super::{RestoreError, layout};
 use crate::image::{Backing, FileKind, ProcessImage, Vma};
 use crate::tracee::{Call, Tracee};
-use linux::fd::{pidfd_getfd, pidfd_open};
+use linux::fd::copy_of;
 use linux::rlimit::Lifted;
 use linux::uring::{ENTRIES, Layout, PARAMETERS, Uring, polled};
 use nix::errno::Errno;
@@ -51,8 +51,7 @@ pub fn make_inside(tracee: &mut Tracee, ring: &Uring, is_guest: bool) -> Result<
     let parameters = if has_thread { polled::wanted() } else { vec![0; PARAMETERS] };
     let set_up = Call::must(MAKING, libc::SYS_io_uring_setup, [entries.into(), 0, 0, 0, 0, 0]);
     let made = tracee.must_all(0, &[set_up.input(1, &parameters)])?[0].value;
-    let copy =
-        pidfd_open(tracee.pid()).and_then(|task| pidfd_getfd(task.as_fd(), made as i32)).map_err(failed)?;
+    let copy = copy_of(tracee.pid(), made as i32).map_err(failed)?;
     if ring.is_polled() {
         return ring.fill_polled(copy.as_fd(), has_thread).map(|()| made).map_err(failed);
     }

@@ -9,7 +9,7 @@ use crate::image::{EpollTarget, FileKind, FilesImage, OpenFile, ProcessImage, Wa
 use crate::inspect::shared_epolls::is_at_hand;
 use crate::inspect::watches::{Mounts, ONLY_FLAGS, is_same, is_watched};
 use crate::tracee::{Call, Tracee};
-use linux::fd::{pidfd_getfd, pidfd_open};
+use linux::fd::copy_of;
 use linux::{inotify, pipe, proc};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open};
@@ -118,10 +118,6 @@ fn each_once(
 
 fn failed(pid: i32, fd: i32) -> impl Fn(Errno) -> RestoreError {
     move |errno| RestoreError::file(format!("restoring what fd {fd} of process {pid} watches"), errno)
-}
-
-fn copy_of(pid: i32, fd: i32) -> Result<OwnedFd, Errno> {
-    pidfd_getfd(pidfd_open(pid)?.as_fd(), fd)
 }
 
 /// Adds an epoll's targets: those that are epolls themselves (`nested`), or the others.

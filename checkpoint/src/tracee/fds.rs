@@ -6,12 +6,12 @@
 //! open file descriptions arrive, with their positions and flags.
 
 use crate::tracee::{Call, Tracee, TraceeError};
-use linux::fd::{pidfd_getfd, pidfd_open};
+use linux::fd::copy_of;
 use linux::rlimit::Lifted;
 use nix::sys::socket::{ControlMessage, MsgFlags, UnixAddr, sendmsg};
 use std::collections::BTreeSet;
 use std::io::IoSlice;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
 /// Bound on descriptor numbers.
 const MAX_FD: i32 = 1 << 20;
@@ -157,7 +157,7 @@ impl Door {
             .must_all(0, &[Call::must("making sockets", libc::SYS_socketpair, arguments).output(3, 8)])?;
         let (ends, _) = made[0].answer(0).as_chunks::<4>();
         let [inside, other] = [ends[0], ends[1]].map(i32::from_le_bytes);
-        let ours = pidfd_open(pid).and_then(|process| pidfd_getfd(process.as_fd(), other));
+        let ours = copy_of(pid, other);
         match ours {
             Ok(ours) => Ok((Door { ours, inside }, other)),
             Err(errno) => {

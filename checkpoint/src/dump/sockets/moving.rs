@@ -9,7 +9,7 @@ use crate::image::sockets::{Peer, SocketImage};
 use crate::image::{FileKind, FilesImage, OpenFile, ProcessImage};
 use crate::inspect::sockets::internet::{events, is_of_loopback};
 use crate::inspect::{Blocker, Rules};
-use linux::fd::{pidfd_getfd, pidfd_open};
+use linux::fd::copy_of;
 use linux::{proc, socket};
 use nix::sched::{CloneFlags, setns};
 use std::collections::{BTreeMap, BTreeSet};
@@ -131,7 +131,7 @@ fn note_route_sockets(pid: i32, image: &mut ProcessImage) {
         let Some(fd) = fd.filter(|_| is_unknown && file.stat.2 & libc::S_IFMT == libc::S_IFSOCK) else {
             continue;
         };
-        let Ok(copy) = pidfd_open(pid).and_then(|pidfd| pidfd_getfd(pidfd.as_fd(), fd)) else { continue };
+        let Ok(copy) = copy_of(pid, fd) else { continue };
         let number = |name| socket::number(copy.as_fd(), libc::SOL_SOCKET, name);
         let is_of_route = number(libc::SO_DOMAIN) == Ok(libc::AF_NETLINK)
             && number(libc::SO_PROTOCOL) == Ok(libc::NETLINK_ROUTE);

@@ -5,7 +5,7 @@
 
 use super::{Sockets, is_datagram};
 use crate::image::FilesImage;
-use linux::fd::{pidfd_getfd, pidfd_open};
+use linux::fd::copy_of;
 use linux::socket;
 use std::collections::BTreeSet;
 use std::os::fd::AsFd;
@@ -43,7 +43,7 @@ impl Sockets {
 /// Whether a socket waits without end, as home does for a guest.
 fn has_no_time_outs(pid: i32, fd: i32) -> bool {
     const NONE: [u8; 16] = [0; size_of::<libc::timeval>()];
-    pidfd_open(pid).and_then(|pidfd| pidfd_getfd(pidfd.as_fd(), fd)).is_ok_and(|copy| {
+    copy_of(pid, fd).is_ok_and(|copy| {
         let is_off = |name| {
             socket::option(copy.as_fd(), libc::SOL_SOCKET, name, NONE.len()).is_ok_and(|time| time == NONE)
         };

@@ -3,12 +3,12 @@
 use super::super::RestoreError;
 use super::PAGE;
 use crate::tracee::Tracee;
-use linux::fd::{pidfd_getfd, pidfd_open};
+use linux::fd::copy_of;
 use linux::process_vm;
 use linux::userfaultfd::{Filling, TRACKING_FLAGS};
 use nix::errno::Errno;
 use std::fs::{File, OpenOptions};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 
 /// Writes a task's memory, whether it runs or not.
@@ -143,7 +143,7 @@ fn filling_of(
 ) -> Result<Filling, RestoreError> {
     let args = [TRACKING_FLAGS as u64, 0, 0, 0, 0, 0];
     let inside = tracee.must(0, "userfaultfd", libc::SYS_userfaultfd, args)?;
-    let copy = pidfd_open(tracee.pid()).and_then(|pidfd| pidfd_getfd(pidfd.as_fd(), inside as i32));
+    let copy = copy_of(tracee.pid(), inside as i32);
     tracee.must(0, "closing a userfaultfd", libc::SYS_close, [inside as u64, 0, 0, 0, 0, 0])?;
     let filling = copy.and_then(with);
     filling.map_err(|errno| RestoreError::file("userfaultfd", errno))

@@ -14,7 +14,7 @@ use checkpoint::image::{FileKind, ProcessImage};
 use checkpoint::inspect::sockets::file_number;
 use checkpoint::inspect::sockets::internet::serves;
 use checkpoint::restore::Reserved;
-use linux::fd::{pidfd_getfd, pidfd_open};
+use linux::fd::copy_of;
 use linux::rights::Rights;
 use linux::{socket, socket_address as address};
 use nix::errno::Errno;
@@ -230,7 +230,7 @@ impl Addresses {
                 let fd = image.files.fds.iter().find(|fd| fd.file as usize == file)?;
                 Some((image.pid, fd.fd))
             });
-            let copy = holder.and_then(|(pid, fd)| pidfd_getfd(pidfd_open(pid).ok()?.as_fd(), fd).ok());
+            let copy = holder.and_then(|(pid, fd)| copy_of(pid, fd).ok());
             if let Some(copy) = copy {
                 self.add(key, copy, waiting(socket));
             }

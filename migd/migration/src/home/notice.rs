@@ -2,7 +2,7 @@
 //!
 //! A killed process says nothing itself, and a pipeline with a missing member would end as if all were well.
 
-use linux::fd::{pidfd_getfd, pidfd_open};
+use linux::fd::copy_of;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::stat::{SFlag, fstat};
 use std::fs::File;
@@ -46,7 +46,7 @@ pub fn tell(pid: i32, stderr: Option<FileId>, news: &str) {
 }
 
 fn write(pid: i32, known: Option<FileId>, text: &str) -> io::Result<()> {
-    let mut file = File::from(pidfd_getfd(pidfd_open(pid)?.as_fd(), 2)?);
+    let mut file = File::from(copy_of(pid, 2)?);
     let found = fstat(&file)?;
     let is_terminal = file.is_terminal();
     if !is_terminal && known != Some((found.st_dev, found.st_ino)) {

@@ -4,7 +4,7 @@
 use super::{Outcome, SupervisorHooks, device, person_of, table_of};
 use crate::messages::session::Question;
 use linux::apart;
-use linux::fd::{pidfd_getfd, pidfd_open};
+use linux::fd::{copy_of, pidfd_getfd};
 use linux::seccomp::{self, Answer, Call};
 use linux::{file_identity, proc};
 use nix::errno::Errno;
@@ -28,7 +28,7 @@ pub fn with_copy<T: Send>(
 ) -> Result<T, Errno> {
     // Questions about the copy and its closing are requests that this process serves itself.
     apart::ask(|| {
-        let guest = pidfd_getfd(pidfd_open(std::process::id() as i32)?.as_fd(), guest.as_raw_fd())?;
+        let guest = copy_of(std::process::id() as i32, guest.as_raw_fd())?;
         act(&pidfd_getfd(guest.as_fd(), descriptor as i32)?)
     })
 }
@@ -50,7 +50,7 @@ pub fn look_at(guest: BorrowedFd<'_>, descriptor: u64) -> Result<Open, Outcome> 
 pub fn give(call: &Call, listener: BorrowedFd<'_>, handle: &[u8], flags: i32) -> Result<(), Errno> {
     let path = [format!("/proc/{}/root", call.tid).as_bytes(), handle].concat();
     apart::ask(|| {
-        let listener = pidfd_getfd(pidfd_open(std::process::id() as i32)?.as_fd(), listener.as_raw_fd())?;
+        let listener = copy_of(std::process::id() as i32, listener.as_raw_fd())?;
         let file = open(path.as_slice(), OFlag::from_bits_retain(flags) | OFlag::O_CLOEXEC, Mode::empty())?;
         seccomp::answer_with_file(listener.as_fd(), call.id, file.as_fd(), flags & libc::O_CLOEXEC != 0)
     })

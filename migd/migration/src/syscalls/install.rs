@@ -5,10 +5,10 @@ use super::policy::Native;
 use crate::sandbox::Kin;
 use anyhow::{Context, Result};
 use checkpoint::tracee::Tracee;
-use linux::fd::{pidfd_getfd, pidfd_open};
+use linux::fd::copy_of;
 use linux::seccomp;
 use nix::errno::Errno;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 
 const PAGE: usize = 4096;
 /// Length of `struct sock_fprog`.
@@ -85,7 +85,7 @@ fn load(
         let errno = Errno::from_raw(i32::try_from(-inside).unwrap_or(libc::EIO));
         return Err(errno).context("installing the system-call filter");
     }
-    let taken = pidfd_open(tracee.pid()).and_then(|pidfd| pidfd_getfd(pidfd.as_fd(), inside as i32));
+    let taken = copy_of(tracee.pid(), inside as i32);
     tracee.must(0, "closing the listener", libc::SYS_close, [inside as u64, 0, 0, 0, 0, 0])?;
     taken.context("taking the listener out of the guest")
 }
