@@ -1,0 +1,206 @@
+//! The open files and working directories of a job, as home's shepherd hands them over and takes them back.
+
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::PathBuf;
+use std::sync::{Arc, PoisonError};
+
+use nix::fcntl::OFlag;
+
+use super::handles::{self, HandleKind, Kind, Position};
+use super::{HomeView, OF_NODE, Shared, files, loans, names, number, places, token_path};
+
+/// A guard that keeps all handles as long as it lives; see [`HomeView::hold`].
+#[must_use = "handles are held only as long as this lives"]
+pub struct HandleHold {
+    shared: Arc<Shared>,
+}
+
+impl Drop for HandleHold {
+    fn drop(&mut self) {
+        self.shared.handles.unhold();
+    }
+}
+
+impl HomeView {
+    /// Hands an open file of the deputy over: opening [`HomeView::handle_path`] on the host then
+    /// opens this very description. Open it there as root, since the guest's user may own a
+    /// descriptor of a file he could not open, and with the description's own flags.
+    ///
+    /// The handle ends, and with it this descriptor, when its last open on a host has ended.
+    pub fn add_handle(&self, file: OwnedFd, kind: HandleKind) -> io::Result<u64> {
+        let handle = self.shared.hand_over(file, kind)?;
+        Ok(handle)
+    }
+
+    /// Like [`HomeView::add_handle`], but the file does not stay open: its process still runs here, and may close it. A host can
+    /// open the handle, and use it after [`HomeView::fill_handle`].
+    pub fn add_empty_handle(&self, file: OwnedFd, kind: HandleKind) -> io::Result<u64> {
+        let place = self.shared.reopen(&file, nix::fcntl::OFlag::O_PATH)?;
+        let handle = self.add_handle(file, kind)?;
+        self.fill_handle(handle, place.as_fd()).map(|()| handle)
+    }
+
+    /// Gives a handle another open file description, which must be of the same file and have the handle's flags.
+    pub fn fill_handle(&self, handle: u64, file: BorrowedFd<'_>) -> io::Result<()> {
+        Ok(linux::fd::redirect(&self.shared.handles.get(handle)?.file, file)?)
+    }
+
+    /// Gives new handles numbers above this one, which another view has given out.
+    pub fn number_handles_above(&self, handle: u64) {
+        self.shared.handles.number_above(handle);
+    }
+
+    /// The path of a handle in the guest's file system.
+    pub fn handle_path(&self, handle: u64) -> PathBuf {
+        token_path(&self.shared.token, handle)
+    }
+
+    /// A descriptor of a handle's open file description, also of one the guest has opened itself.
+    pub fn handle_file(&self, handle: u64) -> Option<OwnedFd> {
+        if handle & OF_NODE != 0 {
+            let node = self.shared.nodes.get(handle & !OF_NODE).ok()?;
+            return self.shared.reopen(node.fd().ok()?, OFlag::O_PATH).ok();
+        }
+        self.shared.handles.get(handle).ok()?.file.try_clone().ok()
+    }
+
+    /// The kind of a handle's file. `None`: there is no such handle.
+    pub fn kind_of(&self, handle: u64) -> Option<HandleKind> {
+        if handle & OF_NODE != 0 {
+            return Some(HandleKind::Place);
+        }
+        let handle = self.shared.handles.get(handle).ok()?;
+        let flags = nix::fcntl::fcntl(&handle.file, nix::fcntl::FcntlArg::F_GETFL).ok()?;
+        Some(match &handle.kind {
+            _ if flags & libc::O_PATH != 0 => HandleKind::Place,
+            Kind::Regular(at) => HandleKind::Regular { shared_position: matches!(at, Position::Shared(_)) },
+            Kind::Directory(_) => HandleKind::Directory,
+            Kind::Stream(_) => HandleKind::Stream,
+        })
+    }
+
+    /// Notes that a deputy has the file of this handle open as well, and is to hear when the guests have closed it.
+    /// `false`: they have.
+    pub fn shared_with_deputy(&self, handle: u64) -> bool {
+        self.shared.handles.shared_with_deputy(handle)
+    }
+
+    /// Calls `act` with a handle's open file description. This makes no new descriptor, except for a node. `None`:
+    /// there is no such handle.
+    pub fn with_file<T>(&self, handle: u64, act: impl FnOnce(BorrowedFd<'_>) -> T) -> Option<T> {
+        if handle & OF_NODE != 0 {
+            return self.handle_file(handle).map(|file| act(file.as_fd()));
+        }
+        self.shared.handles.get(handle).ok().map(|handle| act(handle.file.as_fd()))
+    }
+
+    /// Whether the guest has left an open directory at this position, and has not moved it since. The position of
+    /// home's own description is right then.
+    pub fn is_left_at(&self, handle: u64, position: u64) -> bool {
+        let handle = self.shared.handles.get(handle);
+        handle.is_ok_and(|handle| match &handle.kind {
+            Kind::Directory(left_at) => {
+                *left_at.lock().unwrap_or_else(PoisonError::into_inner) == i64::try_from(position).ok()
+            }
+            _ => false,
+        })
+    }
+
+    /// A descriptor of the handle with this path in the guest's file system, as mappings have it; `None` if the path is
+    /// no handle's.
+    pub fn file_at(&self, path: &[u8]) -> Option<OwnedFd> {
+        let directory = path.strip_prefix(b"/")?.strip_prefix(self.shared.token_name.as_bytes())?;
+        let handle = names::named_handle(&self.shared, directory.strip_prefix(b"/")?).ok()?;
+        handle.file.try_clone().ok()
+    }
+
+    /// Opens a file only for reading that the guests have open to read it. Hosts know it by this inode number.
+    pub fn file_for_reading(&self, inode: u64) -> Option<OwnedFd> {
+        let handle = files::handle_of_inode(&self.shared, inode)?;
+        let flags = nix::fcntl::fcntl(&handle.file, nix::fcntl::FcntlArg::F_GETFL).ok()?;
+        (flags & libc::O_PATH == 0)
+            .then(|| self.shared.reopen(&handle.file, nix::fcntl::OFlag::O_RDONLY).ok())?
+    }
+
+    /// Takes the working directory that a thread of a guest had when its host last told it. `None`: the directory is
+    /// not home's, and has the same name on every node.
+    pub fn take_directory(&self, thread: i32) -> Option<OwnedFd> {
+        self.shared.directories.lock().unwrap_or_else(PoisonError::into_inner).remove(&thread)?
+    }
+
+    /// Whether a thread on this node still works in the directory that it had when a host last asked for it.
+    pub fn works_where_shown(&self, thread: i32) -> bool {
+        places::works_where_shown(&self.shared, thread)
+    }
+
+    /// Replaces paths of handles in a text for people by the names that their files have at home.
+    pub fn with_names(&self, text: &str) -> String {
+        let directory = format!("/{}/", self.shared.token_name);
+        let mut parts = text.split(directory.as_str());
+        let mut out = parts.next().unwrap_or_default().to_string();
+        for part in parts {
+            let (name, rest) =
+                part.split_at(part.find(|c: char| !c.is_ascii_alphanumeric()).unwrap_or(part.len()));
+            match self.name_at_home(name) {
+                Some(known) => out.push_str(&known),
+                None => out.extend([directory.as_str(), name]),
+            }
+            out.push_str(rest);
+        }
+        out
+    }
+
+    fn name_at_home(&self, name: &str) -> Option<String> {
+        let handle = names::named_handle(&self.shared, name.as_bytes()).ok()?;
+        let link =
+            nix::fcntl::readlinkat(self.shared.descriptors.as_fd(), number(&handle.file).as_str()).ok()?;
+        Some(link.to_string_lossy().into_owned())
+    }
+
+    /// Keeps all handles as long as the guard lives: in the freeze of a move from host to host or home, in
+    /// which the old place closes what the new one is still to open. A guest that runs would miss the effects of its closes.
+    pub fn hold(&self) -> HandleHold {
+        self.shared.handles.hold();
+        HandleHold { shared: Arc::clone(&self.shared) }
+    }
+
+    /// Sets a callback that gets the number of each handed-over handle that has ended. The deputy's own descriptor may
+    /// have to be closed too, or the other end of a pipe sees no end of file.
+    pub fn set_on_closed(&self, call: impl Fn(u64) + Send + Sync + 'static) {
+        self.shared.handles.set_on_closed(Arc::new(call));
+    }
+
+    /// The inode number under which hosts know the program of a process here.
+    pub fn inode_of_program(&self, pid: i32) -> Option<u64> {
+        let flags = nix::fcntl::OFlag::O_PATH | nix::fcntl::OFlag::O_CLOEXEC;
+        let file =
+            nix::fcntl::open(format!("/proc/{pid}/exe").as_str(), flags, nix::sys::stat::Mode::empty())
+                .ok()?;
+        self.shared.devices.find(file.as_fd()).ok().map(|found| found.device.inode(found.st.stx_ino))
+    }
+
+    /// Ends all handles at once.
+    pub fn release_all(&self) {
+        self.shared.cancel_waits(|_| true);
+        self.shared.handles.clear();
+    }
+
+    /// Ends all handles at once, except for one that stays open on a host, and those of lent files.
+    pub fn release_but(&self, kept: Option<u64>) {
+        let kept = [kept.as_slice(), &loans::handles(&self.shared)].concat();
+        self.release_unless(|handle| kept.contains(&handle.id));
+    }
+
+    /// Ends at once the handles whose close others may wait for, except for one that stays open on a host. The host closes
+    /// the others in its own time, so they must have no locks.
+    pub fn release_awaited(&self, kept: Option<u64>) {
+        self.release_unless(|handle| Some(handle.id) == kept || handle.is_only_read());
+    }
+
+    fn release_unless(&self, stays: impl Fn(&handles::Handle) -> bool) {
+        self.shared.cancel_waits(|_| true);
+        self.shared.handles.clear_but(stays);
+        self.shared.leases.with_delegations(|all| all.recall_all(&self.shared));
+    }
+}
