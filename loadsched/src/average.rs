@@ -21,6 +21,11 @@ impl Average {
         Average { steady: true, ..Average::default() }
     }
 
+    /// An average that has been 0 until now. Any other one begins with its first sample.
+    pub fn of_nothing() -> Average {
+        Average { seen: true, ..Average::default() }
+    }
+
     /// Takes in a sample, `elapsed_secs` after the last one.
     pub fn see(&mut self, now: f64, elapsed_secs: f64) {
         let keep = match (self.seen, self.steady) {
@@ -39,7 +44,7 @@ impl Average {
 }
 
 /// The part of a change that the fast average does not show yet after so many seconds.
-pub(crate) fn not_seen_after(seconds: f64) -> f64 {
+pub fn not_seen_after(seconds: f64) -> f64 {
     KEEP_PER_SECOND.powf(seconds.max(0.0))
 }
 

@@ -45,7 +45,7 @@ mod turns;
 mod usher;
 mod view;
 
-pub use average::Average;
+pub use average::{Average, not_seen_after};
 pub use away::waits_for;
 pub use decide::decide;
 pub use decision::{Action, Candidate, Decision, Numbers, Placement, Reason};

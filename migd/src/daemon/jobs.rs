@@ -519,7 +519,7 @@ impl Jobs {
     }
 
     /// A process and its descendants that belong to jobs.
-    fn family(&self, pid: i32) -> Vec<i32> {
+    pub fn family(&self, pid: i32) -> Vec<i32> {
         let mut family = vec![pid];
         let mut at = 0;
         while at < family.len() {

@@ -74,6 +74,10 @@ impl Seen {
             before.is_idle && before.cpu_ms.get(&(stat.pid, stat.start_time)) == Some(&stat.cpu_ms)
         };
         for (pid, count) in processes::runnable(stats, daemon.units, has_rested) {
+            // A node that counted its shepherds would send more away, the more it has sent.
+            if stats.get(&pid).is_some_and(Stat::is_ours) {
+                continue;
+            }
             *self.runnable.entry(pid).or_default() += count;
             let mut at = pid;
             while let Some(stat) = stats.get(&at)
@@ -88,13 +92,29 @@ impl Seen {
     fn families(&self) -> HashMap<i32, f64> {
         let mut families = HashMap::new();
         for &pid in self.runnable.keys() {
-            let above = std::iter::successors(Some(pid), |pid| self.parents.get(pid).copied());
-            // The number of parents bounds the walk, whatever `/proc` has shown.
-            for ancestor in above.take(self.parents.len() + 1) {
+            for ancestor in self.line_of(pid) {
                 *families.entry(ancestor).or_default() += self.mean(pid);
             }
         }
         families
+    }
+
+    /// A process and its ancestors.
+    fn line_of(&self, pid: i32) -> impl Iterator<Item = i32> {
+        // The number of parents bounds the walk, whatever `/proc` has shown.
+        std::iter::successors(Some(pid), |pid| self.parents.get(pid).copied()).take(self.parents.len() + 1)
+    }
+
+    /// Runnable threads of all processes, and of the guests with their descendants. Most programs of a script have ended by the
+    /// last look, and count all the same.
+    fn sums(&self, is_guest: impl Fn(i32) -> bool) -> (f64, f64) {
+        let add = |(all, guests), &pid| {
+            (
+                all + self.mean(pid),
+                guests + if self.line_of(pid).any(&is_guest) { self.mean(pid) } else { 0.0 },
+            )
+        };
+        self.runnable.keys().fold((0.0, 0.0), add)
     }
 
     fn mean(&self, pid: i32) -> f64 {
@@ -220,6 +240,7 @@ fn sample(
             bytes_per_sec: state.policy.slowest_rate(),
             min_age_ms: state.policy.settings.min_age_ms,
             is_crowded: running.all > offer.cpus.max(1.0) + 0.5,
+            has_room: running.all < offer.cpus.max(1.0) - 0.5,
         };
         state.jobs.find_batches(terms, now);
         if state.settle_accounts(stats) {
@@ -234,6 +255,7 @@ fn sample(
             process.terminal_ms = habit.typed_ms;
             if process.node == daemon.config.name && process.moving.is_none() {
                 process.wants(seen.mean(stat.pid), now);
+                process.shown.see(seen.mean(stat.pid), elapsed);
                 process.family_demand.see(families.get(&stat.pid).copied().unwrap_or(0.0), elapsed);
                 process.looked_at_children(stat, elapsed);
                 if let Some(reading) = habit.reading {
@@ -329,16 +351,11 @@ impl Running {
         let guests: HashMap<i32, u64> = state.guest_processes().collect();
         let arrived: HashSet<i32> = state.arrived_within(EVERY).collect();
         let speed = f64::from(state.own.speed.max(1)) / f64::from(STANDARD_SPEED);
-        let mut running = Running::default();
+        let (all, of_guests) = seen.sums(|pid| guests.contains_key(&pid));
+        let mut running = Running { all, guests: of_guests, ..Running::default() };
         for &pid in seen.runnable.keys() {
-            // A node that counted its shepherds would send more away, the more it has sent.
-            let Some(stat) = stats.get(&pid).filter(|stat| !stat.is_ours()) else { continue };
-            let threads = seen.mean(pid);
-            running.all += threads;
-            let elsewhere_ms = guests.get(&pid);
-            if elsewhere_ms.is_some() {
-                running.guests += threads;
-            }
+            let Some(stat) = stats.get(&pid) else { continue };
+            let (threads, elsewhere_ms) = (seen.mean(pid), guests.get(&pid));
             let job = state.jobs.processes.get(&pid);
             // A process that works elsewhere runs here only for its calls.
             let here = job.is_none_or(|job| job.node == state.own.name);
@@ -365,4 +382,17 @@ fn round(value: f64) -> f64 {
 pub fn user_name(uid: u32) -> String {
     let user = nix::unistd::User::from_uid(nix::unistd::Uid::from_raw(uid));
     user.ok().flatten().map_or_else(|| uid.to_string(), |user| user.name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_script_is_one_runnable_thread_if_each_look_finds_another_program() {
+        let programs = [(11, 10), (12, 10), (13, 10), (14, 10), (21, 20), (22, 20)];
+        let seen =
+            Seen { looks: 4, runnable: programs.map(|(pid, _)| (pid, 1)).into(), parents: programs.into() };
+        assert_eq!(seen.sums(|pid| pid == 10), (1.5, 1.0));
+    }
 }

@@ -82,7 +82,9 @@ impl Spreader {
         let file_of = |pid| Some((*jobs.get(&pid)?, linux::proc::link(pid, "exe").ok()?));
         let away_ms = |pid| daemon.lock().jobs.processes.get(&pid).map_or(0, |process| process.away_ms);
         let ended = |pid| linux::wait::kill(pid, 0).is_err().then(|| away_ms(pid));
-        let ready = programs.look(&glances.found, file_of, ended);
+        let mut ready = programs.look(&glances.found, file_of, ended);
+        let parents = parents_of_batches(&daemon.lock());
+        ready.extend(programs.scripts(&glances.found, &parents));
         // One that has come home had a reason for it.
         let has_stayed =
             |pid| daemon.lock().jobs.processes.get(&pid).is_none_or(|it| it.kept.migrations == 0);
@@ -147,15 +149,26 @@ fn crowds_its_host(state: &State, pid: i32) -> bool {
 
 /// Counts the programs that were placed, each where it is or where it goes.
 fn count(programs: &Programs, state: &State) -> Counts {
-    let mut counts = Counts::new();
+    let (mut counts, parents) = (Counts::new(), parents_of_batches(state));
     for (pid, placed) in programs.placed() {
         let Some(process) = state.jobs.processes.get(&pid) else { continue };
         let flight = process.moving.and_then(|id| state.migrations.get(&id));
         let node = flight.map_or(&process.node, |flight| &flight.info.to);
+        let is_script = |process: &Process| parents.contains(&process.parent);
+        let above = |one: &&Process| state.jobs.processes.get(&one.parent);
+        // A script stands for its programs, most of which nobody sees.
+        if std::iter::successors(above(&process), above).take(state.jobs.processes.len()).any(is_script) {
+            continue;
+        }
         *counts.entry(node.clone()).or_default() +=
-            if placed.elapsed() < UNMEASURED { 1.0 } else { process.demand.value() };
+            if placed.elapsed() < UNMEASURED || is_script(process) { 1.0 } else { process.demand.value() };
     }
     counts
+}
+
+/// The processes whose children are placed with all that they start.
+fn parents_of_batches(state: &State) -> Vec<i32> {
+    state.jobs.jobs.values().filter(|_| places_batches(state)).flat_map(|job| job.batch.parents()).collect()
 }
 
 fn has_such_jobs(daemon: &Daemon) -> bool {
@@ -200,9 +213,22 @@ fn processes_here(daemon: &Daemon) -> BTreeMap<i32, u64> {
 
 fn may_place(state: &State, process: &Process) -> bool {
     // A run that has grown, or has been moved, is the balancer's, which weighs its memory and its calls.
-    let is_fresh = process.kept.migrations == 0 && process.stay_until.is_none() && process.rss_bytes < LARGE;
+    let is_fresh =
+        process.kept.migrations == 0 && process.stay_until.is_none() && is_small(state, process.kept.pid);
     let is_meant = is_asked_for(state, process) || is_fresh && state.jobs.is_in_batch(process);
-    is_meant && !process.kept.locked && process.moving.is_none()
+    let is_free = |one: &Process| !one.kept.locked && one.moving.is_none() && one.with.is_none();
+    is_meant
+        && state
+            .jobs
+            .family(process.kept.pid)
+            .iter()
+            .filter_map(|pid| state.jobs.processes.get(pid))
+            .all(is_free)
+}
+
+/// Whether a process and its descendants may stand still for the whole move.
+fn is_small(state: &State, pid: i32) -> bool {
+    state.jobs.burden(pid).is_none_or(|burden| burden.apart_bytes < LARGE)
 }
 
 /// Takes in a program and its ancestors among `found`. The last look at all of `/proc` may have come before their births, or
@@ -255,8 +281,9 @@ fn place(
         to
     };
     let Some(to) = to else { return false };
+    let stop = stat.rss_bytes < LARGE && is_small(&daemon.lock(), stat.pid);
     // A program that cannot be moved now is looked at again.
-    begin_move(daemon, stat.pid, to, Manner { stop: stat.rss_bytes < LARGE, keep_ms: 0, ..Manner::default() })
+    begin_move(daemon, stat.pid, to, Manner { stop, keep_ms: 0, ..Manner::default() })
 }
 
 /// Has the balancer leave a process and its ancestors where they are, for a time.

@@ -44,12 +44,18 @@ fn a_batch_of_short_programs_behind_shells_runs_on_all_nodes() {
     run_batch(0.4, "sh -c 'perl run.pl $0; exit'");
 }
 
+#[test]
+fn a_batch_of_scripts_with_tiny_programs_runs_on_all_nodes() {
+    require_labs!();
+    run_batch(0.0, "sh -c 'for n in $(seq 20); do [ -e enough ] || perl run.pl >/dev/null; done; echo $0'");
+}
+
 /// Runs a command for each of 200 numbers, without `--spread`. `run.pl` computes for so many `seconds`, until some runs have been placed
 /// on both other nodes.
 fn run_batch(seconds: f64, command: &str) {
     let lab = Lab::up_with(3, &["--cpus-per-node", "0.5"]);
     let run = format!(
-        "until (-e 'enough' or (times)[0] > {seconds}) {{ $x += $_ for 1..2_000_000 }} print qq(@ARGV\\n)"
+        "until (-e 'enough' or (times)[0] > {seconds}) {{ $x += $_ for 1..1_000_000 }} print qq(@ARGV\\n)"
     );
     fs::write(lab.srv("node1", "run.pl"), run).expect("written");
     let job = lab.start(

@@ -91,6 +91,8 @@ pub struct Process {
     pub cantmove: Option<String>,
     /// The time at which the process last arrived on a node.
     pub moved_at: Option<Instant>,
+    /// The process' part of its home's average of runnable threads.
+    pub shown: Average,
     /// The node from which the process made its first move.
     pub first_node: Option<String>,
     /// The balancer leaves the process alone until then.
@@ -185,6 +187,7 @@ impl Process {
             cantmove: None,
             moved_at: None,
             first_node: None,
+            shown: Average::of_nothing(),
             stay_until: None,
             retreats: 0,
             demand: Average::default(),

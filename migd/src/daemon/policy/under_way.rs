@@ -1,6 +1,6 @@
 //! Lists the changes of load that the nodes' averages do not show yet.
 
-use super::super::jobs::Jobs;
+use super::super::jobs::{Jobs, Process};
 use super::super::state::State;
 use super::REMEMBER;
 use api::NodeInfo;
@@ -72,7 +72,7 @@ fn starts_and_ends(jobs: &Jobs, nodes: &[NodeInfo]) -> Vec<UnderWay> {
     let started = young.map(|process| UnderWay {
         from: usize::MAX,
         to: index(nodes, process.first_node.as_ref().unwrap_or(&process.node)),
-        demand: process.demand.value(),
+        demand: unseen_demand(process),
         left_ms: process.total_cpu_ms,
         mem_bytes: 0,
         arrived_ms: Some(process.least_age_ms()),
@@ -100,11 +100,35 @@ fn starts_and_ends(jobs: &Jobs, nodes: &[NodeInfo]) -> Vec<UnderWay> {
     started.chain(ended).collect()
 }
 
+/// The demand with which the start of a process counts. For a new one at home, the average tells how much of it is there already. By
+/// its age alone, a family would seem to have rivals on a node that it has to itself.
+fn unseen_demand(process: &Process) -> f64 {
+    const NEW_MS: u64 = 4000;
+    let demand = process.demand.value();
+    if process.age_ms >= NEW_MS || process.moved_at.is_some() {
+        return demand;
+    }
+    ((demand - process.shown.value()) / loadsched::not_seen_after(process.age_ms as f64 / 1000.0))
+        .clamp(0.0, demand)
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::super::jobs::Took;
     use super::super::super::processes::Stat;
     use super::*;
+
+    #[test]
+    fn a_start_counts_only_as_far_as_the_average_lacks_it() {
+        let mut jobs = Jobs::default();
+        jobs.register("home", &Stat { pid: 10, ..Stat::default() }, 0, api::JobSpec::default());
+        let process = jobs.processes.get_mut(&10).expect("registered");
+        process.wants(1.0, Instant::now());
+        assert_eq!(unseen_demand(process), 1.0);
+        // An idle node looks seldom, so that one sample makes nearly all of its average.
+        process.shown.see(1.0, 10.0);
+        assert!(unseen_demand(process) < 0.01);
+    }
 
     #[test]
     fn a_process_that_has_moved_starts_at_home_and_ends_away() {

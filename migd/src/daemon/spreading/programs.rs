@@ -8,6 +8,8 @@ use std::time::Instant;
 /// Least CPU time until a program is placed again, ms: after no node was better, and after its move has failed.
 const AGAIN_MS: u64 = 100;
 const RETRY_MS: u64 = 500;
+/// CPU time after which a script of a batch is placed, ms. The small helpers of its parent end before that.
+const SCRIPT_MS: u64 = 20;
 
 /// The run of a program in a process.
 struct Run {
@@ -110,6 +112,24 @@ impl Programs {
         }
         let due_ms = run.parent_at_ms.or(is_first.then_some(0)).map(|ms| ms + PARENT_MS);
         Some(works && cpu_ms >= due_ms.unwrap_or_else(|| self.runs.places_after_ms(&run.program)))
+    }
+
+    /// The children of these `parents` that start other programs, and are to be placed with them now.
+    pub fn scripts<'a>(&self, found: &'a BTreeMap<i32, Stat>, parents: &[i32]) -> Vec<&'a Stat> {
+        let (mut used_ms, mut at_work) = (BTreeMap::<i32, u64>::new(), HashSet::new());
+        for stat in found.values().take_while(|_| !parents.is_empty()) {
+            let mut line =
+                std::iter::successors(Some(stat), |stat| found.get(&stat.parent)).take(found.len());
+            if let Some(child) = line.find(|stat| parents.contains(&stat.parent)) {
+                *used_ms.entry(child.pid).or_default() += stat.cpu_ms + stat.children_ms;
+                at_work.extend((stat.state == 'R').then_some(child.pid));
+            }
+        }
+        let waits = |run: &Run| run.placed.is_none() && run.parent_at_ms.is_some();
+        used_ms.retain(|pid, ms| {
+            *ms >= SCRIPT_MS && at_work.contains(pid) && self.seen.get(pid).is_some_and(waits)
+        });
+        used_ms.keys().map(|pid| &found[pid]).collect()
     }
 
     /// Counts the runs of a file among a process and its ancestors.
@@ -238,6 +258,27 @@ mod tests {
         assert_eq!(placed(&mut programs, [make(800)]), [0; 0]);
         assert_eq!(placed(&mut programs, [make(810), stat(99, FIRST, 'R', 90)]), [99]);
         assert_eq!(placed(&mut programs, [make(9000)]), [0; 0]);
+    }
+
+    #[test]
+    fn a_script_of_a_batch_is_placed_once_when_its_programs_have_computed() {
+        let mut programs = Programs::default();
+        let is_placed = |children_ms| {
+            let all = [
+                stat(FIRST, 1, 'S', 0),
+                Stat { children_ms, ..stat(20, FIRST, 'S', 0) },
+                stat(30, 20, 'R', 10),
+            ];
+            let found = all.map(|stat| (stat.pid, stat)).into();
+            programs.look(&found, |_| Some((1, Vec::new())), |_| None);
+            assert!(programs.scripts(&found, &[]).is_empty());
+            programs
+                .scripts(&found, &[FIRST])
+                .first()
+                .inspect(|stat| programs.has_placed(stat, false))
+                .map(|stat| stat.pid)
+        };
+        assert_eq!([0, 10, 80].map(is_placed), [None, Some(20), None]);
     }
 
     #[test]
