@@ -237,7 +237,6 @@ fn seen(folder: &Path) -> Vec<String> {
 }
 
 fn changes_of_others_are_seen(m: &Mounted) {
-    fs::write(m.scratch.join("elsewhere"), b"").expect("written");
     for (n, (what, change)) in CHANGES.iter().enumerate() {
         let here = m.scratch.join(format!("shared{n}"));
         let there = m.path(&here);
@@ -252,7 +251,7 @@ fn changes_of_others_are_seen(m: &Mounted) {
         }
         change(&here);
         // The answer to any request that goes home comes behind the change.
-        drop(File::open(m.path(m.scratch.join("elsewhere"))).expect("opened"));
+        m.arrive();
         assert_eq!(seen(&there), seen(&here), "after {what}");
         let made = there.join("sub").is_dir().then(|| fs::write(there.join("sub/new"), b"new"));
         assert!(made.is_none_or(|made| made.is_ok()), "after {what}");
