@@ -337,3 +337,23 @@ fn an_unreadable_program_runs_and_a_pipe_has_no_limit_of_size() {
     }
     running.end().ok();
 }
+
+/// The task of such a process opens its files ahead, and once more when it has made the zombie.
+#[test]
+fn a_process_with_an_ended_child_keeps_its_pipes_and_many_files() {
+    require_labs!();
+    let lab = lab();
+    let program = "
+files = [open(f'log{n}', 'w', 1) for n in range(100)]
+os.fork() or os._exit(0)
+for step in range(8):
+    wait(str(step))
+    for file in files + [sys.stdout]: print(step, file=file, flush=True)
+wait('8')
+assert all(open(file.name).read().split() == list('01234567') for file in files)
+";
+    let job = start(&lab, program);
+    tour(&lab, &["node2", "node1"].repeat(4));
+    go_on(&lab, "8");
+    assert_eq!(job.end().ok().replace('\n', ""), "01234567");
+}

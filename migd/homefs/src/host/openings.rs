@@ -2,7 +2,7 @@
 //!
 //! Opening a handle takes two requests, LOOKUP and OPEN, and each would go home. Home gets
 //! all handles in one message instead, and gives both answers for each. The kernel's requests are then answered here.
-//! When all files are open, home is told which ones were opened.
+//! Home is told which ones were opened when all are open, and before any close.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -52,6 +52,8 @@ struct State {
 pub struct Openings {
     state: Mutex<State>,
     answered: Condvar,
+    /// Held while home is told of opens, so that no close overtakes them.
+    telling: Mutex<()>,
     /// The table may hold answers.
     is_used: AtomicBool,
 }
@@ -90,19 +92,29 @@ impl Openings {
         Ok(())
     }
 
-    /// Tells home which files were opened, before one of them can be closed, and gives back the answers that were not
-    /// used.
-    pub fn end(&self, home: &Arc<dyn Wire>) -> io::Result<()> {
-        let (opened, unused) = {
-            let mut state = self.lock();
-            // An answer that comes too late is given back when it comes.
-            self.is_used.store(false, Ordering::Release);
-            state.looked_up.clear();
-            (std::mem::take(&mut state.opened), std::mem::take(&mut state.known))
-        };
-        for part in opened.chunks(AT_ONCE) {
-            home.send(&request(op::OPENED_HANDLES, 0, 0, &words(part)))?;
+    /// Tells home which files were opened so far. This must come before each close: a task may open a file anew and close its old
+    /// descriptor, which home would take for the last one.
+    pub fn tell_opened(&self, home: &Arc<dyn Wire>) -> io::Result<()> {
+        if !self.is_used.load(Ordering::Acquire) {
+            return Ok(());
         }
+        let _telling = self.telling.lock().unwrap_or_else(PoisonError::into_inner);
+        let opened = std::mem::take(&mut self.lock().opened);
+        opened
+            .chunks(AT_ONCE)
+            .try_for_each(|part| home.send(&request(op::OPENED_HANDLES, 0, 0, &words(part))))
+    }
+
+    /// Tells home of the last opens, and gives back the answers that were not used.
+    pub fn end(&self, home: &Arc<dyn Wire>) -> io::Result<()> {
+        let unused = {
+            let mut state = self.lock();
+            state.looked_up.clear();
+            std::mem::take(&mut state.known)
+        };
+        let told = self.tell_opened(home);
+        self.is_used.store(false, Ordering::Release);
+        told?;
         give_back(unused.into_values(), home)
     }
 

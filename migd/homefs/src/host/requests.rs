@@ -317,10 +317,11 @@ impl HostView {
             op::OPEN if Reader(body).u32()? as i32 & (libc::O_ACCMODE | libc::O_TRUNC) == libc::O_RDONLY => {}
             op::OPEN | op::FALLOCATE | op::SETXATTR => self.owned.forget(header.nodeid),
             op::RELEASE => {
+                // If home is lost, so are its files.
+                let _ = self.openings.tell_opened(&self.wire);
                 self.owned.close(header.nodeid, handle);
                 self.delegated.close(header.nodeid, handle);
                 if self.ahead.close(handle) {
-                    // If home is lost, so are its files.
                     let _ = self.close_at_home(vec![handle]);
                     return self.write(&abi::bare_reply(header.unique, 0));
                 }
