@@ -21,7 +21,7 @@ impl Average {
         Average { steady: true, ..Average::default() }
     }
 
-    /// An average that has been 0 until now. Any other one begins with its first sample.
+    /// An average that has been 0 until now. A default average begins with its first sample.
     pub fn of_nothing() -> Average {
         Average { seen: true, ..Average::default() }
     }

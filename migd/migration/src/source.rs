@@ -142,7 +142,7 @@ impl Leaving {
         node.tell_directories(tree)?;
         let now = memory.is_wanted().then(|| node.relations()).flatten();
         memory.tell_standing(&mut out, now.as_deref(), node.work_where_shown(&pids))?;
-        // Of processes with one memory, only the first is followed.
+        // Pre-copy follows only the first of several processes with one memory.
         if memory.follows_all(&pids) {
             tree.tracees().for_each(|tracee| memory.stands_with(tracee));
         }

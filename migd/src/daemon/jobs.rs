@@ -18,6 +18,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
+/// Time between two looks at `/proc` that the books take in, ms.
+pub const LOOK_MS: u64 = 1000;
 /// The most processes that are followed. Further ones do not count as a job's.
 const MAX_PROCESSES: usize = 65_536;
 /// The most nodes remembered in a process' itinerary.
@@ -88,7 +90,7 @@ pub struct Ended {
     pub at: Instant,
     /// The node where it ran.
     pub node: String,
-    /// If it has moved: the node where it began, and its age, ms.
+    /// The first node and the age, ms, of a process that has moved.
     pub origin: Option<(String, u64)>,
     /// Number of its threads that wanted to run.
     pub demand: f64,

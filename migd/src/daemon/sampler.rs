@@ -19,7 +19,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 /// How often the node is measured.
-const EVERY: Duration = Duration::from_secs(1);
+const EVERY: Duration = Duration::from_millis(super::jobs::LOOK_MS);
 /// How many times runnable threads are counted within [`EVERY`], if a look takes no longer than [`CHEAP`]. A single
 /// look says little.
 const LOOKS: u32 = 4;

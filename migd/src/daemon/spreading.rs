@@ -85,7 +85,7 @@ impl Spreader {
         let mut ready = programs.look(&glances.found, file_of, ended);
         let parents = parents_of_batches(&daemon.lock());
         ready.extend(programs.scripts(&glances.found, &parents));
-        // One that has come home had a reason for it.
+        // A program that has come home had a reason for it.
         let has_stayed =
             |pid| daemon.lock().jobs.processes.get(&pid).is_none_or(|it| it.kept.migrations == 0);
         let stayer = ready.is_empty().then(|| programs.take_stayer(&glances.found, has_stayed)).flatten();
@@ -155,9 +155,8 @@ fn count(programs: &Programs, state: &State) -> Counts {
         let flight = process.moving.and_then(|id| state.migrations.get(&id));
         let node = flight.map_or(&process.node, |flight| &flight.info.to);
         let is_script = |process: &Process| parents.contains(&process.parent);
-        let above = |one: &&Process| state.jobs.processes.get(&one.parent);
-        // A script stands for its programs, most of which nobody sees.
-        if std::iter::successors(above(&process), above).take(state.jobs.processes.len()).any(is_script) {
+        // A script stands for its programs, most of which end between two looks.
+        if state.jobs.line_of(process).skip(1).any(is_script) {
             continue;
         }
         *counts.entry(node.clone()).or_default() +=
@@ -214,8 +213,8 @@ fn processes_here(daemon: &Daemon) -> BTreeMap<i32, u64> {
 fn may_place(state: &State, process: &Process) -> bool {
     // A run that has grown, or has been moved, is the balancer's, which weighs its memory and its calls.
     let is_fresh =
-        process.kept.migrations == 0 && process.stay_until.is_none() && is_small(state, process.kept.pid);
-    let is_meant = is_asked_for(state, process) || is_fresh && state.jobs.is_in_batch(process);
+        || process.kept.migrations == 0 && process.stay_until.is_none() && is_small(state, process.kept.pid);
+    let is_meant = is_asked_for(state, process) || state.jobs.is_in_batch(process) && is_fresh();
     let is_free = |one: &Process| !one.kept.locked && one.moving.is_none() && one.with.is_none();
     is_meant
         && state

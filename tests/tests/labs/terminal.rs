@@ -2,7 +2,7 @@
 
 use std::process::Command;
 use systest::build::program;
-use systest::lab::Lab;
+use systest::lab::{Lab, wait_for};
 use systest::pty::{INTERRUPT, SUSPEND, Terminal};
 use systest::require_labs;
 
@@ -83,7 +83,10 @@ fn ctrl_z_stops_and_fg_continues() {
         // The state of a deputy is `t`, because its shepherd traces it.
         assert!(matches!(state.trim(), "T" | "t"), "ps at home shows it stopped: {state}");
         terminal.press("fg\r");
-        terminal.expect("sleep 1000");
+        // bash prints the command before it hands the terminal over.
+        wait_for("the foreground", || {
+            lab.sh("node1", &format!("ps -o stat= -p {pid}")).ok().contains('+').then_some(())
+        });
         terminal.press(INTERRUPT);
         terminal.expect("ready> ");
         terminal.press("echo status=$?.\r");

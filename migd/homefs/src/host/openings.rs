@@ -2,7 +2,7 @@
 //!
 //! Opening a handle takes two requests, LOOKUP and OPEN, and each would go home. Home gets
 //! all handles in one message instead, and gives both answers for each. The kernel's requests are then answered here.
-//! Home is told which ones were opened when all are open, and before any close.
+//! Home is told which files were opened when all are open, and before any close.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -52,7 +52,7 @@ struct State {
 pub struct Openings {
     state: Mutex<State>,
     answered: Condvar,
-    /// Held while home is told of opens, so that no close overtakes them.
+    /// This lock is held while home is told of opens, so that no close overtakes them.
     telling: Mutex<()>,
     /// The table may hold answers.
     is_used: AtomicBool,
@@ -92,7 +92,7 @@ impl Openings {
         Ok(())
     }
 
-    /// Tells home which files were opened so far. This must come before each close: a task may open a file anew and close its old
+    /// Tells home which files were opened so far. This message must come before each close: a task may open a file anew and close its old
     /// descriptor, which home would take for the last one.
     pub fn tell_opened(&self, home: &Arc<dyn Wire>) -> io::Result<()> {
         if !self.is_used.load(Ordering::Acquire) {

@@ -74,7 +74,7 @@ pub enum Piece {
         /// The processes work in the directories that they had when home was last asked.
         stays: bool,
     },
-    /// The only process, and the ranges of its mappings. It was frozen before it was announced, and no round comes.
+    /// The only process, and the ranges of its mappings. The process is frozen already, and no round comes.
     Alone(i32, Vec<(u64, u64)>),
     Image,
 }

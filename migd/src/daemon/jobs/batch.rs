@@ -6,7 +6,7 @@
 mod run;
 
 use self::run::Run;
-use super::{Jobs, Process};
+use super::{Jobs, LOOK_MS, Process};
 use api::JobSpec;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -15,8 +15,6 @@ use std::time::{Duration, Instant};
 const SHORT_MS: u64 = 750;
 /// The age by which the balancer has sent a family away from a busy home, ms.
 const STAYED_MS: u64 = 3000;
-/// Time between two looks, ms. Ages are those of the look before this one.
-const LOOK_MS: u64 = 1000;
 /// A program is forgotten if no run ends within this time and twice the life of the last one.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// How long a program is kept out after one of its runs could not leave by itself. Its family may be able to.
@@ -25,9 +23,9 @@ const BARRED: Duration = Duration::from_secs(60);
 /// The circumstances of a look.
 #[derive(Debug, Clone, Copy)]
 pub struct Terms {
-    /// What a move carries, bytes a second.
+    /// The transfer rate of a move, bytes a second.
     pub bytes_per_sec: f64,
-    /// The age before which the balancer moves nobody, ms.
+    /// The age before which the balancer moves no process, ms.
     pub min_age_ms: u64,
     /// More threads want to run at home than it has CPUs.
     pub is_crowded: bool,
@@ -88,6 +86,7 @@ impl Jobs {
     /// Learns from the processes that had ended at the last look.
     pub fn find_batches(&mut self, terms: Terms, now: Instant) {
         let ended = self.departed.values().map(|(process, _)| process);
+        // Ages are those of the look before this one.
         for run in ended.filter(|run| run.age_ms + LOOK_MS >= terms.min_age_ms) {
             let named = self.shows_program(run, terms).map(|bytes| (Kind::Named(run.comm.clone()), bytes));
             if let Some((kind, bytes)) =
@@ -114,8 +113,8 @@ impl Jobs {
         self.processes.values().chain(self.departed.values().map(|(process, _)| process))
     }
 
-    /// A process and its ancestors among these.
-    fn line_of<'a>(&'a self, process: &'a Process) -> impl Iterator<Item = &'a Process> {
+    /// A process and its ancestors, including ancestors that lived until the last look.
+    pub fn line_of<'a>(&'a self, process: &'a Process) -> impl Iterator<Item = &'a Process> {
         let parent = |one: &&Process| {
             self.processes.get(&one.parent).or(self.departed.get(&one.parent).map(|(parent, _)| parent))
         };

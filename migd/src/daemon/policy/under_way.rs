@@ -1,15 +1,12 @@
 //! Lists the changes of load that the nodes' averages do not show yet.
 
-use super::super::jobs::{Jobs, Process};
+use super::super::jobs::{Jobs, LOOK_MS, Process};
 use super::super::state::State;
 use super::REMEMBER;
 use api::NodeInfo;
 use loadsched::UnderWay;
 use std::cmp::Reverse;
 use std::time::Instant;
-
-/// Time between two looks at `/proc`, ms. A process that has ended lived for half of it after the last look.
-const LOOK_MS: u64 = 1000;
 
 fn index(nodes: &[NodeInfo], name: &str) -> usize {
     nodes.iter().position(|node| node.name == name).unwrap_or(usize::MAX)
@@ -84,6 +81,7 @@ fn starts_and_ends(jobs: &Jobs, nodes: &[NodeInfo]) -> Vec<UnderWay> {
         let slower = nodes.get(node).map_or(1.0, |node| (node.runnable / node.cpus.max(0.01)).max(1.0));
         let (first, lived_ms) = match &ended.origin {
             Some((first, age_ms)) => (index(nodes, first), *age_ms),
+            // A process ends halfway between two looks, on average.
             None => (node, (ended.left_ms as f64 * slower) as u64 + LOOK_MS / 2),
         };
         let ago_ms = ended.at.elapsed().as_millis() as u64;
@@ -100,8 +98,8 @@ fn starts_and_ends(jobs: &Jobs, nodes: &[NodeInfo]) -> Vec<UnderWay> {
     started.chain(ended).collect()
 }
 
-/// The demand with which the start of a process counts. For a new one at home, the average tells how much of it is there already. By
-/// its age alone, a family would seem to have rivals on a node that it has to itself.
+/// The demand with which the start of a process counts. A new process at home counts only with the part that the
+/// average lacks. Otherwise a family would seem to have rivals on a node that it has to itself.
 fn unseen_demand(process: &Process) -> f64 {
     const NEW_MS: u64 = 4000;
     let demand = process.demand.value();

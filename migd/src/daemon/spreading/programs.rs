@@ -20,7 +20,7 @@ struct Run {
     /// The CPU time at which the process last had a child.
     parent_at_ms: Option<u64>,
     placed: Option<Instant>,
-    /// The name that the process had when it was left at home. Another one tells of another program.
+    /// The name that the process had when it was left at home. Another name means another program.
     stays_as: Option<String>,
     /// The CPU time from which on a placed program is looked at again. `None`: it has left, or has not been placed.
     again_at_ms: Option<u64>,
@@ -116,8 +116,11 @@ impl Programs {
 
     /// The children of these `parents` that start other programs, and are to be placed with them now.
     pub fn scripts<'a>(&self, found: &'a BTreeMap<i32, Stat>, parents: &[i32]) -> Vec<&'a Stat> {
+        if parents.is_empty() {
+            return Vec::new();
+        }
         let (mut used_ms, mut at_work) = (BTreeMap::<i32, u64>::new(), HashSet::new());
-        for stat in found.values().take_while(|_| !parents.is_empty()) {
+        for stat in found.values() {
             let mut line =
                 std::iter::successors(Some(stat), |stat| found.get(&stat.parent)).take(found.len());
             if let Some(child) = line.find(|stat| parents.contains(&stat.parent)) {

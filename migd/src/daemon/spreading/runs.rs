@@ -41,7 +41,7 @@ impl Runs {
     }
 
     /// The CPU time after which the next run is placed, ms. A short program stays, unless this run is far longer than the
-    /// others. One whose runs would mostly be placed in any case goes at its start: it is smallest then, and does not wait for its
+    /// others. A program whose runs would mostly be placed in any case goes at its start: it is smallest then, and does not wait for its
     /// turns on a crowded home.
     pub fn places_after_ms(&self, program: &Program) -> u64 {
         let Some(runs) = self.0.get(program).filter(|runs| runs.len() >= FEWEST) else { return SHOWS_MS };

@@ -3,7 +3,7 @@
 use super::super::{HomeCalls, Process};
 use std::ops::Range;
 
-/// CPU time of a run at the last look before its end, ms. A shorter one gains nothing by a move, and the balancer is in time
+/// CPU time of a run at the last look before its end, ms. A shorter run gains nothing by a move, and the balancer is in time
 /// for a longer one.
 const RUN_MS: Range<u64> = 150..16_000;
 /// The most that a run may lose by the transfer of its memory and by calls home, as a part of its CPU time.
@@ -18,7 +18,7 @@ const SERIAL: f64 = 1.75;
 pub struct Run {
     pub cpu_ms: u64,
     pub bytes: u64,
-    /// It was at work before the last look. One that this look has found first may be the successor of a run that has ended.
+    /// The run was at work before the last look. A newer run may only be the successor of a run that has ended.
     pub was_busy: bool,
     demand: f64,
     calls: HomeCalls,
@@ -52,17 +52,17 @@ impl Run {
         self.is_tied |= one.is_tied;
     }
 
-    /// Whether it works on one thing at a time.
+    /// Whether the run works on one thing at a time.
     pub fn is_serial(&self) -> bool {
         self.demand <= SERIAL
     }
 
-    /// Whether its calls are known as well as they will be. A short run that is away mostly ends before they are told.
+    /// Whether the run's calls are known as well as they will be. A short run that is away mostly ends before they are told.
     pub fn is_known(&self) -> bool {
         self.is_away || self.calls.is_known()
     }
 
-    /// Whether it would have gained by a move whose memory takes `transfer_ms`.
+    /// Whether the run would have gained by a move whose memory takes `transfer_ms`.
     pub fn was_worth_a_move(&self, transfer_ms: f64) -> bool {
         RUN_MS.contains(&self.cpu_ms)
             && !self.is_tied
