@@ -43,12 +43,16 @@ fn images_of_earlier_releases() {
         unpack(&folder.join("sample.zst"), &at("sample"));
         fs::set_permissions(at("sample"), fs::Permissions::from_mode(0o755)).expect("a program");
         fs::copy(folder.join("kept"), at("kept")).expect("copies");
+        // This much holds on any CPU.
+        let verified = migckpt().arg("verify").arg(at("img")).output().expect("runs");
+        assert!(verified.status.success(), "{folder:?}: {}", String::from_utf8_lossy(&verified.stderr));
         let mut command = Command::new("unshare");
         command.args(["-mpf", "--kill-child", "--mount-proc", "bash", "-c", RESTORE, "bash"]);
         let done = command.arg(unpacked.path()).arg(migckpt().get_program()).stdin(Stdio::null()).output();
         let done = done.expect("runs");
         let (said, errors) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
-        if done.status.code() == Some(128 + libc::SIGILL) {
+        let lacks_registers = errors.contains("(AVX-512)") && !is_x86_feature_detected!("avx512f");
+        if lacks_registers || done.status.code() == Some(128 + libc::SIGILL) {
             skip(test, &format!("{} uses instructions that this CPU lacks", folder.display()));
             continue;
         }
