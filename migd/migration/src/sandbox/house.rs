@@ -143,10 +143,11 @@ impl GuestHouse {
         self.view = Some(view);
     }
 
-    /// Runs `open`, by which these files are opened.
+    /// Runs `open`, by which `such` files of these tables are opened.
     fn opening<'a, T>(
         &mut self,
         files: impl Iterator<Item = &'a FilesImage>,
+        such: fn(&OpenFile) -> bool,
         open: impl FnOnce(&mut GuestHouse) -> Result<T, HouseError>,
     ) -> Result<T, HouseError> {
         let files: Vec<&FilesImage> = files.collect();
@@ -157,7 +158,8 @@ impl GuestHouse {
             (FileKind::Foreign { handle }, libc::S_IFREG) if !by_names => Some(*handle),
             _ => None,
         };
-        let mut handles: Vec<u64> = files.iter().flat_map(|files| &files.files).filter_map(handle).collect();
+        let wanted = files.iter().flat_map(|files| &files.files).filter(|file| such(file));
+        let mut handles: Vec<u64> = wanted.filter_map(handle).collect();
         // Several guests may have the same file.
         handles.sort_unstable();
         handles.dedup();
@@ -233,9 +235,11 @@ impl GuestHouse {
     /// The leaders run nothing yet. Returns their PIDs as the caller sees them.
     pub fn spawn(&mut self, images: &[ProcessImage]) -> Result<Vec<i32>, HouseError> {
         let members = images.iter().map(Member::of).collect();
-        self.opening(images.iter().map(|image| &image.files), |house| {
-            house.ask(&Command::Spawn(Spawn { members }), SPAWN_LIMIT)?.done()
-        })?;
+        self.opening(
+            images.iter().map(|image| &image.files),
+            |_| true,
+            |house| house.ask(&Command::Spawn(Spawn { members }), SPAWN_LIMIT)?.done(),
+        )?;
         self.find(images.iter().map(|image| (image.pid, image.ppid)))
     }
 
@@ -277,23 +281,31 @@ impl GuestHouse {
     /// Has PID 1 open the files of such a guest, until [`GuestHouse::let_go`]. Returns PID 1's number of each
     /// file that [`super::files_to_open`] gives.
     pub fn open(&mut self, files: &FilesImage, owner: Owner) -> Result<Vec<i32>, HouseError> {
-        self.opening(std::iter::once(files), |house| {
-            house.ask(&Command::Open(files.clone(), owner), SPAWN_LIMIT)?.numbers()
-        })
+        self.opening(
+            std::iter::once(files),
+            |_| true,
+            |house| house.ask(&Command::Open(files.clone(), owner), SPAWN_LIMIT)?.numbers(),
+        )
     }
 
     /// Has PID 1 open the files that the expected processes have in common, until [`GuestHouse::let_go`].
     pub fn share(&mut self, images: &[ProcessImage]) -> Result<(), HouseError> {
         let members = images.iter().map(Member::of).collect();
-        self.opening(images.iter().map(|image| &image.files), |house| {
-            house.ask(&Command::Share(Spawn { members }), SPAWN_LIMIT)?.done()
-        })
+        self.opening(
+            images.iter().map(|image| &image.files),
+            |file| file.shared != 0,
+            |house| house.ask(&Command::Share(Spawn { members }), SPAWN_LIMIT)?.done(),
+        )
     }
 
     /// Like [`GuestHouse::open`], for the process with this index among those that share files. The numbers count until
     /// the next call.
     pub fn open_of(&mut self, who: usize, files: &FilesImage) -> Result<Vec<i32>, HouseError> {
-        self.opening(std::iter::once(files), |house| house.ask(&Command::OpenOf(who), SPAWN_LIMIT)?.numbers())
+        self.opening(
+            std::iter::once(files),
+            |file| file.shared == 0,
+            |house| house.ask(&Command::OpenOf(who), SPAWN_LIMIT)?.numbers(),
+        )
     }
 
     /// Takes another process that this thread traces: its PID as the caller sees it, and in the house. Guests
