@@ -7,14 +7,15 @@ use super::super::worker::Worker;
 use super::Session;
 use super::files::{Case, compare};
 use anyhow::{Context, Result, ensure};
+use api::MigrationInfo;
 use std::time::Instant;
 
 const FAMILY: &str = include_str!("../family.py");
 const STARTS: Case =
     Case::again("fork, exec and wait of true", "for ((n = 0; n < COUNT / 20; n++)); do /bin/true; done", 2.0);
-/// Runs the job `$0` on a home that claims to be slow. Each of its `$1` programs computes until it is away, for 2 s at most.
+/// Runs the job `$0` on a home that claims to be slow. It runs the program `$2` for `$1` times.
 const PLACED: &str = r#"export home=$(readlink /proc/self/ns/pid)
-export program='1 while readlink "/proc/self/ns/pid" eq $ENV{home} and time < $^T + 2'
+export program=$2
 speed=$(mosctl status --json | grep -o '"speed": *[0-9]*' | head -n 1 | tr -dc 0-9)
 trap 'mosctl setspeed $speed' EXIT
 mosctl setspeed 100 && mosrun --spread -J $0 sh -ec 'for n in $(seq $0); do perl -e "$program"; done' $1"#;
@@ -83,19 +84,33 @@ fn started_away(session: &Session<'_>, measure: &mut Measure) -> Result<()> {
     Ok(())
 }
 
-/// Times the moves of small programs of a job that is spread, one after the other. Only the first needs a new house.
+/// Times small programs of a job that is spread, one after the other. Only the first needs a new house.
+///
+/// A program begins at home, and runs there for most of its move. Its own clock tells what it loses meanwhile.
 fn place(session: &Session<'_>, measure: &mut Measure) -> Result<()> {
-    let (cluster, count) = (session.cluster, 1 + 3 * session.plan.repeat);
+    let (cluster, count) = (session.cluster, (1 + 3 * session.plan.repeat).to_string());
     let job = format!("placed-{}", cluster.fresh_number());
-    let ended = cluster.exec(1).args(["sh", "-c", PLACED, &job, &count.to_string()]).output()?;
+    let ended =
+        cluster.exec(1).args(["sh", "-c", PLACED, &job, &count, include_str!("../placed.pl")]).output()?;
     ensure!(ended.status.success(), "programs were not placed: {}", String::from_utf8_lossy(&ended.stderr));
+    let said = String::from_utf8(ended.stdout)?;
+    let lost: Vec<f64> = said.lines().filter_map(|line| line.strip_prefix("lost ")?.parse().ok()).collect();
+    let lost = median(lost.get(1..).unwrap_or_default());
     let mut moves = cluster.history_of(&job)?;
     moves.sort_by_key(|one| one.id);
-    let later: Vec<f64> = moves.iter().skip(1).map(|one| one.total_ms).collect();
+    let of_later =
+        |time: fn(&MigrationInfo) -> f64| median(&moves.iter().skip(1).map(time).collect::<Vec<_>>());
     let mut row = Row::new("programs placed by --spread");
-    row.value("first_ms", moves.first().map(|one| one.total_ms)).value("move_ms", median(&later));
+    row.value("first_ms", moves.first().map(|one| one.total_ms))
+        .value("move_ms", of_later(|one| one.total_ms))
+        .value("freeze_ms", of_later(|one| one.freeze_ms))
+        .value("lost_ms", lost);
     measure.rows.push(row);
-    measure.want("move of a program that --spread places after an earlier one, ms", median(&later), 15.0);
+    measure.want(
+        "move of a program that --spread places after an earlier one, ms",
+        of_later(|one| one.total_ms),
+        15.0,
+    );
     Ok(())
 }
 
