@@ -73,7 +73,7 @@ pub fn read_quickly(pid: i32) -> io::Result<Vec<Vma>> {
 }
 
 /// Reads mappings from the text of `maps` or `smaps`.
-pub(crate) fn of_text(pid: i32, text: &[u8]) -> io::Result<Vec<Vma>> {
+pub fn of_text(pid: i32, text: &[u8]) -> io::Result<Vec<Vma>> {
     knowing_files(pid, maps::parse(text))
 }
 

@@ -20,7 +20,7 @@ use super::mappings::{self, Contents};
 use super::pkeys::{self, Keys};
 use super::{FileSource, RestoreError, layout};
 use crate::image::inherited::{Kept, outside};
-use crate::image::{MmImage, Vma};
+use crate::image::{Backing, MmImage, Vma};
 use crate::live::mapping_kind::{Kind, kind};
 use crate::tracee::{Call, Tracee};
 use linux::pagemap_scan::{IS_FILE, Part, Scanner};
@@ -121,6 +121,18 @@ impl Prefill {
         let marks =
             mappings::forget_marks(mm, |vma| worth_keeping(std::slice::from_ref(vma)).next().is_some());
         Prefill { vmas, marks, arms, ..Prefill::default() }
+    }
+
+    /// Makes the private mappings of files of a frozen process, and places no page: these all come with its state. The task
+    /// stands in its stub.
+    pub fn of_files(
+        tracee: &mut Tracee,
+        mut vmas: Vec<Vma>,
+        files: &mut dyn FileSource,
+    ) -> Result<Prefill, RestoreError> {
+        vmas.retain(|vma| layout::is_special(vma) || matches!(vma.backing, Backing::File(_)) && !vma.shared);
+        let mut prefill = Prefill { whole: true, ..Prefill::default() };
+        prefill.fit_mappings(tracee, &vmas, files).map(|()| prefill)
     }
 
     /// Makes memory that was there before ready to be used again.
@@ -229,6 +241,15 @@ impl Prefill {
             self.begin_kept(tracee)?;
             self.is_keyless = pkeys::has_none(tracee)?;
         }
+        self.fit_mappings(tracee, vmas, files)
+    }
+
+    fn fit_mappings(
+        &mut self,
+        tracee: &mut Tracee,
+        vmas: &[Vma],
+        files: &mut dyn FileSource,
+    ) -> Result<(), RestoreError> {
         let wanted: Vec<Vma> = told(vmas).map(Cow::into_owned).collect();
         self.drop_stale(tracee)?;
         if self.fits && wanted == self.wanted {

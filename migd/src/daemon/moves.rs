@@ -527,7 +527,11 @@ async fn prepare(daemon: &Arc<Daemon>, wish: &Wish, what: &str) -> Result<(Targe
         }
     };
     let (mut bytes, mut is_plain) = (burden.apart_bytes, false);
-    if from == daemon.config.name {
+    // The shepherd of a vacant house looks by itself, while the host works. A blocker costs that house.
+    let is_left_to_shepherd = wish.cause == Cause::Placement
+        && wish.manner.stop
+        && spreading::vacancies::is_vacant(daemon, wish.pid, &wish.to);
+    if from == daemon.config.name && !is_left_to_shepherd {
         let found = look(daemon, wish.pid, &wish.to).await?;
         (bytes, is_plain) = (found.explanation.predicted_bytes, found.is_plain);
         if !found.explanation.blockers.is_empty() {

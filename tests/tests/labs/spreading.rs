@@ -192,6 +192,39 @@ fn a_house_passes_on_no_rights_or_locks_and_may_be_lost_while_it_is_vacant() {
     await_no_shepherds(&lab);
 }
 
+/// The host makes the task of a program that still runs at home, and the program may be another one by its freeze.
+#[test]
+fn a_program_may_change_while_it_is_placed() {
+    require_labs!();
+    let lab = slow_home();
+    fs::write(lab.srv("node1", "changing.c"), include_str!("../../programs/changing.c")).expect("written");
+    lab.sh("node1", "cd /srv && cc changing.c -o 0.out && cp 0.out 1.out && mkdir 0 1").ok();
+    lab.sh("node1", "cd /srv && printf 0 >0/number && printf 1 >1/number").ok();
+    // The group of a lab's commands has no number in the node.
+    let script =
+        "setsid -w sh -ec 'for n in $(seq 8); do for change in directory mapping group child program; do
+        ./placed; ./0.out $change; done; done'";
+    let wanted = "1 directory\n1 mapping\n1 group\n1 child\n1 program\n".repeat(8);
+    assert_eq!(spread(&lab, script).end().ok(), wanted);
+    await_no_shepherds(&lab);
+}
+
+/// The shepherd of a vacant house looks at a program only after it has asked the host for a task.
+const HINDERED: &str = r#"
+./placed; perl -e 'open K, "/dev/kmsg" or die; 1 while (times)[0] < 0.5; print readlink("/proc/self/ns/pid") eq $ENV{AT_HOME}'
+./placed; ./placed echo next
+perl -MIO::Socket::INET -e '$listens = IO::Socket::INET->new(Listen => 1, LocalAddr => "127.0.0.1:7070") or die;
+    open F, ">listens"; print { $listens->accept } "served
+"; sleep 1' &
+until [ -e listens ]; do sleep 0.1; done
+./placed; bash -c 'exec ./placed cat </dev/tcp/127.0.0.1/7070'; wait"#;
+
+#[test]
+fn a_program_for_a_vacant_house_may_have_a_blocker_or_a_socket() {
+    require_labs!();
+    assert_eq!(spread(&slow_home(), HINDERED).end().ok(), "1 11 1 next\n1 1 served\n");
+}
+
 /// The workers are busy in a second thread, until each is in a house without its parent.
 const LATE_PARENT: &str = "import os, threading
 house = lambda: os.readlink('/proc/self/ns/pid')

@@ -7,6 +7,7 @@
 
 mod addresses;
 mod ahead;
+mod alone;
 mod backlog;
 mod births;
 mod carry;

@@ -16,7 +16,7 @@ use crate::messages::rounds::{self, FilesAhead};
 use crate::messages::session::{self, StepKind, Welcome};
 use crate::preflight;
 use crate::rights::{self, Users};
-use crate::sandbox::Setup;
+use crate::sandbox::{Kin, Setup};
 use crate::source::candidates::Candidate;
 use crate::source::precopy::Followable;
 use crate::source::throttle::Throttle;
@@ -36,7 +36,7 @@ use linux::rights::Rights;
 use linux::time_namespace::Offsets;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io::{self, Write};
+use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::time::{Duration, Instant};
@@ -56,13 +56,13 @@ impl Home {
         let keeps = manner.keep_ms > 0 && !manner.stop && !dry_run && self.keeping.has_room();
         let clocks = Offsets::of(self.args.pid).ok();
         let (back, known) = back.unzip();
-        let prepared =
-            self.check_leaving(how).inspect_err(|_| back.iter().for_each(|host| host.link.close()));
-        let prepared = prepared.and_then(|shareable| {
-            let host = back.map_or_else(|| self.prepare_out(node, keeps), Ok)?;
-            self.announce_sockets(&host).inspect_err(|_| host.link.close())?;
-            Ok((host, self.clear_outsiders(shareable).unwrap_or_default()))
-        });
+        // A vacant house makes the task while this node looks at the process.
+        let looks_later =
+            back.as_ref().is_some_and(|host| manner.stop && host.link.version() >= session::WITH_OUTLINES);
+        let prepared = match back {
+            Some(host) if looks_later => Ok((host, Cleared::default())),
+            back => self.look_and_connect(node, how, keeps, back),
+        };
         let (host, cleared) = match prepared {
             Ok(prepared) => prepared,
             Err(error) => {
@@ -72,6 +72,9 @@ impl Home {
         };
         let mut out = Out {
             course: Course::new(id, epoch, how),
+            task: self.order_task(&host, how),
+            unlooked: looks_later.then_some(how),
+            refusal: None,
             host,
             leaving: None,
             asked: None,
@@ -110,6 +113,27 @@ impl Home {
             Err(MoveError::Ended) => (Place::Gone, Err(MoveError::Ended)),
             result => (place, result.map_err(|error| error.or_ended(self.args.pid))),
         }
+    }
+
+    /// Looks at the processes, and connects to the host unless `back` leads there.
+    fn look_and_connect(
+        &mut self,
+        node: &TargetNode,
+        how: How,
+        keeps: bool,
+        back: Option<Host>,
+    ) -> Result<(Host, Cleared), MoveError> {
+        let shareable =
+            self.check_leaving(how).inspect_err(|_| back.iter().for_each(|host| host.link.close()))?;
+        let host = back.map_or_else(|| self.prepare_out(node, keeps), Ok)?;
+        let cleared = self.clear_way(&host, shareable).inspect_err(|_| host.link.close())?;
+        Ok((host, cleared))
+    }
+
+    /// Does what follows from a look that has found no blocker.
+    fn clear_way(&self, host: &Host, shareable: Shareable) -> Result<Cleared, MoveError> {
+        self.announce_sockets(host)?;
+        Ok(self.clear_outsiders(shareable).unwrap_or_default())
     }
 
     /// Connects to the host, and tells it who comes.
@@ -200,6 +224,12 @@ const LIMIT_OF_A_FILE: Duration = Duration::from_millis(1);
 struct Out {
     course: Course,
     host: Host,
+    /// The task that the host makes before the freeze ([`Home::order_task`]).
+    task: Option<Kin>,
+    /// The options of the move, as long as the processes have not been looked at for blockers.
+    unlooked: Option<How>,
+    /// What that look has found. The source can fail only after the target has answered.
+    refusal: Option<MoveError>,
     /// The processes, since their memory began to be sent.
     leaving: Option<Leaving>,
     /// The connection on which the target asks for pages that were left behind.
@@ -237,11 +267,18 @@ impl Phases for Out {
 
     fn prepare(&mut self, home: &mut Home) -> Vec<HomeEvent> {
         self.host.tell_terms(home.patience, home.checkpoints.restart());
-        self.course.tell_target(&self.host, StepKind::Prepare)
+        let told = self.course.tell_target(&self.host, StepKind::Prepare);
+        if let Some(how) = self.unlooked.take() {
+            match home.check_leaving(how).and_then(|shareable| home.clear_way(&self.host, shareable)) {
+                Ok(cleared) => self.cleared = cleared,
+                Err(error) => self.refusal = Some(error),
+            }
+        }
+        told
     }
 
     fn pre_copy(&mut self, home: &mut Home) -> Vec<HomeEvent> {
-        match self.send_ahead(home) {
+        match self.refusal.take().map_or_else(|| self.send_ahead(home), Err) {
             Ok(()) => vec![HomeEvent::Converged],
             Err(error) => self.failed(home, error),
         }
@@ -415,7 +452,7 @@ impl Out {
             return Err(MoveError::Failed("it has just entered another time namespace".into()));
         }
         if self.course.manner.stop {
-            announce(leaving.parts()?.1, tree, self.host.link.version())?;
+            home.announce_alone(leaving.parts()?.1, tree, self.host.link.version(), self.task)?;
         }
         if !leaving.goes_ahead() {
             home.progress(self.course.id, "copying", 0, 0);
@@ -460,18 +497,6 @@ impl Out {
         }
         self.objects.empty();
     }
-}
-
-/// Has the target make the task of a single frozen process, while this node reads its state.
-fn announce(out: &mut ImageWriter, tree: &FrozenTree, version: u32) -> Result<(), MoveError> {
-    let Some(tracee) = tree.tracees().next().filter(|_| !tree.has_children()) else { return Ok(()) };
-    let Some(&[one]) = Candidate::all_at_home(tracee.process()).as_deref() else { return Ok(()) };
-    rounds::family(out, &[one.kin]).map_err(MoveError::failed)?;
-    if let Some(maps) = tracee.maps_at_freeze().filter(|_| version >= session::WITH_EARLY_TASKS) {
-        let ranges: Vec<_> = linux::proc::maps::parse(maps).iter().map(|vma| (vma.start, vma.end)).collect();
-        rounds::alone(out, one.kin.pid, &ranges).map_err(MoveError::failed)?;
-    }
-    out.flush().map_err(MoveError::failed)
 }
 
 /// Lets the target make ready for a family that has stayed as it was announced.

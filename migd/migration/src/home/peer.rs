@@ -8,6 +8,7 @@ use crate::messages::control::TargetNode;
 use crate::messages::session::{
     OLDEST, Reply, Step, StepKind, ToHome, ToHost, WITH_SHORTAGE, WITH_STOP_NUMBERS, Welcome,
 };
+use crate::sandbox::Kin;
 use crate::transport::link::{Channel, Credits, DIAL_EVERY, Errand, ImageQueue, Link, LinkSink};
 use crate::transport::page_streams::{self, TlsStream};
 use checkpoint::image::codec;
@@ -41,6 +42,8 @@ pub struct Host {
     /// Counts what home does for the guests there.
     pub traffic: Arc<Traffic>,
     stops_asked: Arc<AtomicU64>,
+    /// The first process of the last welcome.
+    welcomed: Arc<Mutex<Option<Kin>>>,
 }
 
 /// Requests of guests to their home, counted where they pass.
@@ -253,6 +256,7 @@ impl Host {
             dial,
             traffic,
             stops_asked: Arc::default(),
+            welcomed: Arc::default(),
         })
     }
 
@@ -274,6 +278,7 @@ impl Host {
             dial,
             traffic,
             stops_asked,
+            welcomed: Arc::default(),
         })
     }
 
@@ -362,7 +367,13 @@ impl Host {
     }
 
     pub fn welcome(&self, welcome: Welcome) -> Result<(), MoveError> {
+        *lock(&self.welcomed) = Some(welcome.setup.root);
         self.tell(&ToHost::Welcome(Box::new(Welcome { version: self.link.version(), ..welcome })))
+    }
+
+    /// How the first process was related when the host was last told who comes.
+    pub fn welcomed(&self) -> Option<Kin> {
+        *lock(&self.welcomed)
     }
 
     /// Tells the host how long its guests are to wait for a silent home, and whether the job `restarts` if it is lost.

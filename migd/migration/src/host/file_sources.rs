@@ -1,5 +1,6 @@
 //! The sources from which a task gets the files that its guest has mapped.
 
+use super::files::Opened;
 use checkpoint::image::MappedFile;
 use checkpoint::image::objects::ObjectKey;
 use checkpoint::restore::objects::{Objects, Source};
@@ -21,6 +22,27 @@ impl FileSource for ByPath {
     ) -> Result<Vec<i32>, RestoreError> {
         let paths = files.iter().filter(|(_, writable)| !writable).map(|(file, _)| &file.path[..]);
         self.0.with_libraries(tracee.pid(), paths, || restore::open_by_path(tracee, files))
+    }
+}
+
+/// Opens files like [`ByPath`]. The task keeps the one that is its program: a second open would have to ask home.
+pub(super) struct WithProgram<'a> {
+    pub by_path: ByPath,
+    pub program: Vec<u8>,
+    pub opened: &'a mut Opened,
+}
+
+impl FileSource for WithProgram<'_> {
+    fn open_all_mapped(
+        &mut self,
+        tracee: &mut Tracee,
+        files: &[(&MappedFile, bool)],
+    ) -> Result<Vec<i32>, RestoreError> {
+        let fds = self.by_path.open_all_mapped(tracee, files)?;
+        if let Some((_, &fd)) = files.iter().zip(&fds).find(|((file, _), _)| file.path == self.program) {
+            self.opened.keep_program(tracee, fd, self.program.clone())?;
+        }
+        Ok(fds)
     }
 }
 

@@ -10,7 +10,7 @@ use crate::sandbox::{GuestHouse, HouseError, files_to_open, most_descriptors, or
 use anyhow::{Context, bail};
 use checkpoint::image::{FdImage, FilesImage, OpenFile, ProcessImage, Vma};
 use checkpoint::restore::{open_program, set_program};
-use checkpoint::tracee::{Call, Tracee};
+use checkpoint::tracee::{Call, Tracee, TraceeError};
 use homefs;
 use linux::proc::link;
 use linux::proc::status::Owner;
@@ -60,6 +60,13 @@ impl Opened {
         (self.program, self.is_set) = (None, false);
     }
 
+    /// Has the task keep a copy of the descriptor at which it has its program open.
+    pub fn keep_program(&mut self, tracee: &mut Tracee, fd: i32, name: Vec<u8>) -> Result<(), TraceeError> {
+        tracee.must_all(0, &[place_program(fd)])?;
+        self.program = Some(name);
+        Ok(())
+    }
+
     /// Makes the open program the task's own. This takes a while, as home is asked whether the program may be
     /// executed. Where the kernel refuses (the task's previous program is still mapped), it is done later.
     pub fn set_program(&mut self, tracee: &mut Tracee) -> anyhow::Result<()> {
@@ -93,10 +100,8 @@ impl Opened {
             // A returning guest has the memory of its program already.
             return Ok(());
         }
-        let opened = open_program(tracee, &program, vmas).context("opening its program")? as u64;
-        let place = [opened, program_at() as u64, libc::O_CLOEXEC as u64, 0, 0, 0];
-        let calls = [Call::must("placing its program", libc::SYS_dup3, place), close(opened as i32)];
-        tracee.must_all(0, &calls).context("placing its program")?;
+        let opened = open_program(tracee, &program, vmas).context("opening its program")?;
+        tracee.must_all(0, &[place_program(opened), close(opened)]).context("placing its program")?;
         self.program = Some(program);
         Ok(())
     }
@@ -187,6 +192,11 @@ pub(super) fn note_directory(
     let path = link(pid, "cwd").context("looking for its working directory")?;
     (image.fs.cwd, image.fs.cwd_deleted) = (path, false);
     Ok(())
+}
+
+fn place_program(fd: i32) -> Call {
+    let place = [fd as u64, program_at() as u64, libc::O_CLOEXEC as u64, 0, 0, 0];
+    Call::must("placing its program", libc::SYS_dup3, place)
 }
 
 fn close(fd: i32) -> Call {

@@ -9,6 +9,7 @@
 mod appearances;
 mod candidates;
 mod checkpoints;
+mod coming;
 mod cpu_time;
 mod file_sources;
 mod files;
@@ -43,7 +44,7 @@ use super::messages::control::{HostEvent, HostOrder, PulledFigures};
 use super::messages::control_socket::ControlServer;
 use super::messages::session::{Step, StepKind, ToHome, ToHost, Welcome};
 use super::room::Room;
-use super::sandbox::{GuestHouse, HouseEvent};
+use super::sandbox::{GuestHouse, HouseEvent, Kin};
 use super::source::Leaving;
 use super::syscalls::{self, Supervisor};
 use crate::commit::{Order, Source, SourceEvent, Target, TargetEvent};
@@ -150,6 +151,10 @@ struct Host {
     welcome: Option<Welcome>,
     /// This node's clocks when the welcome came. Home may take long until its first step, as it gives back retained memory.
     welcomed_ns: (u64, u64),
+    /// See [`ToHost::ComesAlone`].
+    comes_alone: bool,
+    /// The task that was made for such a process: how it is related, and its PID on this node.
+    early_task: Option<(Kin, i32)>,
     house: Option<GuestHouse>,
     /// The house, before it is known who comes.
     begun: Option<anyhow::Result<receive::Begun>>,
@@ -350,11 +355,11 @@ impl Host {
                 self.apply_patience();
             }
             Event::Message(ToHost::MayStay) => self.wiring.may_stay.store(true, Ordering::Release),
+            Event::Message(ToHost::ComesAlone) => self.comes_alone = true,
             Event::Message(ToHost::Restarts) => self.restarts = true,
-            Event::Message(ToHost::KeepsSockets) => self.wiring.lacks_sockets.store(true, Ordering::Release),
             Event::Message(ToHost::Closes { handles }) => self.confirm_closes(handles),
             // The link's sink has taken these.
-            Event::Message(ToHost::Answer { .. } | ToHost::Narrow) => {}
+            Event::Message(ToHost::Answer { .. } | ToHost::Narrow | ToHost::KeepsSockets) => {}
             Event::Order(HostOrder::GiveBack) if self.kept.is_some() || self.is_vacant() => {
                 return Ok(Next::End("there is no guest here any more".into()));
             }

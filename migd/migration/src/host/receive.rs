@@ -1,26 +1,21 @@
 //! The target's side of a move: makes a place, builds processes in it, and releases them at the commit.
 
+use super::coming::Coming;
 use super::file_sources::{ByPath, InHouse};
 use super::files::{Program, enter_directory, note_directory};
 use super::natives::Staff;
-use super::new_tasks::NewTasks;
 use super::objects::{self, Known};
-use super::retained_memory::Kept;
-use super::standing::Readied;
 use super::stops::Stop;
 use super::{Event, Guest, Host, Next, STEP_LIMIT, lock};
 use crate::commit::{Order, TargetAction, TargetEvent};
-use crate::messages::rounds::{MAX_FOLLOWED, Piece};
-use crate::messages::session::{StepKind, WITH_DEATH_SIGNALS, Welcome};
+use crate::messages::session::{StepKind, WITH_DEATH_SIGNALS};
 use crate::preflight;
 use crate::sandbox::{self, GuestHouse, Kin, Setup};
 use crate::syscalls::{self, Supervisor};
-use crate::target::arrivals::{Arrival, Arrivals, Told};
-use crate::target::intake::NO_ROOM;
+use crate::target::arrivals::Arrivals;
 use crate::target::pull::Late;
-use crate::target::{Ahead, Filling, Pages, in_order, receive_objects};
+use crate::target::{Filling, Pages, in_order, receive_objects};
 use crate::transport::link::{ImageReader, Link};
-use crate::transport::page_streams::inbound::Inbound;
 use anyhow::{Context, bail};
 use checkpoint::deputy::groups;
 use checkpoint::image::objects::ObjectKey;
@@ -28,19 +23,16 @@ use checkpoint::image::stream::StreamReader;
 use checkpoint::image::{Backing, ProcessImage};
 use checkpoint::inspect;
 use checkpoint::inspect::mapped_files::named_and_written;
-use checkpoint::live::in_use;
-use checkpoint::restore::memory_holder::Keeper;
-use checkpoint::restore::prefill::{self, Heritage, Prefill};
+use checkpoint::restore::prefill::Prefill;
 use checkpoint::restore::reports;
 use checkpoint::restore::{NativeVdso, RebuildOptions};
-use checkpoint::tracee::{Alongside, Tracee, TraceeError};
+use checkpoint::tracee::{Tracee, TraceeError};
 use homefs::host::DiskCache;
 use homefs::{self, HostView};
 use linux::fd::pidfd_open;
-use linux::sched;
 use linux::time_namespace::{Offsets, clocks_ns};
 use linux::userfaultfd::Tracking;
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::sync::Arc;
@@ -106,16 +98,29 @@ impl Host {
         Ok(())
     }
 
+    /// Makes the task of a process that comes alone, while it still runs at home.
+    fn make_early_task(&mut self) -> anyhow::Result<()> {
+        let comes_alone = std::mem::take(&mut self.comes_alone);
+        if let (true, Some(house), Some(welcome)) = (comes_alone, &mut self.house, &self.welcome) {
+            let kin = Kin { ppid: 0, ..welcome.setup.root };
+            let pids = house.expect(&[kin]).context("starting the guest's process")?;
+            self.early_task = pids.first().map(|&pid| (kin, pid));
+        }
+        Ok(())
+    }
+
     /// Runs the target's state machine of [`crate::commit`] from this event on.
     pub(super) fn as_target(&mut self, epoch: u64, event: TargetEvent) -> anyhow::Result<Next> {
         let (mut events, mut staff) = (VecDeque::from([event]), Staff::default());
         while let Some(event) = events.pop_front() {
             for action in self.target.step(event) {
                 match action {
-                    TargetAction::MakePlace => events.push_back(match self.prepare() {
-                        Ok(()) => TargetEvent::PlaceMade,
-                        Err(error) => self.build_failed(&error),
-                    }),
+                    TargetAction::MakePlace => {
+                        events.push_back(match self.prepare().and_then(|()| self.make_early_task()) {
+                            Ok(()) => TargetEvent::PlaceMade,
+                            Err(error) => self.build_failed(&error),
+                        })
+                    }
                     TargetAction::TellPrepared => {
                         self.reply(epoch, StepKind::Prepared);
                         events.push_back(match self.rebuild(epoch) {
@@ -269,7 +274,12 @@ impl Host {
         let keeper_pid = welcome.setup.pid_max.min(preflight::pid_max()) - 1;
         let files = ByPath(self.wiring.view.get().context("no place was made")?.clone());
         let mut coming = Coming::new(self.wiring.lanes.inbound(epoch), (link, epoch), late, welcome, files);
-        coming.lacks_sockets = self.wiring.lacks_sockets.load(Ordering::Acquire);
+        coming.lacks_sockets = Arc::clone(&self.wiring.lacks_sockets);
+        if let Some((kin, pid)) = self.early_task.take() {
+            coming.kins = vec![kin];
+            coming.tasks.pids.insert(kin.pid, pid);
+            coming.tasks.traced(kin.pid, std::iter::empty())?;
+        }
         let reader = coming.receive(house, &arrivals, self.kept.take(), keeper_pid)?;
         coming.memory.pages.inbound.close_shared();
         self.keeper = coming.keeper.take();
@@ -317,21 +327,23 @@ impl Host {
         // Dropping the tracees on an error would let them go. Here they stay, and die with their house.
         let mut family = Shells(Vec::with_capacity(images.len()));
         let mut programs = vec![Program::Unknown; images.len()];
+        let mut _alongside = None;
         let pids = if coming.has_all_tasks(&images) {
             family.0.extend(images.iter().filter_map(|image| coming.tasks.tracees.remove(&image.pid)));
             if family.0.len() != images.len() {
                 bail!("the image has a process twice");
             }
+            _alongside = coming.alongside(&images, family.0.iter().map(Tracee::pid));
             programs = coming.complete_tasks(house, &mut family.0, &images)?;
             Vec::new()
         } else if coming.is_back || coming.stands {
             bail!("the image has other processes than were announced");
         } else {
             coming.let_run(&images, makes_children)?;
-            house.spawn(&images).context("starting the guests' processes")?
+            let pids = house.spawn(&images).context("starting the guests' processes")?;
+            _alongside = coming.alongside(&images, pids.iter().copied());
+            pids
         };
-        let _alongside =
-            coming.alongside(&images, family.0.iter().map(Tracee::pid).chain(pids.iter().copied()));
         for (image, pid) in images.iter().zip(pids) {
             let mut tracee = Tracee::adopt(pid).context("adopting a guest's process")?;
             let avoid: Vec<(u64, u64)> = image.mm.vmas.iter().map(|vma| (vma.start, vma.end)).collect();
@@ -443,176 +455,6 @@ impl Drop for Shells {
     }
 }
 
-/// Processes whose memory comes before the rest of their state is known.
-pub(super) struct Coming {
-    pub memory: Ahead,
-    pub tasks: NewTasks,
-    /// The link to the source, and the number of the move.
-    link: (Link, u64),
-    late: Late,
-    /// Holds the memory of a single guest after it has gone.
-    pub keeper: Option<Keeper>,
-    /// The guest was here before, and its memory still is.
-    pub is_back: bool,
-    /// PIDs at home of processes whose memory may come late.
-    pub may_lack: BTreeSet<i32>,
-    /// Sockets of the job stay at home.
-    pub lacks_sockets: bool,
-    /// Ranges of mapped files that are to be read as soon as they are mapped.
-    in_use: BTreeMap<i32, Vec<(u64, u64)>>,
-    /// The processes that were announced.
-    pub kins: Vec<Kin>,
-    /// The first of the processes, as it is related at home.
-    pub root: Kin,
-    /// Names the hidden directory of the home view.
-    pub token: [u8; 16],
-    /// The parts that the tasks have already, by PIDs at home.
-    pub readied: BTreeMap<i32, Readied>,
-    /// The processes come as they were announced, and their tasks have filters.
-    pub stands: bool,
-}
-
-impl Coming {
-    fn new(inbound: Arc<Inbound>, link: (Link, u64), late: Late, welcome: &Welcome, files: ByPath) -> Coming {
-        Coming {
-            memory: Ahead::new(inbound, welcome.keeps_memory),
-            tasks: NewTasks { files, pids: BTreeMap::new(), tracees: BTreeMap::new() },
-            link,
-            late,
-            keeper: None,
-            is_back: false,
-            lacks_sockets: false,
-            may_lack: BTreeSet::new(),
-            in_use: BTreeMap::new(),
-            kins: Vec::new(),
-            root: welcome.setup.root,
-            token: welcome.setup.token,
-            readied: BTreeMap::new(),
-            stands: false,
-        }
-    }
-
-    /// Keeps the tasks on this thread's CPU while they are filled. `None`: new threads would inherit that, or a deadline
-    /// needs all CPUs (sched(7)).
-    fn alongside(&self, images: &[ProcessImage], pids: impl Iterator<Item = i32>) -> Option<Alongside> {
-        let is_plain =
-            |image: &ProcessImage| matches!(&image.threads[..], [one] if !sched::is_deadline(&one.sched));
-        (self.late.pages.is_empty() && images.iter().all(is_plain)).then(|| Alongside::of(pids))
-    }
-
-    /// How a process is related at home.
-    fn kin_of(&self, image: &ProcessImage) -> Kin {
-        let ppid = if image.pid == self.root.pid { self.root.ppid } else { image.ppid };
-        Kin { pid: image.pid, ppid, pgid: image.pgid, sid: image.sid }
-    }
-
-    /// Places rounds until the image comes. Returns the reader at the beginning of the image. `kept`: memory
-    /// of the guest that comes. `keeper_pid`: a PID for the task that is to hold the memory later.
-    fn receive(
-        &mut self,
-        house: &mut GuestHouse,
-        arrivals: &Arrivals,
-        mut kept: Option<Kept>,
-        keeper_pid: i32,
-    ) -> anyhow::Result<ImageReader> {
-        const LOOK_EVERY: std::time::Duration = std::time::Duration::from_millis(20);
-        loop {
-            let arrival = arrivals.next(LOOK_EVERY);
-            anyhow::ensure!(!self.memory.pages.inbound.intake.is_full(), NO_ROOM);
-            match arrival.context("receiving memory")? {
-                Arrival::Whole(Piece::Family(kins)) if self.tasks.pids.is_empty() => match kept.take() {
-                    Some(kept) => self.take_up(house, kept, &kins).context("taking up what was kept")?,
-                    None => {
-                        let pids = house.expect(&kins).context("starting the guests' processes")?;
-                        self.tasks.pids = kins.iter().map(|kin| kin.pid).zip(pids).collect();
-                        self.kins = kins;
-                    }
-                },
-                Arrival::Whole(Piece::Family(_)) => bail!("the processes have been named twice"),
-                Arrival::Of(pid, told) => {
-                    self.keep(house, pid, &told, keeper_pid);
-                    let maps = matches!(told, Told::Mappings(_));
-                    if matches!(told, Told::Anew) {
-                        self.readied.entry(pid).or_default().opened.forget_program();
-                    }
-                    let before = self.tasks.pids.get(&pid).copied();
-                    self.memory.place(&mut self.tasks, pid, told).context("placing memory ahead")?;
-                    if let Some((old, &new)) = before.zip(self.tasks.pids.get(&pid)).filter(|_| maps) {
-                        house.replace_guest(old, new);
-                    }
-                    if maps && let Some(ranges) = self.in_use.remove(&pid) {
-                        self.open_ahead(house, pid, &ranges);
-                    }
-                }
-                Arrival::Whole(Piece::Sync(round)) => self.end_of_round(round)?,
-                Arrival::Whole(Piece::Files(ahead)) if self.readied.len() < MAX_FOLLOWED => {
-                    self.readied.entry(ahead.pid).or_default().opened.expect(ahead)
-                }
-                Arrival::Whole(Piece::Files(_)) => bail!("the files of too many processes have come"),
-                Arrival::Whole(Piece::Stands { stays }) => {
-                    self.make_stand(house, stays).context("readying a guest")?
-                }
-                Arrival::Whole(Piece::Alone(pid, ranges)) => {
-                    self.make_stand_alone(house, pid, ranges).context("readying a guest")?
-                }
-                Arrival::Whole(Piece::Later(pid, pages)) if pages.is_empty() => {
-                    self.may_lack.insert(pid);
-                    self.memory.disarm(pid);
-                }
-                Arrival::Whole(Piece::Later(pid, pages)) => drop(self.late.pages.insert(pid, pages)),
-                Arrival::Whole(Piece::InUse(pid, ranges)) => drop(self.in_use.insert(pid, ranges)),
-                // No round has come, so nobody has taken the retained memory up.
-                Arrival::Image(_) if kept.is_some() => bail!("it comes without its memory"),
-                Arrival::Image(reader) => return Ok(reader),
-                // The reading thread reports an error if the source stays silent.
-                Arrival::Nothing | Arrival::Whole(Piece::Round(_) | Piece::Image) => {}
-            }
-        }
-    }
-
-    /// Ends a round: waits for its pages, drops pages that the processes do not have any more, and tells the source.
-    fn end_of_round(&mut self, round: u32) -> anyhow::Result<()> {
-        let Ahead { prefills, pages, .. } = &mut self.memory;
-        pages.sync(round)?;
-        pages.await_all(STEP_LIMIT)?;
-        for (pid, tracee) in &mut self.tasks.tracees {
-            if let Some(prefill) = prefills.get(pid) {
-                prefill::lock(prefill).drop_stale(tracee).context("dropping pages")?;
-            }
-        }
-        Ok(pages.tell_placed(&self.link.0, self.link.1)?)
-    }
-
-    /// Opens the files of the process while it still runs at its source, and reads what it uses of mapped
-    /// files. Its memory comes meanwhile. The files are opened first, because opening a file drops its cached
-    /// pages if it was changed lately.
-    fn open_ahead(&mut self, house: &mut GuestHouse, pid: i32, in_use: &[(u64, u64)]) {
-        let Some(tracee) = self.tasks.tracees.get_mut(&pid) else { return };
-        let readied = self.readied.entry(pid).or_default();
-        let vmas = self.memory.prefills.get(&pid).map(|prefill| prefill::lock(prefill).vmas().to_vec());
-        if let Err(error) = readied.opened.open(house, tracee, &vmas.unwrap_or_default(), self.is_back) {
-            tracing::debug!(error = format!("{error:#}"), "its files are opened when it stands");
-        }
-        readied.directory = enter_directory(tracee, pid, &self.token).ok();
-        in_use::read_ahead(tracee.pid(), in_use);
-    }
-
-    /// Lets the tasks return to their program, where they are told what they have.
-    fn let_run(&mut self, images: &[ProcessImage], makes_children: bool) -> anyhow::Result<()> {
-        for (pid, mut tracee) in std::mem::take(&mut self.tasks.tracees) {
-            if let Some(parent) = images.iter().find(|image| image.pid == pid && makes_children) {
-                let is_heir = |child: &&ProcessImage| {
-                    !self.tasks.pids.contains_key(&child.pid) && Heritage::is_for(child, parent)
-                };
-                let heirs: Vec<i32> = images.iter().filter(is_heir).map(|child| child.pid).collect();
-                self.memory.before_births(pid, &mut tracee, &heirs).context("readying a guest's process")?;
-            }
-            tracee.thaw().context("readying a guest's process")?;
-        }
-        Ok(())
-    }
-}
-
 /// Clears the task's parent-death signal: until this call it would die with its parent.
 pub(super) fn outlive_parent(tracee: &mut Tracee) -> anyhow::Result<()> {
     let args = [libc::PR_SET_PDEATHSIG as u64, 0, 0, 0, 0, 0];
@@ -655,7 +497,7 @@ fn fill(
     // Threads are made before the filter is installed, as all of them are to have it.
     rebuild.make_threads().context("making its threads")?;
     let memory = coming.may_lack.contains(&image.pid) || coming.late.pages.contains_key(&image.pid);
-    let lacks = syscalls::Lacks { memory, sockets: coming.lacks_sockets };
+    let lacks = syscalls::Lacks { memory, sockets: coming.lacks_sockets.load(Ordering::Acquire) };
     let listener = match listener {
         Some(_) if image.supplement.is_confined => bail!("it has a filter that does not keep its sandbox"),
         Some(listener) => listener,

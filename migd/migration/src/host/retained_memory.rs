@@ -6,7 +6,7 @@
 //!
 //! The keeper must not outlast the guest's program here: the kernel writes a mapped file when its memory's last user ends.
 
-use super::receive::Coming;
+use super::coming::Coming;
 use super::{Host, lock};
 use crate::commit::{Source, Target};
 use crate::messages::control::HostEvent;

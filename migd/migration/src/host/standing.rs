@@ -3,16 +3,21 @@
 //! If the processes are those that were announced, their tasks need not make any others. They stop being programs of
 //! the house, and get their programs and filters. Both nodes work at the same time, which shortens the freeze.
 
+use super::coming::Coming;
+use super::file_sources::WithProgram;
 use super::files::{Opened, Program, enter_directory};
-use super::receive::{Coming, outlive_parent};
+use super::receive::outlive_parent;
 use super::retained_memory::make_way;
+use crate::messages::rounds::Outline;
 use crate::sandbox::{self, GuestHouse, Kin};
 use crate::syscalls;
 use anyhow::{Context, bail};
 use checkpoint::image::ProcessImage;
-use checkpoint::restore::prefill;
+use checkpoint::restore::prefill::{self, Prefill};
 use checkpoint::tracee::{Alongside, Tracee};
 use std::os::fd::OwnedFd;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 
 /// The parts that a task has before the state of its process comes.
 #[derive(Default)]
@@ -22,6 +27,14 @@ pub(super) struct Readied {
     pub directory: Option<bool>,
     /// The listener of the task's filter.
     pub listener: Option<OwnedFd>,
+}
+
+impl Readied {
+    /// Notes whether a new task is in the directory that its process still works in. It has stayed in the root if it could not enter that.
+    fn note_directory(&mut self, task: i32) {
+        let has_entered = linux::proc::link(task, "cwd").is_ok_and(|directory| directory != b"/");
+        self.directory = has_entered.then_some(true);
+    }
 }
 
 /// Keeps a task in the house for good, under the PID that it has there.
@@ -65,8 +78,8 @@ impl Coming {
                 None => Some(enter_directory(tracee, kin.pid, &self.token)?),
             };
             let at_home = if kin.ppid == 0 { Kin { ppid: self.root.ppid, ..kin } } else { kin };
-            let lacks =
-                syscalls::Lacks { memory: self.may_lack.contains(&kin.pid), sockets: self.lacks_sockets };
+            let sockets = self.lacks_sockets.load(Ordering::Acquire);
+            let lacks = syscalls::Lacks { memory: self.may_lack.contains(&kin.pid), sockets };
             let listener = syscalls::install(tracee, &at_home, lacks);
             readied.listener = Some(listener.context("installing the filter")?);
         }
@@ -80,11 +93,29 @@ impl Coming {
         pid: i32,
         ranges: Vec<(u64, u64)>,
     ) -> anyhow::Result<()> {
-        let tracee = self.tasks.traced(pid, ranges.into_iter())?;
-        // The task was made after the freeze. It has stayed in the root if it could not enter the working directory.
-        let has_entered = linux::proc::link(tracee.pid(), "cwd").is_ok_and(|directory| directory != b"/");
-        self.readied.entry(pid).or_default().directory = has_entered.then_some(true);
+        let task = self.tasks.traced(pid, ranges.into_iter())?.pid();
+        let _alongside = Alongside::of([task]);
+        self.readied.entry(pid).or_default().note_directory(task);
+        self.make_stand(house, true)
+    }
+
+    /// Readies such a task by the outline of its process, and gives it the mapped files and the program too.
+    pub(super) fn make_stand_by(
+        &mut self,
+        house: &mut GuestHouse,
+        pid: i32,
+        Outline { vmas, program }: Outline,
+    ) -> anyhow::Result<()> {
+        let by_path = self.tasks.files.clone();
+        by_path.0.forget_changed_names().context("forgetting old names of files")?;
+        let tracee = self.tasks.traced(pid, std::iter::empty())?;
         let _alongside = Alongside::of([tracee.pid()]);
+        make_way(tracee, &vmas)?;
+        let readied = self.readied.entry(pid).or_default();
+        readied.note_directory(tracee.pid());
+        let mut files = WithProgram { by_path, program, opened: &mut readied.opened };
+        let prefill = Prefill::of_files(tracee, vmas, &mut files).context("mapping its files")?;
+        self.memory.prefills.insert(pid, Arc::new(Mutex::new(prefill)));
         self.make_stand(house, true)
     }
 

@@ -68,7 +68,6 @@ impl Host {
     pub(super) fn into_vacant(self) -> anyhow::Result<Host> {
         let Host { args, inbox, wiring, control, mut house, clock_ahead_ns, room, stops_asked, .. } = self;
         wiring.released.store(false, Ordering::Release);
-        wiring.lacks_sockets.store(false, Ordering::Release);
         *lock(&wiring.staff) = Default::default();
         wiring.view.get().inspect(|view| _ = view.end_board());
         house.as_mut().context("there is no house")?.vacate()?;

@@ -47,7 +47,9 @@ pub(super) struct Wiring {
     /// Some guests still miss a part of their memory.
     pub lacks_memory: AtomicBool,
     /// Sockets of the job have stayed at home.
-    pub lacks_sockets: AtomicBool,
+    pub lacks_sockets: Arc<AtomicBool>,
+    /// Home has told who comes.
+    pub was_welcomed: AtomicBool,
     /// Threads that wait for an answer of home's.
     pub questions: Mutex<Questions>,
     /// Handles of streams that are no terminals. Each program of a script asks that again.
@@ -119,7 +121,13 @@ impl Sink {
             }
             // This has to act before the answer to an open, which follows.
             ToHost::Narrow => self.0.own_locks.recall(),
+            // The main thread may be waiting for the stream already, in which the order for the filter follows.
+            ToHost::KeepsSockets => self.0.lacks_sockets.store(true, Ordering::Release),
             message => {
+                // A later welcome is for the next guest of a vacant house. The first may follow the word about sockets.
+                if matches!(message, ToHost::Welcome(_)) && self.0.was_welcomed.swap(true, Ordering::AcqRel) {
+                    self.0.lacks_sockets.store(false, Ordering::Release);
+                }
                 if let ToHost::Move(Step { kind, .. }) = &message {
                     lock(&self.0.questions).follow(kind);
                 }

@@ -13,13 +13,15 @@
 //!                                    they work where they did when home was last asked
 //! b"MGAL" PID, length (u32)          ranges of all mappings of the only process, by the codec: it was frozen before it
 //!                                    was announced, and no round comes
+//! b"MGOL" PID, length (u32)          the mappings and the program of the only process, by the codec: it is frozen,
+//!                                    its task was made for it as it is now, and no round comes
 //! b"MGIM" 0                          the image follows, without the memory that the rounds have told
 //! ```
 
 use crate::sandbox::Kin;
-use checkpoint::image::FilesImage;
 use checkpoint::image::codec;
 use checkpoint::image::stream::StreamError;
+use checkpoint::image::{FilesImage, Vma};
 use checkpoint::page_set::PageSet;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -33,6 +35,7 @@ const IN_USE: &[u8; 4] = b"MGUS";
 const FILES: &[u8; 4] = b"MGFL";
 const STANDS: &[u8; 4] = b"MGST";
 const ALONE: &[u8; 4] = b"MGAL";
+const OUTLINE: &[u8; 4] = b"MGOL";
 const FAMILY: &[u8; 4] = b"MGFM";
 /// Longest list of ranges or files, bytes.
 const MAX_LIST: usize = 32 << 20;
@@ -50,6 +53,15 @@ pub struct FilesAhead {
     pub pid: i32,
     /// The descriptors of the process, with handles of the home view.
     pub files: FilesImage,
+    /// The name of the process' program.
+    pub program: Vec<u8>,
+}
+
+/// The part of a frozen process that is known before its state has been read.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Outline {
+    /// All mappings, in rising order and without their flags.
+    pub vmas: Vec<Vma>,
     /// The name of the process' program.
     pub program: Vec<u8>,
 }
@@ -76,6 +88,8 @@ pub enum Piece {
     },
     /// The only process, and the ranges of its mappings. The process is frozen already, and no round comes.
     Alone(i32, Vec<(u64, u64)>),
+    /// The same for a process whose task was made before the freeze ([`super::session::ToHost::ComesAlone`]).
+    Outline(i32, Outline),
     Image,
 }
 
@@ -92,6 +106,7 @@ pub fn read_next(reader: &mut impl Read) -> Result<Piece, StreamError> {
         (kind, 1..) if kind == LATER => Ok(Piece::Later(number, read_list(reader)?)),
         (kind, 1..) if kind == IN_USE => Ok(Piece::InUse(number, read_ranges(reader)?)),
         (kind, 1..) if kind == ALONE => Ok(Piece::Alone(number, read_ranges(reader)?)),
+        (kind, 1..) if kind == OUTLINE => Ok(Piece::Outline(number, read_outline(reader)?)),
         (kind, 1..) if kind == FILES => {
             Ok(Piece::Files(codec::decode(&read_body(reader, number as usize)?)?))
         }
@@ -116,11 +131,23 @@ fn read_list<T: DeserializeOwned>(reader: &mut impl Read) -> Result<T, StreamErr
 
 fn read_ranges(reader: &mut impl Read) -> Result<Vec<(u64, u64)>, StreamError> {
     let ranges: Vec<(u64, u64)> = read_list(reader)?;
-    let whole = |&(start, end): &(u64, u64)| start < end && start % PAGE == 0 && end % PAGE == 0;
-    match ranges.iter().all(whole) {
+    match ranges.iter().all(|&(start, end)| are_pages(start, end)) {
         true => Ok(ranges),
         false => Err(StreamError::Damaged { frame: 0, what: "ranges that cannot be" }),
     }
+}
+
+fn read_outline(reader: &mut impl Read) -> Result<Outline, StreamError> {
+    let outline: Outline = read_list(reader)?;
+    let rises = outline.vmas.is_sorted_by(|one, next| one.end <= next.start);
+    match rises && outline.vmas.iter().all(|vma| are_pages(vma.start, vma.end)) {
+        true => Ok(outline),
+        false => Err(StreamError::Damaged { frame: 0, what: "mappings that cannot be" }),
+    }
+}
+
+fn are_pages(start: u64, end: u64) -> bool {
+    start < end && start.is_multiple_of(PAGE) && end.is_multiple_of(PAGE)
 }
 
 fn read_body(reader: &mut impl Read, length: usize) -> Result<Vec<u8>, StreamError> {
@@ -172,6 +199,11 @@ pub fn alone(out: &mut impl Write, pid: i32, ranges: &[(u64, u64)]) -> Result<()
     tell(out, ALONE, pid, &ranges)
 }
 
+/// Tells the outline of the only process ([`Piece::Outline`]).
+pub fn outline(out: &mut impl Write, pid: i32, outline: &Outline) -> Result<(), StreamError> {
+    tell(out, OUTLINE, pid, outline)
+}
+
 fn tag(out: &mut impl Write, kind: &[u8; 4], pid: i32) -> Result<(), StreamError> {
     out.write_all(kind)?;
     Ok(out.write_all(&pid.to_le_bytes())?)
@@ -201,6 +233,19 @@ pub fn files(out: &mut impl Write, ahead: &FilesAhead) -> Result<(), StreamError
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_outline_has_whole_pages_in_rising_order() {
+        let comes = |ranges: &[&str]| {
+            let maps: String = ranges.iter().map(|range| format!("{range} r--p 0 08:01 7 /a\n")).collect();
+            let told = Outline { vmas: linux::proc::maps::parse(maps.as_bytes()), program: b"/a".to_vec() };
+            let mut bytes = Vec::new();
+            outline(&mut bytes, 9, &told).expect("written");
+            read_next(&mut bytes.as_slice()).is_ok_and(|piece| piece == Piece::Outline(9, told))
+        };
+        assert!(comes(&["1000-3000", "3000-4000"]));
+        assert!(!comes(&["1000-3000", "2000-4000"]) && !comes(&["1000-1800"]));
+    }
 
     #[test]
     fn tags() {

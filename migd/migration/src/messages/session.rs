@@ -27,7 +27,9 @@ use std::collections::BTreeSet;
 
 /// Version of these messages. Two shepherds speak the newest that both know ([`crate::transport::link::Link::version`]).
 /// So a new version adds messages at the ends of the lists, and changes none.
-pub const VERSION: u32 = 41;
+pub const VERSION: u32 = 42;
+/// The first version that has [`ToHost::ComesAlone`] and [`super::rounds::Piece::Outline`].
+pub const WITH_OUTLINES: u32 = 42;
 /// The first version that has [`super::rounds::Piece::Alone`].
 pub const WITH_EARLY_TASKS: u32 = 41;
 /// The first version that has [`ToHost::TakesDescriptors`].
@@ -144,7 +146,7 @@ pub enum ToHost {
     },
     /// The job starts again if it is lost, so a kill for lack of memory is to count as a loss.
     Restarts,
-    /// Sockets of the job stay at home. This comes before the first step of a move.
+    /// Sockets of the job stay at home. This comes before the first step of a move; from [`WITH_OUTLINES`] on, before its stream.
     KeepsSockets,
     /// Somebody opens a file that has a wide lock. The answer is a [`Question::Narrow`] for each such lock.
     Narrow,
@@ -168,6 +170,9 @@ pub enum ToHost {
     AskStops(u64),
     /// Home is the target of the move with this number, and takes descriptors in flight and [`FileKind::Maps`].
     TakesDescriptors(u64),
+    /// The welcomed process has no children, and none of its memory comes ahead. The host makes its task before it
+    /// answers [`StepKind::Prepare`], and no [`super::rounds::Piece::Family`] comes.
+    ComesAlone,
 }
 
 impl ToHost {

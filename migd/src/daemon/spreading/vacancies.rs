@@ -7,6 +7,7 @@ use super::spread_job;
 use migration::home::record;
 use migration::messages::control::HomeOrder;
 use migration::preflight::parent;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::{fs, io};
 use tokio::io::AsyncWriteExt;
@@ -15,8 +16,7 @@ use tokio::net::UnixStream;
 /// Gives a process the shepherd for the move `id`, which places it on `node`.
 pub async fn give_shepherd(daemon: &Arc<Daemon>, pid: i32, node: &str, id: u64) -> io::Result<()> {
     let Some((job, first)) = job_and_first(&daemon.lock(), pid) else { return Ok(()) };
-    // The path of a socket has no room for a long name.
-    let kind = format!("vacant-{job}-{:x}-", crc32c::crc32c(node.as_bytes()));
+    let kind = kind_of(job, node);
     if let Err(error) = take_vacant(daemon, pid, &kind).await {
         tracing::debug!(pid, %error, "the shepherd of a vacant house is gone");
     }
@@ -30,6 +30,25 @@ pub async fn give_shepherd(daemon: &Arc<Daemon>, pid: i32, node: &str, id: u64) 
     Ok(())
 }
 
+/// Whether an earlier program of a process' job has left a house on `node`.
+pub fn is_vacant(daemon: &Daemon, pid: i32, node: &str) -> bool {
+    let job = spread_job(&daemon.lock(), pid);
+    job.is_some_and(|job| vacant(daemon, &kind_of(job, node)).next().is_some())
+}
+
+/// The beginning of the names of a job's sockets for a node. The path of a socket has no room for a long name.
+fn kind_of(job: u64, node: &str) -> String {
+    format!("vacant-{job}-{:x}-", crc32c::crc32c(node.as_bytes()))
+}
+
+/// The sockets of vacant houses of a kind.
+fn vacant(daemon: &Daemon, kind: &str) -> impl Iterator<Item = PathBuf> {
+    let sockets = fs::read_dir(shepherds::folder(&daemon.config)).into_iter().flatten().flatten();
+    sockets
+        .filter(|socket| socket.file_name().as_encoded_bytes().starts_with(kind.as_bytes()))
+        .map(|it| it.path())
+}
+
 /// The job of a process that is to be spread, and its oldest ancestor there.
 fn job_and_first(state: &State, pid: i32) -> Option<(u64, i32)> {
     let job = spread_job(state, pid)?;
@@ -39,10 +58,7 @@ fn job_and_first(state: &State, pid: i32) -> Option<(u64, i32)> {
 
 async fn take_vacant(daemon: &Arc<Daemon>, pid: i32, kind: &str) -> io::Result<()> {
     let control = shepherds::home_socket(&daemon.config, pid);
-    let sockets = fs::read_dir(shepherds::folder(&daemon.config))?.flatten();
-    let mut vacant =
-        sockets.filter(|socket| socket.file_name().as_encoded_bytes().starts_with(kind.as_bytes()));
-    if control.exists() || !vacant.any(|socket| fs::rename(socket.path(), &control).is_ok()) {
+    if control.exists() || !vacant(daemon, kind).any(|socket| fs::rename(socket, &control).is_ok()) {
         return Ok(());
     }
     let mut stream = UnixStream::connect(&control).await?;

@@ -367,7 +367,9 @@ impl Read for ImageReader {
                 }
             };
             self.at = EPOCH;
-            self.link.send(Channel::Credit, (self.frame.len() as u32).to_le_bytes().to_vec())?;
+            // The sender of a small frame is far from waiting for room, and each packet of a freeze takes both nodes' time.
+            let send = if self.frame.len() < IMAGE_FRAME / 4 { Link::send_soon } else { Link::send };
+            send(&self.link, Channel::Credit, (self.frame.len() as u32).to_le_bytes().to_vec())?;
         }
         let n = out.len().min(self.frame.len() - self.at);
         out[..n].copy_from_slice(&self.frame[self.at..self.at + n]);

@@ -1,0 +1,62 @@
+//! A single process that leaves without pre-copy, as a placed program does.
+//!
+//! The host makes its task while the process still runs. It maps the task's files while home reads the frozen process. So the
+//! freeze has little more than the state and the pages.
+
+use super::peer::Host;
+use super::{Home, How, MoveError};
+use crate::messages::rounds::{self, Outline};
+use crate::messages::session::{ToHost, WITH_EARLY_TASKS, WITH_OUTLINES};
+use crate::sandbox::Kin;
+use crate::source::candidates::Candidate;
+use crate::transport::link::ImageWriter;
+use checkpoint::dump::tree::FrozenTree;
+use checkpoint::inspect::{mappings, tree};
+use std::io::Write;
+
+impl Home {
+    /// Has a host make the task of the process as it was welcomed, if that is of use. Returns how the task is related.
+    pub(super) fn order_task(&self, host: &Host, how: How) -> Option<Kin> {
+        let is_of_use = how.manner.stop
+            && !how.is_restless
+            && host.link.version() >= WITH_OUTLINES
+            && tree::children(self.args.pid).is_empty();
+        let kin = host.welcomed().filter(|_| is_of_use)?;
+        host.tell(&ToHost::ComesAlone).ok().map(|()| Kin { ppid: 0, ..kin })
+    }
+
+    /// Has the target ready the task of a single frozen process. `ordered`: the result of [`Home::order_task`].
+    ///
+    /// A process that has changed since is not announced. The target then fits the task to it when the state has come.
+    pub(super) fn announce_alone(
+        &self,
+        out: &mut ImageWriter,
+        frozen: &FrozenTree,
+        version: u32,
+        ordered: Option<Kin>,
+    ) -> Result<(), MoveError> {
+        let Some(tracee) = frozen.tracees().next().filter(|_| !frozen.has_children()) else { return Ok(()) };
+        let Some(&[Candidate { pid, kin, .. }]) = Candidate::all_at_home(tracee.process()).as_deref() else {
+            return Ok(());
+        };
+        match (ordered, tracee.maps_at_freeze(), &self.view) {
+            (Some(task), Some(maps), Some(view)) if task == kin && view.works_where_shown(pid) => {
+                // A house that has had guests remembers files, of which the process may have seen changes.
+                view.tell_changes();
+                let vmas = mappings::of_text(pid, maps).map_err(MoveError::failed)?;
+                let program = linux::proc::link(pid, "exe").unwrap_or_default();
+                rounds::outline(out, pid, &Outline { vmas, program }).map_err(MoveError::failed)?;
+            }
+            (Some(_), ..) => {}
+            (None, maps, _) => {
+                rounds::family(out, &[kin]).map_err(MoveError::failed)?;
+                if let Some(maps) = maps.filter(|_| version >= WITH_EARLY_TASKS) {
+                    let vmas = linux::proc::maps::parse(maps);
+                    let ranges: Vec<_> = vmas.iter().map(|vma| (vma.start, vma.end)).collect();
+                    rounds::alone(out, pid, &ranges).map_err(MoveError::failed)?;
+                }
+            }
+        }
+        out.flush().map_err(MoveError::failed)
+    }
+}

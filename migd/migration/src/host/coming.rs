@@ -1,0 +1,206 @@
+//! The part of an arrival that comes before the image: tasks, memory and files of processes that may still run at their source.
+
+use super::STEP_LIMIT;
+use super::file_sources::ByPath;
+use super::files::enter_directory;
+use super::new_tasks::NewTasks;
+use super::retained_memory::Kept;
+use super::standing::Readied;
+use crate::messages::rounds::{MAX_FOLLOWED, Piece};
+use crate::messages::session::Welcome;
+use crate::sandbox::{GuestHouse, Kin};
+use crate::target::Ahead;
+use crate::target::arrivals::{Arrival, Arrivals, Told};
+use crate::target::intake::NO_ROOM;
+use crate::target::pull::Late;
+use crate::transport::link::{ImageReader, Link};
+use crate::transport::page_streams::inbound::Inbound;
+use anyhow::{Context, bail};
+use checkpoint::image::ProcessImage;
+use checkpoint::live::in_use;
+use checkpoint::restore::memory_holder::Keeper;
+use checkpoint::restore::prefill::{self, Heritage};
+use checkpoint::tracee::Alongside;
+use linux::sched;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+/// Processes whose memory comes before the rest of their state is known.
+pub(super) struct Coming {
+    pub memory: Ahead,
+    pub tasks: NewTasks,
+    /// The link to the source, and the number of the move.
+    pub link: (Link, u64),
+    pub late: Late,
+    /// Holds the memory of a single guest after it has gone.
+    pub keeper: Option<Keeper>,
+    /// The guest was here before, and its memory still is.
+    pub is_back: bool,
+    /// PIDs at home of processes whose memory may come late.
+    pub may_lack: BTreeSet<i32>,
+    /// Sockets of the job stay at home.
+    pub lacks_sockets: Arc<AtomicBool>,
+    /// Ranges of mapped files that are to be read as soon as they are mapped.
+    in_use: BTreeMap<i32, Vec<(u64, u64)>>,
+    /// The processes that were announced.
+    pub kins: Vec<Kin>,
+    /// The first of the processes, as it is related at home.
+    pub root: Kin,
+    /// Names the hidden directory of the home view.
+    pub token: [u8; 16],
+    /// The parts that the tasks have already, by PIDs at home.
+    pub readied: BTreeMap<i32, Readied>,
+    /// The processes come as they were announced, and their tasks have filters.
+    pub stands: bool,
+}
+
+impl Coming {
+    pub fn new(
+        inbound: Arc<Inbound>,
+        link: (Link, u64),
+        late: Late,
+        welcome: &Welcome,
+        files: ByPath,
+    ) -> Coming {
+        Coming {
+            memory: Ahead::new(inbound, welcome.keeps_memory),
+            tasks: NewTasks { files, pids: BTreeMap::new(), tracees: BTreeMap::new() },
+            link,
+            late,
+            keeper: None,
+            is_back: false,
+            lacks_sockets: Arc::default(),
+            may_lack: BTreeSet::new(),
+            in_use: BTreeMap::new(),
+            kins: Vec::new(),
+            root: welcome.setup.root,
+            token: welcome.setup.token,
+            readied: BTreeMap::new(),
+            stands: false,
+        }
+    }
+
+    /// Keeps the tasks on this thread's CPU while they are filled. `None`: new threads would inherit that, or a deadline
+    /// needs all CPUs (sched(7)).
+    pub fn alongside(&self, images: &[ProcessImage], pids: impl Iterator<Item = i32>) -> Option<Alongside> {
+        let is_plain =
+            |image: &ProcessImage| matches!(&image.threads[..], [one] if !sched::is_deadline(&one.sched));
+        (self.late.pages.is_empty() && images.iter().all(is_plain)).then(|| Alongside::of(pids))
+    }
+
+    /// How a process is related at home.
+    pub fn kin_of(&self, image: &ProcessImage) -> Kin {
+        let ppid = if image.pid == self.root.pid { self.root.ppid } else { image.ppid };
+        Kin { pid: image.pid, ppid, pgid: image.pgid, sid: image.sid }
+    }
+
+    /// Places rounds until the image comes. Returns the reader at the beginning of the image. `kept`: memory
+    /// of the guest that comes. `keeper_pid`: a PID for the task that is to hold the memory later.
+    pub fn receive(
+        &mut self,
+        house: &mut GuestHouse,
+        arrivals: &Arrivals,
+        mut kept: Option<Kept>,
+        keeper_pid: i32,
+    ) -> anyhow::Result<ImageReader> {
+        const LOOK_EVERY: std::time::Duration = std::time::Duration::from_millis(20);
+        loop {
+            let arrival = arrivals.next(LOOK_EVERY);
+            anyhow::ensure!(!self.memory.pages.inbound.intake.is_full(), NO_ROOM);
+            match arrival.context("receiving memory")? {
+                Arrival::Whole(Piece::Family(kins)) if self.tasks.pids.is_empty() => match kept.take() {
+                    Some(kept) => self.take_up(house, kept, &kins).context("taking up what was kept")?,
+                    None => {
+                        let pids = house.expect(&kins).context("starting the guests' processes")?;
+                        self.tasks.pids = kins.iter().map(|kin| kin.pid).zip(pids).collect();
+                        self.kins = kins;
+                    }
+                },
+                Arrival::Whole(Piece::Family(_)) => bail!("the processes have been named twice"),
+                Arrival::Of(pid, told) => {
+                    self.keep(house, pid, &told, keeper_pid);
+                    let maps = matches!(told, Told::Mappings(_));
+                    if matches!(told, Told::Anew) {
+                        self.readied.entry(pid).or_default().opened.forget_program();
+                    }
+                    let before = self.tasks.pids.get(&pid).copied();
+                    self.memory.place(&mut self.tasks, pid, told).context("placing memory ahead")?;
+                    if let Some((old, &new)) = before.zip(self.tasks.pids.get(&pid)).filter(|_| maps) {
+                        house.replace_guest(old, new);
+                    }
+                    if maps && let Some(ranges) = self.in_use.remove(&pid) {
+                        self.open_ahead(house, pid, &ranges);
+                    }
+                }
+                Arrival::Whole(Piece::Sync(round)) => self.end_of_round(round)?,
+                Arrival::Whole(Piece::Files(ahead)) if self.readied.len() < MAX_FOLLOWED => {
+                    self.readied.entry(ahead.pid).or_default().opened.expect(ahead)
+                }
+                Arrival::Whole(Piece::Files(_)) => bail!("the files of too many processes have come"),
+                Arrival::Whole(Piece::Stands { stays }) => {
+                    self.make_stand(house, stays).context("readying a guest")?
+                }
+                Arrival::Whole(Piece::Alone(pid, ranges)) => {
+                    self.make_stand_alone(house, pid, ranges).context("readying a guest")?
+                }
+                Arrival::Whole(Piece::Outline(pid, outline)) => {
+                    self.make_stand_by(house, pid, outline).context("readying a guest")?
+                }
+                Arrival::Whole(Piece::Later(pid, pages)) if pages.is_empty() => {
+                    self.may_lack.insert(pid);
+                    self.memory.disarm(pid);
+                }
+                Arrival::Whole(Piece::Later(pid, pages)) => drop(self.late.pages.insert(pid, pages)),
+                Arrival::Whole(Piece::InUse(pid, ranges)) => drop(self.in_use.insert(pid, ranges)),
+                // No round has come, so nobody has taken the retained memory up.
+                Arrival::Image(_) if kept.is_some() => bail!("it comes without its memory"),
+                Arrival::Image(reader) => return Ok(reader),
+                // The reading thread reports an error if the source stays silent.
+                Arrival::Nothing | Arrival::Whole(Piece::Round(_) | Piece::Image) => {}
+            }
+        }
+    }
+
+    /// Ends a round: waits for its pages, drops pages that the processes do not have any more, and tells the source.
+    fn end_of_round(&mut self, round: u32) -> anyhow::Result<()> {
+        let Ahead { prefills, pages, .. } = &mut self.memory;
+        pages.sync(round)?;
+        pages.await_all(STEP_LIMIT)?;
+        for (pid, tracee) in &mut self.tasks.tracees {
+            if let Some(prefill) = prefills.get(pid) {
+                prefill::lock(prefill).drop_stale(tracee).context("dropping pages")?;
+            }
+        }
+        Ok(pages.tell_placed(&self.link.0, self.link.1)?)
+    }
+
+    /// Opens the files of the process while it still runs at its source, and reads what it uses of mapped
+    /// files. Its memory comes meanwhile. The files are opened first, because opening a file drops its cached
+    /// pages if it was changed lately.
+    fn open_ahead(&mut self, house: &mut GuestHouse, pid: i32, in_use: &[(u64, u64)]) {
+        let Some(tracee) = self.tasks.tracees.get_mut(&pid) else { return };
+        let readied = self.readied.entry(pid).or_default();
+        let vmas = self.memory.prefills.get(&pid).map(|prefill| prefill::lock(prefill).vmas().to_vec());
+        if let Err(error) = readied.opened.open(house, tracee, &vmas.unwrap_or_default(), self.is_back) {
+            tracing::debug!(error = format!("{error:#}"), "its files are opened when it stands");
+        }
+        readied.directory = enter_directory(tracee, pid, &self.token).ok();
+        in_use::read_ahead(tracee.pid(), in_use);
+    }
+
+    /// Lets the tasks return to their program, where they are told what they have.
+    pub fn let_run(&mut self, images: &[ProcessImage], makes_children: bool) -> anyhow::Result<()> {
+        for (pid, mut tracee) in std::mem::take(&mut self.tasks.tracees) {
+            if let Some(parent) = images.iter().find(|image| image.pid == pid && makes_children) {
+                let is_heir = |child: &&ProcessImage| {
+                    !self.tasks.pids.contains_key(&child.pid) && Heritage::is_for(child, parent)
+                };
+                let heirs: Vec<i32> = images.iter().filter(is_heir).map(|child| child.pid).collect();
+                self.memory.before_births(pid, &mut tracee, &heirs).context("readying a guest's process")?;
+            }
+            tracee.thaw().context("readying a guest's process")?;
+        }
+        Ok(())
+    }
+}
