@@ -16,7 +16,7 @@ use nix::unistd::{AccessFlags, access};
 /// A change at home, in a folder of its own.
 type Change = fn(&Path);
 
-const CHANGES: [(&str, Change); 11] = [
+const CHANGES: [(&str, Change); 12] = [
     ("a new file", |folder| fs::write(folder.join("missing"), b"new").expect("written")),
     ("a removed file", |folder| fs::remove_file(folder.join("file")).expect("removed")),
     ("a file with another name", |folder| {
@@ -39,6 +39,7 @@ const CHANGES: [(&str, Change); 11] = [
         fs::hard_link(folder.join("file"), folder.with_extension("second")).expect("linked");
     }),
     ("a file below", |folder| fs::write(folder.join("sub/file"), b"below").expect("written")),
+    ("other rights of a folder", |folder| _ = text(native(folder, "chmod 710 sub && touch -d @1.5 sub"))),
     ("a removed folder", |folder| fs::remove_dir(folder.join("sub")).expect("removed")),
 ];
 
@@ -192,6 +193,29 @@ fn a_file_with_three_names(m: &Mounted) {
     assert!((0..1000).any(is_seen));
 }
 
+fn a_file_changes_and_its_neighbours_stay_known(m: &Mounted) {
+    text(native(&m.scratch, "mkdir all && cd all && mkdir sub && touch $(seq 0 9)"));
+    let (folder, here) = (File::open(m.path(m.scratch.join("all"))).expect("opened"), m.scratch.join("all"));
+    let there = PathBuf::from(format!("/proc/self/fd/{}", folder.as_raw_fd()));
+    let look = |first: usize| {
+        let before = sent(op::LOOKUP);
+        (first..10).for_each(|n| assert!(there.join(n.to_string()).exists()));
+        sent(op::LOOKUP) - before
+    };
+    assert!((0..100).any(|_| there.join("sub").exists() && look(0) == 0));
+    for (n, change) in
+        ["chmod 4711 0", "echo more >>1", "touch sub/new 2", "chmod 700 sub 3"].iter().enumerate()
+    {
+        text(native(&here, change));
+        m.arrive();
+        assert_eq!(look(n + 1), 0, "{change}");
+        // mmap(2) takes the length from the look-up of an open.
+        let opened = File::open(there.join(n.to_string())).expect("opened");
+        let known = PathBuf::from(format!("/proc/self/fd/{}", opened.as_raw_fd()));
+        assert_eq!(looked_up(&known), looked_up(&here.join(n.to_string())), "{change}");
+    }
+}
+
 /// Ends the threads that look names up, also when the test fails.
 struct Ends<'a>(&'a AtomicBool);
 
@@ -271,6 +295,7 @@ fn changes_at_home_are_seen_behind_its_next_word() {
     mounted(Join::Tcp, test);
     mounted(Join::Tcp, inputs_beside_outputs);
     mounted(Join::Tcp, a_file_with_three_names);
+    mounted(Join::Tcp, a_file_changes_and_its_neighbours_stay_known);
     mounted(Join::Tcp, a_busy_folder_and_a_pipe);
     mounted(Join::Tcp, results);
     mounted(Join::Tcp, hammer);

@@ -15,6 +15,8 @@ pub const WITH_FORESIGHT: u32 = 30;
 pub const WITH_LOANS: u32 = 31;
 /// The first version whose hosts take streams among the answers to [`op::OPEN_HANDLES`].
 pub const WITH_STREAMS_AHEAD: u32 = 41;
+/// The first version that has [`ITS_NAMES`].
+pub const WITH_SINGLE_NAMES: u32 = 42;
 
 /// Largest WRITE (and READ) this file system negotiates, bytes.
 pub const MAX_WRITE: u32 = 1 << 20;
@@ -210,6 +212,8 @@ pub const NOTIFY_LOOK: i32 = 0x4d48;
 /// Private to migd: something has changed in these folders (their nodes, u64 each; 0: all). Answers that end with one of
 /// them ([`LEASED`]) are not to be used again.
 pub const NOTIFY_CHANGED: i32 = 0x4d49;
+/// Bit of a node in a [`NOTIFY_CHANGED`]: the answers that have found it by a name end, as they have its attributes.
+pub const ITS_NAMES: u64 = 1 << 54;
 /// Private to migd: all names in a folder. The body has the folder's node (u64), and the names, each with a NUL. Other names are
 /// missing until [`NOTIFY_NAMES`].
 pub const NOTIFY_LISTED: i32 = 0x4d4a;
@@ -259,7 +263,8 @@ pub const WHOLE: u64 = 1 << 58;
 pub const FRESH: u64 = 1 << 57;
 /// Bit in the number of a reply to a CREATE or MKDIR: the caller owns the file, and only a full or broken disk can hinder changes of
 /// it. The host may answer them before home has made them. In a reply to an UNLINK, the same holds for the caller's next
-/// removals in the folder. In a reply to a LOOKUP, the name leads to a delegated file until [`NOTIFY_RECALL`].
+/// removals in the folder, and in one to a SETATTR for like changes. In a reply to a LOOKUP, the name leads to a delegated file
+/// until [`NOTIFY_RECALL`].
 pub const OWNED: u64 = 1 << 56;
 /// In a reply to [`op::READ_UNLESS`], instead of an error: home has the same bytes as the host.
 pub const SAME: i32 = 0x4d47;

@@ -23,6 +23,7 @@ use nix::fcntl::OFlag;
 use nix::mount::MsFlags;
 use nix::sched::CloneFlags;
 use nix::sys::stat::Mode;
+use nix::unistd::{Pid, gettid};
 
 /// The token of every view here.
 pub const TOKEN: [u8; 16] = *b"0123456789abcdef";
@@ -133,6 +134,8 @@ fn pump(mut from: TcpStream, to: impl Fn(&[u8])) {
 
 /// A mounted home file system.
 pub struct Mounted {
+    /// A thread in home's mount namespace.
+    home_thread: Pid,
     pub home: Arc<HomeView>,
     pub host: Arc<HostView>,
     pub connection: u64,
@@ -162,6 +165,13 @@ impl Mounted {
         let path = path.as_ref().strip_prefix("/").expect("an absolute path");
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
         nix::fcntl::openat(&self.tree, path, flags, Mode::empty()).expect("a directory")
+    }
+
+    /// Runs a script like [`native`], but with home's mounts. These end with the test.
+    pub fn with_mounts_of_home(&self, directory: &Path, script: &str) -> Output {
+        let mut command = Command::new("nsenter");
+        command.args(["--mount", "--target", &self.home_thread.to_string(), "/bin/bash", "-c"]);
+        command.arg(script_in(directory, script)).stdin(Stdio::null()).output().expect("nsenter runs")
     }
 
     /// Runs a program with the mount as its root.
@@ -226,9 +236,9 @@ impl Drop for Place {
     }
 }
 
-/// This machine's tree, read-only but for `scratch`, as an `O_PATH` descriptor that is good until the
+/// This machine's tree, read-only but for `scratch`, as an `O_PATH` descriptor and a thread that are good until the
 /// sender is dropped.
-fn read_only_home(scratch: &Path) -> (OwnedFd, Sender<()>) {
+fn read_only_home(scratch: &Path) -> ((OwnedFd, Pid), Sender<()>) {
     let (give, take) = channel();
     let (end, wait) = channel::<()>();
     let scratch = scratch.to_path_buf();
@@ -250,7 +260,7 @@ fn read_only_home(scratch: &Path) -> (OwnedFd, Sender<()>) {
         assert!(probe.is_err(), "home is writable");
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
         let root = nix::fcntl::open("/", flags, Mode::empty()).expect("root opens");
-        give.send(root).expect("waited for");
+        give.send((root, gettid())).expect("waited for");
         let _ = wait.recv();
     });
     (take.recv().expect("a read-only view of this machine"), end)
@@ -262,7 +272,7 @@ pub fn mounted_with(join: Join, hooks: Arc<dyn HostHooks>, test: impl FnOnce(&Mo
         return skips::skip_this(why);
     }
     let scratch = tempfile::tempdir().expect("temporary directory");
-    let (tree, home_lives) = read_only_home(scratch.path());
+    let ((tree, home_thread), home_lives) = read_only_home(scratch.path());
     let kept = Arc::new(tree.try_clone().expect("dup"));
     let home = HomeView::new(tree, vec![4000], TOKEN).expect("home view");
     let place = Place::new(scratch.path());
@@ -277,7 +287,7 @@ pub fn mounted_with(join: Join, hooks: Arc<dyn HostHooks>, test: impl FnOnce(&Mo
             Join::Tcp => join_by_tcp(&home, device, hooks),
             how => join_by(how, &home, device, hooks),
         };
-        let mounted = Mounted { home, host, connection, at, scratch: inside, tree: kept };
+        let mounted = Mounted { home_thread, home, host, connection, at, scratch: inside, tree: kept };
         let _guard = Unmount(&mounted);
         test(&mounted);
     })
@@ -366,7 +376,8 @@ pub fn second(m: &Mounted, test: impl FnOnce(&Mounted)) {
     let (host, connection) = join_by_calls(&m.home, device, Arc::new(homefs::host::NoHooks));
     let (home, scratch) = (Arc::clone(&m.home), m.scratch.clone());
     let tree = Arc::clone(&m.tree);
-    let other = Mounted { home, host, connection, at: place.0.clone(), scratch, tree };
+    let other =
+        Mounted { home_thread: m.home_thread, home, host, connection, at: place.0.clone(), scratch, tree };
     let _guard = Unmount(&other);
     test(&other);
 }

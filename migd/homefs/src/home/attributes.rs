@@ -13,8 +13,8 @@ use nix::unistd::{AccessFlags, Gid, Uid};
 
 use super::devices::{Found, Shown, put_attr};
 use super::nodes::{Body, Node};
-use super::{Brings, Call, names, number, places};
-use crate::abi::{Answer, FRESH, Reader, Reply, TOKEN_DIR_ID, fattr};
+use super::{Brings, Call, files, names, number, places};
+use crate::abi::{Answer, FRESH, OWNED, Reader, Reply, TOKEN_DIR_ID, fattr};
 use crate::home_stat::{self, HomeStat};
 
 /// Longest extended attribute (`XATTR_SIZE_MAX`), and list of names.
@@ -82,7 +82,7 @@ pub(super) fn setattr(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
         if valid & fattr::FH != 0 {
             nix::unistd::ftruncate(&call.shared.handles.get(handle)?.file, size)?;
         } else {
-            super::files::outwait_deputy(|| nix::unistd::truncate(path(&node)?.as_c_str(), size))?;
+            files::outwait_deputy(|| nix::unistd::truncate(path(&node)?.as_c_str(), size))?;
         }
     }
     if valid & (fattr::ATIME | fattr::MTIME) != 0 {
@@ -101,7 +101,16 @@ pub(super) fn setattr(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
             call.shared.leases.was_touched(call.shared, node.id);
         }
     }
+    if !call.header.is_ahead() && takes_changes(&node) {
+        call.brings.marks |= OWNED;
+    }
     put_attributes(call, &node).map(drop)
+}
+
+/// Whether only the rights of their callers decide about changes of files on the node's disk (`host/changers.rs`).
+fn takes_changes(node: &Node) -> bool {
+    let disk = || nix::sys::statvfs::fstatvfs(node.fd()?);
+    node.device.is_some_and(|device| device.takes_writes()) && disk().is_ok_and(|disk| files::has_room(&disk))
 }
 
 pub(super) fn statx(call: &mut Call<'_>, r: Reader<'_>) -> Answer<()> {

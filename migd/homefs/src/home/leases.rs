@@ -32,8 +32,8 @@ use super::thread::Thread;
 use super::watch_limit::{WatchLimit, new_inotify};
 use super::{Brings, Connection, Shared};
 use crate::abi::{
-    ATTR, ENTRY, InHeader, NAME_SECONDS, NOTIFY_CHANGED, OPENED, OWNED, Reader, Reply, WHOLE, WITH_FILE,
-    fopen, op, opened_len,
+    ATTR, ENTRY, ITS_NAMES, InHeader, NAME_SECONDS, NOTIFY_CHANGED, OPENED, OWNED, Reader, Reply, WHOLE,
+    WITH_FILE, WITH_SINGLE_NAMES, fopen, op, opened_len,
 };
 use crate::home_stat;
 
@@ -185,6 +185,11 @@ impl Leases {
     /// Whether a thread looks at the open files once a second.
     pub fn has_thread(&self) -> bool {
         matches!(self.events.get(), Some(Some(_)))
+    }
+
+    /// The present watch of a folder. After a change, it has none or another one.
+    pub fn watch_of(&self, folder: u64) -> Option<i32> {
+        self.lock().watches.get(&folder).copied()
     }
 
     /// Acts on the delegations. No answer is sent meanwhile.
@@ -489,9 +494,10 @@ impl Leases {
     }
 
     /// Ends the watches of these folders and files, and all answers that rest on them.
-    fn end(&self, shared: &Shared, state: &mut State, mut changed: HashSet<u64>) {
+    fn end(&self, shared: &Shared, state: &mut State, changed: HashSet<u64>) {
         let (Some(Some(events)), false) = (self.events.get(), changed.is_empty()) else { return };
-        for folder in changed.clone() {
+        let (mut above, mut named) = (HashSet::new(), Vec::new());
+        for &folder in &changed {
             if let Some(watch) = state.watches.remove(&folder)
                 && let Some(numbers) = state.folders.get_mut(&watch)
             {
@@ -503,16 +509,22 @@ impl Leases {
                 }
             }
             // Answers about names in the folder above have the folder's own times.
-            changed.extend(state.above.get(&folder).map(|(above, _)| above));
-            changed.extend(state.also_above.remove(&folder).unwrap_or_default());
+            if let Some((first, _)) = state.above.get(&folder) {
+                above.insert(*first);
+                named.push(folder | ITS_NAMES);
+            }
+            above.extend(state.also_above.remove(&folder).unwrap_or_default());
         }
         if state.last_of.len() >= MOST_FILES {
             state.all_changed();
         }
         state.last += 1;
         let last = state.last;
-        state.last_of.extend(changed.iter().map(|folder| (*folder, last)));
-        notify(shared, changed.into_iter());
+        state.last_of.extend(changed.union(&above).map(|folder| (*folder, last)));
+        match shared.hosts_speak(WITH_SINGLE_NAMES) {
+            true => notify(shared, changed.into_iter().chain(named)),
+            false => notify(shared, changed.union(&above).copied()),
+        }
     }
 
     /// Ends the answers about files that have changed without an event.
@@ -526,7 +538,11 @@ impl Leases {
 
     /// Ends the answers about a file of any kind whose time of last access was set. inotify(7) reports that like a read.
     pub fn was_touched(&self, shared: &Shared, node: u64) {
-        self.end(shared, &mut self.lock(), [node, node | ITSELF].into());
+        let mut state = self.lock();
+        // Answers about a link rest on the watch of its folder.
+        let above = state.above.get(&node).filter(|_| !state.watches.contains_key(&node));
+        let ended = [node, node | ITSELF].into_iter().chain(above.map(|(folder, _)| *folder)).collect();
+        self.end(shared, &mut state, ended);
     }
 
     /// Ends all marks.

@@ -391,6 +391,12 @@ impl Shared {
         self.connections.read().unwrap_or_else(PoisonError::into_inner).get(&id).map(Arc::clone)
     }
 
+    /// Whether all hosts speak this version of the protocol, or a later one.
+    fn hosts_speak(&self, version: u32) -> bool {
+        let connections = self.connections.read().unwrap_or_else(PoisonError::into_inner);
+        connections.values().all(|connection| connection.wire.version() >= version)
+    }
+
     /// Sends a notice to all hosts, and returns their number.
     fn tell_hosts(&self, frame: &[u8]) -> usize {
         let connections = self.connections.read().unwrap_or_else(PoisonError::into_inner);

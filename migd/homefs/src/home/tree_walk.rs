@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use foldhash::HashMap;
 
-use super::Call;
 use super::foresight::{self, BYTES_FOR_A_FILE, MOST, Told};
+use super::{Call, Shared};
 use crate::abi::{NOTIFY_WALKED, Reply, op};
 use crate::foresight::{Asked, Part, Wish};
 
@@ -26,8 +26,16 @@ const MOST_LEFT: usize = 4096;
 pub struct TreeWalk {
     /// Folders that are left, each with the one above it. The next one is the last.
     left: Vec<(u64, u64)>,
-    /// Folders of which the host was told lately, and the questions that were answered there.
-    told: HashMap<u64, (Instant, Vec<Asked>)>,
+    /// Folders of which the host was told lately.
+    told: HashMap<u64, Answered>,
+}
+
+/// The questions that were answered in a folder.
+struct Answered {
+    questions: Vec<Asked>,
+    since: Instant,
+    /// The folder's watch, with which the answers end.
+    watch: Option<i32>,
 }
 
 /// Tells of the folder that a wish names, and of the further ones.
@@ -38,12 +46,12 @@ pub(super) fn tell(call: &mut Call<'_>, wish: &Wish) {
     walk.turn_to(wish.folder);
     if wish.folder == 0 {
         walk.go_on(call, wish);
-    } else if let Some(wish_left) = walk.left_of(wish) {
+    } else if let Some(wish_left) = walk.left_of(shared, wish) {
         // Guests that work side by side are not to wait for each other.
         drop(walk);
         let Ok(told) = foresight::of_folder(call, &wish_left, call.header.opcode) else { return };
         walk = shared.tree_walk.lock().unwrap_or_else(PoisonError::into_inner);
-        walk.note(wish_left, &told);
+        walk.note(shared, wish_left, &told);
         walk.go_on(call, wish);
     }
     let mut notice = Reply::empty();
@@ -56,17 +64,20 @@ pub(super) fn tell(call: &mut Call<'_>, wish: &Wish) {
 impl TreeWalk {
     fn begin(&mut self, wish: &Wish) {
         let now = Instant::now();
-        self.told.retain(|_, (at, _)| now - *at < LASTS);
+        self.told.retain(|_, answered| now - answered.since < LASTS);
         if wish.is_first {
             *self = TreeWalk::default();
         }
     }
 
     /// The part of a wish that has not been fulfilled lately. The request of a guest that catches up crosses the notice.
-    fn left_of(&self, wish: &Wish) -> Option<Wish> {
+    fn left_of(&mut self, shared: &Shared, wish: &Wish) -> Option<Wish> {
+        if self.told.get(&wish.folder).is_some_and(|it| it.watch != shared.leases.watch_of(wish.folder)) {
+            self.told.remove(&wish.folder);
+        }
         let mut left = wish.clone();
-        if let Some((_, answered)) = self.told.get(&wish.folder) {
-            left.questions.retain(|question| !answered.contains(question));
+        if let Some(answered) = self.told.get(&wish.folder) {
+            left.questions.retain(|question| !answered.questions.contains(question));
         }
         (!left.questions.is_empty()).then_some(left)
     }
@@ -79,9 +90,19 @@ impl TreeWalk {
         }
     }
 
-    fn note(&mut self, Wish { folder, questions, descends, position, .. }: Wish, told: &Told) {
+    fn note(
+        &mut self,
+        shared: &Shared,
+        Wish { folder, questions, descends, position, .. }: Wish,
+        told: &Told,
+    ) {
         if told.is_whole && position == 0 {
-            self.told.entry(folder).or_insert((Instant::now(), Vec::new())).1.extend(questions);
+            let first = Answered {
+                questions: Vec::new(),
+                since: Instant::now(),
+                watch: shared.leases.watch_of(folder),
+            };
+            self.told.entry(folder).or_insert(first).questions.extend(questions);
         }
         self.left.extend(told.folders.iter().rev().filter(|_| descends).map(|&below| (below, folder)));
         self.left.drain(..self.left.len().saturating_sub(MOST_LEFT));
@@ -97,10 +118,10 @@ impl TreeWalk {
             && let Some((folder, _)) = self.left.pop()
         {
             next.folder = folder;
-            if let Some(left) = self.left_of(&next)
+            if let Some(left) = self.left_of(call.shared, &next)
                 && let Ok(told) = foresight::of_folder(call, &left, Part::FURTHER)
             {
-                self.note(left, &told);
+                self.note(call.shared, left, &told);
                 names += 1 + told.names.max(told.bytes / BYTES_FOR_A_FILE);
                 next.further -= 1;
             }

@@ -16,7 +16,9 @@ use super::ahead::Ahead;
 use super::board;
 use super::closed::CONFIRMED;
 use super::remembered::VALID_AT;
-use crate::abi::{ATTR, Dirent, ENTRY, InHeader, NAME_SECONDS, OUT_HEADER, Reader, STATX, op, put_header};
+use crate::abi::{
+    ATTR, Dirent, ENTRY, ITS_NAMES, InHeader, NAME_SECONDS, OUT_HEADER, Reader, STATX, op, put_header,
+};
 use crate::foresight::{EXACT, FOR_ALL};
 use crate::home_stat::{self, HomeStat};
 
@@ -24,6 +26,9 @@ use crate::home_stat::{self, HomeStat};
 const MOST: usize = 1 << 18;
 /// Most lists of names that are kept. The kernel keeps those that it has read.
 const MOST_LISTS: usize = 512;
+/// Flags of statx(2) by which a file may refuse a change that its neighbours take.
+const GUARDED: u64 =
+    (libc::STATX_ATTR_APPEND | libc::STATX_ATTR_IMMUTABLE | libc::STATX_ATTR_MOUNT_ROOT) as u64;
 
 /// Body of a question by which the kernel asks for a file's attributes for itself.
 const KERNELS: [u8; 1] = [1];
@@ -142,6 +147,15 @@ struct Known {
     is_unasked: bool,
     /// The form in which a board shows the answer.
     notice: Option<Notice>,
+    /// The answer has the attributes of a file that is known not to be [`GUARDED`].
+    is_unguarded: bool,
+}
+
+impl Known {
+    /// The attributes in the answer to a GETATTR.
+    fn attributes(&self) -> Option<[u8; ATTR]> {
+        self.reply.get(OUT_HEADER + 16..)?.first_chunk().copied()
+    }
 }
 
 #[derive(Default)]
@@ -212,6 +226,10 @@ impl Answers {
         let mut state = self.lock();
         // Each reply begins with its time-outs.
         state.keep(question(op::GETATTR, &[]), watched, 0, &[&[0; 16], attributes, numbers], false);
+        if let Some(known) = state.known.get_mut(&question(op::GETATTR, &[])) {
+            // `struct fuse_statx` has the flags behind the mask and the size of blocks.
+            known.is_unguarded = Reader(&extended[8..]).u64().is_ok_and(|flags| flags & GUARDED == 0);
+        }
         if state.wants_births {
             state.keep(question(op::STATX, &[]), watched, 0, &[&[0; 32], extended, numbers], false);
         }
@@ -264,12 +282,7 @@ impl Answers {
 
     /// A watched folder in which a file was found.
     pub fn folder_of(&self, file: u64) -> Option<u64> {
-        self.lock()
-            .of_node
-            .get(&file)?
-            .iter()
-            .find(|question| question.is(op::LOOKUP) && question.nodeid != file)
-            .map(|question| question.nodeid)
+        self.lock().names_of(file).next().map(|question| question.nodeid)
     }
 
     /// Takes the nodes of which home is to forget one look-up each.
@@ -307,8 +320,13 @@ impl Answers {
 
     /// The attributes of a watched file (`struct fuse_attr`), if this user has got them.
     pub fn attributes(&self, node: u64, user: (u32, u32)) -> Option<[u8; ATTR]> {
+        self.lock().known.get(&Question::new(op::GETATTR, node, user, &[]))?.attributes()
+    }
+
+    /// The same, if no flag guards the file against changes.
+    pub fn unguarded_attributes(&self, node: u64, user: (u32, u32)) -> Option<[u8; ATTR]> {
         let question = Question::new(op::GETATTR, node, user, &[]);
-        self.lock().known.get(&question)?.reply.get(OUT_HEADER + 16..)?.first_chunk().copied()
+        self.lock().known.get(&question).filter(|known| known.is_unguarded)?.attributes()
     }
 
     /// Counts a look-up of a node that home has not heard of.
@@ -329,9 +347,11 @@ impl Answers {
             if folder == 0 {
                 return state.forget_all();
             }
-            for question in state.in_folder.remove(&folder).unwrap_or_default() {
-                state.discard(&question);
-            }
+            let ended = match folder & ITS_NAMES {
+                0 => state.in_folder.remove(&folder).unwrap_or_default(),
+                _ => state.names_of(folder & !ITS_NAMES).cloned().collect(),
+            };
+            ended.iter().for_each(|question| state.discard(question));
         }
     }
 
@@ -352,6 +372,12 @@ impl Answers {
 }
 
 impl State {
+    /// The look-ups that have found a node.
+    fn names_of(&self, node: u64) -> impl Iterator<Item = &Question> {
+        let about_it = self.of_node.get(&node).into_iter().flatten();
+        about_it.filter(move |question| question.is(op::LOOKUP) && question.nodeid != node)
+    }
+
     /// The flags and the names of a folder.
     fn list(&self, folder: u64, user: (u32, u32)) -> Option<(u64, &[u8])> {
         let mut r =
@@ -396,7 +422,7 @@ impl State {
         };
         let ages = question.is_stat() && HomeStat::split_off(&reply).is_ok_and(is_stream);
         let until = question.lasts().or(ages.then_some(CONFIRMED)).map(|lasts| Instant::now() + lasts);
-        let known = Known { reply, error, found, folder, until, is_unasked, notice };
+        let known = Known { reply, error, found, folder, until, is_unasked, notice, is_unguarded: false };
         self.show(&question, &known);
         self.known.insert(question, known);
     }
@@ -465,8 +491,10 @@ mod tests {
             (24, &99u64.to_le_bytes()[..], &7u64.to_le_bytes()[..])
         );
         assert_eq!(find(&question(1, b"b\0"), 5).map(|(reply, _)| reply.len()), Some(16));
+        answers.changed(&(7 | ITS_NAMES).to_le_bytes());
+        assert!(find(&question(1, b"a\0"), 5).is_none() && find(&question(1, b"b\0"), 5).is_some());
         answers.changed(&1u64.to_le_bytes());
-        assert!(find(&question(1, b"a\0"), 5).is_none());
+        assert!(find(&question(1, b"b\0"), 5).is_none());
         assert!(find(&question(7, b"c\0"), 5).is_some());
         answers.changed(&0u64.to_le_bytes());
         assert!(find(&question(7, b"c\0"), 5).is_none());

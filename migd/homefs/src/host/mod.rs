@@ -10,6 +10,7 @@ mod ahead;
 mod answers;
 mod attention;
 mod board;
+mod changers;
 mod changing;
 mod closed;
 mod delegated;
@@ -62,6 +63,7 @@ use nix::sys::stat::Mode;
 use self::ahead::Ahead;
 use self::answers::{Answers, Question};
 use self::board::{Boards, Closure};
+use self::changers::Changers;
 use self::closed::Closed;
 use self::delegated::{Delegated, Moment};
 pub use self::disk_cache::DiskCache;
@@ -258,6 +260,7 @@ pub struct HostView {
     stale_pages: stale_pages::StalePages,
     ahead: Arc<Ahead>,
     owned: Owned,
+    changers: Mutex<Changers>,
     listings: Listings,
     makers: Mutex<makers::Makers>,
     removals: Removals,
@@ -334,6 +337,7 @@ impl HostView {
             stale_pages: Default::default(),
             ahead,
             owned: Owned::default(),
+            changers: Mutex::default(),
             listings: Listings::default(),
             makers: Mutex::default(),
             removals: Removals::default(),

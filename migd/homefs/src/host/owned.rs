@@ -32,6 +32,50 @@ const SPECIAL: u32 = libc::S_ISUID | libc::S_ISGID;
 const UID_AT: usize = 68;
 const GID_AT: usize = 72;
 
+/// A SETATTR that is [`HARMLESS`], without its times.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub struct Change {
+    valid: u32,
+    mode: Option<u32>,
+    uid: Option<u32>,
+    gid: Option<u32>,
+}
+
+impl Change {
+    /// Reads a `struct fuse_setattr_in`.
+    pub fn of(body: &[u8]) -> Option<Change> {
+        let word = |at: usize| Reader(body.get(at..)?).u32().ok();
+        let valid = word(0).filter(|valid| valid & !HARMLESS == 0)?;
+        let part = |bit: u32, at: usize| word(at).map(|value| (valid & bit != 0).then_some(value));
+        Some(Change {
+            valid,
+            mode: part(fattr::MODE, 68)?,
+            uid: part(fattr::UID, 76)?,
+            gid: part(fattr::GID, 80)?,
+        })
+    }
+
+    /// Whether the result is known for a file with this mode.
+    pub fn is_plain(&self, mode: u32) -> bool {
+        (mode | self.mode.unwrap_or(0)) & SPECIAL == 0
+    }
+
+    /// Changes a `struct fuse_attr`, and gives the answer to the request (`struct fuse_attr_out`).
+    pub fn make(&self, attributes: &mut [u8; ATTR]) -> Vec<u8> {
+        let kind = mode_and_owner(attributes)[0] & libc::S_IFMT;
+        let mode = self.mode.map(|mode| kind | mode & !libc::S_IFMT);
+        for (at, value) in [(MODE_AT, mode), (UID_AT, self.uid), (GID_AT, self.gid)] {
+            value.inspect(|value| attributes[at..at + 4].copy_from_slice(&value.to_le_bytes()));
+        }
+        [&[0; 16][..], attributes].concat() // first the time-out, and padding
+    }
+}
+
+/// The mode, owner and group in a `struct fuse_attr`.
+pub fn mode_and_owner(attributes: &[u8; ATTR]) -> [u32; 3] {
+    [MODE_AT, UID_AT, GID_AT].map(|at| Reader(&attributes[at..]).u32().unwrap_or(0))
+}
+
 struct File {
     handle: Option<u64>,
     /// `struct fuse_attr`, in which the times are those of the file's making: no program sees them.
@@ -46,10 +90,6 @@ impl File {
 
     fn word(&self, at: usize) -> u32 {
         Reader(&self.attributes[at..]).u32().unwrap_or(0)
-    }
-
-    fn put(&mut self, at: usize, value: u32) {
-        self.attributes[at..at + 4].copy_from_slice(&value.to_le_bytes());
     }
 }
 
@@ -134,37 +174,19 @@ impl Owned {
 
     /// The answer (`struct fuse_attr_out`) to a SETATTR (`struct fuse_setattr_in`) that is sure to succeed.
     pub fn set(&self, header: &InHeader, body: &[u8]) -> Option<Vec<u8>> {
-        let mut r = Reader(body);
-        let valid = r.u32().ok()?;
-        let mode = Reader(body.get(68..)?).u32().ok()?;
-        let mut owner = Reader(body.get(76..)?);
-        let (uid, gid) = (owner.u32().ok()?, owner.u32().ok()?);
+        let change = Change::of(body)?;
         let mut state = self.lock();
         let State { files, given, .. } = &mut *state;
         let file = files.get_mut(&header.nodeid)?;
+        let [mode, uid, gid] = mode_and_owner(&file.attributes);
         // Names in a folder are used without a word to home, which has to take them back first.
-        let shuts =
-            file.handle.is_none() && valid & fattr::MODE != 0 && file.word(MODE_AT) & 0o777 & !mode != 0;
-        let is_plain = file.word(MODE_AT) & SPECIAL == 0 && (valid & fattr::MODE == 0 || mode & SPECIAL == 0);
-        if !file.is_new() || shuts || !is_plain || valid & !HARMLESS != 0 {
-            return None;
-        }
-        let (own_uid, own_gid) = (file.word(UID_AT), file.word(GID_AT));
-        let uid = if valid & fattr::UID != 0 { uid } else { own_uid };
-        let gid = if valid & fattr::GID != 0 { gid } else { own_gid };
+        let shuts = file.handle.is_none() && change.mode.is_some_and(|new| mode & 0o777 & !new != 0);
+        let owner = (change.uid.unwrap_or(uid), change.gid.unwrap_or(gid));
         let may = match header.uid {
-            0 => (uid, gid) == (own_uid, own_gid) || given.contains(&(uid, gid)),
-            user => user == own_uid && (uid, gid) == (own_uid, own_gid),
+            0 => owner == (uid, gid) || given.contains(&owner),
+            user => user == uid && owner == (uid, gid),
         };
-        if !may {
-            return None;
-        }
-        if valid & fattr::MODE != 0 {
-            file.put(MODE_AT, file.word(MODE_AT) & libc::S_IFMT | mode & !libc::S_IFMT);
-        }
-        file.put(UID_AT, uid);
-        file.put(GID_AT, gid);
-        Some([&[0; 16][..], &file.attributes].concat()) // first the time-out, and padding
+        (may && file.is_new() && !shuts && change.is_plain(mode)).then(|| change.make(&mut file.attributes))
     }
 
     /// Notes home's answer to a SETATTR that was not answered before (`struct fuse_attr_out`).

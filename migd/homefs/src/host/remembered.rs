@@ -5,9 +5,12 @@
 //! answers do not wait for it. Instead, a path that leads to its end in that moment is refused with `ESTALE`. The kernel
 //! then asks for every part of the path once more (`LOOKUP_REVAL`), and no program sees the refusal.
 //!
+//! If only the attributes of a regular file have changed, this holds for that file's names alone.
+//!
 //! A path to a name that was missing makes no request that could be refused. So the kernel remembers missing names only
 //! among installed software, where most are looked for, and where no job waits for another one's files.
 
+use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -18,7 +21,7 @@ use linux::proc::call_of_asker;
 use super::HostView;
 use super::board::{Boards, Closure};
 use crate::abi::{
-    ATTR, ENTRY, InHeader, MODE_AT, NAME_SECONDS, NOTIFY_INVAL_ENTRY, ROOT_ID, Reader, Reply, op,
+    ATTR, ENTRY, ITS_NAMES, InHeader, MODE_AT, NAME_SECONDS, NOTIFY_INVAL_ENTRY, ROOT_ID, Reader, Reply, op,
 };
 
 /// Most names that the kernel is allowed to remember.
@@ -49,12 +52,18 @@ struct Pass {
     last_needed: usize,
     folder: u64,
     names: Arc<HashSet<Vec<u8>>>,
+    /// The names are still right, and only the kernel's attributes of this file are old.
+    file: Option<u64>,
 }
 
 #[derive(Default)]
 struct State {
     names: HashMap<u64, HashSet<Vec<u8>>>,
     count: usize,
+    /// The folders and names by which each regular file was found. Some of these may have ended since.
+    places: HashMap<u64, HashSet<(u64, Vec<u8>)>>,
+    /// Files of which the kernel may have old attributes, with the numbers of their passes that leave it so.
+    unsure_of: HashMap<u64, usize>,
     /// Folders in which the kernel remembers that nothing has a name.
     missing: HashSet<u64>,
     /// Folders of installed software.
@@ -88,6 +97,39 @@ impl State {
             true => self.software.insert(folder),
             false => self.software.remove(&folder),
         };
+    }
+
+    /// Has the kernel told to ask again for the names of a file that has changed.
+    fn expire_file(&mut self, file: u64) {
+        for (folder, name) in self.places.remove(&file).unwrap_or_default() {
+            if self.names.get_mut(&folder).is_some_and(|names| names.remove(&name)) {
+                self.count -= 1;
+                *self.unsure_of.entry(file).or_default() += 1;
+                let (due, names) = (Instant::now(), Arc::new([name].into()));
+                self.passes.push_front(Pass {
+                    due,
+                    number: 0,
+                    last_needed: 0,
+                    folder,
+                    names,
+                    file: Some(file),
+                });
+            }
+        }
+    }
+
+    /// Notes that a pass has been made.
+    fn passed(&mut self, pass: &Pass) {
+        let is_sure = pass.number + 1 == UNSURE_PASSES;
+        match pass.file.map(|file| self.unsure_of.entry(file)) {
+            Some(Entry::Occupied(left)) if is_sure && *left.get() == 1 => _ = left.remove(),
+            Some(left) => _ = left.and_modify(|left| *left -= usize::from(is_sure)),
+            None => {
+                self.untold -= usize::from(pass.number == 0);
+                self.outdated -= usize::from(pass.number == pass.last_needed);
+                self.unsure -= usize::from(is_sure);
+            }
+        }
     }
 
     /// Whether the kernel may take a name for valid.
@@ -128,6 +170,7 @@ impl State {
             last_needed,
             folder,
             names: names.into(),
+            file: None,
         });
     }
 }
@@ -154,7 +197,8 @@ impl Remembered {
     }
 
     fn note_unsure(&self, state: &State) {
-        self.is_unsure.store(state.unsure > 0, Ordering::Release);
+        self.is_unsure.store(state.unsure > 0 || !state.unsure_of.is_empty(), Ordering::Release);
+        // The old attributes of a file are not on the board any more.
         self.boards.set(Closure::Names, state.unsure > 0);
     }
 
@@ -181,7 +225,8 @@ impl Remembered {
     pub fn note(&self, view: &HostView, (thread, folder): (u32, u64), name: &[u8], entry: &mut [u8]) {
         let Some(mode) = entry.get(ENTRY - ATTR + MODE_AT..) else { return };
         let (node, mut state) = (Reader(entry).u64().unwrap_or(0), self.lock());
-        if Reader(mode).u32().is_ok_and(|mode| mode & libc::S_IFMT == libc::S_IFDIR) {
+        let kind = Reader(mode).u32().unwrap_or(0) & libc::S_IFMT;
+        if kind == libc::S_IFDIR {
             state.found_folder(folder, name, node);
         }
         if !is_to_be(entry) || node == 0 && !state.software.contains(&folder) {
@@ -192,6 +237,8 @@ impl Remembered {
         }
         if node == 0 {
             state.missing.insert(folder);
+        } else if kind == libc::S_IFREG {
+            state.places.entry(node).or_default().insert((folder, name.to_vec()));
         }
         if state.names.entry(folder).or_default().insert(name.to_vec()) {
             state.count += 1;
@@ -214,7 +261,7 @@ impl Remembered {
         started.is_ok()
     }
 
-    /// Has the kernel ask again for the names in these folders (u64 each; 0: in all). Returns whether it remembers of
+    /// Has the kernel ask again for the names in these folders (u64 each; 0: in all), and for [`ITS_NAMES`]. Returns whether it remembers of
     /// some that nothing has them. No request ends a path to such a name, so home's next words should wait for
     /// [`Remembered::settle`].
     pub fn changed(&self, folders: &[u8]) -> bool {
@@ -227,7 +274,11 @@ impl Remembered {
             let all: Vec<(u64, HashSet<Vec<u8>>)> = if folder == 0 {
                 has_missing |= !state.missing.is_empty();
                 state.missing.clear();
+                state.places.clear();
                 state.names.drain().collect()
+            } else if folder & ITS_NAMES != 0 {
+                state.expire_file(folder & !ITS_NAMES);
+                continue;
             } else {
                 has_missing |= state.missing.remove(&folder);
                 state.names.remove_entry(&folder).into_iter().collect()
@@ -261,12 +312,17 @@ impl Remembered {
         state.count -= state.names.remove(&folder).map_or(0, |names| names.len());
         state.missing.remove(&folder);
         state.software.remove(&folder);
+        state.places.remove(&folder);
     }
 
     /// Whether the path that has led a thread to this request may be out of date. The thread is then to get `ESTALE`,
     /// and looks at the whole path. The next request of this kind is at its end.
     pub fn is_out_of_date(&self, header: &InHeader) -> bool {
-        let is_unsure = self.is_unsure.load(Ordering::Acquire) && !self.lock().cleared.contains(&header.pid);
+        let is_unsure = self.is_unsure.load(Ordering::Acquire) && {
+            let state = self.lock();
+            state.unsure > 0 && !state.cleared.contains(&header.pid)
+                || state.unsure_of.contains_key(&header.nodeid)
+        };
         let is_looking =
             || self.is_looking.load(Ordering::Acquire) && self.lock().looking.contains_key(&header.pid);
         if !is_unsure && !is_looking() || !ends_a_path(header) {
@@ -328,17 +384,9 @@ impl Remembered {
             pass.names.iter().for_each(|name| ask_again(view, pass.folder, name));
             state = self.lock();
             state.passing = None;
-            if pass.number == 0 {
-                state.untold -= 1;
-            }
+            state.passed(&pass);
+            self.note_unsure(&state);
             let number = pass.number + 1;
-            if pass.number == pass.last_needed {
-                state.outdated -= 1;
-            }
-            if number == UNSURE_PASSES {
-                state.unsure -= 1;
-                self.note_unsure(&state);
-            }
             if let Some(delay) = PASSES.get(number) {
                 let due = Instant::now() + *delay;
                 let at = state.passes.partition_point(|other| other.due <= due);

@@ -53,6 +53,7 @@ impl HostView {
                         self.removals.changed(body);
                     }
                     self.answers.changed(body);
+                    self.walks.changed(body);
                     self.twins.changed(body);
                     if self.remembered.changed(body) && !self.changes_names(body) {
                         self.await_settled();
@@ -153,8 +154,9 @@ impl HostView {
                     let error = header.error;
                     tracing::warn!(
                         error,
-                        "a guest's change of a new file's attributes has failed, and it was not told"
+                        "a change of a file's attributes has failed, and the guest has gone on"
                     );
+                    self.changers().failed(request.tid as u32, error);
                 }
                 self.ahead.made(request.node, size);
                 return Ok(());
@@ -194,7 +196,12 @@ impl HostView {
             (op::READ, _) if is_new && header.error == 0 => {
                 self.twins.keep(request.handle, request.offset, body)
             }
-            (op::SETATTR, None) if header.error == 0 => self.owned.was_set(request.node, body),
+            (op::SETATTR, None) if header.error == 0 => {
+                self.owned.was_set(request.node, body);
+                if is_owned {
+                    self.changers().succeeded(request.tid as u32, header.unique);
+                }
+            }
             (op::SETXATTR, None) if header.error == 0 => self.owned.has_set(header.unique),
             (op::COPY_FILE_RANGE, _) => {
                 if let (Some(target), Ok(copied @ 1..)) = (request.changes, Reader(body).u32()) {

@@ -272,6 +272,11 @@ impl HostView {
                 if let Some(answer) = self.owned.set(header, body) {
                     return self.send_ahead(header, frame, (0, self.ahead.change(header.nodeid)), &answer);
                 }
+                if let Some(answered) =
+                    self.may_know(header).then(|| self.change_ahead(header, frame)).flatten()
+                {
+                    return answered;
+                }
             }
             op::UNLINK | op::RMDIR => {
                 let name = Reader(body).string()?;

@@ -112,6 +112,14 @@ impl Walks {
         }
     }
 
+    /// Notes that the names have ended that came of these folders (u64 each).
+    pub fn changed(&self, folders: &[u8]) {
+        let mut walk = self.of(op::LOOKUP);
+        for folder in folders.as_chunks().0.iter().copied().map(u64::from_le_bytes) {
+            walk.folders.entry(folder).and_modify(|known| known.next = Some(0));
+        }
+    }
+
     /// Notes that a guest has used an answer that came unasked.
     pub fn used(&self, opcode: u32) {
         let mut walk = self.of(opcode);

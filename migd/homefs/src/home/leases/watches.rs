@@ -24,6 +24,8 @@ const CHANGES: u32 = libc::IN_ATTRIB
     | libc::IN_MODIFY
     | libc::IN_MOVE
     | libc::IN_MOVE_SELF;
+/// The event of new rights, owners or times of a folder.
+const OF_FOLDER: u32 = libc::IN_ATTRIB | libc::IN_ISDIR;
 
 impl Leases {
     /// Ends the answers that the events since the last call have made wrong.
@@ -31,7 +33,7 @@ impl Leases {
         state.delegations.tell(shared);
         let Some(Some(events)) = self.events.get() else { return };
         let (mut buffer, mut changed, mut all) = ([0; 8192], HashSet::new(), false);
-        let mut touched = HashSet::new();
+        let (mut touched, mut set) = (HashSet::new(), Vec::<u64>::new());
         // Writers may make events as fast as these are read. A read that leaves room has emptied the queue.
         let mut has_more = true;
         while has_more && let Ok(got @ 1..) = nix::unistd::read(events, &mut buffer) {
@@ -48,6 +50,9 @@ impl Leases {
                     (libc::IN_MODIFY | libc::IN_ATTRIB, Ok(name)) => {
                         touched.extend(folders.map(|folder| (*folder, name.to_owned())));
                     }
+                    // Each answer that has the attributes of a folder in it rests on that one's own watch.
+                    (OF_FOLDER, Ok(_)) => state.has_passed_over = true,
+                    (OF_FOLDER, Err(_)) => set.extend(folders),
                     _ => changed.extend(folders),
                 }
                 rest = others;
@@ -60,6 +65,8 @@ impl Leases {
         touched.retain(|(folder, name)| !is_regular(shared, *folder & !ITSELF, name));
         changed.extend(touched.into_iter().map(|(folder, _)| folder));
         changed.iter().filter(|folder| *folder & ITSELF == 0).for_each(|folder| state.leave_alone(*folder));
+        // These get no rest: `chmod -R` goes through a folder right after it has changed it.
+        changed.extend(set);
         self.end(shared, state, changed);
     }
 }
