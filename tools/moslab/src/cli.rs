@@ -288,6 +288,8 @@ fn describe(node: &NodeState) -> (&'static str, String, String) {
 fn logs(place: &Place, node: &str) -> Result<u8> {
     let state = LabState::of_running(place)?;
     let mut log = std::fs::File::open(place.node_log(&state.node(node)?.name))?;
+    // A reader such as `head` may go before the end.
+    linux::sigpipe::restore();
     std::io::copy(&mut log, &mut std::io::stdout().lock())?;
     Ok(0)
 }
