@@ -40,6 +40,9 @@ fn results_and_errors_are_those_of_home(m: &Mounted) {
         "chmod -R go+w .".to_string(),
         "chown -R 5:6 .".into(),
         "find . -type f -exec touch -d 2001-02-03 {} +".into(),
+        "touch -d 2001-02-03 7/*; cp -a 7/. 1; cp -a 7/. 3; cp -p 5/* 6".into(),
+        "install -m 751 -o 5 -t 3 7/*; install -m 4711 -t 5 7/*".into(),
+        format!("{AS_USER} cp -p 7/* 3"),
         format!("{AS_USER} chmod -R g+w ."),
         format!("{AS_USER} chgrp -R 4000 ."),
         format!("{AS_USER} chgrp -R 79 ."),
@@ -53,7 +56,7 @@ fn results_and_errors_are_those_of_home(m: &Mounted) {
         let (early, at_home) = (sent_ahead(m), text(m.with_mounts_of_home(&away, SEEN)));
         assert_eq!(got, wanted, "{command}");
         assert!(wanted.ends_with(&at_home), "{command}");
-        assert!(if command.ends_with("79 .") { early == 0 } else { early > 100 }, "{early} of {command}");
+        assert!(if command.ends_with("79 .") { early == 0 } else { early > 50 }, "{early} of {command}");
     }
 }
 

@@ -16,7 +16,7 @@ use nix::unistd::{AccessFlags, access};
 /// A change at home, in a folder of its own.
 type Change = fn(&Path);
 
-const CHANGES: [(&str, Change); 12] = [
+const CHANGES: [(&str, Change); 13] = [
     ("a new file", |folder| fs::write(folder.join("missing"), b"new").expect("written")),
     ("a removed file", |folder| fs::remove_file(folder.join("file")).expect("removed")),
     ("a file with another name", |folder| {
@@ -40,6 +40,7 @@ const CHANGES: [(&str, Change); 12] = [
     }),
     ("a file below", |folder| fs::write(folder.join("sub/file"), b"below").expect("written")),
     ("other rights of a folder", |folder| _ = text(native(folder, "chmod 710 sub && touch -d @1.5 sub"))),
+    ("another time of a folder", |folder| _ = text(native(folder, "touch -m -d @1.5 sub ."))),
     ("a removed folder", |folder| fs::remove_dir(folder.join("sub")).expect("removed")),
 ];
 
@@ -204,7 +205,9 @@ fn a_file_changes_and_its_neighbours_stay_known(m: &Mounted) {
     };
     assert!((0..100).any(|_| there.join("sub").exists() && look(0) == 0));
     for (n, change) in
-        ["chmod 4711 0", "echo more >>1", "touch sub/new 2", "chmod 700 sub 3"].iter().enumerate()
+        ["chmod 4711 0", "echo more >>1", "touch sub/new 2", "chmod 700 sub 3", "touch -m sub 4"]
+            .iter()
+            .enumerate()
     {
         text(native(&here, change));
         m.arrive();

@@ -57,6 +57,20 @@ fn files_are_unpacked_without_asking(m: &Mounted) {
     }
 }
 
+/// tar(1) removes each file that is in its way.
+fn an_archive_is_unpacked_over_its_files(m: &Mounted) {
+    let script =
+        "for n in $(seq 8); do mkdir -p tree/$n; seq 50 | split -l 1 - tree/$n/; done; tar cf all.tar tree
+        for file in tree/*/*; do echo old >$file; done; sleep 0.2";
+    text(native(&m.scratch, script));
+    drop(sent());
+    text(native(&m.path(&m.scratch), "tar xf all.tar"));
+    m.arrive();
+    let asked = sent()(op::LOOKUP);
+    assert!(asked < 2 * 400, "{asked} names were asked for");
+    assert_eq!(text(native(&m.scratch, "tar df all.tar")), "");
+}
+
 /// A way to make a file, and to write "guest" into it.
 type Making = fn(&Path) -> io::Result<()>;
 
@@ -531,6 +545,7 @@ fn kind(path: &Path) -> Option<(bool, u64, Vec<u8>)> {
 fn new_files_are_right_here_and_at_home() {
     for test in [
         files_are_unpacked_without_asking,
+        an_archive_is_unpacked_over_its_files,
         whoever_may_be_taking_a_lock_waits_for_home,
         a_file_that_is_made_ahead_is_there_at_once,
         a_file_that_is_renamed_ahead_has_only_its_new_name,

@@ -21,7 +21,7 @@ use super::nodes::{Body, Node};
 use super::unchanged::will_tell;
 use super::{Brings, Call, Connection, Done, Shared, attributes, delegations, loans, mapped, names, streams};
 use crate::abi::{
-    Answer, MAX_WRITE, NOTIFY_NAME, READ_LOCKOWNER, Reader, Reply, WANTS_ATTRIBUTES, WHOLE, WITH_FILE,
+    Answer, MAX_WRITE, NOTIFY_NAME, OWNED, READ_LOCKOWNER, Reader, Reply, WANTS_ATTRIBUTES, WHOLE, WITH_FILE,
     WITH_LOANS, WRITE_CACHE, fopen, provisional_node,
 };
 use crate::digests::Version;
@@ -172,11 +172,19 @@ pub(super) fn open(call: &mut Call<'_>, body: Request) -> Answer<Done> {
     call.is_opened = cached;
     put_open_with(call, &handle, handle.open_flags | keep | stays);
     let access = wanted(flags) & OFlag::O_ACCMODE;
-    if cached && access != OFlag::O_RDONLY && may_change_ahead(node.device, &handle, wanted(flags)) {
+    let takes_changes =
+        cached && access != OFlag::O_RDONLY && may_change_ahead(node.device, &handle, wanted(flags));
+    if takes_changes {
         call.brings.grant = delegations::of_file(call, &node, handle.file.as_fd());
     }
     if cached {
         put_file(call, &handle, keep == 0 && access == OFlag::O_RDONLY);
+    }
+    let (caller, _) = call.shared.identity.squash(call.header.uid, call.header.gid);
+    // No flag guards a file that can be emptied.
+    let is_callers = || nix::sys::stat::fstat(&handle.file).is_ok_and(|found| found.st_uid == caller);
+    if takes_changes && wanted(flags).contains(OFlag::O_TRUNC) && is_callers() {
+        call.brings.marks |= OWNED;
     }
     Ok(Done::Reply)
 }

@@ -71,7 +71,7 @@ impl Listings {
         }
     }
 
-    /// Notes that home has removed a name. The kernel holds the folder until it has that answer, so no guest is making the name.
+    /// Notes that a removal is about to be answered. The kernel holds the folder until then, so no guest is making the name.
     pub fn removed(&self, folder: u64, name: &[u8]) {
         let mut state = self.lock();
         if state.folders.get_mut(&folder).is_some_and(|names| names.remove(name)) {

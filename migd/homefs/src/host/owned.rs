@@ -1,4 +1,4 @@
-//! Files and folders that a guest has just made: changes of their attributes are answered before home has made them.
+//! Files and folders that a guest has just made or emptied: changes of their attributes are answered before home has made them.
 //!
 //! A program that unpacks or copies a file makes it, writes it, and sets its times, owner and rights. Nothing can hinder
 //! the owner in that, so only the first of these calls waits for home. Programs that ask for attributes are told home's,
@@ -116,6 +116,16 @@ impl Owned {
     pub fn made(&self, body: &[u8]) -> Option<u64> {
         let (node, handle) = (Reader(body).u64().ok()?, Reader(body.get(abi::ENTRY..)?).u64().ok());
         let attributes = body.get(abi::ENTRY - ATTR..abi::ENTRY)?.try_into().ok()?;
+        self.add(node, handle, attributes);
+        handle
+    }
+
+    /// Notes a file that its owner has opened with `O_TRUNC`, and its `struct fuse_attr`.
+    pub fn emptied(&self, node: u64, handle: u64, attributes: &[u8]) {
+        attributes.first_chunk().inspect(|attributes| self.add(node, Some(handle), **attributes));
+    }
+
+    fn add(&self, node: u64, handle: Option<u64>, attributes: [u8; ATTR]) {
         let mut state = self.lock();
         if state.files.len() >= MOST {
             state.files.retain(|_, file| file.is_new());
@@ -124,7 +134,6 @@ impl Owned {
             state.files.clear();
         }
         state.files.insert(node, File { handle, attributes, closed: handle.is_none().then(Instant::now) });
-        handle
     }
 
     /// Gives a file that was made ahead its true inode number (`struct fuse_entry_out`).
@@ -147,9 +156,15 @@ impl Owned {
         let file = state.files.remove(&header.nodeid).filter(|file| {
             file.is_new() && file.handle.is_some() && [0, file.word(UID_AT)].contains(&header.uid)
         });
-        let Some(file) = file.filter(|_| is_plain_list(body)) else { return false };
+        let Some((mut file, rights)) = file.zip(plain_rights(body)) else { return false };
         let device = Reader(&file.attributes).u64().unwrap_or(0) >> INODE_BITS;
         state.trial = (device != abi::PROVISIONAL >> INODE_BITS).then_some((header.unique, device));
+        let mode = file.word(MODE_AT);
+        let change = Change { mode: Some(mode & !0o777 | rights), ..Change::default() };
+        if change.is_plain(mode) {
+            change.make(&mut file.attributes);
+            state.files.insert(header.nodeid, file);
+        }
         state.with_lists.contains(&device)
     }
 
@@ -213,11 +228,16 @@ impl Owned {
     }
 }
 
-/// Whether a SETXATTR sets a list with the three entries of a mode (include/uapi/linux/posix_acl_xattr.h).
-fn is_plain_list(body: &[u8]) -> bool {
+/// The rights that a SETXATTR sets by a list with the three entries of a mode (include/uapi/linux/posix_acl_xattr.h).
+fn plain_rights(body: &[u8]) -> Option<u32> {
     // Length, flags, name, and the version of the list.
     let entries =
         body.strip_prefix(b"\x1c\0\0\0\0\0\0\0system.posix_acl_access\0\x02\0\0\0").unwrap_or_default();
     // Owner, group and others, each with rights.
-    matches!(entries.as_chunks::<8>().0, [[1, 0, 0..8, 0, ..], [4, 0, 0..8, 0, ..], [0x20, 0, 0..8, 0, ..]])
+    match *entries.as_chunks::<8>().0 {
+        [[1, 0, owner @ 0..8, 0, ..], [4, 0, group @ 0..8, 0, ..], [0x20, 0, others @ 0..8, 0, ..]] => {
+            Some(u32::from(owner) << 6 | u32::from(group << 3 | others))
+        }
+        _ => None,
+    }
 }

@@ -180,6 +180,8 @@ impl HostView {
             (op::UNLINK, Some(size)) => {
                 if header.error != 0 {
                     self.removals.failed(request.node, header.error);
+                    // The name has been taken off the list.
+                    self.listings.changed(&request.node.to_le_bytes());
                 }
                 self.ahead.made(request.node, size);
                 return Ok(());
@@ -207,6 +209,9 @@ impl HostView {
                 if let (Some(target), Ok(copied @ 1..)) = (request.changes, Reader(body).u32()) {
                     self.owned.written(target, request.offset.saturating_add(copied.into()));
                 }
+            }
+            (op::OPEN, _) if is_owned && header.error == 0 => {
+                self.owned.emptied(request.node, Reader(body).u64()?, file)
             }
             (op::CREATE | op::TMPFILE | op::MKDIR, _) if is_owned && header.error == 0 => {
                 self.owned.made(body).into_iter().for_each(|handle| self.ahead.allow(handle));

@@ -530,6 +530,7 @@ impl HostView {
             }
             _ => {
                 self.listings.renamed(&names);
+                names.iter().for_each(|(folder, name)| self.listings.removed(*folder, name));
                 // Any file may have the name that is removed.
                 self.delegated.recall(0);
             }

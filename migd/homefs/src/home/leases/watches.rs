@@ -24,8 +24,9 @@ const CHANGES: u32 = libc::IN_ATTRIB
     | libc::IN_MODIFY
     | libc::IN_MOVE
     | libc::IN_MOVE_SELF;
-/// The event of new rights, owners or times of a folder.
-const OF_FOLDER: u32 = libc::IN_ATTRIB | libc::IN_ISDIR;
+/// The events of new rights, owners or times of a folder. The second is that of a time of last change alone, as tar(1) sets it.
+const FOLDER_SET: u32 = libc::IN_ATTRIB | libc::IN_ISDIR;
+const FOLDER_DATED: u32 = libc::IN_MODIFY | libc::IN_ISDIR;
 
 impl Leases {
     /// Ends the answers that the events since the last call have made wrong.
@@ -51,8 +52,8 @@ impl Leases {
                         touched.extend(folders.map(|folder| (*folder, name.to_owned())));
                     }
                     // Each answer that has the attributes of a folder in it rests on that one's own watch.
-                    (OF_FOLDER, Ok(_)) => state.has_passed_over = true,
-                    (OF_FOLDER, Err(_)) => set.extend(folders),
+                    (FOLDER_SET | FOLDER_DATED, Ok(_)) => state.has_passed_over = true,
+                    (FOLDER_SET | FOLDER_DATED, Err(_)) => set.extend(folders),
                     _ => changed.extend(folders),
                 }
                 rest = others;
