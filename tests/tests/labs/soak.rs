@@ -17,7 +17,7 @@ use systest::require_labs;
 
 /// The programs, which all run at once on node 1. Each reads the files of [`inputs`], and prints one result. `JOB` stands
 /// where a command does not begin with the job.
-const PROGRAMS: [(&str, &str); 20] = [
+const PROGRAMS: [(&str, &str); 21] = [
     (
         "unpacker",
         "sh -ec 'cd /srv/tmp; mkdir u; tar c -C /usr/include linux | tar x -C u; rsync -a u/linux/netfilter u; \
@@ -52,6 +52,7 @@ const PROGRAMS: [(&str, &str); 20] = [
         "sh -c 'for i in 1 2 3 4; do seq 60000 | tr 0-9 a-j | sort | rev | uniq | md5sum; done' | sha256sum",
     ),
     ("commits", "bash /srv/commits.sh | sha256sum"),
+    ("attributes", "bash /srv/attributes.sh"),
     ("spawn", "python3 /srv/spawn.py | sha256sum"),
     ("files", "python3 /srv/files.py /srv/changed 1500 | sha256sum"),
     ("locks", "python3 /srv/locks.py /srv/counters 600"),
@@ -87,6 +88,7 @@ fn inputs(lab: &Lab, random: &mut SmallRng) {
     for (name, text) in [
         ("make/Makefile", include_str!("../../programs/eight.mk")),
         ("commits.sh", include_str!("../../programs/commits.sh")),
+        ("attributes.sh", include_str!("../../programs/attributes.sh")),
         ("spawn.py", include_str!("../../programs/spawn.py")),
         ("files.py", include_str!("../../programs/files.py")),
         ("chain.py", include_str!("../../programs/chain.py")),
