@@ -261,10 +261,10 @@ pub const WHOLE: u64 = 1 << 58;
 /// Bit in the number of a reply to a GETATTR, LOOKUP or MKDIR: the attributes are right until home's next word. With a name, they
 /// are those of a folder or a regular file whose inode number has 48 bits at most.
 pub const FRESH: u64 = 1 << 57;
-/// Bit in the number of a reply to a CREATE, MKDIR or OPEN with `O_TRUNC`: the caller owns the file, and only a full or broken disk can hinder changes of
-/// it. The host may answer them before home has made them. In a reply to an UNLINK, the same holds for the caller's next
-/// removals in the folder, and in one to a SETATTR for like changes. In a reply to a LOOKUP, the name leads to a delegated file
-/// until [`NOTIFY_RECALL`].
+/// Bit in the number of a reply to a CREATE, MKDIR or OPEN with `O_TRUNC`: the caller owns the file, and only a full or
+/// broken disk can hinder changes of it. The host may answer them before home has made them. In a reply to an UNLINK,
+/// the same holds for the caller's next removals in the folder, and in one to a SETATTR for like changes. In a reply to
+/// a LOOKUP, the name leads to a delegated file until [`NOTIFY_RECALL`].
 pub const OWNED: u64 = 1 << 56;
 /// In a reply to [`op::READ_UNLESS`], instead of an error: home has the same bytes as the host.
 pub const SAME: i32 = 0x4d47;

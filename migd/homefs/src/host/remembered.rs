@@ -261,9 +261,9 @@ impl Remembered {
         started.is_ok()
     }
 
-    /// Has the kernel ask again for the names in these folders (u64 each; 0: in all), and for [`ITS_NAMES`]. Returns whether it remembers of
-    /// some that nothing has them. No request ends a path to such a name, so home's next words should wait for
-    /// [`Remembered::settle`].
+    /// Has the kernel ask again for the names in these folders (u64 each; 0: in all), and for [`ITS_NAMES`]. Returns
+    /// whether it remembers of some that nothing has them. No request ends a path to such a name, so home's next words
+    /// should wait for [`Remembered::settle`].
     pub fn changed(&self, folders: &[u8]) -> bool {
         if !self.is_started.load(Ordering::Acquire) {
             return false;

@@ -30,7 +30,8 @@ pub(super) struct Readied {
 }
 
 impl Readied {
-    /// Notes whether a new task is in the directory that its process still works in. It has stayed in the root if it could not enter that.
+    /// Notes whether a new task is in the directory that its process still works in. It has stayed in the root if it
+    /// could not enter that.
     fn note_directory(&mut self, task: i32) {
         let has_entered = linux::proc::link(task, "cwd").is_ok_and(|directory| directory != b"/");
         self.directory = has_entered.then_some(true);
