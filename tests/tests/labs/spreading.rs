@@ -206,6 +206,9 @@ fn a_program_may_change_while_it_is_placed() {
         ./placed; ./0.out $change; done; done'";
     let wanted = "1 directory\n1 mapping\n1 group\n1 child\n1 program\n".repeat(8);
     assert_eq!(spread(&lab, script).end().ok(), wanted);
+    // A changing program also ends if it stays at home. The 40 others have to leave.
+    let placed = lab.sh("node1", "mosctl history | grep placement | grep -vc failed").ok();
+    assert!(placed.trim().parse::<u32>().expect("a number") > 40, "only {placed} were placed");
     await_no_shepherds(&lab);
 }
 
