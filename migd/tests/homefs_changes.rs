@@ -73,7 +73,7 @@ fn a_late_refusal_is_told(m: &Mounted) {
         (1..=45).find(|&n| change(n).map(|()| sent_ahead(m)).expect("changed") > 0).expect("one is early")
             + 1;
     text(m.with_mounts_of_home(&m.scratch, "mount -o remount,bind,ro refusing"));
-    // This one may still seem to succeed.
+    // The first change after that may still seem to succeed.
     drop(change(next));
     m.arrive();
     assert_eq!(change(next + 1).map_err(|error| error.raw_os_error()), Err(Some(libc::EROFS)));

@@ -43,7 +43,7 @@ fn images_of_earlier_releases() {
         unpack(&folder.join("sample.zst"), &at("sample"));
         fs::set_permissions(at("sample"), fs::Permissions::from_mode(0o755)).expect("a program");
         fs::copy(folder.join("kept"), at("kept")).expect("copies");
-        // This much holds on any CPU.
+        // The image can be read to its end on any CPU.
         let verified = migckpt().arg("verify").arg(at("img")).output().expect("runs");
         assert!(verified.status.success(), "{folder:?}: {}", String::from_utf8_lossy(&verified.stderr));
         let mut command = Command::new("unshare");

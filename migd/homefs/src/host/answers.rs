@@ -323,7 +323,7 @@ impl Answers {
         self.lock().known.get(&Question::new(op::GETATTR, node, user, &[]))?.attributes()
     }
 
-    /// The same, if no flag guards the file against changes.
+    /// The attributes of a watched file that no flag guards against changes, if this user has got them.
     pub fn unguarded_attributes(&self, node: u64, user: (u32, u32)) -> Option<[u8; ATTR]> {
         let question = Question::new(op::GETATTR, node, user, &[]);
         self.lock().known.get(&question).filter(|known| known.is_unguarded)?.attributes()

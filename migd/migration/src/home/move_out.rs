@@ -228,7 +228,7 @@ struct Out {
     task: Option<Kin>,
     /// The options of the move, as long as the processes have not been looked at for blockers.
     unlooked: Option<How>,
-    /// What that look has found. The source can fail only after the target has answered.
+    /// The error of the look for blockers. The source can fail only after the target has answered.
     refusal: Option<MoveError>,
     /// The processes, since their memory began to be sent.
     leaving: Option<Leaving>,

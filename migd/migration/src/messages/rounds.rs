@@ -88,7 +88,8 @@ pub enum Piece {
     },
     /// The only process, and the ranges of its mappings. The process is frozen already, and no round comes.
     Alone(i32, Vec<(u64, u64)>),
-    /// The same for a process whose task was made before the freeze ([`super::session::ToHost::ComesAlone`]).
+    /// The only process and its outline, if its task was made before the freeze
+    /// ([`super::session::ToHost::ComesAlone`]).
     Outline(i32, Outline),
     Image,
 }

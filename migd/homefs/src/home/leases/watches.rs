@@ -66,7 +66,7 @@ impl Leases {
         touched.retain(|(folder, name)| !is_regular(shared, *folder & !ITSELF, name));
         changed.extend(touched.into_iter().map(|(folder, _)| folder));
         changed.iter().filter(|folder| *folder & ITSELF == 0).for_each(|folder| state.leave_alone(*folder));
-        // These get no rest: `chmod -R` goes through a folder right after it has changed it.
+        // A folder whose attributes were set gets no rest: `chmod -R` goes through it next.
         changed.extend(set);
         self.end(shared, state, changed);
     }
