@@ -538,7 +538,8 @@ impl Reply {
     pub fn room(&mut self, n: usize) -> &mut [u8] {
         let end = self.len + n;
         if self.buffer.len() < end {
-            self.buffer.resize(end, 0);
+            // Most replies grow by a word at a time.
+            self.buffer.resize(end.next_multiple_of(512), 0);
         }
         &mut self.buffer[self.len..end]
     }

@@ -4,11 +4,11 @@
 //! root's are shifted apart: two files never seem to be one. A guest that asks is told home's own numbers
 //! ([`HomeStat`]). The shifted ones are seen in `/proc/PID/maps` only.
 
-use std::collections::HashMap;
 use std::io::BufRead;
 use std::os::fd::BorrowedFd;
 use std::sync::{Mutex, PoisonError};
 
+use foldhash::HashMap;
 use linux::in_person::Person;
 use linux::statx::{self, Statx};
 use nix::errno::Errno;

@@ -7,11 +7,11 @@
 //!
 //! If a file was closed in this way, a descriptor holds its mount, as the file's own descriptor would.
 
-use std::collections::HashMap;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
+use foldhash::HashMap;
 use linux::file_handle::{self, FileHandle};
 use linux::rights::with_capabilities;
 use nix::errno::Errno;

@@ -4,11 +4,11 @@
 //! the guest visits. A handle ends when its last open ends, wherever that is; while the owner holds
 //! the table ([`Handles::hold`], during a move) none ends.
 
-use std::collections::{HashMap, HashSet};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
+use foldhash::{HashMap, HashSet};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 

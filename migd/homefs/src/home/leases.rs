@@ -12,13 +12,13 @@
 
 mod watches;
 
-use std::collections::{HashMap, HashSet};
 use std::ffi::CString;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
+use foldhash::{HashMap, HashSet};
 use linux::{inotify, xattr};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
@@ -496,7 +496,7 @@ impl Leases {
     /// Ends the watches of these folders and files, and all answers that rest on them.
     fn end(&self, shared: &Shared, state: &mut State, changed: HashSet<u64>) {
         let (Some(Some(events)), false) = (self.events.get(), changed.is_empty()) else { return };
-        let (mut above, mut named) = (HashSet::new(), Vec::new());
+        let (mut above, mut named) = (HashSet::default(), Vec::new());
         for &folder in &changed {
             if let Some(watch) = state.watches.remove(&folder)
                 && let Some(numbers) = state.folders.get_mut(&watch)

@@ -9,12 +9,12 @@
 //! inotify(7) does not tell who has changed a name. So home notes what guests are about to do, and takes the first event
 //! that fits for theirs. Whoever else does the same at the same time causes an event more.
 
-use std::collections::{HashMap, HashSet};
 use std::ffi::{CStr, CString};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
+use foldhash::{HashMap, HashSet};
 use linux::{dirents, inotify};
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
@@ -230,8 +230,11 @@ impl Listings {
 
     fn take(&self, shared: &Shared, state: &mut State) {
         let Some(Some(events)) = self.events.get() else { return };
-        let (mut buffer, mut ended, mut all) = ([0; 8192], HashSet::new(), false);
-        while let Ok(got @ 1..) = nix::unistd::read(events, &mut buffer) {
+        let (mut buffer, mut ended, mut all) = ([0; 8192], HashSet::default(), false);
+        // A read that leaves room has emptied the queue.
+        let mut has_more = true;
+        while has_more && let Ok(got @ 1..) = nix::unistd::read(events, &mut buffer) {
+            has_more = got > buffer.len() / 2;
             let mut rest = &buffer[..got];
             // `struct inotify_event`: watch descriptor, mask, cookie, length of the name that follows.
             while let Some((event, names)) = rest.split_first_chunk::<16>() {

@@ -5,12 +5,12 @@
 //! home, and keeps the old contents (`fuse_perform_write`, fs/fuse/file.c). A read(2) would notice by the file's time; a
 //! mapping never would. After a write through a descriptor that was open before, the host is told to read the pages again.
 
-use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 
+use foldhash::HashMap;
 use nix::fcntl::{FcntlArg, fcntl};
 
 use super::handles::{Handle, HandleKind, Kind};

@@ -59,12 +59,12 @@ mod tree_walk;
 mod unchanged;
 mod watch_limit;
 
-use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
+use foldhash::HashMap;
 use linux::proc::status::Status;
 use linux::rights::Rights;
 use linux::thread_kick;

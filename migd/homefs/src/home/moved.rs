@@ -5,13 +5,14 @@
 //! them moves. Until the host has looked, home holds back answers by which a guest could learn of the move another way
 //! ([`Moves::settle`]).
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::VecDeque;
 use std::ffi::CString;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
+use foldhash::{HashMap, HashSet};
 use linux::inotify;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -190,13 +191,13 @@ impl Moves {
         linux::rights::assume_own();
         let moves = Watch::new()?;
         let (moves, removals) = (self.moves.get_or_init(|| moves), Watch::new()?);
-        let (mut told, mut in_place, mut since) = (HashSet::new(), HashSet::new(), Instant::now());
+        let (mut told, mut in_place, mut since) = (HashSet::default(), HashSet::default(), Instant::now());
         while !self.closed.load(Ordering::SeqCst) {
             let _ = self.changed.read();
             let has_news =
                 moves.take_events() | removals.take_events() | std::mem::take(&mut self.held().has_lost_name);
             if has_news || in_place.is_empty() || since.elapsed() >= IN_PLACE_FOR {
-                (in_place, since) = (HashSet::new(), Instant::now());
+                (in_place, since) = (HashSet::default(), Instant::now());
                 moves.begin_anew();
                 removals.begin_anew();
             }

@@ -4,10 +4,10 @@
 //! Nodes outlive a host: each connection has its own count of lookups, and a node goes when no
 //! connection counts it any more.
 
-use std::collections::HashMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
+use foldhash::HashMap;
 use nix::errno::Errno;
 
 use super::devices::{Device, Found};

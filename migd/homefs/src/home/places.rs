@@ -9,13 +9,13 @@
 //! A directory without a place below the root is opened below the directory of handles: one that is outside of the
 //! root, or on a file system that was unmounted.
 
-use std::collections::HashSet;
 use std::ffi::CStr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use foldhash::HashSet;
 use linux::rights::assume_own;
 use nix::dir::{Dir, Entry};
 use nix::errno::Errno;

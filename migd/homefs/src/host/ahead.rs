@@ -6,10 +6,11 @@
 //!
 //! For a pipe, home tells with each answer how many bytes fit (`home/pipe_room.rs`).
 
-use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use foldhash::{HashMap, HashSet};
 
 use crate::abi::{PIPE_ROOM, Reader, WRITE_CACHE};
 

@@ -11,6 +11,7 @@ use std::{io, thread};
 
 use linux::apart;
 use linux::stat_board::{Board, Notice};
+use smallvec::SmallVec;
 
 use super::ahead::Ahead;
 use super::board;
@@ -40,7 +41,7 @@ pub struct Question {
     nodeid: u64,
     uid: u32,
     gid: u32,
-    body: Vec<u8>,
+    body: SmallVec<[u8; 24]>,
 }
 
 impl Question {
@@ -56,12 +57,12 @@ impl Question {
             op::GETXATTR | op::LISTXATTR => body,
             _ => return None,
         };
-        Some(Question { opcode, nodeid, uid, gid, body: body.to_vec() })
+        Some(Question { opcode, nodeid, uid, gid, body: body.into() })
     }
 
     /// A question that home has answered unasked.
     pub fn new(opcode: u32, nodeid: u64, (uid, gid): (u32, u32), body: &[u8]) -> Question {
-        Question { opcode, nodeid, uid, gid, body: body.to_vec() }
+        Question { opcode, nodeid, uid, gid, body: body.into() }
     }
 
     /// The name that a LOOKUP asks for.
@@ -87,7 +88,7 @@ impl Question {
     /// How long the answer may be used at most. By its own questions the kernel learns whether its pages of a file are
     /// still right, and nothing tells of a change through memory.
     fn lasts(&self) -> Option<Duration> {
-        (self.is(op::GETATTR) && self.body == KERNELS).then_some(CONFIRMED)
+        (self.is(op::GETATTR) && self.body[..] == KERNELS).then_some(CONFIRMED)
     }
 }
 
@@ -161,8 +162,7 @@ impl Known {
 #[derive(Default)]
 struct State {
     known: HashMap<Question, Known>,
-    /// Questions by the folder with which their answers end, and by the nodes that they concern.
-    in_folder: HashMap<u64, HashSet<Question>>,
+    /// Questions by the nodes that they concern, and by the folder with which their answers end.
     of_node: HashMap<u64, HashSet<Question>>,
     /// How often the kernel has found a node without home's knowing.
     found: HashMap<u64, u64>,
@@ -222,7 +222,7 @@ impl Answers {
     pub fn keep_stat(&self, asked: &Question, (node, watched): (u64, u64), told: &[u8], judge_pages: bool) {
         let Some((both, numbers)) = told.split_at_checked(ATTR + STATX) else { return };
         let (attributes, extended) = both.split_at(ATTR);
-        let question = |opcode, body: &[u8]| Question { opcode, nodeid: node, body: body.to_vec(), ..*asked };
+        let question = |opcode, body: &[u8]| Question { opcode, nodeid: node, body: body.into(), ..*asked };
         let mut state = self.lock();
         // Each reply begins with its time-outs.
         state.keep(question(op::GETATTR, &[]), watched, 0, &[&[0; 16], attributes, numbers], false);
@@ -240,13 +240,13 @@ impl Answers {
 
     /// Keeps the attributes that have come with an open file, for the kernel to judge its pages by.
     pub fn keep_for_pages(&self, asked: &Question, attributes: &[u8; ATTR]) {
-        let question = Question { opcode: op::GETATTR, body: KERNELS.to_vec(), ..*asked };
+        let question = Question { opcode: op::GETATTR, body: KERNELS[..].into(), ..*asked };
         self.lock().keep(question, asked.nodeid, 0, &[&[0; 16], attributes], false);
     }
 
     /// Renews the answer by which the kernel judges its pages of the file that a question is about.
     pub fn confirm(&self, asked: &Question) {
-        let question = Question { opcode: op::GETATTR, body: KERNELS.to_vec(), ..*asked };
+        let question = Question { opcode: op::GETATTR, body: KERNELS[..].into(), ..*asked };
         if let Some(known) = self.lock().known.get_mut(&question) {
             known.until = Some(Instant::now() + CONFIRMED);
         }
@@ -276,7 +276,7 @@ impl Answers {
     pub fn hide(&self, node: u64) {
         let state = self.lock();
         let Some(questions) = state.board.as_ref().and_then(|_| state.of_node.get(&node)) else { return };
-        let about_it = questions.iter().filter(|question| question.is_stat());
+        let about_it = questions.iter().filter(|question| question.nodeid == node && question.is_stat());
         about_it.filter_map(|question| state.known.get(question)).for_each(|known| state.hide(known));
     }
 
@@ -347,8 +347,8 @@ impl Answers {
             if folder == 0 {
                 return state.forget_all();
             }
-            let ended = match folder & ITS_NAMES {
-                0 => state.in_folder.remove(&folder).unwrap_or_default(),
+            let ended: Vec<Question> = match folder & ITS_NAMES {
+                0 => state.ending_with(folder).cloned().collect(),
                 _ => state.names_of(folder & !ITS_NAMES).cloned().collect(),
             };
             ended.iter().for_each(|question| state.discard(question));
@@ -378,6 +378,12 @@ impl State {
         about_it.filter(move |question| question.is(op::LOOKUP) && question.nodeid != node)
     }
 
+    /// The questions whose answers end with a folder.
+    fn ending_with(&self, folder: u64) -> impl Iterator<Item = &Question> {
+        let about_it = self.of_node.get(&folder).into_iter().flatten();
+        about_it.filter(move |question| self.known.get(question).is_some_and(|known| known.folder == folder))
+    }
+
     /// The flags and the names of a folder.
     fn list(&self, folder: u64, user: (u32, u32)) -> Option<(u64, &[u8])> {
         let mut r =
@@ -404,16 +410,16 @@ impl State {
         if self.known.len() >= MOST {
             self.forget_all();
         }
-        let mut reply = vec![0; OUT_HEADER];
+        let mut reply = Vec::with_capacity(OUT_HEADER + body.iter().map(|part| part.len()).sum::<usize>());
+        reply.resize(OUT_HEADER, 0);
         body.iter().for_each(|part| reply.extend_from_slice(part));
         let finds = error == 0 && question.opcode == op::LOOKUP;
         // 0: nothing has this name.
         let found = Reader(&reply[OUT_HEADER..]).u64().ok().filter(|node| finds && *node != 0);
         self.discard(&question);
-        for node in [question.nodeid].into_iter().chain(found) {
+        for node in concerned(&question, folder, found) {
             self.of_node.entry(node).or_default().insert(question.clone());
         }
-        self.in_folder.entry(folder).or_default().insert(question.clone());
         let notice =
             question.is_stat().then(|| board::notice_of(question.opcode, &reply[OUT_HEADER..])).flatten();
         // Nothing tells of new times of a pipe or a terminal.
@@ -445,8 +451,7 @@ impl State {
         let Some(known) = self.known.remove(question) else { return };
         self.hide(&known);
         self.unused.extend(known.found.filter(|_| known.is_unasked));
-        remove(&mut self.in_folder, known.folder, question);
-        for node in [question.nodeid].into_iter().chain(known.found) {
+        for node in concerned(question, known.folder, known.found) {
             remove(&mut self.of_node, node, question);
         }
     }
@@ -455,9 +460,13 @@ impl State {
         self.known.values().for_each(|known| self.hide(known));
         self.unused
             .extend(self.known.drain().filter_map(|(_, known)| known.found.filter(|_| known.is_unasked)));
-        self.in_folder.clear();
         self.of_node.clear();
     }
+}
+
+/// The keys of an answer in [`State::of_node`].
+fn concerned(question: &Question, folder: u64, found: Option<u64>) -> impl Iterator<Item = u64> {
+    [Some(question.nodeid), found, (folder != question.nodeid).then_some(folder)].into_iter().flatten()
 }
 
 fn remove(index: &mut HashMap<u64, HashSet<Question>>, key: u64, question: &Question) {
@@ -511,7 +520,7 @@ mod tests {
         assert_eq!(answers.forget(7, 1), 0, "home still has to know the node");
         assert!(find(&question(1, b"a\0"), 5).is_none(), "home may forget the node from here on");
         let state = answers.lock();
-        assert!(state.in_folder.is_empty() && state.of_node.is_empty(), "nothing is left of the answer");
+        assert!(state.of_node.is_empty(), "nothing is left of the answer");
         drop(state);
         assert_eq!(answers.forget(7, 3), 1);
         assert_eq!(answers.forget(7, 1), 1);

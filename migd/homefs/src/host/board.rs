@@ -4,10 +4,10 @@
 //! A guest that finds the kernel's attributes of a file there needs no request, and is not held. A guest gets the board when
 //! one place of its code has made many calls that the board could have answered.
 
-use std::collections::HashMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use foldhash::HashMap;
 use linux::stat_board::{Attributes, Board, Notice};
 
 use super::HostView;

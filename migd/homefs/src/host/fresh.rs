@@ -4,10 +4,11 @@
 //! attributes before each read(2). They are right until home's next word: nobody here can know before that something has
 //! changed since. They also end after a moment, as a program may do nothing but wait for a file to change.
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use foldhash::HashMap;
 
 use crate::abi::{self, ATTR, Answer, ENTRY, InHeader, MODE_AT, OUT_HEADER, Reader, Reply, op};
 use crate::home_stat::{self, HomeStat, INODE_BITS};

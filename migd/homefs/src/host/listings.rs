@@ -2,9 +2,10 @@
 //! Nor is it asked twice for a folder in them, which a kernel before Linux 6.2 looks up for each path, or for a file whose
 //! attributes are known.
 
-use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use foldhash::{HashMap, HashSet};
 
 use super::remembered::is_to_be;
 use crate::abi::{self, ATTR, ENTRY, InHeader, MODE_AT, OUT_HEADER, Reader, op};
@@ -47,7 +48,7 @@ impl Listings {
         let Ok(folder) = r.u64() else { return };
         let mut state = self.lock();
         self.is_used.store(true, Ordering::Release);
-        let mut names = HashSet::new();
+        let mut names = HashSet::default();
         while let Ok(name) = r.string() {
             names.insert(name.to_vec());
         }

@@ -10,19 +10,19 @@
 //!
 //! Of a file that this host lacks, it keeps what home has sent (`disk_cache.rs`). That serves as a local copy next time.
 
-use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
-use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
+use foldhash::HashMap;
 use nix::sys::statfs::{self, FsType};
 use nix::unistd::{Whence, lseek};
 
+use super::chores::Chores;
 use super::disk_cache::DiskCache;
 use crate::abi::{Answer, MAX_WRITE, OUT_HEADER, Reader, changed_at};
 use crate::digests::Version;
@@ -41,15 +41,12 @@ const REMOTE: [i64; 8] =
 /// Local copies, by the handles under which home has opened its own files.
 pub struct Twins {
     files: Mutex<HashMap<u64, Arc<Twin>>>,
-    /// Channel to the thread that opens and writes local copies. The thread ends with it.
-    tasks: Mutex<Option<Sender<Task>>>,
+    /// Work on the host's disk.
+    pub disk: Chores,
     pub cache: OnceLock<DiskCache>,
     /// Bytes that wait to be written into the cache.
     unwritten: Arc<AtomicUsize>,
 }
-
-/// Work on the host's disk, which may take its time. Nobody waits for it.
-type Task = Box<dyn FnOnce() + Send>;
 
 /// A file that home has opened.
 struct Named {
@@ -90,7 +87,7 @@ impl Twins {
     pub fn new() -> Twins {
         Twins {
             files: Mutex::default(),
-            tasks: Mutex::default(),
+            disk: Chores::default(),
             cache: OnceLock::new(),
             unwritten: Arc::default(),
         }
@@ -113,24 +110,9 @@ impl Twins {
         if files.len() < MOST && path.is_absolute() {
             files.insert(handle, Arc::clone(&twin));
             drop(files);
-            self.soon(Box::new(move || Named { path, size, digest, twin }.open(cache)));
+            self.disk.soon(Box::new(move || Named { path, size, digest, twin }.open(cache)));
         }
         Ok(())
-    }
-
-    /// Has the thread for the host's disk do something.
-    pub fn soon(&self, task: Task) {
-        let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
-        let tasks = tasks.get_or_insert_with(|| {
-            let (give, take) = channel::<Task>();
-            let work = move || take.into_iter().for_each(|task| task());
-            if let Err(error) = std::thread::Builder::new().name("twins".into()).spawn(work) {
-                tracing::debug!(%error, "all files are read from home");
-            }
-            give
-        });
-        // Without the thread the files are read from home.
-        let _ = tasks.send(task);
     }
 
     /// Keeps bytes that home has sent, if their file has a copy in the cache.
@@ -146,7 +128,7 @@ impl Twins {
         }
         self.unwritten.fetch_add(bytes.len(), Ordering::Relaxed);
         let (bytes, unwritten) = (bytes.to_vec(), Arc::clone(&self.unwritten));
-        self.soon(Box::new(move || {
+        self.disk.soon(Box::new(move || {
             let copy = twin.file.get().filter(|_| twin.is_cached.load(Ordering::Relaxed));
             // A copy that grew with its file would take room that nobody has counted.
             let fits =

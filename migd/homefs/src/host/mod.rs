@@ -12,6 +12,7 @@ mod attention;
 mod board;
 mod changers;
 mod changing;
+mod chores;
 mod closed;
 mod delegated;
 mod disk_cache;
@@ -44,7 +45,6 @@ mod tree_walk;
 mod walks;
 mod writes;
 
-use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
@@ -54,6 +54,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use foldhash::HashMap;
 use linux::path_call::PathCall;
 use linux::{apart, thread_kick};
 use nix::fcntl::OFlag;
@@ -250,6 +251,7 @@ pub struct HostView {
     remembered: Remembered,
     changing: changing::Changing,
     closed: Closed,
+    closing: chores::Chores,
     delegated: Delegated,
     fresh: Fresh,
     gates: gates::Gates,
@@ -328,6 +330,7 @@ impl HostView {
             boards,
             changing: Default::default(),
             closed: Closed::default(),
+            closing: Default::default(),
             delegated: Delegated::default(),
             fresh: Fresh::default(),
             gates: Default::default(),

@@ -4,11 +4,12 @@
 //! all handles in one message instead, and gives both answers for each. The kernel's requests are then answered here.
 //! Home is told which files were opened when all are open, and before any close.
 
-use std::collections::{HashMap, HashSet};
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use foldhash::{HashMap, HashSet};
 
 use crate::Wire;
 use crate::abi::{self, ENTRY, IN_HEADER, InHeader, OPENED, OUT_HEADER, Reader, TOKEN_DIR_ID, op};

@@ -4,9 +4,10 @@
 //! the owner in that, so only the first of these calls waits for home. Programs that ask for attributes are told home's,
 //! as home gets their question behind the changes.
 
-use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use foldhash::{HashMap, HashSet};
 
 use crate::abi::{self, ATTR, InHeader, MODE_AT, Reader, SIZE_AT, fattr};
 use crate::home_stat::INODE_BITS;

@@ -132,7 +132,7 @@ impl HostView {
         }
         state.loans.insert(node, Loan { path: path.clone(), backing: None, is_wanted: false });
         drop(state);
-        self.twins.soon(Box::new(move || view.decide_loan(node, same_file(&path, size, &digest))));
+        self.twins.disk.soon(Box::new(move || view.decide_loan(node, same_file(&path, size, &digest))));
         Ok(())
     }
 

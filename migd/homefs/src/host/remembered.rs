@@ -10,12 +10,13 @@
 //! A path to a name that was missing makes no request that could be refused. So the kernel remembers missing names only
 //! among installed software, where most are looked for, and where no job waits for another one's files.
 
+use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use foldhash::{HashMap, HashSet};
 use linux::proc::call_of_asker;
 
 use super::HostView;
@@ -105,7 +106,7 @@ impl State {
             if self.names.get_mut(&folder).is_some_and(|names| names.remove(&name)) {
                 self.count -= 1;
                 *self.unsure_of.entry(file).or_default() += 1;
-                let (due, names) = (Instant::now(), Arc::new([name].into()));
+                let (due, names) = (Instant::now(), Arc::new(HashSet::from_iter([name])));
                 self.passes.push_front(Pass {
                     due,
                     number: 0,
@@ -299,7 +300,7 @@ impl Remembered {
     pub fn renamed(&self, (from, old): &(u64, Vec<u8>), (to, new): &(u64, Vec<u8>)) {
         let mut state = self.lock();
         if state.may_know(*from, old) {
-            state.expire(*to, HashSet::from([new.clone()]), *from);
+            state.expire(*to, HashSet::from_iter([new.clone()]), *from);
             self.note_unsure(&state);
             drop(state);
             self.changed.notify_all();
@@ -464,7 +465,7 @@ mod tests {
         remembered.lock().answered.extend([(7, (1, soon)), (8, (2, soon))]);
         let last_needed = |folder| {
             let mut state = remembered.lock();
-            state.expire(folder, HashSet::new(), folder);
+            state.expire(folder, HashSet::default(), folder);
             state.passes[0].last_needed
         };
         assert_eq!([1, 2, 3].map(last_needed), [1, 1, 0]);

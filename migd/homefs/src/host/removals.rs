@@ -8,10 +8,10 @@
 //! once: a program may also remove a file to show others that it was the first. If home cannot remove a file all the same, the
 //! next removal in the folder reports it.
 
-use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use foldhash::{HashMap, HashSet};
 use linux::proc::call_of;
 
 use crate::abi::{Dirent, InHeader, Reader, Reply, op};

@@ -155,9 +155,7 @@ impl HostView {
                 )
             })
         };
-        if let Err(error) = thread::Builder::new().name("close".into()).spawn(give_back) {
-            tracing::warn!(%error, "files stay open at home");
-        }
+        self.closing.soon(Box::new(|| drop(give_back())));
     }
 
     /// Keeps a file that a guest closes. `false`: home is to close it.

@@ -4,9 +4,10 @@
 //! well (`foresight.rs`). A compiler that picks a few headers out of hundreds would lose by that. The host therefore
 //! tries it now and then, and goes on as long as the guests use a third of what has come.
 
-use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use foldhash::HashMap;
 
 use super::closed::CONFIRMED;
 use crate::abi::{Dirent, op};

@@ -1,9 +1,9 @@
 //! The watches of inotify(7) on which leases rest, and the meaning of their events.
 
-use std::collections::HashSet;
 use std::ffi::{CStr, CString};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
+use foldhash::HashSet;
 use linux::inotify;
 use nix::errno::Errno;
 use nix::fcntl::AtFlags;
@@ -33,8 +33,8 @@ impl Leases {
     pub(super) fn take_changes(&self, shared: &Shared, state: &mut State) {
         state.delegations.tell(shared);
         let Some(Some(events)) = self.events.get() else { return };
-        let (mut buffer, mut changed, mut all) = ([0; 8192], HashSet::new(), false);
-        let (mut touched, mut set) = (HashSet::new(), Vec::<u64>::new());
+        let (mut buffer, mut changed, mut all) = ([0; 8192], HashSet::default(), false);
+        let (mut touched, mut set) = (HashSet::default(), Vec::<u64>::new());
         // Writers may make events as fast as these are read. A read that leaves room has emptied the queue.
         let mut has_more = true;
         while has_more && let Ok(got @ 1..) = nix::unistd::read(events, &mut buffer) {
