@@ -1,7 +1,6 @@
 //! Open directories. Positions are the file system's own, so they mean the same on every host and
 //! at home.
 
-use std::ffi::CString;
 use std::os::fd::AsFd;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,11 +11,10 @@ use nix::fcntl::OFlag;
 use nix::unistd::Whence;
 
 use super::handles::{Handle, Kind};
-use super::names::enter_name;
 use super::nodes::{Body, Node};
 use super::places::Goal;
 use super::{Call, places};
-use crate::abi::{Answer, Dirent, ENTRY, MAX_WRITE, Reader, WHOLE};
+use crate::abi::{Answer, Dirent, MAX_WRITE, Reader, WHOLE};
 
 /// Length of `struct linux_dirent64` before the name.
 const LINUX_DIRENT: usize = 19;
@@ -67,17 +65,12 @@ pub(super) fn open_anew(call: &mut Call<'_>, node: &Node, flags: u32) -> Answer<
     })
 }
 
-/// READDIR, and READDIRPLUS (`plus`), which looks every entry up as well.
-pub(super) fn read(call: &mut Call<'_>, mut r: Reader<'_>, plus: bool) -> Answer<()> {
-    let node = call.shared.nodes.get(call.header.nodeid)?;
+pub(super) fn read(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     let handle = call.shared.handles.get(r.u64()?)?;
     let Kind::Directory(reading) = &handle.kind else { return Err(Errno::ENOTDIR) };
     let mut position = r.offset()?;
     let limit = (r.u32()?).min(MAX_WRITE) as usize;
     let mut left_at = reading.lock().unwrap_or_else(PoisonError::into_inner);
-    if plus {
-        call.assume()?;
-    }
     // A seek is made only if the position has moved. Where the file system finds a position by counting entries, a seek
     // in a directory that changes would miss some of them.
     if left_at.take() != Some(position) {
@@ -96,7 +89,7 @@ pub(super) fn read(call: &mut Call<'_>, mut r: Reader<'_>, plus: bool) -> Answer
             Ok(got) => got,
             Err(error) => break Err(Errno::from_raw(error.raw_os_error().unwrap_or(libc::EIO))),
         };
-        let (next, full) = put_batch(call, &node, &batch[..got], limit, position, plus);
+        let (next, full) = put_batch(call, &batch[..got], limit, position);
         position = next;
         if full {
             // Entries that did not fit are read again by the next request. Home's position is to be where the guest's
@@ -117,22 +110,11 @@ pub(super) fn read(call: &mut Call<'_>, mut r: Reader<'_>, plus: bool) -> Answer
 
 /// Appends the entries of one getdents64 as far as they fit; gives the position after the last one,
 /// and whether one did not fit.
-fn put_batch(
-    call: &mut Call<'_>,
-    node: &Node,
-    batch: &[u8],
-    limit: usize,
-    mut position: i64,
-    plus: bool,
-) -> (i64, bool) {
+fn put_batch(call: &mut Call<'_>, batch: &[u8], limit: usize, mut position: i64) -> (i64, bool) {
     let mut rest = Reader(batch);
     while let Some(entry) = entry(&mut rest) {
-        let size = entry.size() + if plus { ENTRY } else { 0 };
-        if call.thread.reply.body_len() + size > limit {
+        if call.thread.reply.body_len() + entry.size() > limit {
             return (position, true);
-        }
-        if plus {
-            put_looked_up(call, node, entry.name);
         }
         entry.put(&mut call.thread.reply);
         position = entry.next as i64;
@@ -147,19 +129,4 @@ pub(super) fn entry<'a>(r: &mut Reader<'a>) -> Option<Dirent<'a>> {
     let (kind, name) = rest.split_first()?;
     let end = name.iter().position(|b| *b == 0)?;
     Some(Dirent { inode, next, kind: *kind, name: &name[..end] })
-}
-
-/// A `fuse_entry_out` for the name, or an empty one where the kernel must ask by itself.
-fn put_looked_up(call: &mut Call<'_>, node: &Node, name: &[u8]) {
-    let before = call.thread.reply.body_len();
-    let dots = name == b"." || name == b"..";
-    let hidden = node.id == crate::abi::ROOT_ID && name == call.shared.token_name.as_bytes();
-    let done = match CString::new(name) {
-        Ok(name) if !dots && !hidden => enter_name(call, node, &name).is_ok(),
-        _ => false,
-    };
-    if !done {
-        call.thread.reply.truncate_body(before);
-        call.thread.reply.bytes(&[0; ENTRY]);
-    }
 }

@@ -277,8 +277,7 @@ fn dispatch(call: &mut Call<'_>, body: Body) -> Answer<Done> {
         op::LSEEK => files::lseek(call, r),
         op::COPY_FILE_RANGE => files::copy_file_range(call, r),
         op::OPENDIR => directories::open(call, r),
-        op::READDIR => directories::read(call, r, false),
-        op::READDIRPLUS => directories::read(call, r, true),
+        op::READDIR => directories::read(call, r),
         op::POLL => streams::poll(call, r),
         // Requests that are not served: GETLK, SETLK, SETLKW (made at home by the guest itself), BMAP, SYNCFS and
         // others.

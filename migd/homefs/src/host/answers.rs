@@ -16,7 +16,7 @@ use smallvec::SmallVec;
 use super::ahead::Ahead;
 use super::board;
 use super::closed::CONFIRMED;
-use super::remembered::VALID_AT;
+use super::remembered::{VALID_AT, is_to_be};
 use crate::abi::{
     ATTR, Dirent, ENTRY, ITS_NAMES, InHeader, NAME_SECONDS, OUT_HEADER, Reader, STATX, op, put_header,
 };
@@ -332,6 +332,14 @@ impl Answers {
     /// Counts a look-up of a node that home has not heard of.
     pub fn count_found(&self, node: u64) {
         *self.lock().found.entry(node).or_default() += 1;
+    }
+
+    /// Whether a LOOKUP has an answer that nobody has asked for yet, and whose name the kernel may remember.
+    pub fn is_to_be_remembered(&self, question: &Question) -> bool {
+        self.lock()
+            .known
+            .get(question)
+            .is_some_and(|known| known.is_unasked && is_to_be(&known.reply[OUT_HEADER..]))
     }
 
     /// Whether the answer to a question is known.

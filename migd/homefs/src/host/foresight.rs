@@ -13,10 +13,11 @@ use nix::errno::Errno;
 
 use super::HostView;
 use super::answers::Question;
+use super::listings::is_folder;
 use super::picks::Picks;
 use super::tree_walk::TreeWalk;
 use super::walks::MANY;
-use crate::abi::{self, Answer, Dirent, IN_HEADER, InHeader, OUT_HEADER, Reader, WITH_FORESIGHT, op};
+use crate::abi::{self, Answer, IN_HEADER, InHeader, Reader, WITH_FORESIGHT, op};
 use crate::foresight::{Part, Record, Wish};
 
 impl HostView {
@@ -41,13 +42,18 @@ impl HostView {
     }
 
     /// Notes the first use of an answer that came unasked, and has home go on if few are left.
-    pub(super) fn use_foreseen(&self, header: &InHeader, body: &[u8]) {
-        if header.opcode == op::LOOKUP
-            || header.opcode == op::OPEN && !self.picks().opens(header.nodeid, body)
-        {
-            self.walks.used(header.opcode);
+    pub(super) fn use_foreseen(&self, header: &InHeader, body: &[u8], answer: &[u8]) {
+        let is_of_walk = header.opcode == op::LOOKUP
+            || header.opcode == op::OPEN && !self.picks().opens(header.nodeid, body);
+        let is_sample =
+            header.opcode == op::LOOKUP && answer.last_chunk().is_some_and(|entry| !is_folder(entry));
+        let files = if is_sample { self.lists().take_sample() } else { 1 };
+        for _ in 0..files {
+            if is_of_walk {
+                self.walks.used(header.opcode);
+            }
+            self.note_need(header, body);
         }
-        self.note_need(header, body);
         let wish = self.tree_walk().top_up();
         // The guest learns of a lost link with its next request.
         let _ = wish.map(|wish| self.wire.send(&wish.frame(&InHeader { unique: 0, ..*header }, &[])));
@@ -158,33 +164,4 @@ impl HostView {
         }
         Ok(())
     }
-
-    /// Answers a READDIR (`struct fuse_read_in`) from a list that has come ahead.
-    pub(super) fn read_list(&self, header: &InHeader, body: &[u8]) -> Option<Vec<u8>> {
-        let mut r = Reader(body);
-        let (handle, position, size) = (r.u64().ok()?, r.u64().ok()?, r.u32().ok()?);
-        // A folder that has come with the job may share its position with a process at home.
-        self.closed.is_open(handle).then_some(())?;
-        let (mut reply, is_last) = self.answers.with_list(header, |list| {
-            let (part, is_last) = part_of(list, position, size as usize)?;
-            Some(([&[0; OUT_HEADER], part].concat(), is_last))
-        })?;
-        self.removals.read(header.nodeid, &reply[OUT_HEADER..]);
-        if is_last {
-            self.walks.ends_with(handle, &reply[OUT_HEADER..]);
-        }
-        abi::put_header(&mut reply, header.unique, 0);
-        Some(reply)
-    }
-}
-
-/// The entries from a position on that fit into `size` bytes, and whether they are the last ones.
-fn part_of(list: &[u8], position: u64, size: usize) -> Option<(&[u8], bool)> {
-    let mut ends = Dirent::all(list).scan(0, |end, entry| {
-        *end += entry.size();
-        Some((*end, entry.next))
-    });
-    let start = if position == 0 { 0 } else { ends.find(|(_, next)| *next == position)?.0 };
-    let end = ends.map(|(end, _)| end).take_while(|end| end - start <= size).last().unwrap_or(start);
-    Some((&list[start..end], end == list.len()))
 }

@@ -5,6 +5,7 @@ use std::fs;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
+use super::remembered::WITH_EXPIRY;
 use crate::abi::{Answer, InHeader, MAX_PAGES, MAX_WRITE, Reader, Reply};
 
 /// Newest protocol minor whose INIT this was written for.
@@ -33,10 +34,11 @@ const WANTED: u64 = (1 << 0)   // ASYNC_READ
     | (1 << 36)                // DIRECT_IO_ALLOW_MMAP
     | (1 << 37); // PASSTHROUGH
 const INIT_EXT: u64 = 1 << 30;
+/// DO_READDIRPLUS and READDIRPLUS_AUTO (`lists.rs`), which help only if the kernel may remember names.
+const PLUS: u64 = 1 << 13 | 1 << 14;
 
 /// The reply to INIT. Not asked for, and why: POSIX_LOCKS and FLOCK_LOCKS (locking calls are made at
-/// home), WRITEBACK_CACHE (an append at home would be lost to the guest), READDIRPLUS (attributes
-/// that it brings are never used), POSIX_ACL (home checks).
+/// home), WRITEBACK_CACHE (an append at home would be lost to the guest), POSIX_ACL (home checks).
 pub fn reply(header: &InHeader, body: &[u8], out: &mut Reply) -> Answer<()> {
     let mut r = Reader(body);
     let major = r.u32()?;
@@ -46,7 +48,7 @@ pub fn reply(header: &InHeader, body: &[u8], out: &mut Reply) -> Answer<()> {
     if offered & INIT_EXT != 0 {
         offered |= u64::from(r.u32()?) << 32;
     }
-    let granted = offered & WANTED;
+    let granted = offered & (WANTED | if minor >= WITH_EXPIRY { PLUS } else { 0 });
     tracing::debug!(major, minor, granted, unique = header.unique, "FUSE INIT");
     out.u32(7);
     out.u32(minor.min(MINOR));

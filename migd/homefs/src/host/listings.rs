@@ -174,7 +174,8 @@ impl Listings {
     }
 }
 
-fn is_folder(entry: &[u8; ENTRY]) -> bool {
+/// Whether a `struct fuse_entry_out` is that of a folder.
+pub fn is_folder(entry: &[u8; ENTRY]) -> bool {
     Reader(&entry[ENTRY - ATTR + MODE_AT..]).u32().is_ok_and(|mode| mode & libc::S_IFMT == libc::S_IFDIR)
 }
 

@@ -22,6 +22,7 @@ mod gates;
 mod init;
 mod libraries;
 mod listings;
+mod lists;
 mod local_copies;
 mod makers;
 mod mapped;
@@ -198,6 +199,8 @@ struct Request {
     handle: u64,
     /// The position of a READ, or that in the target of a COPY_FILE_RANGE.
     offset: u64,
+    /// The form in which the kernel wants the answer to a READDIR.
+    list: Option<lists::ListRequest>,
     /// The local copy of the bytes that are to be read.
     own: Option<Own>,
     /// The stat(2) that the request comes from, if any.
@@ -264,6 +267,7 @@ pub struct HostView {
     owned: Owned,
     changers: Mutex<Changers>,
     listings: Listings,
+    lists: Mutex<lists::Lists>,
     makers: Mutex<makers::Makers>,
     removals: Removals,
     /// Some files are written when they are closed.
@@ -342,6 +346,7 @@ impl HostView {
             owned: Owned::default(),
             changers: Mutex::default(),
             listings: Listings::default(),
+            lists: Mutex::default(),
             makers: Mutex::default(),
             removals: Removals::default(),
             writes_at_close: AtomicBool::new(false),

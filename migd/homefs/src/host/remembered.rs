@@ -39,6 +39,8 @@ const MOST_ANSWERED: usize = 256;
 const LOOKS_WITHIN: Duration = Duration::from_secs(60);
 /// `FUSE_EXPIRE_ONLY`: the kernel asks again for the name, and keeps the file if it is the same (since Linux 6.2).
 const EXPIRE_ONLY: u32 = 1;
+/// The first minor version of the kernel's protocol with that flag.
+pub(super) const WITH_EXPIRY: u32 = 38;
 /// Folders of `/` with installed software (hier(7)), and the name of those below them in which people work.
 const SOFTWARE: [&[u8]; 6] = [b"bin", b"etc", b"lib", b"lib64", b"sbin", b"usr"];
 const SOURCES: &[u8] = b"src";
@@ -209,7 +211,7 @@ impl Remembered {
 
     /// Notes the kernel's version of the protocol.
     pub fn set_minor(&self, minor: u32) {
-        self.is_able.store(minor >= 38, Ordering::Release);
+        self.is_able.store(minor >= WITH_EXPIRY, Ordering::Release);
     }
 
     /// Notes a request of a thread, which has taken all earlier answers then.

@@ -192,7 +192,10 @@ impl HostView {
             (op::READDIR, _) if header.error == 0 => {
                 self.removals.read(request.node, body);
                 if is_whole {
-                    self.walks.ends_with(request.handle, body);
+                    self.lists().ends_with(request.handle, body);
+                }
+                if let Some(list) = &request.list {
+                    return self.write_list(list, body);
                 }
             }
             (op::READ, _) if is_new && header.error == 0 => {

@@ -37,14 +37,11 @@ impl HostView {
             }
             return;
         }
-        // `struct fuse_read_in` and `struct fuse_release_in` begin with the handle, and the first goes on with the position.
-        let mut r = Reader(body);
-        let is_of_list = matches!(header.opcode, op::READDIR | op::RELEASEDIR);
-        let end = is_of_list.then(|| self.walks.take_end(r.u64().ok()?)).flatten();
+        if header.opcode == op::RELEASEDIR {
+            self.lists().close(header.nodeid, Reader(body).u64().unwrap_or(0));
+        }
         let sent = match header.opcode {
-            op::READDIR if end.is_some() && end == r.u64().ok() => {
-                self.write(&abi::bare_reply(header.unique, 0))
-            }
+            op::READDIR | op::READDIRPLUS => self.list(&header, body),
             op::INIT => {
                 self.remembered.set_minor(Reader(body.get(4..).unwrap_or_default()).u32().unwrap_or(0));
                 self.answer(&header, reply, |out| init::reply(&header, body, out));
@@ -177,7 +174,7 @@ impl HostView {
     }
 
     /// Whether a request may be answered from what is known here.
-    fn may_know(&self, header: &InHeader) -> bool {
+    pub(super) fn may_know(&self, header: &InHeader) -> bool {
         match self.hooks.may_remember() {
             true => !AsksHome::does(header.pid as i32),
             false => self.is_for_library(header),
@@ -198,23 +195,27 @@ impl HostView {
             false => self.answers.find(question, header.unique, may)?,
         };
         if was_unasked && self.hooks.may_remember() {
-            self.use_foreseen(header, body);
+            self.use_foreseen(header, body, &answer);
         } else if header.opcode == op::OPENDIR {
             self.walks.begin_anew(header.nodeid);
         } else if header.opcode == op::OPEN {
             self.picks().opens(header.nodeid, body);
         }
-        if let (Some(name), Some(entry)) = (question.name(), answer.get_mut(abi::OUT_HEADER..)) {
-            self.remembered.note(self, (header.pid, header.nodeid), name, entry);
-            if entry.is_empty() || Reader(entry).u64() == Ok(0) {
-                self.remembered.nothing_there(header.pid);
-            }
-            // A change that has come meanwhile may have missed the name.
-            if !self.answers.has(question) {
-                remembered::take_back(entry);
-            }
-        }
+        self.remember_name(question, header, &mut answer[abi::OUT_HEADER..]);
         Some(answer)
+    }
+
+    /// Notes that the kernel is about to get a known answer, if that is to a LOOKUP.
+    pub(super) fn remember_name(&self, question: &Question, header: &InHeader, entry: &mut [u8]) {
+        let Some(name) = question.name() else { return };
+        self.remembered.note(self, (header.pid, header.nodeid), name, entry);
+        if entry.is_empty() || Reader(entry).u64() == Ok(0) {
+            self.remembered.nothing_there(header.pid);
+        }
+        // A change that has come meanwhile may have missed the name.
+        if !self.answers.has(question) {
+            remembered::take_back(entry);
+        }
     }
 
     /// The answer to a LOOKUP in a folder whose names only the guests change.
@@ -243,9 +244,7 @@ impl HostView {
             self.makers().note(header, body);
         }
         let handle = match header.opcode {
-            op::READ | op::READDIR | op::WRITE | op::RELEASE | op::FSYNC | op::FLUSH => {
-                Reader(body).u64().unwrap_or(0)
-            }
+            op::READ | op::WRITE | op::RELEASE | op::FSYNC | op::FLUSH => Reader(body).u64().unwrap_or(0),
             _ => 0,
         };
         match header.opcode {
@@ -349,9 +348,6 @@ impl HostView {
         let known = match is_behind {
             _ if delegated.is_some() => delegated,
             true => None,
-            false if header.opcode == op::READDIR => {
-                self.may_know(header).then(|| self.read_list(header, body)).flatten()
-            }
             false if header.opcode == op::READ => fresh.or_else(|| self.closed.read(header.unique, body)),
             false => fresh
                 .or_else(|| self.known(asked.as_ref()?, header, body))
@@ -397,6 +393,7 @@ impl HostView {
             )
             .u64()
             .unwrap_or(0),
+            list: None,
             own,
             stat: stat_of,
             question: question_of,

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use foldhash::HashMap;
 
 use super::closed::CONFIRMED;
-use crate::abi::{Dirent, op};
+use crate::abi::op;
 
 /// Files that are asked for at once: in a trial, and for guests that use them.
 const FEW: u32 = 32;
@@ -95,8 +95,6 @@ impl Walk {
 pub struct Walks {
     lookups: Mutex<Walk>,
     opens: Mutex<Walk>,
-    /// The positions at which lists of names end, by the handles of the folders.
-    ends: Mutex<HashMap<u64, u64>>,
 }
 
 impl Walks {
@@ -136,17 +134,6 @@ impl Walks {
     /// Notes that answers of this kind have come up to the position `next`, `count` of them for [`Walks::ask`].
     pub fn have_come(&self, opcode: u32, folder: u64, next: u64, count: u32) {
         self.of(opcode).have_come(folder, next, count);
-    }
-
-    /// Notes the last part of a list of names (`struct fuse_dirent`).
-    pub fn ends_with(&self, handle: u64, entries: &[u8]) {
-        let end = Dirent::all(entries).last().map(|entry| (handle, entry.next));
-        self.ends.lock().unwrap_or_else(PoisonError::into_inner).extend(end);
-    }
-
-    /// Takes the position at which home has just found the end of a list.
-    pub fn take_end(&self, handle: u64) -> Option<u64> {
-        self.ends.lock().unwrap_or_else(PoisonError::into_inner).remove(&handle)
     }
 }
 
