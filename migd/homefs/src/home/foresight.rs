@@ -3,7 +3,8 @@
 //! Each answer is the one that the guest's own request would get, with the guest's rights, and is sent only under a lease
 //! (`leases.rs`). Small files are opened and read too if the guest opens files. Their times of last access do not change.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
 use std::ffi::CString;
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -22,6 +23,8 @@ use crate::foresight::{EXACT, FOR_ALL, MOST_PATHS, Part, Record, Wish};
 
 /// Most files in one notice.
 pub const MOST: u32 = 128;
+/// Most folders that are told of because a guest has walked those beside them.
+const MOST_SIBLINGS: usize = 32;
 /// Contents that a notice has for each file that was asked for, on average, bytes.
 pub const BYTES_FOR_A_FILE: usize = 4 << 10;
 /// Longest list of names that is sent, bytes.
@@ -99,6 +102,19 @@ pub(super) fn of_folder(call: &mut Call<'_>, wish: &Wish, cause: u32) -> Answer<
         if cause == Part::FURTHER {
             notice.add_open(call, question);
         }
+    }
+    Ok(notice.send(call))
+}
+
+/// Tells of the next folders in `above` whose names sort behind this one.
+pub(super) fn of_siblings(call: &mut Call<'_>, above: u64, name: &[u8]) -> Answer<Told> {
+    let mut notice = Notice::begin(call, above, Part::SINGLE)?;
+    let (list, true) = read_list(call, &notice.folder, 0, LONGEST_LIST)? else { return Err(Errno::E2BIG) };
+    let later = Dirent::all(list.body())
+        .filter(|entry| entry.kind == libc::DT_DIR && entry.name > name && !entry.name.starts_with(b"."));
+    let mut names: BinaryHeap<_> = later.map(|entry| Reverse(entry.name)).collect();
+    for Reverse(name) in std::iter::from_fn(|| names.pop()).take(MOST_SIBLINGS) {
+        notice.neighbours.extend(look_at(call, &notice.folder, name, &Wish::default()));
     }
     Ok(notice.send(call))
 }

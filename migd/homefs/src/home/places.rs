@@ -152,6 +152,11 @@ impl Known {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
+    /// The folder in which hosts last found the directory, and its name there.
+    pub fn get(&self) -> Option<(u64, Vec<u8>)> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
     /// Whether hosts last found the directory at this place.
     pub fn is(&self, above: u64, name: &[u8]) -> bool {
         let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -2,6 +2,8 @@
 //!
 //! Home goes depth first, in the order of the lists, as fts(3) does. A guest that sorts names, or leaves folders out, asks for
 //! another folder than the next one. Home then goes on from there.
+//!
+//! `du -s *` walks one tree after the other, and never opens the folder above. From its second tree on, home takes the next names.
 
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
@@ -28,6 +30,8 @@ pub struct TreeWalk {
     left: Vec<(u64, u64)>,
     /// Folders of which the host was told lately.
     told: HashMap<u64, Answered>,
+    /// The place of the last folder to which the guest has come unexpectedly: the folder above, and its name there.
+    top: Option<(u64, Vec<u8>)>,
 }
 
 /// The questions that were answered in a folder.
@@ -43,7 +47,10 @@ pub(super) fn tell(call: &mut Call<'_>, wish: &Wish) {
     let shared = call.shared;
     let mut walk = shared.tree_walk.lock().unwrap_or_else(PoisonError::into_inner);
     walk.begin(wish);
-    walk.turn_to(wish.folder);
+    let is_expected = walk.turn_to(wish.folder) || walk.told.contains_key(&wish.folder);
+    if !is_expected && call.header.opcode == op::OPENDIR {
+        walk.begin_tree(call, wish.folder);
+    }
     if wish.folder == 0 {
         walk.go_on(call, wish);
     } else if let Some(wish_left) = walk.left_of(shared, wish) {
@@ -82,12 +89,22 @@ impl TreeWalk {
         (!left.questions.is_empty()).then_some(left)
     }
 
-    /// Gives up the tree that the guest has passed over to get to this folder.
-    fn turn_to(&mut self, folder: u64) {
-        if let Some(at) = self.left.iter().rposition(|(other, _)| *other == folder) {
-            let passed = self.left.split_off(at);
-            self.left.extend(passed[1..].iter().filter(|(_, above)| *above == passed[0].1));
-        }
+    /// Gives up the tree that the guest has passed over to get to this folder. `false`: the folder was not among those left.
+    fn turn_to(&mut self, folder: u64) -> bool {
+        let Some(at) = self.left.iter().rposition(|(other, _)| *other == folder) else { return false };
+        let passed = self.left.split_off(at);
+        self.left.extend(passed[1..].iter().filter(|(_, above)| *above == passed[0].1));
+        true
+    }
+
+    /// Notes the top of a tree. If it follows the last one in the same folder, the next ones are left for later.
+    fn begin_tree(&mut self, call: &mut Call<'_>, folder: u64) -> Option<()> {
+        let (above, name) = call.shared.nodes.get(folder).ok()?.place.get()?;
+        let last = self.top.replace((above, name.clone()))?;
+        (last.0 == above && last.1 < name && self.left.is_empty()).then_some(())?;
+        let told = foresight::of_siblings(call, above, &name).ok()?;
+        self.left.extend(told.folders.iter().rev().map(|&sibling| (sibling, above)));
+        Some(())
     }
 
     fn note(
