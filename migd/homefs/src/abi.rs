@@ -17,6 +17,8 @@ pub const WITH_LOANS: u32 = 31;
 pub const WITH_STREAMS_AHEAD: u32 = 41;
 /// The first version that has [`ITS_NAMES`].
 pub const WITH_SINGLE_NAMES: u32 = 42;
+/// The first version that has [`NOTIFY_HANDLES`], [`op::GETATTR_AHEAD`] and [`op::ENTERED`].
+pub const WITH_EARLY_OPENS: u32 = 43;
 
 /// Largest WRITE (and READ) this file system negotiates, bytes.
 pub const MAX_WRITE: u32 = 1 << 20;
@@ -133,6 +135,15 @@ pub mod op {
     pub const RENAME_AHEAD: u32 = AHEAD | RENAME;
     /// An UNLINK that is marked in this way.
     pub const UNLINK_AHEAD: u32 = AHEAD | UNLINK;
+    /// An OPEN that is marked in this way. The file's handle (u64) follows ([`super::NOTIFY_HANDLES`]). The answer has no body,
+    /// and is [`super::OWNED`] if further opens may be early.
+    pub const OPEN_AHEAD: u32 = AHEAD | OPEN;
+    /// An OPENDIR with its handle, likewise. There is no answer.
+    pub const OPENDIR_AHEAD: u32 = AHEAD | OPENDIR;
+    /// A GETATTR without a body, for which no guest waits yet.
+    pub const GETATTR_AHEAD: u32 = AHEAD | GETATTR;
+    /// Private to migd: a guest has made the folder `nodeid` its working directory. There is no answer.
+    pub const ENTERED: u32 = 0x4d4f_0000;
     /// Private to migd: a thread of a guest works in the directory `nodeid`, or in one that is not home's (0). The
     /// header's `pid` is the thread's number at home. There is no answer.
     pub const DIRECTORY: u32 = 0x4d47_0000;
@@ -236,6 +247,9 @@ pub const NOTIFY_WANTED: i32 = 0x4d52;
 /// Private to migd: a user's next files in a folder may be made and renamed [ahead](op::AHEAD), as long as its list of names holds. The
 /// body has the folder (u64), user and group (u32 each), the first free node and handle, and the number of files (u64 each).
 pub const NOTIFY_PERMIT: i32 = 0x4d53;
+/// Private to migd: numbers for the handles of [`op::OPEN_AHEAD`], instead of all earlier ones. The body has the first, and the one
+/// behind the last (u64 each).
+pub const NOTIFY_HANDLES: i32 = 0x4d54;
 /// Bit of ours in the umask of a CREATE or a MKDIR: the host wants that permit for the file's folder, or for the new one. Homes
 /// that give no permits pass over the bit.
 pub const WANTS_PERMIT: u32 = 1 << 31;
@@ -268,6 +282,8 @@ pub const FRESH: u64 = 1 << 57;
 pub const OWNED: u64 = 1 << 56;
 /// In a reply to [`op::READ_UNLESS`], instead of an error: home has the same bytes as the host.
 pub const SAME: i32 = 0x4d47;
+/// `__FMODE_EXEC` (`include/linux/fs.h`): the file is opened to be executed.
+pub const FMODE_EXEC: u32 = 0o40;
 /// Flag in `fuse_poll_in.flags`: the kernel wants to be notified when the readiness changes.
 pub const POLL_SCHEDULE_NOTIFY: u32 = 1;
 /// Flag in `fuse_write_in.write_flags`: the bytes come from the page cache, and the kernel has guessed the file handle.
@@ -330,6 +346,9 @@ impl InHeader {
                 | op::UNLINK_AHEAD
                 | op::CREATE_AHEAD
                 | op::RENAME_AHEAD
+                | op::OPEN_AHEAD
+                | op::OPENDIR_AHEAD
+                | op::GETATTR_AHEAD
         )
     }
 

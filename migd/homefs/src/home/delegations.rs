@@ -19,7 +19,7 @@ use nix::sys::stat::fstatat;
 
 use super::devices::Found;
 use super::nodes::Node;
-use super::{Call, Shared, listings, watch_limit};
+use super::{Call, Shared, early_opens, listings, watch_limit};
 use crate::abi::{InHeader, NOTIFY_RECALL, Reply, op};
 
 /// Most watches. Beyond them, all delegations are recalled.
@@ -53,6 +53,7 @@ pub struct Delegations {
 
 /// Delegates a file that a guest has opened for writing. Attributes count only if they are read afterwards.
 pub(super) fn of_file(call: &Call<'_>, node: &Node, file: BorrowedFd<'_>) -> Option<Grant> {
+    early_opens::supply(call);
     call.shared.leases.with_delegations(|all| all.watch(call.shared, node, file))
 }
 
@@ -119,7 +120,7 @@ impl Delegations {
             self.at_work.insert(thread, (node, MaskFlags::FAN_MOVE_SELF));
             return;
         }
-        let opened = (header.opcode == op::OPEN).then_some(header.nodeid);
+        let opened = matches!(header.opcode, op::OPEN | op::OPEN_AHEAD).then_some(header.nodeid);
         let events = if header.opcode == op::SETATTR_AHEAD { USES | MaskFlags::FAN_ATTRIB } else { USES };
         self.at_work.extend(opened.or(header.changed_file(body)).map(|node| (thread, (node, events))));
     }
@@ -141,15 +142,26 @@ impl Delegations {
                 .get(&event.thread)
                 .is_none_or(|(on, events)| *on != node || !events.contains(event.mask))
             {
-                self.nodes.remove(&file);
-                self.handles.remove(&node);
-                self.watches -= usize::from(self.remove_watch(shared, node).is_some());
+                self.remove(shared, node);
                 ended.push(node);
             }
         }
         if !ended.is_empty() {
             self.recall(shared, &ended);
         }
+    }
+
+    /// Recalls the delegation of a file, if it has one.
+    pub fn recall_one(&mut self, shared: &Shared, node: u64) {
+        if self.remove(shared, node).is_some() {
+            self.recall(shared, &[node]);
+        }
+    }
+
+    fn remove(&mut self, shared: &Shared, node: u64) -> Option<()> {
+        self.nodes.remove(&self.handles.remove(&node)?);
+        self.watches -= usize::from(self.remove_watch(shared, node).is_some());
+        Some(())
     }
 
     fn remove_watch(&self, shared: &Shared, node: u64) -> Option<()> {

@@ -1,7 +1,7 @@
 //! Open directories. Positions are the file system's own, so they mean the same on every host and
 //! at home.
 
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -13,7 +13,7 @@ use nix::unistd::Whence;
 use super::handles::{Handle, Kind};
 use super::nodes::{Body, Node};
 use super::places::Goal;
-use super::{Call, places};
+use super::{Call, early_opens, places};
 use crate::abi::{Answer, Dirent, MAX_WRITE, Reader, WHOLE};
 
 /// Length of `struct linux_dirent64` before the name.
@@ -38,6 +38,7 @@ pub(super) fn open(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
         Some(handle) => call.shared.handles.open(call.connection.id, handle)?,
         None => {
             call.is_opened = true;
+            early_opens::supply(call);
             open_anew(call, &node, flags)?
         }
     };
@@ -50,10 +51,19 @@ pub(super) fn open(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
 
 /// Opens a folder with the guest's rights.
 pub(super) fn open_anew(call: &mut Call<'_>, node: &Node, flags: u32) -> Answer<Arc<Handle>> {
-    let wanted = OFlag::from_bits_truncate(flags as i32) & (OFlag::O_NOATIME | OFlag::O_NONBLOCK);
     call.assume()?;
-    let file = call.shared.reopen(node.fd()?, wanted | OFlag::O_RDONLY | OFlag::O_DIRECTORY)?;
-    call.shared.handles.add(Some(call.connection.id), |id| Handle {
+    let file = call.shared.reopen(node.fd()?, wanted(flags))?;
+    call.shared.handles.add(Some(call.connection.id), |id| new_handle(id, file))
+}
+
+/// The flags with which home opens a folder for a guest's.
+pub(super) fn wanted(flags: u32) -> OFlag {
+    OFlag::from_bits_truncate(flags as i32) & (OFlag::O_NOATIME | OFlag::O_NONBLOCK) | OFlag::O_DIRECTORY
+}
+
+/// A handle for a folder that was just opened.
+pub(super) fn new_handle(id: u64, file: OwnedFd) -> Handle {
+    Handle {
         id,
         file,
         kind: Kind::Directory(Mutex::new(Some(0))),
@@ -62,7 +72,7 @@ pub(super) fn open_anew(call: &mut Call<'_>, node: &Node, flags: u32) -> Answer<
         append: AtomicBool::new(false),
         append_seen: AtomicBool::new(false),
         last_change: Default::default(),
-    })
+    }
 }
 
 pub(super) fn read(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {

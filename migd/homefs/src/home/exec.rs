@@ -10,7 +10,7 @@ use nix::errno::Errno;
 use super::leases::Ticket;
 use super::thread::{Thread, Wait};
 use super::{Brings, Call, Connection, Done, Shared, attributes, directories, files, names, places, streams};
-use super::{foresight, journal, new_files, sockets, tree_walk};
+use super::{early_opens, foresight, journal, new_files, sockets, tree_walk};
 use crate::abi::{Answer, IN_HEADER, InHeader, Reader, SAME, bare_reply, op};
 use crate::foresight::Wish;
 
@@ -143,6 +143,7 @@ fn answer(
     let brings = call.brings;
     match done {
         Ok(Done::Later) => {}
+        Ok(Done::Unanswered) => shared.nodes.keep_few_descriptors(),
         Ok(Done::Same) => {
             shared.said.fetch_add(1, Ordering::SeqCst);
             shared.leases.tell(shared);
@@ -247,9 +248,11 @@ fn dispatch(call: &mut Call<'_>, body: Body) -> Answer<Done> {
         op::READ => return files::read(call, body),
         op::READ_UNLESS => return files::read_unless(call, body),
         op::WRITE | op::WRITE_AHEAD => return files::write(call, body),
+        op::OPENDIR_AHEAD => return early_opens::folder(call, r),
+        op::OPEN_AHEAD => early_opens::file(call, r),
         op::LOOKUP => names::lookup(call, r),
         op::OPEN_HANDLES => names::open_handles(call, r),
-        op::GETATTR => attributes::getattr(call, r),
+        op::GETATTR | op::GETATTR_AHEAD => attributes::getattr(call, r),
         op::SETATTR | op::SETATTR_AHEAD => attributes::setattr(call, r),
         op::STATX => attributes::statx(call, r),
         op::STATFS => attributes::statfs(call),

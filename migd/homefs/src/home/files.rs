@@ -21,8 +21,8 @@ use super::nodes::{Body, Node};
 use super::unchanged::will_tell;
 use super::{Brings, Call, Connection, Done, Shared, attributes, delegations, loans, mapped, names, streams};
 use crate::abi::{
-    Answer, MAX_WRITE, NOTIFY_NAME, OWNED, READ_LOCKOWNER, Reader, Reply, WANTS_ATTRIBUTES, WHOLE, WITH_FILE,
-    WITH_LOANS, WRITE_CACHE, fopen, provisional_node,
+    Answer, FMODE_EXEC, MAX_WRITE, NOTIFY_NAME, OWNED, READ_LOCKOWNER, Reader, Reply, WANTS_ATTRIBUTES,
+    WHOLE, WITH_FILE, WITH_LOANS, WRITE_CACHE, fopen, provisional_node,
 };
 use crate::digests::Version;
 
@@ -32,8 +32,6 @@ const WORTH_NAMING: i64 = 32 << 10;
 const SMALL: usize = 64 << 10;
 /// Length of `struct fuse_read_in`.
 const READ_IN: usize = 40;
-/// `__FMODE_EXEC` (`include/linux/fs.h`): the file is opened to be executed.
-const FMODE_EXEC: u32 = 0o40;
 
 /// The flags of a guest's open that are passed to home's. Not among them: O_CREAT and O_EXCL (CREATE
 /// has them), O_NOFOLLOW (the node is what it is), O_DIRECT (the guest's buffers are not here),

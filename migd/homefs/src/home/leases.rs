@@ -33,7 +33,7 @@ use super::watch_limit::{WatchLimit, new_inotify};
 use super::{Brings, Connection, Shared};
 use crate::abi::{
     ATTR, ENTRY, ITS_NAMES, InHeader, NAME_SECONDS, NOTIFY_CHANGED, OPENED, OWNED, Reader, Reply, WHOLE,
-    WITH_FILE, WITH_SINGLE_NAMES, fopen, op, opened_len,
+    WITH_EARLY_OPENS, WITH_FILE, WITH_SINGLE_NAMES, fopen, op, opened_len,
 };
 use crate::home_stat;
 
@@ -216,8 +216,9 @@ impl Leases {
             return None;
         }
         let node = shared.nodes.get(header.nodeid).ok()?;
-        // Home follows guests into directories.
-        if header.opcode == op::ACCESS && first as i32 == libc::X_OK && node.kind != libc::S_IFREG {
+        // Home follows guests into directories, and an older host would not tell of that.
+        let enters = header.opcode == op::ACCESS && first as i32 == libc::X_OK && node.kind != libc::S_IFREG;
+        if enters && connection.wire.version() < WITH_EARLY_OPENS {
             return None;
         }
         let is_kernels = header.opcode == op::GETATTR && !home_stat::is_asked(header.opcode, body);

@@ -14,6 +14,7 @@ use foldhash::HashMap;
 use nix::fcntl::{FcntlArg, fcntl};
 
 use super::handles::{Handle, HandleKind, Kind};
+use super::nodes::Key;
 use super::{Call, HomeView, Shared, names};
 use crate::abi::{NOTIFY_INVAL_INODE, Reply, fopen};
 
@@ -39,6 +40,11 @@ impl Shared {
             !handles.is_empty()
         });
         mapped.entry(found.device.inode(found.st.stx_ino)).or_default().push(handle);
+        drop(mapped);
+        // The next opens need other flags than a host would give them.
+        if let Some(node) = self.nodes.number(&Key::of(&found, 0)) {
+            self.leases.with_delegations(|all| all.recall_one(self, node));
+        }
         found.device.cached
     }
 

@@ -8,6 +8,7 @@
 //! | `files`, `directories`, `streams` | open files of the three kinds |
 //! | `job_files` | open files that the shepherd hands over and takes back |
 //! | `new_files` | files that are made as they are opened |
+//! | `early_opens` | files and folders that a guest takes for open already |
 //! | `mapped`, `sockets` | files that guests write through memory, and files of their sockets |
 //! | `paths`, `places`, `moved` | paths of files and directories that guests hold, and their renames |
 //! | `nodes`, `fd_cache`, `handles`, `devices` | the tables |
@@ -31,6 +32,7 @@ mod changed;
 mod delegations;
 mod devices;
 mod directories;
+mod early_opens;
 mod exec;
 mod fd_cache;
 mod files;
@@ -108,6 +110,7 @@ struct Connection {
     wire: Arc<dyn Wire>,
     alive: AtomicBool,
     loans: loans::Loans,
+    numbers: early_opens::Numbers,
 }
 
 impl Connection {
@@ -269,8 +272,13 @@ impl HomeView {
     /// Adds a host, whose frames come by [`HomeView::deliver`] with the number returned.
     pub fn connect(&self, wire: Arc<dyn Wire>) -> u64 {
         let id = self.shared.next_connection.fetch_add(1, Ordering::SeqCst);
-        let connection =
-            Arc::new(Connection { id, wire, alive: AtomicBool::new(true), loans: loans::Loans::new() });
+        let connection = Arc::new(Connection {
+            id,
+            wire,
+            alive: AtomicBool::new(true),
+            loans: loans::Loans::new(),
+            numbers: Default::default(),
+        });
         self.shared.connections.write().unwrap_or_else(PoisonError::into_inner).insert(id, connection);
         id
     }
@@ -297,6 +305,11 @@ impl HomeView {
             op::INTERRUPT => streams::interrupt(&self.shared, &connection, body),
             op::DIRECTORY => self.shared.learn_directory(&header),
             op::DECLINED => loans::declined(&self.shared, &connection, header.nodeid),
+            op::ENTERED => {
+                if self.shared.nodes.get(header.nodeid).is_ok_and(|node| node.kind == libc::S_IFDIR) {
+                    self.shared.moves.enter(&self.shared, header.nodeid);
+                }
+            }
             op::LOOKED => self.shared.moves.looked(),
             op::OPENED_HANDLES => self.shared.count_opens(&connection, body),
             // The guest has its answer already, so everything that comes later has to wait for the change.
@@ -514,4 +527,6 @@ enum Done {
     Same,
     /// Another thread goes on with the request and will answer it.
     Later,
+    /// The host wants no answer.
+    Unanswered,
 }

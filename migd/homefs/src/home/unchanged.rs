@@ -87,6 +87,11 @@ impl Seen {
         holds
     }
 
+    /// Notes that a host has opened the file without a look at its times.
+    pub fn forget(&self) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+
     /// Whether the file is as it was when the host behind `connection` opened it last, and any change would show.
     pub fn is_same(&self, connection: u64, found: &Found) -> bool {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) == Some((connection, stamp(found)))

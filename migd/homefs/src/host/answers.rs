@@ -65,9 +65,20 @@ impl Question {
         Question { opcode, nodeid, uid, gid, body: body.into() }
     }
 
+    /// The question whether the user of this OPENDIR may open the folder at all. The answer counts as unasked until the kernel
+    /// has opened the folder.
+    pub fn with_any_flags(&self) -> Question {
+        Question { body: SmallVec::new(), ..*self }
+    }
+
     /// The name that a LOOKUP asks for.
     pub fn name(&self) -> Option<&[u8]> {
         self.is(op::LOOKUP).then(|| self.body.strip_suffix(b"\0")).flatten()
+    }
+
+    /// The flags of an OPEN.
+    pub fn flags(&self) -> i32 {
+        Reader(&self.body).u32().unwrap_or(0) as i32
     }
 
     /// Whether the question is of this kind.

@@ -1,14 +1,17 @@
 //! Files that only this host's guests change (`home/delegations.rs`). The host follows their writes, and so knows the names,
 //! the lengths and the contents without asking.
 //!
-//! Only home knows the times of a write, so the first stat(2) after one goes there, unless an fsync(2) has brought them.
-//! Each open goes there too.
+//! Only home knows the times of a write, so the first stat(2) after one goes there, unless an fsync(2) or a close has
+//! brought them.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use foldhash::HashMap;
 
+use super::closed::CONFIRMED;
 use super::fresh::part;
+use super::owned::mode_and_owner;
 use crate::abi::{
     ATTR, ENTRY, InHeader, MODE_AT, OUT_HEADER, READ_LOCKOWNER, Reader, SIZE_AT, op, put_header,
 };
@@ -43,6 +46,14 @@ struct File {
     /// Open files that write where their requests say. Those that have come with the job may share a position at home.
     handles: Vec<u64>,
     name: Option<Name>,
+    /// The file was delegated at its birth, so no stranger has mapped it.
+    is_new: bool,
+    /// Home has opened the file for writing, without `O_APPEND`.
+    is_overwritten: bool,
+    /// The file has been written from its beginning, and not closed since.
+    is_being_filled: bool,
+    /// The time at which home has last opened the file, and found room on its disk.
+    confirmed: Option<Instant>,
 }
 
 impl File {
@@ -101,6 +112,7 @@ impl State {
         let size = file.size().filter(|&size| !appends || size == offset)?.max(end);
         file.attributes.as_mut()?[SIZE_AT..][..8].copy_from_slice(&size.to_le_bytes());
         (file.changed, file.is_exact) = (now, false);
+        file.is_being_filled |= offset == 0;
         if let Some(mut contents) = self.take_contents(node).filter(|_| size <= LARGEST) {
             contents.resize(size as usize, 0);
             contents[offset as usize..end as usize].copy_from_slice(bytes);
@@ -176,13 +188,22 @@ impl Delegated {
     pub fn grant(&self, node: u64, handle: u64, asked: Moment, is_new: bool) -> Moment {
         let mut state = self.lock();
         if let Some(file) = state.files.get_mut(&node) {
+            file.confirmed = Some(Instant::now());
             file.handles.push(handle);
             return asked;
         }
         let now = state.tick();
-        state
-            .files
-            .insert(node, File { changed: now, granted: now, handles: vec![handle], ..File::default() });
+        state.files.insert(
+            node,
+            File {
+                changed: now,
+                granted: now,
+                handles: vec![handle],
+                is_new,
+                confirmed: Some(Instant::now()),
+                ..File::default()
+            },
+        );
         if is_new || state.others_changed <= asked { now } else { asked }
     }
 
@@ -246,15 +267,71 @@ impl Delegated {
     }
 
     /// Has a file that is opened read from home again: nothing tells of a stranger's write through an old mapping.
-    pub fn opened(&self, node: u64) {
-        self.lock().take_contents(node);
+    pub fn opened(&self, node: u64, flags: i32) {
+        let mut state = self.lock();
+        state.take_contents(node);
+        let overwrites = flags & libc::O_ACCMODE != libc::O_RDONLY && flags & libc::O_APPEND == 0;
+        state.files.entry(node).and_modify(|file| file.is_overwritten |= overwrites);
     }
 
-    /// Notes that a file is closed.
-    pub fn close(&self, node: u64, handle: u64) {
-        if let Some(file) = self.lock().files.get_mut(&node) {
-            file.handles.retain(|other| *other != handle);
+    /// Whether an OPEN with these flags will succeed, and need bring nothing.
+    pub fn is_sure_to_open(&self, header: &InHeader, flags: i32) -> bool {
+        let state = self.lock();
+        let Some(file @ File { attributes: Some(attributes), .. }) = state.files.get(&header.nodeid) else {
+            return false;
+        };
+        let is_known =
+            file.is_new && file.is_exact && state.contents.iter().any(|(of, _)| *of == header.nodeid);
+        let needed = match (flags & libc::O_ACCMODE, flags & libc::O_TRUNC != 0) {
+            (libc::O_RDONLY, false) if is_known => libc::S_IRUSR,
+            (libc::O_WRONLY, _) => libc::S_IWUSR,
+            (libc::O_RDWR, _) => libc::S_IRUSR | libc::S_IWUSR,
+            _ => return false,
+        };
+        // A file that was there before may be append-only (chattr(1)).
+        let is_unguarded =
+            file.is_new || file.is_overwritten || flags & (libc::O_APPEND | libc::O_TRUNC) == libc::O_APPEND;
+        // For others than the owner, an access control list may decide.
+        let [mode, owner, _] = mode_and_owner(attributes);
+        owner == header.uid
+            && mode & needed == needed
+            && is_unguarded
+            && file.confirmed.is_some_and(|at| at.elapsed() < CONFIRMED)
+    }
+
+    /// Follows an open that has been sent home, and is about to be answered early. Returns the attributes of a file that it empties.
+    pub fn opened_early(&self, node: u64, handle: u64, flags: i32) -> Option<[u8; ATTR]> {
+        let mut state = self.lock();
+        let known = state.files.get_mut(&node).map(|file| {
+            file.handles.push(handle);
+            (file.attributes, file.is_new)
+        });
+        let (attributes, is_new) = known.unwrap_or_default();
+        if flags & libc::O_TRUNC == 0 {
+            if !is_new {
+                state.take_contents(node);
+            }
+            return None;
         }
+        state.change(node);
+        let (file, mut attributes) = (state.files.get_mut(&node)?, attributes?);
+        attributes[SIZE_AT..][..8].fill(0);
+        (file.attributes, file.is_exact) = (Some(attributes), false);
+        state.keep_contents(node, Vec::new());
+        Some(attributes)
+    }
+
+    /// Notes that home has made an early open, and allows further ones.
+    pub fn confirm(&self, node: u64) {
+        self.lock().files.entry(node).and_modify(|file| file.confirmed = Some(Instant::now()));
+    }
+
+    /// Notes that a file is closed. Returns whether a reader may come next, for whom only the file's times are unknown.
+    pub fn close(&self, node: u64, handle: u64) -> bool {
+        let mut state = self.lock();
+        let Some(file) = state.files.get_mut(&node) else { return false };
+        file.handles.retain(|other| *other != handle);
+        std::mem::take(&mut file.is_being_filled) && !file.is_exact
     }
 
     /// Forgets a file.

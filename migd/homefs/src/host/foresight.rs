@@ -69,6 +69,7 @@ impl HostView {
         }
         let body = &frame[IN_HEADER..];
         let (folder, question) = self.note_need(header, body)?;
+        self.early_opens().lacks_answers = header.opcode != op::OPENDIR;
         let mut wish = Wish { folder, count: MANY, ..Wish::default() };
         if header.opcode == op::OPEN {
             self.picks().opens(header.nodeid, body);
@@ -148,6 +149,9 @@ impl HostView {
             (op::OPEN | op::OPENDIR, 0) => {
                 let mut r = Reader(record.answer);
                 let (handle, flags) = (r.u64()?, r.u64()? as u32);
+                if record.opcode == op::OPENDIR {
+                    self.answers.keep_unasked(question.with_any_flags(), record.node, 0, &[]);
+                }
                 self.closed.opened_ahead(
                     question,
                     record.node,

@@ -29,7 +29,7 @@ const LASTS: Duration = Duration::from_secs(1);
 const MOST: usize = 1024;
 const MOST_FOLDERS: usize = 1 << 16;
 /// Flags of open(2) with which each write waits for home.
-const WAITS: i32 = libc::O_SYNC | libc::O_DSYNC | libc::O_DIRECT;
+pub const WAITS: i32 = libc::O_SYNC | libc::O_DSYNC | libc::O_DIRECT;
 
 #[derive(Default)]
 struct Maker {

@@ -16,6 +16,7 @@ mod chores;
 mod closed;
 mod delegated;
 mod disk_cache;
+mod early_opens;
 mod foresight;
 mod fresh;
 mod gates;
@@ -256,6 +257,7 @@ pub struct HostView {
     closed: Closed,
     closing: chores::Chores,
     delegated: Delegated,
+    early_opens: Mutex<early_opens::EarlyOpens>,
     fresh: Fresh,
     gates: gates::Gates,
     mapped: mapped::Mapped,
@@ -336,6 +338,7 @@ impl HostView {
             closed: Closed::default(),
             closing: Default::default(),
             delegated: Delegated::default(),
+            early_opens: Mutex::default(),
             fresh: Fresh::default(),
             gates: Default::default(),
             mapped: Default::default(),

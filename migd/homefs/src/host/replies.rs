@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use linux::thread_kick;
 use nix::sys::signal::Signal;
 
+use super::answers::Question;
 use super::delegated::Moment;
 use super::{HostView, Request, Table};
 use crate::abi::{self, OutHeader, Reader, fopen, op};
@@ -42,6 +43,7 @@ impl HostView {
                     Ok(())
                 }
                 abi::NOTIFY_PERMIT => Ok(self.makers().permit(body)?),
+                abi::NOTIFY_HANDLES => Ok(self.early_opens().supply(body)?),
                 abi::NOTIFY_LISTED => {
                     self.makers().forget(Reader(body).u64()?);
                     self.listings.listed(body, |folder| self.names_being_made(folder));
@@ -118,6 +120,19 @@ impl HostView {
         else {
             return Ok(());
         };
+        match (request.opcode, request.ahead) {
+            (op::OPEN, Some(size)) => {
+                self.was_opened(&request, header.error, is_owned);
+                self.ahead.made(request.node, size);
+                return Ok(());
+            }
+            (op::GETATTR_AHEAD, _) => {
+                body.get(16..)
+                    .inspect(|attributes| self.delegated.learn(request.node, request.moment, attributes));
+                return Ok(());
+            }
+            _ => {}
+        }
         if header.error == 0 && is_written_at_close(request.opcode, body) {
             self.writes_at_close.store(true, Ordering::Release);
             if let Some((_, flags)) = opened(request.opcode, body).filter(|_| !self.hooks.may_remember()) {
@@ -247,6 +262,9 @@ impl HostView {
             if let Some(attributes) = file.first_chunk().filter(|_| question.is(op::OPEN)) {
                 self.answers.keep_for_pages(&question, attributes);
             }
+            if question.is(op::OPENDIR) {
+                self.answers.keep(question.with_any_flags(), folder, 0, &[]);
+            }
             match question.opens() {
                 true => self.closed.opened(
                     question,
@@ -348,7 +366,7 @@ impl HostView {
         match request.opcode {
             op::OPEN | op::CREATE => {
                 if !has_entry {
-                    all.opened(node);
+                    all.opened(node, request.question.as_ref().map_or(0, Question::flags));
                 }
                 all.learn(node, asked, file);
                 all.learn_contents(node, asked, file.get(abi::ATTR + HomeStat::LEN..)?);
@@ -415,7 +433,7 @@ impl HostView {
 
 /// Whether the kernel may hold a folder for a request of this kind.
 fn is_about_names(opcode: u32) -> bool {
-    !matches!(opcode, op::READ | op::WRITE | op::OPEN | op::GETATTR | op::RELEASE)
+    !matches!(opcode, op::READ | op::WRITE | op::OPEN | op::GETATTR | op::GETATTR_AHEAD | op::RELEASE)
 }
 
 /// A whole reply with this body.

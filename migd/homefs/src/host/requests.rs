@@ -190,6 +190,9 @@ impl HostView {
                 if file.is_confirmed {
                     self.answers.confirm(question);
                 }
+                if file.was_unasked && question.is(op::OPENDIR) {
+                    self.answers.find(&question.with_any_flags(), 0, || true);
+                }
                 (file.reply, file.was_unasked)
             }
             false => self.answers.find(question, header.unique, may)?,
@@ -200,6 +203,9 @@ impl HostView {
             self.walks.begin_anew(header.nodeid);
         } else if header.opcode == op::OPEN {
             self.picks().opens(header.nodeid, body);
+        }
+        if enters(header, body) && answer[4..8] == [0; 4] && self.wire.version() >= abi::WITH_EARLY_OPENS {
+            self.wire.send_soon(&InHeader::word(op::ENTERED, header.nodeid, 0).to_bytes()).ok()?;
         }
         self.remember_name(question, header, &mut answer[abi::OUT_HEADER..]);
         Some(answer)
@@ -322,8 +328,11 @@ impl HostView {
                 // If home is lost, so are its files.
                 let _ = self.openings.tell_opened(&self.wire);
                 self.owned.close(header.nodeid, handle);
-                self.delegated.close(header.nodeid, handle);
+                let lacks_times = self.delegated.close(header.nodeid, handle);
                 if self.ahead.close(handle) {
+                    if lacks_times {
+                        self.ask_for_times(header)?;
+                    }
                     let _ = self.close_at_home(vec![handle]);
                     return self.write(&abi::bare_reply(header.unique, 0));
                 }
@@ -358,6 +367,12 @@ impl HostView {
                 op::GETATTR => self.answer_for_pages(header.nodeid, answer.clone(), may_change),
                 _ => self.write(answer),
             };
+        }
+        if known.is_none()
+            && matches!(header.opcode, op::OPEN | op::OPENDIR)
+            && let Some(answered) = self.open_early(header, body)
+        {
+            return answered;
         }
         let could_know =
             stat.is_some() && !is_behind && asked.as_ref().is_some_and(|it| self.answers.show(it));
@@ -517,6 +532,12 @@ impl HostView {
             }
             op::SETATTR => self.delegated.was_set(node, answer),
             op::SETXATTR => self.delegated.forget(node),
+            op::OPEN => {
+                let flags = Reader(&frame[abi::IN_HEADER..]).u32()? as i32;
+                if let Some(attributes) = self.delegated.opened_early(node, handle, flags) {
+                    self.owned.emptied(node, handle, &attributes);
+                }
+            }
             op::CREATE => {}
             op::RENAME => {
                 names.first_chunk().inspect(|[old, new]| self.remembered.renamed(old, new));
@@ -583,10 +604,15 @@ impl HostView {
     }
 }
 
-/// Whether an ACCESS looks like that of chdir(2), which home has to see, and is not.
+/// Whether a request looks like that of chdir(2), of which home has to hear.
+fn enters(header: &InHeader, body: &[u8]) -> bool {
+    header.opcode == op::ACCESS && Reader(body).u32() == Ok(libc::X_OK as u32)
+}
+
+/// Whether an ACCESS looks like that, and is not.
 fn only_asks(header: &InHeader, body: &[u8]) -> bool {
     const ASKS: [libc::c_long; 3] = [libc::SYS_access, libc::SYS_faccessat, libc::SYS_faccessat2];
-    Reader(body).u32() == Ok(libc::X_OK as u32)
+    enters(header, body)
         && linux::proc::call_of(header.pid as i32).is_some_and(|(number, _)| ASKS.contains(&number))
 }
 

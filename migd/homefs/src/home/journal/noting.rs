@@ -119,7 +119,7 @@ fn change_of(call: &Call<'_>, mut r: Reader<'_>) -> Answer<Option<Change>> {
             };
             open(handle, (start as u64, start as u64 + u64::from(length)))
         }
-        op::OPEN if truncates(r.u32()?) && !call.shared.nodes.get(here)?.is_stream() => {
+        op::OPEN | op::OPEN_AHEAD if truncates(r.u32()?) && !call.shared.nodes.get(here)?.is_stream() => {
             Some(Change::File(node(here)?, ALL))
         }
         op::SETATTR | op::SETATTR_AHEAD if !call.shared.nodes.get(here)?.is_stream() => {
