@@ -99,7 +99,7 @@ impl Work {
                 Ok(name) if header.opcode == op::LOOKUP && wish.count == 0 => {
                     held = foresight::of_name(&mut call, &wish, name).unwrap_or(None)
                 }
-                _ => tree_walk::tell(&mut call, &wish),
+                _ => tree_walk::tell(&mut call, &wish, &frame[IN_HEADER..]),
             }
         }
         if header.opcode != op::FORESEE {

@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::ffi::CString;
 use std::os::fd::AsFd;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 
 use linux::dirents;
 use nix::errno::Errno;
@@ -15,6 +15,7 @@ use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2, readlinkat};
 use nix::unistd::{Whence, lseek};
 
 use super::devices::Found;
+use super::large_folders::LargeFolder;
 use super::leases::Ticket;
 use super::nodes::{Key, Node};
 use super::{Call, attributes, directories, files, listings, names};
@@ -31,6 +32,8 @@ pub const BYTES_FOR_A_FILE: usize = 4 << 10;
 const LONGEST_LIST: usize = 32 << 10;
 /// Longest list where a position counts entries, and so means another one after a change. It fits into one READDIR.
 const SHORT_LIST: usize = 4 << 10;
+/// Largest folder whose files are told of in the guest's order, bytes. That is some 100,000 files.
+const LONGEST_SORTED: usize = 4 << 20;
 /// Longest extended attribute that is sent, bytes.
 const LONGEST_ATTRIBUTE: usize = 256;
 
@@ -58,6 +61,8 @@ struct Notice {
     list: Option<(Reply, u64)>,
     own: Answers,
     neighbours: Vec<Neighbour>,
+    /// The length of their records.
+    bytes: usize,
 }
 
 /// The outcome of a notice.
@@ -70,29 +75,17 @@ pub struct Told {
     pub is_whole: bool,
 }
 
-/// Tells of the files in a folder. `cause`: see [`Part`].
-pub(super) fn of_folder(call: &mut Call<'_>, wish: &Wish, cause: u32) -> Answer<Told> {
+/// Tells of the files in a folder. `cause`: see [`Part`]. `asked` is the body of that request.
+pub(super) fn of_folder(call: &mut Call<'_>, wish: &Wish, cause: u32, asked: &[u8]) -> Answer<Told> {
     let mut notice = Notice::begin(call, wish.folder, cause)?;
+    if matches!(cause, op::LOOKUP | op::OPEN) && notice.add_next_files(call, wish, asked).is_some() {
+        return Ok(notice.send(call));
+    }
     let opens = wish.asks(op::OPENDIR).filter(|_| wish.position == 0);
     let longest = if opens.is_some() { LONGEST_LIST } else { SHORT_LIST };
     let (list, is_whole) = read_list(call, &notice.folder, wish.position, longest)?;
-    let (count, mut bytes) = (wish.count.min(MOST) as usize, 0);
-    let wants_files = wish.questions.iter().any(|(opcode, _)| *opcode != op::OPENDIR);
-    let mut entries = Dirent::all(list.body()).filter(|entry| !matches!(entry.name, b"." | b".."));
-    while notice.neighbours.len() < count
-        && bytes < count * BYTES_FOR_A_FILE
-        && let Some(entry) = entries.next()
-    {
-        let is_wanted =
-            entry.kind == libc::DT_DIR || matches!(entry.kind, libc::DT_REG | libc::DT_LNK) && wants_files;
-        if is_wanted && let Ok(one) = look_at(call, &notice.folder, entry.name, wish) {
-            bytes += one.answers.records.body_len();
-            notice.neighbours.push(one);
-        }
-        notice.part.files += u32::from(entry.kind == libc::DT_REG);
-        notice.part.next = entry.next;
-    }
-    if entries.count() == 0 && is_whole {
+    let fits = |entry: Dirent<'_>| matches!(entry.name, b"." | b"..") || notice.add(call, wish, entry);
+    if Dirent::all(list.body()).all(fits) && is_whole {
         notice.part.next = 0;
     }
     if let Some(question) = opens {
@@ -285,7 +278,54 @@ impl Notice {
             list: None,
             own: Answers { records: Reply::empty(), handle: None },
             neighbours: Vec::new(),
+            bytes: 0,
         })
+    }
+
+    /// Adds the answers about an entry of the folder. `false`: the notice is full.
+    fn add(&mut self, call: &mut Call<'_>, wish: &Wish, entry: Dirent<'_>) -> bool {
+        let count = wish.count.min(MOST) as usize;
+        if self.neighbours.len() >= count || self.bytes >= count * BYTES_FOR_A_FILE {
+            return false;
+        }
+        let wants_files = || wish.questions.iter().any(|(opcode, _)| *opcode != op::OPENDIR);
+        let is_wanted =
+            entry.kind == libc::DT_DIR || matches!(entry.kind, libc::DT_REG | libc::DT_LNK) && wants_files();
+        if is_wanted && let Ok(one) = look_at(call, &self.folder, entry.name, wish) {
+            self.bytes += one.answers.records.body_len();
+            self.neighbours.push(one);
+        }
+        self.part.files += u32::from(entry.kind == libc::DT_REG);
+        self.part.next = entry.next;
+        true
+    }
+
+    /// Adds the file that the guest looks up or opens, and those that follow it in the guest's order. `None`: the folder is too
+    /// small or too large for that.
+    fn add_next_files(&mut self, call: &mut Call<'_>, wish: &Wish, asked: &[u8]) -> Option<()> {
+        let shared = call.shared;
+        let stat = |node: &Node| nix::sys::stat::fstat(node.fd().ok()?).ok();
+        // A folder's size is about that of its list.
+        (SHORT_LIST + 1..=LONGEST_SORTED).contains(&(stat(&self.folder)?.st_size as usize)).then_some(())?;
+        let (name, inode) = match call.header.opcode {
+            op::LOOKUP => (Reader(asked).name().ok(), None),
+            _ => (None, Some(stat(&*shared.nodes.get(call.header.nodeid).ok()?)?.st_ino)),
+        };
+        let all = || shared.large_folders.lock().unwrap_or_else(PoisonError::into_inner);
+        let key = (self.folder.id, shared.leases.watch_of(self.folder.id));
+        let known = all().take(key);
+        let mut folder = known.or_else(|| {
+            let (list, _) = read_list(call, &self.folder, 0, 4 * LONGEST_SORTED).ok()?;
+            Some(LargeFolder::new(key, list.body().to_vec()))
+        })?;
+        let is_asked = |entry: &Dirent<'_>| Some(entry.name) == name || Some(entry.inode) == inode;
+        let is_through = folder.go_on(&wish.questions, is_asked, &mut |entry| self.add(call, wish, entry));
+        // The host only has to know whether files are left.
+        self.part.next = if is_through { 0 } else { self.part.next.max(1) };
+        if !is_through {
+            all().put(folder);
+        }
+        Some(())
     }
 
     fn add_list(&mut self, call: &mut Call<'_>, list: Reply) {

@@ -16,7 +16,7 @@
 //! | `leases` | answers that a host may use again |
 //! | `delegations` | files that only the guests change |
 //! | `loans` | installed files that a host reads from its own disk |
-//! | `foresight`, `tree_walk` | answers that a host gets before it asks |
+//! | `foresight`, `tree_walk`, `large_folders` | answers that a host gets before it asks |
 //! | `listings` | folders of which a host knows all names |
 //! | `pipe_room` | writes to pipes that a host answers before they are made |
 //! | `journal` | changes since a checkpoint, which can be taken back |
@@ -41,6 +41,7 @@ mod handles;
 mod identity;
 mod job_files;
 mod journal;
+mod large_folders;
 mod leases;
 mod listings;
 mod loans;
@@ -168,6 +169,7 @@ struct Shared {
     leases: leases::Leases,
     listings: listings::Listings,
     tree_walk: Mutex<tree_walk::TreeWalk>,
+    large_folders: Mutex<large_folders::LargeFolders>,
     pipe_room: pipe_room::PipeRoom,
     /// Number of words to hosts by which guests could learn of a change.
     said: AtomicU64,
@@ -233,6 +235,7 @@ impl HomeView {
             listings: listings::Listings::default(),
             pipe_room: pipe_room::PipeRoom::default(),
             tree_walk: Mutex::default(),
+            large_folders: Mutex::default(),
             said: AtomicU64::new(0),
             looking: Mutex::default(),
             mapped: Mutex::default(),

@@ -42,8 +42,8 @@ struct Answered {
     watch: Option<i32>,
 }
 
-/// Tells of the folder that a wish names, and of the further ones.
-pub(super) fn tell(call: &mut Call<'_>, wish: &Wish) {
+/// Tells of the folder that a wish names, and of the further ones. `asked` is the body of the guest's request.
+pub(super) fn tell(call: &mut Call<'_>, wish: &Wish, asked: &[u8]) {
     let shared = call.shared;
     let mut walk = shared.tree_walk.lock().unwrap_or_else(PoisonError::into_inner);
     walk.begin(wish);
@@ -56,7 +56,7 @@ pub(super) fn tell(call: &mut Call<'_>, wish: &Wish) {
     } else if let Some(wish_left) = walk.left_of(shared, wish) {
         // Guests that work side by side are not to wait for each other.
         drop(walk);
-        let Ok(told) = foresight::of_folder(call, &wish_left, call.header.opcode) else { return };
+        let Ok(told) = foresight::of_folder(call, &wish_left, call.header.opcode, asked) else { return };
         walk = shared.tree_walk.lock().unwrap_or_else(PoisonError::into_inner);
         walk.note(shared, wish_left, &told);
         walk.go_on(call, wish);
@@ -93,7 +93,11 @@ impl TreeWalk {
     fn turn_to(&mut self, folder: u64) -> bool {
         let Some(at) = self.left.iter().rposition(|(other, _)| *other == folder) else { return false };
         let passed = self.left.split_off(at);
-        self.left.extend(passed[1..].iter().filter(|(_, above)| *above == passed[0].1));
+        let is_beside = |(_, above): &(u64, u64)| *above == passed[0].1;
+        // The guest more likely goes on behind this folder than back to those before it.
+        let behind =
+            self.left.split_off(self.left.iter().rposition(|other| !is_beside(other)).map_or(0, |at| at + 1));
+        self.left.extend(passed[1..].iter().copied().filter(is_beside).chain(behind));
         true
     }
 
@@ -136,7 +140,7 @@ impl TreeWalk {
         {
             next.folder = folder;
             if let Some(left) = self.left_of(call.shared, &next)
-                && let Ok(told) = foresight::of_folder(call, &left, Part::FURTHER)
+                && let Ok(told) = foresight::of_folder(call, &left, Part::FURTHER, &[])
             {
                 self.note(call.shared, left, &told);
                 names += 1 + told.names.max(told.bytes / BYTES_FOR_A_FILE);
