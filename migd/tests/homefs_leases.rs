@@ -63,7 +63,7 @@ fn seen(folder: &Path) -> Vec<String> {
                 },
             )
         };
-        // Shells ask whether they may run a file. Home is always asked that of a folder.
+        // Shells ask whether they may run a file.
         let runs = (name == "file").then(|| access(&path, AccessFlags::X_OK));
         let link = (fs::read_link(&path).ok(), runs);
         format!("{name}: {} / {} / {link:?}", of(fs::metadata(&path)), of(fs::symlink_metadata(&path)))
@@ -72,7 +72,6 @@ fn seen(folder: &Path) -> Vec<String> {
 }
 
 fn test(m: &Mounted) {
-    fs::write(m.scratch.join("elsewhere"), b"").expect("written");
     for (n, (what, change)) in CHANGES.iter().enumerate() {
         let folder = m.scratch.join(format!("folder{n}"));
         fs::create_dir_all(folder.join("sub")).expect("made");
@@ -95,7 +94,7 @@ fn test(m: &Mounted) {
         assert!(is_remembered, "home is asked again and again");
         change(&folder);
         // The answer to any request that goes home comes behind the change.
-        drop(File::open(m.path(m.scratch.join("elsewhere"))).expect("opened"));
+        m.arrive();
         assert_eq!(seen(&there), seen(&folder), "after {what}");
     }
 }

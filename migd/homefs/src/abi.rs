@@ -17,7 +17,8 @@ pub const WITH_LOANS: u32 = 31;
 pub const WITH_STREAMS_AHEAD: u32 = 41;
 /// The first version that has [`ITS_NAMES`].
 pub const WITH_SINGLE_NAMES: u32 = 42;
-/// The first version that has [`NOTIFY_HANDLES`], [`op::GETATTR_AHEAD`] and [`op::ENTERED`].
+/// The first version that has [`NOTIFY_HANDLES`], [`op::GETATTR_AHEAD`] and [`op::ENTERED`], and whose hosts follow
+/// a delegated file through a LINK and an [`op::SETXATTR_AHEAD`].
 pub const WITH_EARLY_OPENS: u32 = 43;
 
 /// Largest WRITE (and READ) this file system negotiates, bytes.
@@ -312,13 +313,17 @@ pub struct InHeader {
 }
 
 impl InHeader {
-    /// The node of the file whose contents or length the request may change.
+    /// The node of the file whose contents or attributes the request may change.
     pub fn changed_file(&self, body: &[u8]) -> Option<u64> {
         match self.opcode {
-            op::WRITE | op::WRITE_AHEAD | op::SETATTR | op::SETATTR_AHEAD | op::FALLOCATE => {
-                Some(self.nodeid)
-            }
+            op::WRITE
+            | op::WRITE_AHEAD
+            | op::SETATTR
+            | op::SETATTR_AHEAD
+            | op::SETXATTR_AHEAD
+            | op::FALLOCATE => Some(self.nodeid),
             op::OPEN if Reader(body).u32().ok()? as i32 & libc::O_TRUNC != 0 => Some(self.nodeid),
+            op::LINK => Reader(body).u64().ok(),
             // `struct fuse_copy_file_range_in` begins with the source's handle and position.
             op::COPY_FILE_RANGE => Reader(body.get(16..)?).u64().ok(),
             _ => None,

@@ -125,7 +125,7 @@ impl Part {
 pub struct Record<'a> {
     pub opcode: u32,
     pub node: u64,
-    /// The node itself, or the folder of a symbolic link.
+    /// The node itself, the folder of a symbolic link, or another number of home's.
     pub watched: u64,
     pub question: &'a [u8],
     /// 0, or a negative errno.

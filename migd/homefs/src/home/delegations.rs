@@ -20,7 +20,7 @@ use nix::sys::stat::fstatat;
 use super::devices::Found;
 use super::nodes::Node;
 use super::{Call, Shared, early_opens, listings, watch_limit};
-use crate::abi::{InHeader, NOTIFY_RECALL, Reply, op};
+use crate::abi::{InHeader, NOTIFY_RECALL, Reply, WITH_EARLY_OPENS, op};
 
 /// Most watches. Beyond them, all delegations are recalled.
 const MOST: usize = 1024;
@@ -114,14 +114,23 @@ impl Delegations {
         Some(Grant { recalls: self.recalls })
     }
 
-    /// Notes that a thread begins a request.
-    pub fn begin(&mut self, thread: i32, header: &InHeader, body: &[u8]) {
+    /// Whether a file is delegated.
+    pub fn has(&self, node: u64) -> bool {
+        self.handles.contains_key(&node)
+    }
+
+    /// Notes that a thread begins a request of a host that speaks this version.
+    pub fn begin(&mut self, thread: i32, header: &InHeader, body: &[u8], version: u32) {
         if let Some(node) = header.renamed_file(body) {
             self.at_work.insert(thread, (node, MaskFlags::FAN_MOVE_SELF));
             return;
         }
         let opened = matches!(header.opcode, op::OPEN | op::OPEN_AHEAD).then_some(header.nodeid);
-        let events = if header.opcode == op::SETATTR_AHEAD { USES | MaskFlags::FAN_ATTRIB } else { USES };
+        let events = match header.opcode {
+            op::SETATTR_AHEAD => USES | MaskFlags::FAN_ATTRIB,
+            op::SETXATTR_AHEAD | op::LINK if version >= WITH_EARLY_OPENS => MaskFlags::FAN_ATTRIB,
+            _ => USES,
+        };
         self.at_work.extend(opened.or(header.changed_file(body)).map(|node| (thread, (node, events))));
     }
 

@@ -127,7 +127,9 @@ fn answer(
         true => None,
         false => shared.leases.begin(shared, connection, &header, frame.get(IN_HEADER..).unwrap_or_default()),
     };
-    shared.leases.with_delegations(|all| all.begin(thread.tid(), &header, &frame[IN_HEADER..]));
+    shared.leases.with_delegations(|all| {
+        all.begin(thread.tid(), &header, &frame[IN_HEADER..], connection.wire.version())
+    });
     let mut call =
         Call { shared, connection, thread, header, wait, is_opened: false, brings: Brings::default() };
     let is_led = ticket.is_none() && places::is_led(shared, connection, &header);

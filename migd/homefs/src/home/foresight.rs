@@ -45,7 +45,7 @@ struct Answers {
 
 /// A file that has been looked up for the host.
 struct Neighbour {
-    /// The body of its LOOKUP. `None`: the guest makes that by itself.
+    /// `None`: the guest looks the name up by itself.
     name: Option<Vec<u8>>,
     node: u64,
     found: Found,
@@ -81,7 +81,7 @@ pub(super) fn of_folder(call: &mut Call<'_>, wish: &Wish, cause: u32, asked: &[u
     if matches!(cause, op::LOOKUP | op::OPEN) && notice.add_next_files(call, wish, asked).is_some() {
         return Ok(notice.send(call));
     }
-    let opens = wish.asks(op::OPENDIR).filter(|_| wish.position == 0);
+    let opens = wish.asks(op::OPENDIR).filter(|_| wish.position == 0 && !notice.ticket.is_of_busy_folder());
     let longest = if opens.is_some() { LONGEST_LIST } else { SHORT_LIST };
     let (list, is_whole) = read_list(call, &notice.folder, wish.position, longest)?;
     let fits = |entry: Dirent<'_>| matches!(entry.name, b"." | b"..") || notice.add(call, wish, entry);
@@ -107,7 +107,7 @@ pub(super) fn of_siblings(call: &mut Call<'_>, above: u64, name: &[u8]) -> Answe
         .filter(|entry| entry.kind == libc::DT_DIR && entry.name > name && !entry.name.starts_with(b"."));
     let mut names: BinaryHeap<_> = later.map(|entry| Reverse(entry.name)).collect();
     for Reverse(name) in std::iter::from_fn(|| names.pop()).take(MOST_SIBLINGS) {
-        notice.neighbours.extend(look_at(call, &notice.folder, name, &Wish::default()));
+        notice.neighbours.extend(look_at(call, &notice, name, &Wish::default()));
     }
     Ok(notice.send(call))
 }
@@ -116,10 +116,9 @@ pub(super) fn of_siblings(call: &mut Call<'_>, above: u64, name: &[u8]) -> Answe
 /// which one look-up is to be forgotten after the guest's.
 pub(super) fn of_name(call: &mut Call<'_>, wish: &Wish, name: &[u8]) -> Answer<Option<u64>> {
     let mut notice = Notice::begin(call, wish.folder, Part::SINGLE)?;
-    match look_at(call, &notice.folder, name, wish) {
+    match look_at(call, &notice, name, wish) {
         Ok(one) => {
-            let target =
-                target_beside(call, &one).and_then(|name| look_at(call, &notice.folder, &name, wish).ok());
+            let target = target_beside(call, &one).and_then(|name| look_at(call, &notice, &name, wish).ok());
             notice.neighbours.push(Neighbour { name: None, ..one });
             notice.neighbours.extend(target);
         }
@@ -156,7 +155,7 @@ pub(super) fn of_paths(call: &mut Call<'_>, wish: &Wish) {
         }
         for (name, below) in names {
             let is_special = matches!(name, b"." | b"..") || folder == ROOT_ID && COVERED.contains(&name);
-            if !is_special && let Ok(one) = look_at(call, &notice.folder, name, wish) {
+            if !is_special && let Ok(one) = look_at(call, &notice, name, wish) {
                 left.extend((!below.is_empty()).then_some((one.node, below)));
                 notice.neighbours.push(one);
             }
@@ -183,7 +182,8 @@ fn read_list(call: &mut Call<'_>, folder: &Node, position: u64, longest: usize) 
 }
 
 /// Looks a name up, and answers the wish's questions about its file.
-fn look_at(call: &mut Call<'_>, folder: &Node, name: &[u8], wish: &Wish) -> Answer<Neighbour> {
+fn look_at(call: &mut Call<'_>, notice: &Notice, name: &[u8], wish: &Wish) -> Answer<Neighbour> {
+    let (folder, is_busy) = (&notice.folder, notice.ticket.is_of_busy_folder());
     let (shared, connection) = (call.shared, call.connection);
     call.assume()?;
     // Another file system may hang, and a walker has not asked for it.
@@ -192,8 +192,13 @@ fn look_at(call: &mut Call<'_>, folder: &Node, name: &[u8], wish: &Wish) -> Answ
     let file = openat2(folder.fd()?, name, how.resolve(within))?;
     let first = shared.devices.find(file.as_fd())?;
     let key = Key::of(&first, 0);
+    let known = shared.nodes.number(&key);
+    // The host knows a delegated file, and an open would recall it.
+    if is_busy && known.is_some_and(|node| shared.leases.with_delegations(|all| all.has(node))) {
+        return Err(Errno::EBUSY);
+    }
     let open = match wish.paths.is_empty() {
-        true if wish.count == 0 && shared.nodes.number(&key).is_none() => files::open_picked,
+        true if wish.count == 0 && known.is_none() => files::open_picked,
         true => files::open_ahead,
         false => files::open_to_map,
     };
@@ -256,7 +261,7 @@ fn look_at(call: &mut Call<'_>, folder: &Node, name: &[u8], wish: &Wish) -> Answ
         Record { watched, ..Record::of(op::READLINK, node.id, &[], target.as_encoded_bytes()) }
             .put(&mut answers.records);
     }
-    Ok(Neighbour { name: Some([name, b"\0"].concat()), node: node.id, found, answers })
+    Ok(Neighbour { name: Some(name.to_vec()), node: node.id, found, answers })
 }
 
 impl Notice {
@@ -271,8 +276,11 @@ impl Notice {
             .ok_or(Errno::EPERM)?;
         // A look at a folder's new name would pass for the host's.
         call.shared.moves.settle();
+        let (shared, is_for_files) =
+            (call.shared, matches!(cause, op::LOOKUP | op::OPEN | op::GETXATTR | op::LISTXATTR));
+        let of_busy = || is_for_files.then(|| shared.leases.ticket_of_busy(shared, &node))?;
         Ok(Notice {
-            ticket: call.shared.leases.ticket(call.shared, &node).ok_or(Errno::EBUSY)?,
+            ticket: shared.leases.ticket(shared, &node).or_else(of_busy).ok_or(Errno::EBUSY)?,
             folder: node,
             part: Part { user: (call.header.uid, call.header.gid), folder, next: 0, files: 0, cause },
             list: None,
@@ -289,9 +297,13 @@ impl Notice {
             return false;
         }
         let wants_files = || wish.questions.iter().any(|(opcode, _)| *opcode != op::OPENDIR);
-        let is_wanted =
-            entry.kind == libc::DT_DIR || matches!(entry.kind, libc::DT_REG | libc::DT_LNK) && wants_files();
-        if is_wanted && let Ok(one) = look_at(call, &self.folder, entry.name, wish) {
+        let is_wanted = match entry.kind {
+            libc::DT_REG => wants_files(),
+            _ if self.ticket.is_of_busy_folder() => false,
+            libc::DT_LNK => wants_files(),
+            kind => kind == libc::DT_DIR,
+        };
+        if is_wanted && let Ok(one) = look_at(call, self, entry.name, wish) {
             self.bytes += one.answers.records.body_len();
             self.neighbours.push(one);
         }
@@ -312,7 +324,7 @@ impl Notice {
             _ => (None, Some(stat(&*shared.nodes.get(call.header.nodeid).ok()?)?.st_ino)),
         };
         let all = || shared.large_folders.lock().unwrap_or_else(PoisonError::into_inner);
-        let key = (self.folder.id, shared.leases.watch_of(self.folder.id));
+        let key = (self.folder.id, shared.leases.watch_of(self.ticket.number()));
         let known = all().take(key);
         let mut folder = known.or_else(|| {
             let (list, _) = read_list(call, &self.folder, 0, 4 * LONGEST_SORTED).ok()?;
@@ -359,10 +371,9 @@ impl Notice {
         shared.moves.settle();
         let mut lease = shared.leases.of_folder(shared, self.ticket);
         let holds = lease.holds();
-        let (right, changed): (Vec<_>, Vec<_>) = self
-            .neighbours
-            .into_iter()
-            .partition(|one| lease.extend_to(one.node, one.found.kind() == libc::S_IFLNK));
+        let (right, changed): (Vec<_>, Vec<_>) = self.neighbours.into_iter().partition(|one| {
+            lease.extend_to(one.node, one.found.kind(), one.name.as_deref().unwrap_or_default())
+        });
         // A guest may use each record as soon as the host has read it, so those that it needs first come last.
         for one in &right {
             notice.bytes(one.answers.records.body());
@@ -375,7 +386,11 @@ impl Notice {
                     &one.found,
                     if lease.lets_in { NAME_SECONDS } else { 0 },
                 );
-                Record::of(op::LOOKUP, folder, name, entry.body()).put(&mut notice);
+                Record {
+                    watched: self.ticket.number(),
+                    ..Record::of(op::LOOKUP, folder, &[name, &b"\0"[..]].concat(), entry.body())
+                }
+                .put(&mut notice);
             }
         }
         if let Some((list, flags)) = self.list.filter(|_| holds) {

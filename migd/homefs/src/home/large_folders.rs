@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::leases::Watch;
 use crate::abi::Dirent;
 use crate::foresight::Asked;
 
@@ -23,7 +24,7 @@ struct File {
 /// A folder whose files a guest takes one after the other.
 pub struct LargeFolder {
     /// The node, and the watch with which the answers end.
-    key: (u64, Option<i32>),
+    key: (u64, Option<Watch>),
     list: Vec<u8>,
     files: Vec<File>,
     /// The indices of the files, in each order.
@@ -40,7 +41,7 @@ pub struct LargeFolder {
 pub struct LargeFolders(Vec<LargeFolder>);
 
 impl LargeFolders {
-    pub fn take(&mut self, key: (u64, Option<i32>)) -> Option<LargeFolder> {
+    pub fn take(&mut self, key: (u64, Option<Watch>)) -> Option<LargeFolder> {
         self.0.retain(|folder| folder.used.elapsed() < LASTS);
         Some(self.0.remove(self.0.iter().position(|folder| folder.key == key)?))
     }
@@ -54,7 +55,7 @@ impl LargeFolders {
 
 impl LargeFolder {
     /// Sorts a whole list of `struct fuse_dirent`.
-    pub fn new(key: (u64, Option<i32>), list: Vec<u8>) -> LargeFolder {
+    pub fn new(key: (u64, Option<Watch>), list: Vec<u8>) -> LargeFolder {
         let (mut entries, mut files, mut at) = (Vec::new(), Vec::new(), 0);
         for entry in Dirent::all(&list) {
             if !matches!(entry.name, b"." | b"..") {

@@ -10,6 +10,7 @@
 //! Times of the last access are as old as the answer, and so are times of the last change of a file that is written
 //! through memory.
 
+mod busy_folders;
 mod watches;
 
 use std::ffi::CString;
@@ -21,7 +22,9 @@ use std::time::{Duration, Instant};
 use foldhash::{HashMap, HashSet};
 use linux::{inotify, xattr};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use smallvec::SmallVec;
 
+use self::busy_folders::{BUSY, BusyFolder};
 use self::watches::{watch, watch_as};
 use super::attributes::put_stat;
 use super::changed::Looks;
@@ -58,12 +61,21 @@ pub(super) const VALID_AT: usize = 16;
 const MODE_AT: usize = 40 + 60;
 const LINKS_AT: usize = 40 + 64;
 
+/// One watch, from its beginning to the next change. The descriptor lasts as long as any number of its folder is watched.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Watch {
+    serial: u64,
+    descriptor: i32,
+}
+
 #[derive(Default)]
 struct State {
     /// Watched folders by their watches, and the other way round. A folder has one watch, and a number for each mount
     /// that leads to it.
-    folders: HashMap<i32, Vec<u64>>,
-    watches: HashMap<u64, i32>,
+    folders: HashMap<i32, SmallVec<[u64; 2]>>,
+    watches: HashMap<u64, Watch>,
+    watches_made: u64,
+    busy: HashMap<u64, BusyFolder>,
     limit: WatchLimit,
     /// When the oldest watches have last made room.
     oldest_ended: Option<Instant>,
@@ -73,7 +85,7 @@ struct State {
     changed: HashMap<u64, (Instant, Duration)>,
     /// The folder in which a file or folder was found, and the folder's watch then. With another watch, the file may have
     /// been moved meanwhile.
-    above: HashMap<u64, (u64, i32)>,
+    above: HashMap<u64, (u64, Watch)>,
     /// Further folders in which a watched file was found, by other names.
     also_above: HashMap<u64, HashSet<u64>>,
     /// Number of the last change, and of the last one of each folder.
@@ -142,6 +154,18 @@ pub struct Ticket {
     is_about_pages: bool,
 }
 
+impl Ticket {
+    /// The number with which the answers end.
+    pub fn number(&self) -> u64 {
+        self.folder
+    }
+
+    /// Whether the ticket is good only for the names of regular files ([`busy_folders`]).
+    pub fn is_of_busy_folder(&self) -> bool {
+        self.folder & BUSY != 0
+    }
+}
+
 /// The lease of a folder. No change is told as long as this lives, so answers that are sent meanwhile come before it.
 pub struct FolderLease<'a> {
     state: MutexGuard<'a, State>,
@@ -161,8 +185,14 @@ impl FolderLease<'_> {
     }
 
     /// Has a file in the folder share the lease. `false`: either has changed since the ticket was made.
-    pub fn extend_to(&mut self, child: u64, is_link: bool) -> bool {
-        let is_right = self.holds() && (is_link || self.holds_for(child));
+    pub fn extend_to(&mut self, child: u64, kind: u32, name: &[u8]) -> bool {
+        let is_busy = self.ticket.is_of_busy_folder();
+        let is_right = self.holds()
+            && (kind == libc::S_IFLNK || self.holds_for(child))
+            && (kind == libc::S_IFREG || !is_busy);
+        if is_right && is_busy {
+            self.state.lease_name(self.ticket.folder, name, child);
+        }
         if is_right {
             self.state.found_in(child, self.ticket.folder);
         }
@@ -188,7 +218,7 @@ impl Leases {
     }
 
     /// The present watch of a folder. After a change, it has none or another one.
-    pub fn watch_of(&self, folder: u64) -> Option<i32> {
+    pub fn watch_of(&self, folder: u64) -> Option<Watch> {
         self.lock().watches.get(&folder).copied()
     }
 
@@ -259,13 +289,24 @@ impl Leases {
             .then_some(ticket)
     }
 
+    /// Like [`Leases::ticket`], for a folder that is left alone.
+    pub fn ticket_of_busy(&self, shared: &Arc<Shared>, folder: &Node) -> Option<Ticket> {
+        let mut state = self.lock();
+        let ticket = Ticket { folder: folder.id | BUSY, last: state.last, is_about_pages: false };
+        watch_as(ticket.folder, self.events(shared)?, &mut state, folder).then_some(ticket)
+    }
+
     /// Tells what has changed, before answers about many files of a folder are sent.
     pub fn of_folder(&self, shared: &Shared, ticket: Ticket) -> FolderLease<'_> {
         let mut state = self.lock();
         shared.said.fetch_add(1, Ordering::SeqCst);
         tell_others(shared);
         self.take_changes(shared, &mut state);
-        FolderLease { lets_in: state.lets_in(shared, ticket.folder), state, ticket }
+        FolderLease {
+            lets_in: !ticket.is_of_busy_folder() && state.lets_in(shared, ticket.folder),
+            state,
+            ticket,
+        }
     }
 
     /// Ends an eighth of the watches if the job has all that it may have. Now and then these are the oldest ones, which
@@ -279,8 +320,7 @@ impl Leases {
         if !is_full(state) {
             return;
         }
-        // Watch descriptors rise.
-        let mut all: Vec<(i32, u64)> = state.watches.iter().map(|(node, watch)| (*watch, *node)).collect();
+        let mut all: Vec<(Watch, u64)> = state.watches.iter().map(|(node, watch)| (*watch, *node)).collect();
         all.sort_unstable();
         let eighth = all.len().div_ceil(8);
         let now = Instant::now();
@@ -499,7 +539,8 @@ impl Leases {
         let (Some(Some(events)), false) = (self.events.get(), changed.is_empty()) else { return };
         let (mut above, mut named) = (HashSet::default(), Vec::new());
         for &folder in &changed {
-            if let Some(watch) = state.watches.remove(&folder)
+            state.busy.remove(&folder);
+            if let Some(Watch { descriptor: watch, .. }) = state.watches.remove(&folder)
                 && let Some(numbers) = state.folders.get_mut(&watch)
             {
                 numbers.retain(|number| *number != folder);
@@ -599,5 +640,6 @@ pub(super) fn has_access_list(folder: BorrowedFd<'_>) -> bool {
 fn notify(shared: &Shared, folders: impl Iterator<Item = u64>) {
     let mut notice = Reply::empty();
     folders.for_each(|folder| notice.u64(folder));
-    shared.tell_hosts(notice.finish_notification(NOTIFY_CHANGED));
+    // Most changes are a guest's own, and the notice goes with the answer.
+    shared.tell_hosts_soon(notice.finish_notification(NOTIFY_CHANGED));
 }

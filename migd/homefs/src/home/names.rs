@@ -482,9 +482,7 @@ pub(super) fn unlink(call: &mut Call<'_>, mut r: Reader<'_>, directory: bool) ->
     let name = c_name(&mut r)?;
     call.assume()?;
     let flag = if directory { UnlinkatFlags::RemoveDir } else { UnlinkatFlags::NoRemoveDir };
-    // Only a name that is still there can tell.
-    let is_new = call.brings.knows.is_none() && !call.header.is_ahead();
-    let folds = if is_new { folds_case(&parent, &name) } else { Err(Errno::EAGAIN) };
+    let folds = folds_before_removal(call, &parent, &name);
     let (folder, change) = (parent.fd()?, [(libc::IN_DELETE, &*parent, name.as_c_str())]);
     call.shared.listings.change(call.shared, call.connection, &change, || {
         nix::unistd::unlinkat(&folder, name.as_c_str(), flag)
@@ -494,6 +492,12 @@ pub(super) fn unlink(call: &mut Call<'_>, mut r: Reader<'_>, directory: bool) ->
         call.brings.marks |= OWNED;
     }
     Ok(())
+}
+
+/// [`folds_case`] of a folder that is not listed yet. Only a name that is still there can tell.
+fn folds_before_removal(call: &Call<'_>, folder: &Node, name: &CString) -> Answer<bool> {
+    let is_new = call.brings.knows.is_none() && !call.header.is_ahead();
+    if is_new { folds_case(folder, name) } else { Err(Errno::EAGAIN) }
 }
 
 /// Whether the caller, who has removed a file, can remove any other one in the folder too.
@@ -520,6 +524,7 @@ pub(super) fn rename(call: &mut Call<'_>, mut r: Reader<'_>, with_flags: bool) -
     };
     let (old, new) = (c_name(&mut r)?, c_name(&mut r)?);
     call.assume()?;
+    let folds = folds_before_removal(call, &parent, &old);
     let (from, to) = (parent.fd()?, target.fd()?);
     let moves = |(from, old), (to, new)| [(libc::IN_MOVED_FROM, from, old), (libc::IN_MOVED_TO, to, new)];
     let (here, there) = ((&*parent, old.as_c_str()), (&*target, new.as_c_str()));
@@ -530,6 +535,8 @@ pub(super) fn rename(call: &mut Call<'_>, mut r: Reader<'_>, with_flags: bool) -
     call.shared.listings.change(call.shared, call.connection, &changes, || {
         nix::fcntl::renameat2(&from, old.as_c_str(), to, new.as_c_str(), flags)
     })?;
+    call.shared.listings.list(call.shared, call.connection, &target, || folds_case(&target, &new));
+    call.shared.listings.list(call.shared, call.connection, &parent, || folds);
     // The old name stays after an exchange, and if both names are of one file.
     let is_gone = || fstatat(&from, old.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW) == Err(Errno::ENOENT);
     call.brings.knows = call.brings.knows.filter(|_| is_gone());

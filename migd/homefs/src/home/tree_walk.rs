@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use foldhash::HashMap;
 
 use super::foresight::{self, BYTES_FOR_A_FILE, MOST, Told};
+use super::leases::Watch;
 use super::{Call, Shared};
 use crate::abi::{NOTIFY_WALKED, Reply, op};
 use crate::foresight::{Asked, Part, Wish};
@@ -39,7 +40,7 @@ struct Answered {
     questions: Vec<Asked>,
     since: Instant,
     /// The folder's watch, with which the answers end.
-    watch: Option<i32>,
+    watch: Option<Watch>,
 }
 
 /// Tells of the folder that a wish names, and of the further ones. `asked` is the body of the guest's request.

@@ -18,7 +18,8 @@ use super::board;
 use super::closed::CONFIRMED;
 use super::remembered::{VALID_AT, is_to_be};
 use crate::abi::{
-    ATTR, Dirent, ENTRY, ITS_NAMES, InHeader, NAME_SECONDS, OUT_HEADER, Reader, STATX, op, put_header,
+    ATTR, Dirent, ENTRY, ITS_NAMES, InHeader, MODE_AT, NAME_SECONDS, OUT_HEADER, Reader, STATX, op,
+    put_header,
 };
 use crate::foresight::{EXACT, FOR_ALL};
 use crate::home_stat::{self, HomeStat};
@@ -351,6 +352,14 @@ impl Answers {
             .known
             .get(question)
             .is_some_and(|known| known.is_unasked && is_to_be(&known.reply[OUT_HEADER..]))
+    }
+
+    /// The regular file that a LOOKUP is known to find, and its number of names.
+    pub fn file_of(&self, question: &Question) -> Option<(u64, u32)> {
+        let state = self.lock();
+        let known = state.known.get(question)?;
+        let mut r = Reader(known.reply.get(OUT_HEADER + ENTRY - ATTR + MODE_AT..)?);
+        (r.u32().ok()? & libc::S_IFMT == libc::S_IFREG).then_some((known.found?, r.u32().ok()?))
     }
 
     /// Whether the answer to a question is known.

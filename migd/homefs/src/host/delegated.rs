@@ -171,15 +171,17 @@ impl Delegated {
         }
     }
 
-    /// Follows a change of rights, owner or times that is about to get this early answer (`struct fuse_attr_out`).
-    pub fn was_set(&self, node: u64, answer: &[u8]) {
+    /// Follows a change of rights, owner or times that is about to be answered early, and leads to this `struct fuse_attr`.
+    pub fn was_set(&self, node: u64, set: &[u8]) {
         let mut state = self.lock();
         let now = state.tick();
         let Some(file) = state.files.get_mut(&node) else { return state.others_changed = now };
         (file.changed, file.is_exact) = (now, false);
         if let Some(attributes) = &mut file.attributes {
-            // Mode, number of names, user and group.
-            attributes[MODE_AT..][..16].copy_from_slice(&answer[16 + MODE_AT..][..16]);
+            // The mode, and behind the number of names the user and the group.
+            for at in [MODE_AT, MODE_AT + 8, MODE_AT + 12] {
+                attributes[at..][..4].copy_from_slice(&set[at..][..4]);
+            }
         }
     }
 

@@ -175,6 +175,11 @@ impl Owned {
         with_lists.extend(trial.take_if(|(request, _)| *request == unique).map(|(_, device)| device));
     }
 
+    /// The `struct fuse_attr` of a new file, with its present rights and owner.
+    pub fn attributes(&self, node: u64) -> Option<[u8; ATTR]> {
+        self.lock().files.get(&node).map(|file| file.attributes)
+    }
+
     /// Whether a guest has just made the file.
     pub fn has(&self, node: u64) -> bool {
         self.lock().files.contains_key(&node)

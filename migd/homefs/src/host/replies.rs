@@ -372,6 +372,7 @@ impl HostView {
                 all.learn_contents(node, asked, file.get(abi::ATTR + HomeStat::LEN..)?);
             }
             op::GETATTR | op::SETATTR if request.ahead.is_none() => all.learn(node, asked, body.get(16..)?),
+            op::LINK => all.learn(request.changes?, asked, body.get(abi::ENTRY - abi::ATTR..abi::ENTRY)?),
             op::FSYNC => all.learn(node, asked, file),
             op::READ => all.learn_contents(node, asked, body),
             _ => {}
@@ -404,7 +405,9 @@ impl HostView {
     /// The names that guests are making in a folder.
     fn names_being_made(&self, folder: u64) -> Vec<Vec<u8>> {
         let table = self.table();
-        let makers = table.requests.values().filter(|request| request.opcode != op::LOOKUP);
+        let makers = table.requests.values().filter(|request| {
+            !matches!((request.opcode, request.ahead), (op::LOOKUP, _) | (op::UNLINK, Some(_)))
+        });
         let names = makers.flat_map(|request| &request.names).filter(|(of, _)| *of == folder);
         names.map(|(_, name)| name.clone()).collect()
     }

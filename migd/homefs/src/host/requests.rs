@@ -237,6 +237,19 @@ impl HostView {
         })
     }
 
+    /// Whether a LOOKUP finds a file to which the early changes of its folder do nothing.
+    fn is_untouched(&self, question: &Question, folder: u64) -> bool {
+        let touches = |change: &Request| {
+            change.names.is_empty() || change.names.iter().any(|(_, name)| question.name() == Some(name))
+        };
+        self.answers.file_of(question).is_some_and(|(_, links)| links == 1)
+            && !self
+                .table()
+                .requests
+                .values()
+                .any(|it| it.ahead.is_some() && it.node == folder && touches(it))
+    }
+
     /// Whether a COPY_FILE_RANGE is quicker as a read and a write, as neither waits for home.
     fn copies_here(&self, body: &[u8]) -> bool {
         // `struct fuse_copy_file_range_in`: the source's handle and position, the target's node and handle.
@@ -292,7 +305,11 @@ impl HostView {
                     Err(error) => return self.write(&abi::bare_reply(header.unique, error)),
                 }
             }
-            op::LOOKUP if self.may_know(header) => {
+            op::LOOKUP
+                if self.may_know(header)
+                    && Question::of(header, body)
+                        .is_some_and(|it| !self.is_untouched(&it, header.nodeid)) =>
+            {
                 if let Some(mut answer) = self.removals.find(header, body) {
                     return self.write(answer.finish(header.unique, 0));
                 }
@@ -356,7 +373,10 @@ impl HostView {
             && asked.as_ref().is_some_and(|it| !self.answers.has(it));
         let known = match is_behind {
             _ if delegated.is_some() => delegated,
-            true => None,
+            true => asked
+                .as_ref()
+                .filter(|it| self.is_untouched(it, header.nodeid))
+                .and_then(|it| self.known(it, header, body)),
             false if header.opcode == op::READ => fresh.or_else(|| self.closed.read(header.unique, body)),
             false => fresh
                 .or_else(|| self.known(asked.as_ref()?, header, body))
@@ -509,7 +529,7 @@ impl HostView {
             opcode,
             node,
             handle,
-            names: made.to_vec(),
+            names: names.clone(),
             ahead: Some(size),
             ..Request::default()
         };
@@ -530,8 +550,11 @@ impl HostView {
                 self.delegated.written(node, body);
                 self.changing.written(node, header.pid, changing::bytes_of(body).unwrap_or_default());
             }
-            op::SETATTR => self.delegated.was_set(node, answer),
-            op::SETXATTR => self.delegated.forget(node),
+            op::SETATTR => self.delegated.was_set(node, &answer[16..]),
+            op::SETXATTR => match self.owned.attributes(node) {
+                Some(attributes) => self.delegated.was_set(node, &attributes),
+                None => self.delegated.forget(node),
+            },
             op::OPEN => {
                 let flags = Reader(&frame[abi::IN_HEADER..]).u32()? as i32;
                 if let Some(attributes) = self.delegated.opened_early(node, handle, flags) {
@@ -547,6 +570,9 @@ impl HostView {
             _ => {
                 self.listings.renamed(&names);
                 names.iter().for_each(|(folder, name)| self.listings.removed(*folder, name));
+                let named =
+                    Question::new(op::LOOKUP, node, (header.uid, header.gid), &frame[abi::IN_HEADER..]);
+                self.answers.file_of(&named).inspect(|(file, _)| self.answers.changed(&file.to_le_bytes()));
                 // Any file may have the name that is removed.
                 self.delegated.recall(0);
             }

@@ -9,7 +9,7 @@ use nix::errno::Errno;
 use nix::fcntl::AtFlags;
 use nix::sys::{stat::fstatat, statfs::fstatfs};
 
-use super::{ITSELF, Leases, State, lets_everybody_in};
+use super::{BUSY, ITSELF, Leases, State, Watch, lets_everybody_in};
 use crate::abi::TOKEN_DIR_ID;
 use crate::home::Shared;
 use crate::home::nodes::{Body, Node};
@@ -46,8 +46,13 @@ impl Leases {
                     |at: usize| u32::from_ne_bytes([event[at], event[at + 1], event[at + 2], event[at + 3]]);
                 all |= word(4) & libc::IN_Q_OVERFLOW != 0;
                 let (name, others) = names.split_at(names.len().min(word(12) as usize));
-                let folders = state.folders.get(&(word(0) as i32)).into_iter().flatten();
-                match (word(4), CStr::from_bytes_until_nul(name)) {
+                let numbers = state.folders.get(&(word(0) as i32)).cloned().unwrap_or_default();
+                let name = CStr::from_bytes_until_nul(name);
+                for &busy in numbers.iter().filter(|number| *number & BUSY != 0) {
+                    set.extend(state.ended_by(busy, word(4), name.as_ref().ok().map(|it| it.to_bytes())));
+                }
+                let folders = numbers.iter().filter(|number| *number & BUSY == 0);
+                match (word(4), name) {
                     (libc::IN_MODIFY | libc::IN_ATTRIB, Ok(name)) => {
                         touched.extend(folders.map(|folder| (*folder, name.to_owned())));
                     }
@@ -110,7 +115,8 @@ pub(super) fn watch_as(number: u64, events: &OwnedFd, state: &mut State, folder:
         return false;
     };
     state.folders.entry(watch).or_default().push(number);
-    state.watches.insert(number, watch);
+    state.watches_made += 1;
+    state.watches.insert(number, Watch { serial: state.watches_made, descriptor: watch });
     if folder.kind == libc::S_IFDIR && number == folder.id {
         match folder.fd().is_ok_and(|fd| lets_everybody_in(fd.as_fd())) {
             true => state.guarded.remove(&folder.id),
