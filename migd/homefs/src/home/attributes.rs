@@ -68,15 +68,7 @@ pub(super) fn setattr(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     let name = number(node.fd()?);
     call.assume()?;
     let all = call.shared.descriptors.as_fd();
-    if valid & (fattr::UID | fattr::GID) != 0 {
-        let owner = (valid & fattr::UID != 0).then(|| Uid::from_raw(uid));
-        let group = (valid & fattr::GID != 0).then(|| Gid::from_raw(gid));
-        nix::unistd::fchownat(all, name.as_str(), owner, group, AtFlags::empty())?;
-    }
-    if valid & fattr::MODE != 0 {
-        let mode = Mode::from_bits_truncate(mode & 0o7777);
-        nix::sys::stat::fchmodat(all, name.as_str(), mode, FchmodatFlags::FollowSymlink)?;
-    }
+    // A host joins the changes of several calls in this order (`host/writes.rs`).
     if valid & fattr::SIZE != 0 {
         let size = i64::try_from(size).map_err(|_| Errno::EFBIG)?;
         if valid & fattr::FH != 0 {
@@ -100,6 +92,15 @@ pub(super) fn setattr(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
         if valid & fattr::MTIME == 0 {
             call.shared.leases.was_touched(call.shared, node.id);
         }
+    }
+    if valid & (fattr::UID | fattr::GID) != 0 {
+        let owner = (valid & fattr::UID != 0).then(|| Uid::from_raw(uid));
+        let group = (valid & fattr::GID != 0).then(|| Gid::from_raw(gid));
+        nix::unistd::fchownat(all, name.as_str(), owner, group, AtFlags::empty())?;
+    }
+    if valid & fattr::MODE != 0 {
+        let mode = Mode::from_bits_truncate(mode & 0o7777);
+        nix::sys::stat::fchmodat(all, name.as_str(), mode, FchmodatFlags::FollowSymlink)?;
     }
     if !call.header.is_ahead() && takes_changes(&node) {
         call.brings.marks |= OWNED;

@@ -538,6 +538,8 @@ impl HostView {
         if !is_awaited && self.join_write(header, &frame[abi::IN_HEADER..]) {
             // Its bytes count for the other write now.
             self.ahead.made(node, 0);
+        } else if self.join_change(header, &frame[abi::IN_HEADER..]) {
+            self.ahead.made(node, size);
         } else {
             self.table().requests.insert(header.unique, request);
             self.note_making(made);

@@ -1,5 +1,5 @@
 //! Requests of a write(2) that the host looks into: the question for capabilities, writes of a lone number, and small writes
-//! that go home as one.
+//! and changes of attributes that go home as one.
 //!
 //! Before each write, the kernel asks whether the file has capabilities, which a write takes away. Home's kernel takes them away
 //! by itself, as the write is made there. So here the answer is that there are none.
@@ -7,7 +7,7 @@
 use linux::proc::call_of;
 
 use super::HostView;
-use crate::abi::{IN_HEADER, InHeader, Reader, op};
+use crate::abi::{IN_HEADER, InHeader, Reader, WITH_EARLY_OPENS, fattr, op};
 
 /// Length of `struct fuse_write_in`, and the place of its size, which follows handle and position.
 const WRITE_IN: usize = 40;
@@ -65,15 +65,45 @@ fn go_together(first: &[u8], second: &[u8], is_stream: bool) -> bool {
         && (is_stream || position.checked_add(size) == Some(next))
 }
 
+/// The request in a frame, if it is an early one of the same kind, thread and file as this one.
+fn before<'a>(header: &InHeader, frame: &'a [u8]) -> Option<(InHeader, &'a [u8])> {
+    let opcode = op::AHEAD | header.opcode;
+    InHeader::parse(frame)
+        .filter(|(first, _)| *first == InHeader { opcode, len: first.len, unique: first.unique, ..*header })
+}
+
+/// Adds a change of the owner or the mode to another change (`struct fuse_setattr_in` each), if home makes them in this order:
+/// times, owner, mode.
+fn add_change(first: &mut [u8], second: &[u8]) -> Option<()> {
+    const OWNER: u32 = fattr::UID | fattr::GID;
+    let (has, adds) = (Reader(first).u32().ok()?, Reader(second).u32().ok()?);
+    let (bytes, hinders) = match adds & !fattr::KILL_SUIDGID {
+        fattr::MODE => (68..72, fattr::MODE),
+        fattr::UID | fattr::GID | OWNER => (76..84, OWNER | fattr::MODE),
+        _ => return None,
+    };
+    first.get_mut(bytes.clone()).filter(|_| has & hinders == 0)?.copy_from_slice(second.get(bytes)?);
+    first[..4].copy_from_slice(&(has | adds).to_le_bytes());
+    Some(())
+}
+
 impl HostView {
+    /// Makes an early SETATTR a part of the one before it, if nothing was sent since. An unpacker makes three for each file.
+    pub(super) fn join_change(&self, header: &InHeader, body: &[u8]) -> bool {
+        let join = |frame: &mut [u8]| {
+            before(header, frame).is_some() && add_change(&mut frame[IN_HEADER..], body).is_some()
+        };
+        header.opcode == op::SETATTR
+            && self.wire.version() >= WITH_EARLY_OPENS
+            && self.wire.append(&[], &join)
+    }
+
     /// Makes an early write a part of the one before it, if nothing was sent since. A line of a log would cost home ten times as
     /// much as the write itself.
     pub(super) fn join_write(&self, header: &InHeader, body: &[u8]) -> bool {
         let Some(bytes) = body.get(WRITE_IN..).filter(|_| header.opcode == op::WRITE) else { return false };
         let lengthen = |frame: &mut [u8]| {
-            let (first, before) = InHeader::parse(frame)?;
-            (first == InHeader { opcode: op::WRITE_AHEAD, len: first.len, unique: first.unique, ..*header })
-                .then_some(())?;
+            let (first, before) = before(header, frame)?;
             let mut table = self.table();
             go_together(before, body, table.streams.contains_key(&Reader(body).u64().ok()?)).then_some(())?;
             let size = table.requests.get_mut(&first.unique)?.ahead.as_mut()?;
@@ -89,6 +119,20 @@ impl HostView {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn changes_go_together_only_in_the_order_in_which_home_makes_them() {
+        let change = |valid: u32, filler: u8| [&valid.to_le_bytes()[..], &[filler; 84]].concat();
+        let mut all = change(fattr::MTIME, 1);
+        let kinds = [fattr::ATIME, fattr::UID | fattr::GID, fattr::GID, fattr::MODE, fattr::MODE, fattr::UID];
+        let joined: Vec<bool> = kinds
+            .iter()
+            .zip(2..)
+            .map(|(&valid, n)| add_change(&mut all, &change(valid, n)).is_some())
+            .collect();
+        assert_eq!(joined, [false, true, false, true, false, false]);
+        assert_eq!([0, 40, 68, 76, 80].map(|at| all[at]), [0x27, 1, 5, 3, 3]);
+    }
 
     #[test]
     fn writes_go_together_only_if_nobody_can_tell() {
