@@ -20,6 +20,8 @@ pub const WITH_SINGLE_NAMES: u32 = 42;
 /// The first version that has [`NOTIFY_HANDLES`], [`op::GETATTR_AHEAD`] and [`op::ENTERED`], and whose hosts follow
 /// a delegated file through a LINK and an [`op::SETXATTR_AHEAD`].
 pub const WITH_EARLY_OPENS: u32 = 43;
+/// The first version that has [`op::PICKED`] and [`FOLLOWS_TRAILS`].
+pub const WITH_TRAILS: u32 = 43;
 
 /// Largest WRITE (and READ) this file system negotiates, bytes.
 pub const MAX_WRITE: u32 = 1 << 20;
@@ -145,6 +147,9 @@ pub mod op {
     pub const GETATTR_AHEAD: u32 = AHEAD | GETATTR;
     /// Private to migd: a guest has made the folder `nodeid` its working directory. There is no answer.
     pub const ENTERED: u32 = 0x4d4f_0000;
+    /// Private to migd: a LOOKUP or an OPEN whose answer had come ahead, for a trail. The request is the body, and for a LOOKUP
+    /// `nodeid` is the file that it has found. There is no answer.
+    pub const PICKED: u32 = 0x4d51_0000;
     /// Private to migd: a thread of a guest works in the directory `nodeid`, or in one that is not home's (0). The
     /// header's `pid` is the thread's number at home. There is no answer.
     pub const DIRECTORY: u32 = 0x4d47_0000;
@@ -256,6 +261,10 @@ pub const NOTIFY_HANDLES: i32 = 0x4d54;
 pub const WANTS_PERMIT: u32 = 1 << 31;
 /// Bit of ours in the flags of an FSYNC: the answer is to come [`WITH_FILE`]. Older homes pass over the bit.
 pub const WANTS_ATTRIBUTES: u32 = 1 << 31;
+/// A byte of ours behind the name of a LOOKUP: a guest runs, and the look-up is a step of a trail (`home/trails.rs`).
+pub const MAKES_TRAILS: u8 = 1;
+/// Another such byte: the rest of an earlier trail is to come ahead, if there is one.
+pub const FOLLOWS_TRAILS: u8 = 2;
 /// Bit of ours in the mask of an ACCESS: a program only asks, and does not enter the folder.
 pub const ONLY_ASKS: u8 = 1 << 7;
 /// Bit in the padding of `struct fuse_write_out`: the other bits are the bytes that fit into the pipe after this write.
@@ -339,6 +348,11 @@ impl InHeader {
             _ => return None,
         };
         r.string().and_then(|_| r.string()).and_then(|_| r.u64()).ok()
+    }
+
+    /// Whether a frame comes from a guest's call, and is no preparation for later ones.
+    pub fn is_of_call(&self) -> bool {
+        !matches!(self.opcode, op::PICKED | op::GETATTR_AHEAD)
     }
 
     /// Whether the guest has had its answer already ([`op::AHEAD`]).

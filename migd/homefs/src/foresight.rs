@@ -36,13 +36,10 @@ impl Wish {
     pub fn frame(&self, header: &InHeader, request: &[u8]) -> Vec<u8> {
         let mut out = Reply::empty();
         [self.folder, self.position].into_iter().for_each(|word| out.u64(word));
-        [self.count, self.further, self.descends.into(), self.is_first.into(), self.questions.len() as u32]
+        [self.count, self.further, self.descends.into(), self.is_first.into()]
             .into_iter()
             .for_each(|word| out.u32(word));
-        for (opcode, body) in &self.questions {
-            out.u32(*opcode);
-            put_counted(&mut out, body);
-        }
+        put_questions(&mut out, &self.questions);
         put_counted(&mut out, &self.paths);
         let len = (IN_HEADER + out.body_len() + request.len()) as u32;
         [&InHeader { len, opcode: op::FORESEE, ..*header }.to_bytes(), out.body(), request].concat()
@@ -52,8 +49,7 @@ impl Wish {
     pub fn read(r: &mut Reader<'_>) -> Answer<Wish> {
         let (folder, position, count, further) = (r.u64()?, r.u64()?, r.u32()?, r.u32()?);
         let (descends, is_first) = (r.u32()? != 0, r.u32()? != 0);
-        let all = 0..MOST_QUESTIONS.min(r.u32()? as usize);
-        let questions = all.map(|_| Ok((r.u32()?, counted(r)?.to_vec()))).collect::<Answer<_>>()?;
+        let questions = questions(r)?;
         Ok(Wish {
             folder,
             position,
@@ -93,6 +89,8 @@ impl Part {
     pub const SINGLE: u32 = u32::MAX;
     /// The wish was about paths.
     pub const PATHS: u32 = u32::MAX - 1;
+    /// An earlier job has looked this name up next (`home/trails.rs`).
+    pub const TRAIL: u32 = u32::MAX - 2;
 
     /// Begins the notice.
     pub fn notice(&self) -> Reply {
@@ -165,6 +163,21 @@ impl<'a> Record<'a> {
             answer: counted(r)?,
         })
     }
+}
+
+/// Writes questions, behind their number.
+pub fn put_questions(out: &mut Reply, questions: &[Asked]) {
+    out.u32(questions.len() as u32);
+    for (opcode, body) in questions {
+        out.u32(*opcode);
+        put_counted(out, body);
+    }
+}
+
+/// Reads such questions.
+pub fn questions(r: &mut Reader<'_>) -> Answer<Vec<Asked>> {
+    let all = 0..MOST_QUESTIONS.min(r.u32()? as usize);
+    all.map(|_| Ok((r.u32()?, counted(r)?.to_vec()))).collect()
 }
 
 fn put_counted(out: &mut Reply, bytes: &[u8]) {

@@ -10,9 +10,9 @@ use nix::errno::Errno;
 use super::leases::Ticket;
 use super::thread::{Thread, Wait};
 use super::{Brings, Call, Connection, Done, Shared, attributes, directories, files, names, places, streams};
-use super::{early_opens, foresight, journal, new_files, sockets, tree_walk};
+use super::{early_opens, foresight, journal, new_files, sockets, trails, tree_walk};
 use crate::abi::{Answer, IN_HEADER, InHeader, Reader, SAME, bare_reply, op};
-use crate::foresight::Wish;
+use crate::foresight::{Part, Wish};
 
 /// A request that has been taken in, and has yet to be done. That may take long.
 #[must_use = "a guest waits for the answer"]
@@ -90,23 +90,40 @@ impl Work {
         let Work { shared, connection, header, frame, wait, wish } = self;
         let (shared, connection) = (&shared, &connection);
         let mut held = None;
-        if let Some(wish) = wish.filter(|_| !places::is_led(shared, connection, &header)) {
+        if !places::is_led(shared, connection, &header) {
             let brings = Brings::default();
             let mut call = Call { shared, connection, thread, header, wait: None, is_opened: false, brings };
-            match Reader(&frame[IN_HEADER..]).name() {
-                _ if !wish.paths.is_empty() => foresight::of_paths(&mut call, &wish),
-                // The host asks by itself for what does not come.
-                Ok(name) if header.opcode == op::LOOKUP && wish.count == 0 => {
-                    held = foresight::of_name(&mut call, &wish, name).unwrap_or(None)
-                }
-                _ => tree_walk::tell(&mut call, &wish, &frame[IN_HEADER..]),
-            }
+            held = foresee(&mut call, wish, &frame[IN_HEADER..]);
         }
         if header.opcode != op::FORESEE {
             answer(shared, connection, header, frame, wait, thread);
         }
         held.into_iter().for_each(|node| shared.nodes.forget(connection.id, node, 1));
     }
+}
+
+/// Sends the answers that are to come before that of a request. Returns a node of which one look-up is to be forgotten afterwards.
+fn foresee(call: &mut Call<'_>, wish: Option<Wish>, body: &[u8]) -> Option<u64> {
+    let name = (call.header.opcode == op::LOOKUP).then(|| Reader(body).name().ok()).flatten();
+    if matches!(call.header.opcode, op::OPEN | op::ACCESS) {
+        call.connection.trails.asked(&call.header, body);
+    }
+    match (wish, name) {
+        (Some(wish), _) if !wish.paths.is_empty() => foresight::of_paths(call, &wish),
+        (None, Some(_)) => _ = trails::follow(call, body, &[]),
+        (Some(wish), Some(name)) if wish.count == 0 => {
+            if trails::follow(call, body, &wish.questions).is_none() {
+                // The host asks by itself for what does not come.
+                return foresight::of_name(call, &wish, name, Part::SINGLE).ok()?;
+            }
+        }
+        (Some(wish), _) => {
+            name.and_then(|_| trails::follow(call, body, &[]));
+            tree_walk::tell(call, &wish, body);
+        }
+        (None, None) => {}
+    }
+    None
 }
 
 fn refuse(shared: &Shared, connection: &Connection, header: &InHeader) {

@@ -19,7 +19,9 @@ use super::large_folders::LargeFolder;
 use super::leases::Ticket;
 use super::nodes::{Key, Node};
 use super::{Call, attributes, directories, files, listings, names};
-use crate::abi::{Answer, COVERED, Dirent, NAME_SECONDS, NOTIFY_FORESEEN, ROOT_ID, Reader, Reply, fopen, op};
+use crate::abi::{
+    Answer, COVERED, Dirent, ENTRY, NAME_SECONDS, NOTIFY_FORESEEN, ROOT_ID, Reader, Reply, fopen, op,
+};
 use crate::foresight::{EXACT, FOR_ALL, MOST_PATHS, Part, Record, Wish};
 
 /// Most files in one notice.
@@ -113,16 +115,24 @@ pub(super) fn of_siblings(call: &mut Call<'_>, above: u64, name: &[u8]) -> Answe
 }
 
 /// Tells of the file that a guest is about to look up, or of the folder's names if it is missing. Returns the file's node, of
-/// which one look-up is to be forgotten after the guest's.
-pub(super) fn of_name(call: &mut Call<'_>, wish: &Wish, name: &[u8]) -> Answer<Option<u64>> {
-    let mut notice = Notice::begin(call, wish.folder, Part::SINGLE)?;
+/// which one look-up is to be forgotten after the guest's, if the `cause` is [`Part::SINGLE`].
+pub(super) fn of_name(call: &mut Call<'_>, wish: &Wish, name: &[u8], cause: u32) -> Answer<Option<u64>> {
+    let mut notice = Notice::begin(call, wish.folder, cause)?;
     match look_at(call, &notice, name, wish) {
         Ok(one) => {
-            let target = target_beside(call, &one).and_then(|name| look_at(call, &notice, &name, wish).ok());
-            notice.neighbours.push(Neighbour { name: None, ..one });
+            let target = target_beside(call, &one)
+                .filter(|_| wish.folder != ROOT_ID)
+                .and_then(|name| look_at(call, &notice, &name, wish).ok());
+            notice.neighbours.push(Neighbour { name: one.name.filter(|_| cause != Part::SINGLE), ..one });
             notice.neighbours.extend(target);
         }
-        Err(Errno::ENOENT) if wish.asks(op::READDIR).is_some() => {
+        Err(Errno::ENOENT)
+            if wish.folder != ROOT_ID && (wish.asks(op::READDIR).is_some() || cause == Part::TRAIL) =>
+        {
+            if cause == Part::TRAIL {
+                Record::of(op::LOOKUP, wish.folder, &[name, b"\0"].concat(), &[0; ENTRY])
+                    .put(&mut notice.own.records);
+            }
             // A folder's size is about that of its list.
             let is_small = nix::sys::stat::fstat(notice.folder.fd()?)?.st_size <= LONGEST_LIST as i64 / 2;
             if is_small && let (list, true) = read_list(call, &notice.folder, 0, LONGEST_LIST)? {
@@ -193,6 +203,9 @@ fn look_at(call: &mut Call<'_>, notice: &Notice, name: &[u8], wish: &Wish) -> An
     let first = shared.devices.find(file.as_fd())?;
     let key = Key::of(&first, 0);
     let known = shared.nodes.number(&key);
+    if notice.part.cause == Part::TRAIL && known.is_some() && wish.asks(op::OPEN).is_none() {
+        return Err(Errno::EEXIST);
+    }
     // The host knows a delegated file, and an open would recall it.
     if is_busy && known.is_some_and(|node| shared.leases.with_delegations(|all| all.has(node))) {
         return Err(Errno::EBUSY);
@@ -272,7 +285,7 @@ impl Notice {
             .nodes
             .get(folder)
             .ok()
-            .filter(|_| folder != ROOT_ID || cause == Part::PATHS)
+            .filter(|_| folder != ROOT_ID || matches!(cause, Part::PATHS | Part::TRAIL))
             .ok_or(Errno::EPERM)?;
         // A look at a folder's new name would pass for the host's.
         call.shared.moves.settle();

@@ -16,7 +16,7 @@
 //! | `leases` | answers that a host may use again |
 //! | `delegations` | files that only the guests change |
 //! | `loans` | installed files that a host reads from its own disk |
-//! | `foresight`, `tree_walk`, `large_folders` | answers that a host gets before it asks |
+//! | `foresight`, `tree_walk`, `large_folders`, `trails` | answers that a host gets before it asks |
 //! | `listings` | folders of which a host knows all names |
 //! | `pipe_room` | writes to pipes that a host answers before they are made |
 //! | `journal` | changes since a checkpoint, which can be taken back |
@@ -58,6 +58,7 @@ mod sockets;
 mod streams;
 mod terminal;
 mod thread;
+mod trails;
 mod tree_walk;
 mod unchanged;
 mod watch_limit;
@@ -87,6 +88,7 @@ pub use self::paths::{directory_path, inode_path, named_path, removed_path, toke
 use self::poller::Poller;
 pub use self::sockets::{StandIns, socket_root};
 use self::thread::{Pool, Thread, Wait};
+pub use self::trails::keep_trails_in;
 pub(crate) use self::unchanged::shows_changes;
 use super::Wire;
 use super::abi::{Answer, InHeader, Reader, fopen, op};
@@ -112,6 +114,7 @@ struct Connection {
     alive: AtomicBool,
     loans: loans::Loans,
     numbers: early_opens::Numbers,
+    trails: trails::Trails,
 }
 
 impl Connection {
@@ -281,6 +284,7 @@ impl HomeView {
             alive: AtomicBool::new(true),
             loans: loans::Loans::new(),
             numbers: Default::default(),
+            trails: Default::default(),
         });
         self.shared.connections.write().unwrap_or_else(PoisonError::into_inner).insert(id, connection);
         id
@@ -313,6 +317,7 @@ impl HomeView {
                     self.shared.moves.enter(&self.shared, header.nodeid);
                 }
             }
+            op::PICKED => _ = trails::picked(&self.shared, &connection, header.nodeid, body),
             op::LOOKED => self.shared.moves.looked(),
             op::OPENED_HANDLES => self.shared.count_opens(&connection, body),
             // The guest has its answer already, so everything that comes later has to wait for the change.

@@ -71,6 +71,7 @@ pub(super) fn lookup(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     bring_attributes(call, &found, said);
     if found.device.changes_only_here && found.kind() == libc::S_IFREG {
         let node = Reader(call.thread.reply.body()).u64()?;
+        call.connection.trails.found(call.header.unique, node);
         call.brings.grant = delegations::of_name(call, &parent, &name, node, &found);
     }
     Ok(())

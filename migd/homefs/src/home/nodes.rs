@@ -173,6 +173,11 @@ impl Nodes {
         self.lock().by_key.get(key).copied()
     }
 
+    /// The key of a node that has one.
+    pub fn key(&self, id: u64) -> Option<Key> {
+        self.lock().nodes.get(&id)?.key
+    }
+
     /// The number for the file `fd` with this `key`, counted as looked up once by `connection`. Without a key the file
     /// gets a node of its own.
     pub fn enter_file(

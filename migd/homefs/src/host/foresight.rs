@@ -5,6 +5,7 @@
 //! | picks single files | the open file and its rights with its look-up, and the names of folders that it searches | `picks.rs` |
 //! | wants most files of a folder | the next files there | `walks.rs` |
 //! | walks through a tree | the next folders | `tree_walk.rs` |
+//! | starts a program that has run before | the files that it has picked then | `home/trails.rs` |
 //! | arrives | the files that it maps | `libraries.rs` |
 
 use std::sync::{MutexGuard, PoisonError};
@@ -17,7 +18,7 @@ use super::listings::is_folder;
 use super::picks::Picks;
 use super::tree_walk::TreeWalk;
 use super::walks::MANY;
-use crate::abi::{self, Answer, IN_HEADER, InHeader, Reader, WITH_FORESIGHT, op};
+use crate::abi::{self, Answer, IN_HEADER, InHeader, OUT_HEADER, Reader, WITH_FORESIGHT, op};
 use crate::foresight::{Part, Record, Wish};
 
 impl HostView {
@@ -43,6 +44,21 @@ impl HostView {
 
     /// Notes the first use of an answer that came unasked, and has home go on if few are left.
     pub(super) fn use_foreseen(&self, header: &InHeader, body: &[u8], answer: &[u8]) {
+        let found = answer
+            .get(OUT_HEADER..)
+            .filter(|_| header.opcode == op::LOOKUP)
+            .and_then(|entry| Reader(entry).u64().ok());
+        if header.opcode != op::OPENDIR && self.picks().is_on_trail(found.unwrap_or(header.nodeid)) {
+            return;
+        }
+        if self.wire.version() >= abi::WITH_TRAILS && self.picks().is_for_trail(header, found) {
+            let word = InHeader {
+                len: header.len + IN_HEADER as u32,
+                ..InHeader::word(op::PICKED, found.unwrap_or(0), 0)
+            };
+            // The guest learns of a lost link with its next request.
+            let _ = self.wire.send_soon(&[&word.to_bytes()[..], &header.to_bytes(), body].concat());
+        }
         let is_of_walk = header.opcode == op::LOOKUP
             || header.opcode == op::OPEN && !self.picks().opens(header.nodeid, body);
         let is_sample =
@@ -68,11 +84,25 @@ impl HostView {
             return Some(self.wish_for_libraries()?.frame(header, frame));
         }
         let body = &frame[IN_HEADER..];
+        let marked = (header.opcode == op::LOOKUP && self.wire.version() >= abi::WITH_TRAILS).then(|| {
+            let mark = if self.picks().do_trails_pay() { abi::FOLLOWS_TRAILS } else { abi::MAKES_TRAILS };
+            [&InHeader { len: header.len + 1, ..*header }.to_bytes(), body, &[mark]].concat()
+        });
+        self.wish_with(header, body)
+            .map(|wish| wish.frame(header, marked.as_deref().unwrap_or(frame)))
+            .or(marked)
+    }
+
+    /// The wish that goes with a running guest's request.
+    fn wish_with(&self, header: &InHeader, body: &[u8]) -> Option<Wish> {
         let (folder, question) = self.note_need(header, body)?;
         self.early_opens().lacks_answers = header.opcode != op::OPENDIR;
         let mut wish = Wish { folder, count: MANY, ..Wish::default() };
         if header.opcode == op::OPEN {
             self.picks().opens(header.nodeid, body);
+        }
+        if header.opcode == op::LOOKUP {
+            self.picks().is_for_trail(header, Some(0));
         }
         let is_picked = header.opcode == op::LOOKUP && self.picks().is_loaded(Reader(body).name().ok()?);
         match header.opcode {
@@ -85,8 +115,7 @@ impl HostView {
                     }
                     None if header.opcode == op::LOOKUP => {
                         let questions = self.picks().questions(folder, Reader(body).name().ok()?);
-                        return (!questions.is_empty())
-                            .then(|| Wish { count: 0, questions, ..wish }.frame(header, frame));
+                        return (!questions.is_empty()).then_some(Wish { count: 0, questions, ..wish });
                     }
                     None => return None,
                 }
@@ -95,20 +124,23 @@ impl HostView {
             _ => return None,
         }
         self.tree_walk().complete(&mut wish, header.opcode == op::OPENDIR);
-        Some(wish.frame(header, frame))
+        Some(wish)
     }
 
     /// Keeps the answers in a [`abi::NOTIFY_FORESEEN`].
     pub(super) fn take_foreseen(&self, body: &[u8]) -> Answer<()> {
         let mut r = Reader(body);
         let part = Part::read(&mut r)?;
-        let is_of_walk = !matches!(part.cause, Part::SINGLE | Part::PATHS);
+        let is_of_walk = !matches!(part.cause, Part::SINGLE | Part::PATHS | Part::TRAIL);
         if is_of_walk {
             self.tree_walk().has_come(&part);
         }
         let (mut names, mut opens, mut opened) = (0, 0, None);
         while !r.0.is_empty() {
             let record = Record::read(&mut r)?;
+            if (part.cause, record.opcode) == (Part::TRAIL, op::LOOKUP) {
+                self.picks().trail_brings(Reader(record.answer).u64()?);
+            }
             self.take_record(&part, &record)?;
             // The attributes that a file had before its open follow that answer.
             match record.opcode {
@@ -121,6 +153,7 @@ impl HostView {
             names += u32::from(record.opcode == op::LOOKUP);
             opens += u32::from(record.opcode == op::OPEN);
         }
+
         tracing::trace!(?part, names, opens, bytes = body.len(), "answers have come ahead");
         for (opcode, count, are_all) in
             [(op::LOOKUP, names, names >= part.files), (op::OPEN, opens, opens > 0)]

@@ -166,6 +166,8 @@ impl HostView {
         let (answer, _) = self.answers.find(&question, 0, || true)?;
         let mut found = *answer[OUT_HEADER..].first_chunk()?;
         self.remember_name(&question, header, &mut found);
+        // No request will show whether the guest wants the file.
+        self.picks().is_on_trail(Reader(&found).u64().unwrap_or(0));
         Some(found)
     }
 }

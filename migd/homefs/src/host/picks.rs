@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 
 use foldhash::{HashMap, HashSet};
 
-use crate::abi::{ATTR, ENTRY, MODE_AT, Reader, op};
+use crate::abi::{ATTR, ENTRY, InHeader, MODE_AT, Reader, op};
 use crate::foresight::Asked;
 
 /// Files whose open is waited for.
@@ -20,6 +20,23 @@ const PATIENCE: u8 = 3;
 const CHECKS: usize = 4;
 /// Most endings, and most folders, of which something is known.
 const MOST: usize = 1024;
+/// Files that trails may bring in vain, beside two for each that is used.
+const IN_VAIN: usize = 64;
+
+/// The files that trails have brought (`home/trails.rs`).
+#[derive(Default)]
+struct Trails {
+    /// Each node, and whether a guest has wanted it.
+    files: HashMap<u64, bool>,
+    used: usize,
+    /// The thread and the folder of the last look-up, and the file that it has picked.
+    last: (u32, u64),
+    picked: u64,
+    /// The number of look-ups before the last one in its folder.
+    stayed: u32,
+    /// The number of picks.
+    count: usize,
+}
 
 /// The guests' recent look-ups at home.
 #[derive(Default)]
@@ -32,6 +49,7 @@ pub struct Picks {
     found: VecDeque<(u64, Vec<u8>)>,
     /// Folders in which a name was missing.
     missed: HashSet<u64>,
+    trails: Trails,
 }
 
 /// The ending of libraries, behind which their names have a version.
@@ -65,7 +83,7 @@ impl Picks {
     /// Notes home's answer to a look-up.
     pub fn looked_up(&mut self, folder: u64, name: &[u8], entry: &[u8]) {
         if self.opens.len().max(self.checks.len()).max(self.missed.len()) >= MOST {
-            *self = Picks::default();
+            *self = Picks { trails: std::mem::take(&mut self.trails), ..Picks::default() };
         }
         let mode = Reader(entry.get(ENTRY - ATTR + MODE_AT..).unwrap_or_default()).u32().unwrap_or(0);
         match Reader(entry).u64().unwrap_or(0) {
@@ -86,6 +104,36 @@ impl Picks {
             }
             _ => {}
         }
+    }
+
+    /// Notes that a trail has brought a file.
+    pub fn trail_brings(&mut self, node: u64) {
+        self.trails.files.entry(node).or_default();
+    }
+
+    /// Notes that a guest wants a file that has come ahead. Returns whether a trail has brought it, which says nothing of a walk.
+    pub fn is_on_trail(&mut self, node: u64) -> bool {
+        let Some(is_used) = self.trails.files.get_mut(&node) else { return false };
+        self.trails.used += usize::from(!std::mem::replace(is_used, true));
+        true
+    }
+
+    /// Notes a request that no trail has answered, and the file that a LOOKUP has `found`. Returns whether it belongs into a
+    /// trail: a walker stays in its folder, and a picker goes to and fro.
+    pub fn is_for_trail(&mut self, header: &InHeader, found: Option<u64>) -> bool {
+        let trails = &mut self.trails;
+        let Some(found) = found else { return header.opcode == op::OPEN && header.nodeid == trails.picked };
+        let (thread, folder) = std::mem::replace(&mut trails.last, (header.pid, header.nodeid));
+        trails.stayed = if folder == header.nodeid { trails.stayed.saturating_add(1) } else { 0 };
+        let is_picked = thread == header.pid && trails.stayed < 2 && trails.count < MOST;
+        trails.count += usize::from(is_picked);
+        trails.picked = if is_picked { found } else { 0 };
+        is_picked
+    }
+
+    /// Whether the guests use enough of what trails bring. Otherwise their own trails take the places of the old ones.
+    pub fn do_trails_pay(&self) -> bool {
+        self.trails.files.len() <= IN_VAIN + 3 * self.trails.used
     }
 
     /// Notes an ACCESS.

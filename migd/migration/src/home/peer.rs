@@ -155,7 +155,8 @@ impl LinkSink for Sink {
 impl Sink {
     /// Takes a request for home's files.
     fn request(&self, frame: &[u8]) -> Option<Work> {
-        self.traffic.calls.fetch_add(1, Ordering::Relaxed);
+        let is_call = homefs::abi::InHeader::parse(frame).is_some_and(|(header, _)| header.is_of_call());
+        self.traffic.calls.fetch_add(is_call.into(), Ordering::Relaxed);
         self.traffic.bytes.fetch_add(frame.len() as u64, Ordering::Relaxed);
         self.view.take(*self.view_connection.get()?, frame)
     }
