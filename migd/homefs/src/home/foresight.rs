@@ -58,6 +58,8 @@ struct Neighbour {
 struct Notice {
     folder: Arc<Node>,
     ticket: Ticket,
+    /// The ticket for the names of regular files.
+    of_files: Ticket,
     part: Part,
     /// The whole list of names, and its flags.
     list: Option<(Reply, u64)>,
@@ -291,9 +293,19 @@ impl Notice {
         call.shared.moves.settle();
         let (shared, is_for_files) =
             (call.shared, matches!(cause, op::LOOKUP | op::OPEN | op::GETXATTR | op::LISTXATTR));
-        let of_busy = || is_for_files.then(|| shared.leases.ticket_of_busy(shared, &node))?;
+        let whole = shared.leases.ticket(shared, &node);
+        let is_busy = match whole {
+            Some(_) => {
+                (is_for_files || matches!(cause, op::OPENDIR | Part::FURTHER))
+                    && shared.leases.expects_changes()
+            }
+            None => is_for_files,
+        };
+        let of_busy = is_busy.then(|| shared.leases.ticket_of_busy(shared, &node)).flatten();
+        let ticket = whole.or(of_busy).ok_or(Errno::EBUSY)?;
         Ok(Notice {
-            ticket: shared.leases.ticket(shared, &node).or_else(of_busy).ok_or(Errno::EBUSY)?,
+            ticket,
+            of_files: of_busy.unwrap_or(ticket),
             folder: node,
             part: Part { user: (call.header.uid, call.header.gid), folder, next: 0, files: 0, cause },
             list: None,
@@ -337,7 +349,7 @@ impl Notice {
             _ => (None, Some(stat(&*shared.nodes.get(call.header.nodeid).ok()?)?.st_ino)),
         };
         let all = || shared.large_folders.lock().unwrap_or_else(PoisonError::into_inner);
-        let key = (self.folder.id, shared.leases.watch_of(self.ticket.number()));
+        let key = (self.folder.id, shared.leases.watch_of(self.of_files.number()));
         let known = all().take(key);
         let mut folder = known.or_else(|| {
             let (list, _) = read_list(call, &self.folder, 0, 4 * LONGEST_SORTED).ok()?;
@@ -384,8 +396,15 @@ impl Notice {
         shared.moves.settle();
         let mut lease = shared.leases.of_folder(shared, self.ticket);
         let holds = lease.holds();
+        let ticket_of =
+            |one: &Neighbour| if one.found.kind() == libc::S_IFREG { self.of_files } else { self.ticket };
         let (right, changed): (Vec<_>, Vec<_>) = self.neighbours.into_iter().partition(|one| {
-            lease.extend_to(one.node, one.found.kind(), one.name.as_deref().unwrap_or_default())
+            lease.extend_to(
+                ticket_of(one),
+                one.node,
+                one.found.kind(),
+                one.name.as_deref().unwrap_or_default(),
+            )
         });
         // A guest may use each record as soon as the host has read it, so those that it needs first come last.
         for one in &right {
@@ -397,10 +416,10 @@ impl Notice {
                     entry,
                     one.node,
                     &one.found,
-                    if lease.lets_in { NAME_SECONDS } else { 0 },
+                    if lease.lets_in && !ticket_of(one).is_of_busy_folder() { NAME_SECONDS } else { 0 },
                 );
                 Record {
-                    watched: self.ticket.number(),
+                    watched: ticket_of(one).number(),
                     ..Record::of(op::LOOKUP, folder, &[name, &b"\0"[..]].concat(), entry.body())
                 }
                 .put(&mut notice);

@@ -76,6 +76,8 @@ struct State {
     watches: HashMap<u64, Watch>,
     watches_made: u64,
     busy: HashMap<u64, BusyFolder>,
+    /// When a name in one of these has last changed.
+    last_busy: Option<Instant>,
     limit: WatchLimit,
     /// When the oldest watches have last made room.
     oldest_ended: Option<Instant>,
@@ -184,17 +186,17 @@ impl FolderLease<'_> {
         self.state.watches.contains_key(&folder) && self.state.is_right(&Ticket { folder, ..self.ticket })
     }
 
-    /// Has a file in the folder share the lease. `false`: either has changed since the ticket was made.
-    pub fn extend_to(&mut self, child: u64, kind: u32, name: &[u8]) -> bool {
-        let is_busy = self.ticket.is_of_busy_folder();
-        let is_right = self.holds()
+    /// Has a file in the folder share the lease of this or a later ticket. `false`: either has changed meanwhile.
+    pub fn extend_to(&mut self, ticket: Ticket, child: u64, kind: u32, name: &[u8]) -> bool {
+        let is_busy = ticket.is_of_busy_folder();
+        let is_right = self.holds_for(ticket.folder)
             && (kind == libc::S_IFLNK || self.holds_for(child))
             && (kind == libc::S_IFREG || !is_busy);
         if is_right && is_busy {
-            self.state.lease_name(self.ticket.folder, name, child);
+            self.state.lease_name(ticket.folder, name, child);
         }
         if is_right {
-            self.state.found_in(child, self.ticket.folder);
+            self.state.found_in(child, ticket.folder);
         }
         is_right
     }
@@ -289,6 +291,11 @@ impl Leases {
             .then_some(ticket)
     }
 
+    /// Whether the job seems to change the folders through which it goes, so that the next one will be left alone too.
+    pub fn expects_changes(&self) -> bool {
+        self.lock().last_busy.is_some_and(|at| at.elapsed() < FIRST_REST)
+    }
+
     /// Like [`Leases::ticket`], for a folder that is left alone.
     pub fn ticket_of_busy(&self, shared: &Arc<Shared>, folder: &Node) -> Option<Ticket> {
         let mut state = self.lock();
@@ -302,11 +309,7 @@ impl Leases {
         shared.said.fetch_add(1, Ordering::SeqCst);
         tell_others(shared);
         self.take_changes(shared, &mut state);
-        FolderLease {
-            lets_in: !ticket.is_of_busy_folder() && state.lets_in(shared, ticket.folder),
-            state,
-            ticket,
-        }
+        FolderLease { lets_in: state.lets_in(shared, ticket.folder), state, ticket }
     }
 
     /// Ends an eighth of the watches if the job has all that it may have. Now and then these are the oldest ones, which

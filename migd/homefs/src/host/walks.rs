@@ -30,8 +30,6 @@ struct Folder {
     next: Option<u64>,
     asked: u32,
     since: Instant,
-    /// The number of files that have come last.
-    came: u32,
 }
 
 /// The walk as one kind of request shows it.
@@ -50,7 +48,7 @@ impl Walk {
     /// Notes a request that goes home. Returns the position and the number of the files that are to come with it.
     fn ask(&mut self, folder: u64) -> Option<(u64, u32)> {
         self.make_room();
-        let new = || Folder { next: Some(0), asked: 0, since: Instant::now(), came: 0 };
+        let new = || Folder { next: Some(0), asked: 0, since: Instant::now() };
         let folder = self.folders.entry(folder).or_insert_with(new);
         if folder.since.elapsed() > LASTS {
             *folder = new();
@@ -81,7 +79,7 @@ impl Walk {
         let asked = self.folders.get(&folder).map_or(0, |folder| folder.asked);
         self.folders.insert(
             folder,
-            Folder { next: Some(next).filter(|&next| next != 0), asked, since: Instant::now(), came: count },
+            Folder { next: Some(next).filter(|&next| next != 0), asked, since: Instant::now() },
         );
     }
 
@@ -117,11 +115,7 @@ impl Walks {
     pub fn changed(&self, folders: &[u8]) {
         let mut walk = self.of(op::LOOKUP);
         for folder in folders.as_chunks().0.iter().copied().map(u64::from_le_bytes) {
-            let Some(known) = walk.folders.get_mut(&folder) else { continue };
-            known.next = Some(0);
-            // The guest has had no chance to use them.
-            let lost = std::mem::take(&mut known.came).saturating_sub(1);
-            walk.came = (walk.came - lost as f32).max(1.0);
+            walk.folders.entry(folder).and_modify(|known| known.next = Some(0));
         }
     }
 

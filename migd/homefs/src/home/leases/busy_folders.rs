@@ -4,6 +4,8 @@
 //! files can still come ahead. Each rests on its file's watch, and on a watch of the folder that ends only with the folder's rights.
 //! The host's kernel does not remember these names.
 
+use std::time::Instant;
+
 use foldhash::HashMap;
 
 use super::State;
@@ -35,6 +37,9 @@ impl State {
         folder.events += 1;
         let Some(name) = name.filter(|_| folder.events < MOST_EVENTS) else { return Some(number) };
         self.has_passed_over = true;
+        if mask & (libc::IN_CREATE | libc::IN_DELETE | libc::IN_MOVE) != 0 {
+            self.last_busy = Some(Instant::now());
+        }
         (mask & (libc::IN_DELETE | libc::IN_MOVE) != 0).then_some(())?;
         // A notice that is being made may have the name.
         self.last += 1;
