@@ -22,6 +22,8 @@ pub const WITH_SINGLE_NAMES: u32 = 42;
 pub const WITH_EARLY_OPENS: u32 = 43;
 /// The first version that has [`op::PICKED`] and [`FOLLOWS_TRAILS`].
 pub const WITH_TRAILS: u32 = 43;
+/// The first version whose homes tell of a folder's files from the guest's own on (`home/large_folders.rs`).
+pub const WITH_ORDERS: u32 = 43;
 
 /// Largest WRITE (and READ) this file system negotiates, bytes.
 pub const MAX_WRITE: u32 = 1 << 20;

@@ -67,6 +67,8 @@ struct Notice {
     neighbours: Vec<Neighbour>,
     /// The length of their records.
     bytes: usize,
+    /// The number of files that could not be leased. They have taken time too.
+    failures: usize,
 }
 
 /// The outcome of a notice.
@@ -312,13 +314,14 @@ impl Notice {
             own: Answers { records: Reply::empty(), handle: None },
             neighbours: Vec::new(),
             bytes: 0,
+            failures: 0,
         })
     }
 
     /// Adds the answers about an entry of the folder. `false`: the notice is full.
     fn add(&mut self, call: &mut Call<'_>, wish: &Wish, entry: Dirent<'_>) -> bool {
         let count = wish.count.min(MOST) as usize;
-        if self.neighbours.len() >= count || self.bytes >= count * BYTES_FOR_A_FILE {
+        if self.neighbours.len() + self.failures >= count || self.bytes >= count * BYTES_FOR_A_FILE {
             return false;
         }
         let wants_files = || wish.questions.iter().any(|(opcode, _)| *opcode != op::OPENDIR);
@@ -331,6 +334,8 @@ impl Notice {
         if is_wanted && let Ok(one) = look_at(call, self, entry.name, wish) {
             self.bytes += one.answers.records.body_len();
             self.neighbours.push(one);
+        } else {
+            self.failures += usize::from(is_wanted);
         }
         self.part.files += u32::from(entry.kind == libc::DT_REG);
         self.part.next = entry.next;
@@ -338,12 +343,12 @@ impl Notice {
     }
 
     /// Adds the file that the guest looks up or opens, and those that follow it in the guest's order. `None`: the folder is too
-    /// small or too large for that.
+    /// large for that.
     fn add_next_files(&mut self, call: &mut Call<'_>, wish: &Wish, asked: &[u8]) -> Option<()> {
         let shared = call.shared;
         let stat = |node: &Node| nix::sys::stat::fstat(node.fd().ok()?).ok();
         // A folder's size is about that of its list.
-        (SHORT_LIST + 1..=LONGEST_SORTED).contains(&(stat(&self.folder)?.st_size as usize)).then_some(())?;
+        (stat(&self.folder)?.st_size as usize <= LONGEST_SORTED).then_some(())?;
         let (name, inode) = match call.header.opcode {
             op::LOOKUP => (Reader(asked).name().ok(), None),
             _ => (None, Some(stat(&*shared.nodes.get(call.header.nodeid).ok()?)?.st_ino)),
@@ -355,10 +360,11 @@ impl Notice {
             let (list, _) = read_list(call, &self.folder, 0, 4 * LONGEST_SORTED).ok()?;
             Some(LargeFolder::new(key, list.body().to_vec()))
         })?;
+        folder.was_told(&wish.questions, wish.position);
         let is_asked = |entry: &Dirent<'_>| Some(entry.name) == name || Some(entry.inode) == inode;
         let is_through = folder.go_on(&wish.questions, is_asked, &mut |entry| self.add(call, wish, entry));
         // The host only has to know whether files are left.
-        self.part.next = if is_through { 0 } else { self.part.next.max(1) };
+        self.part.next = u64::from(!is_through);
         if !is_through {
             all().put(folder);
         }

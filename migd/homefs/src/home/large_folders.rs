@@ -1,4 +1,4 @@
-//! Chooses the next files of a folder that is too large for one notice (`foresight.rs`).
+//! Chooses the next files of a folder, which may be too large for one notice (`foresight.rs`).
 //!
 //! `grep -r` takes files in the order of the folder's list, and `cat *` in that of their names. fts(3) sorts very large folders by
 //! inode numbers, which is often the order of making too. Home takes the order in which the guest has left out the fewest files.
@@ -10,7 +10,7 @@ use crate::abi::Dirent;
 use crate::foresight::Asked;
 
 /// Most folders that are known at a time.
-const MOST: usize = 4;
+const MOST: usize = 8;
 /// Time without a new part after which a folder is read anew.
 const LASTS: Duration = Duration::from_secs(5);
 
@@ -86,6 +86,15 @@ impl LargeFolder {
         }
     }
 
+    /// Notes that these questions have been answered up to a position in the list.
+    pub fn was_told(&mut self, questions: &[Asked], position: u64) {
+        let told = self.bits_of(questions);
+        let ends_there =
+            |file: &File| Dirent::all(&self.list[file.at..]).next().is_some_and(|it| it.next == position);
+        let count = self.files.iter().position(ends_there).map_or(0, |last| last + 1);
+        self.files[..count].iter_mut().for_each(|file| file.told |= told);
+    }
+
     /// Calls `tell` for the file that `is_asked` and for the next ones, unless these questions were answered for them, until it
     /// returns `false`. Returns whether nothing is left to tell.
     pub fn go_on(
@@ -100,19 +109,18 @@ impl LargeFolder {
         // The name may be missing, or newer than the list.
         let asked = found.or(self.last).unwrap_or(0);
         let (order, from) = self.order_to(asked, wanted);
-        let mut is_at_end = true;
-        for &index in self.orders[order][from..].iter() {
+        let (before, behind) = self.orders[order].split_at(from);
+        for &index in behind.iter().chain(before) {
             let file = &mut self.files[index];
             if file.told & wanted != wanted {
                 if !entry(file).is_some_and(&mut *tell) {
-                    is_at_end = false;
                     break;
                 }
                 (file.told, self.used) = (file.told | wanted, Instant::now());
             }
         }
         (self.last, self.order) = (Some(asked), order);
-        is_at_end && found.is_none() || self.files.iter().all(|file| file.told & wanted == wanted)
+        self.files.iter().all(|file| file.told & wanted == wanted)
     }
 
     /// The order in which the guest has most likely come to a file, and the file's place there.

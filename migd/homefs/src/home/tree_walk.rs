@@ -126,7 +126,12 @@ impl TreeWalk {
             };
             self.told.entry(folder).or_insert(first).questions.extend(questions);
         }
-        self.left.extend(told.folders.iter().rev().filter(|_| descends).map(|&below| (below, folder)));
+        // A later part of a large folder comes after what is left of the earlier ones.
+        let earlier = self.left.iter().position(|(_, above)| *above == folder).filter(|_| position != 0);
+        let earlier = self.left.split_off(earlier.unwrap_or(self.left.len()));
+        self.left.extend(
+            told.folders.iter().rev().filter(|_| descends).map(|&below| (below, folder)).chain(earlier),
+        );
         self.left.drain(..self.left.len().saturating_sub(MOST_LEFT));
     }
 

@@ -62,7 +62,8 @@ impl HostView {
     fn open_folder(&self, header: &InHeader, body: &[u8]) -> Option<io::Result<()>> {
         let (folder, question) = (header.nodeid, Question::of(header, body)?);
         let right = question.with_any_flags();
-        let lacks_answers = std::mem::take(&mut self.early_opens().lacks_answers);
+        let is_back = self.tree_walk().has_been_in(header.pid, folder);
+        let lacks_answers = !is_back && std::mem::take(&mut self.early_opens().lacks_answers);
         (!lacks_answers && !self.ahead.is_behind(folder) && self.answers.has(&right)).then_some(())?;
         let handle = self.early_opens().numbers.next()?;
         // A change ends the answers first, and then the open files. So it cannot pass between these two steps unseen.

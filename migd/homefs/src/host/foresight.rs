@@ -108,7 +108,10 @@ impl HostView {
         match header.opcode {
             op::OPENDIR => self.walks.begin_anew(folder),
             op::LOOKUP | op::OPEN => {
-                match (!is_picked).then(|| self.walks.ask(header.opcode, folder)).flatten() {
+                match (!is_picked)
+                    .then(|| self.walks.ask(header.opcode, folder, self.wire.version()))
+                    .flatten()
+                {
                     Some(part) => {
                         (wish.position, wish.count) = part;
                         wish.questions.push((header.opcode, question.to_vec()));

@@ -119,6 +119,13 @@ impl TreeWalk {
         }
     }
 
+    /// Whether a thread has been in a folder on this walk. fts(3) opens the folders above it again on its way back.
+    pub fn has_been_in(&self, thread: u32, folder: u64) -> bool {
+        self.threads.contains(&thread)
+            && self.entered.contains(&folder)
+            && self.last.is_some_and(|last| last.elapsed() < CONFIRMED)
+    }
+
     /// Whether a folder is to come once more, as it came before a question had become a habit.
     pub fn asks_again(&mut self, folder: u64, opcode: u32, body: &[u8]) -> bool {
         let is_habit = self

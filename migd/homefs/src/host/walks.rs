@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use foldhash::HashMap;
 
 use super::closed::CONFIRMED;
-use crate::abi::op;
+use crate::abi::{WITH_ORDERS, op};
 
 /// Files that are asked for at once: in a trial, and for guests that use them.
 const FEW: u32 = 32;
@@ -46,7 +46,7 @@ struct Walk {
 
 impl Walk {
     /// Notes a request that goes home. Returns the position and the number of the files that are to come with it.
-    fn ask(&mut self, folder: u64) -> Option<(u64, u32)> {
+    fn ask(&mut self, folder: u64, version: u32) -> Option<(u64, u32)> {
         self.make_room();
         let new = || Folder { next: Some(0), asked: 0, since: Instant::now() };
         let folder = self.folders.entry(folder).or_insert_with(new);
@@ -55,8 +55,10 @@ impl Walk {
         }
         (folder.asked, self.asked) = (folder.asked + 1, self.asked.saturating_add(1));
         let pays = self.used * 3.0 > self.came;
-        let is_due =
-            self.asked >= SELDOM.min(FIRST_TRIAL << self.trials.min(8)) && folder.asked == IN_ONE_FOLDER;
+        // An older home begins with the folder's first files, which a late trial would get in vain.
+        let is_in_time =
+            folder.asked == IN_ONE_FOLDER || folder.asked > IN_ONE_FOLDER && version >= WITH_ORDERS;
+        let is_due = self.asked >= SELDOM.min(FIRST_TRIAL << self.trials.min(8)) && is_in_time;
         // In one large folder, the trials have to catch up with the guest.
         let catches_up = folder.asked >= MANY && folder.asked.is_multiple_of(FEW);
         let position = folder.next.take_if(|_| pays || is_due || catches_up)?;
@@ -127,8 +129,8 @@ impl Walks {
     }
 
     /// Notes a request that goes home. Returns the position and the number of the files that are to come with it.
-    pub fn ask(&self, opcode: u32, folder: u64) -> Option<(u64, u32)> {
-        self.of(opcode).ask(folder)
+    pub fn ask(&self, opcode: u32, folder: u64, version: u32) -> Option<(u64, u32)> {
+        self.of(opcode).ask(folder, version)
     }
 
     /// Notes that answers of this kind have come up to the position `next`, `count` of them for [`Walks::ask`].
@@ -142,7 +144,7 @@ mod tests {
     use super::*;
 
     /// Requests that go home and files that come unasked, for a guest that wants every `step`th of 100 files in 200 folders.
-    fn cost(step: usize) -> (u32, u32) {
+    fn cost(step: usize, version: u32) -> (u32, u32) {
         let (mut walk, mut requests, mut files) = (Walk::default(), 0, 0);
         for folder in 0..200 {
             let mut known = 0;
@@ -152,7 +154,8 @@ mod tests {
                     continue;
                 }
                 requests += 1;
-                if let Some((from, count)) = walk.ask(folder) {
+                if let Some((from, count)) = walk.ask(folder, version) {
+                    let from = if version >= WITH_ORDERS { file } else { from };
                     known = 100.min(from + u64::from(count));
                     files += (known - from) as u32;
                     walk.have_come(folder, known % 100, (known - from) as u32);
@@ -164,7 +167,10 @@ mod tests {
 
     #[test]
     fn a_walker_asks_seldom_and_others_get_little_that_they_do_not_want() {
-        assert!(cost(1).0 < 1000, "{:?} for 20,000 files", cost(1));
-        assert!(cost(10).1 < 400, "{:?} for 2,000 files", cost(10));
+        for version in [WITH_ORDERS - 1, WITH_ORDERS] {
+            let (all, some) = (cost(1, version), cost(10, version));
+            assert!(all.0 < 1000, "{all:?} for 20,000 files");
+            assert!(some.1 < 400, "{some:?} for 2,000 files");
+        }
     }
 }
