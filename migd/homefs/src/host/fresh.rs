@@ -122,7 +122,7 @@ impl Fresh {
     pub fn answer(&self, header: &InHeader, body: &[u8]) -> Option<Vec<u8>> {
         match header.opcode {
             op::GETATTR | op::READ => {}
-            op::LOOKUP | op::OPEN | op::OPENDIR | op::RELEASE | op::RELEASEDIR => return None,
+            op::LOOKUP | op::OPEN | op::OPENDIR | op::RELEASE => return None,
             op::ACCESS | op::READLINK | op::GETXATTR | op::LISTXATTR | op::STATFS | op::STATX | op::FLUSH => {
                 return None;
             }

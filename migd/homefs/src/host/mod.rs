@@ -458,12 +458,7 @@ impl HostView {
     pub fn await_closes(&self) {
         const LONGEST: Duration = Duration::from_secs(1);
         let begun = Instant::now();
-        let is_closing = || {
-            self.table()
-                .requests
-                .values()
-                .any(|request| matches!(request.opcode, op::RELEASE | op::RELEASEDIR))
-        };
+        let is_closing = || self.table().requests.values().any(|request| request.opcode == op::RELEASE);
         while is_closing() && begun.elapsed() < LONGEST {
             std::thread::sleep(Duration::from_micros(100));
         }

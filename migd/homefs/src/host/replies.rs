@@ -149,7 +149,7 @@ impl HostView {
             self.learn_of_delegated(&request, is_owned, body, file);
         }
         // Guests do not hear of the end of a close.
-        if is_new && !matches!(request.opcode, op::RELEASE | op::RELEASEDIR) {
+        if is_new && request.opcode != op::RELEASE {
             self.fresh.hear();
         }
         if request.opcode == op::WRITE {

@@ -60,6 +60,11 @@ impl HostView {
             op::RELEASE | op::RELEASEDIR if self.keep_closed(Reader(body).u64().unwrap_or(0)) => self
                 .write(&abi::bare_reply(header.unique, 0))
                 .and_then(|()| self.close_at_home(self.closed.surplus())),
+            op::RELEASEDIR => {
+                // If home is lost, so are its files.
+                let _ = self.close_at_home(Reader(body).u64().into_iter().collect());
+                self.write(&abi::bare_reply(header.unique, 0))
+            }
             op::POLL if !self.table().streams.contains_key(&Reader(body).u64().unwrap_or(0)) => {
                 self.poll_regular(&header)
             }
