@@ -30,8 +30,9 @@ impl Case {
 }
 
 /// Hosts keep no copy of a file that only its owner may read, so each first read of `large` crosses the link.
-const PREPARE: &str = "head -c MIBM /dev/urandom >large && chmod 600 large && tar cf tree.tar --exclude .git tree && head -n 100 program.c >small.c && sync -f .";
-const CASES: [Case; 19] = [
+const PREPARE: &str = "head -c MIBM /dev/urandom >large && chmod 600 large && tar cf tree.tar --exclude .git tree && head -n 100 program.c >small.c \
+    && mkdir flat && seq $((COUNT * 20)) | split -a 3 -l 100 - flat/ && sync -f .";
+const CASES: [Case; 23] = [
     Case::again("computing", "perl -e '$x = ($x * 31 + $_) % 65521 for 1..COUNT * 1000'", 1.01),
     Case::first("read a large file", "cat large", None),
     Case::again("read it again", "cat large", 1.05),
@@ -65,6 +66,14 @@ const CASES: [Case; 19] = [
         None,
     ),
     Case::again("a log, line by line", "perl -e 'open F, q(>>out); syswrite F, qq($_\\n) for 1..COUNT'", 1.5),
+    Case::first(
+        "a log, opened for each line",
+        "for ((n = 0; n < COUNT / 5; n++)); do echo line $n >>out; done",
+        None,
+    ),
+    Case::first("cd and back", "for ((n = 0; n < COUNT / 10; n++)); do cd tree; cd ..; done", None),
+    Case::first("cat of a pattern", "cat flat/*", None),
+    Case::first("sed -i of a pattern", "sed -i y/12/21/ flat/*", None),
     Case::first("start of python3", "python3 -c 'import ssl, asyncio'", Some(1.3)),
     Case::again("start of python3 again", "python3 -c 'import ssl, asyncio'", 1.3),
 ];
