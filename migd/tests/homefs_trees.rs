@@ -222,6 +222,66 @@ fn rights_come_with_a_name(m: &Mounted) {
     compare(m, &m.scratch, &as_nobody(&check.replace("tool", "next")));
 }
 
+fn the_trees_of_a_command_line_come_ahead(m: &Mounted) {
+    text(native(
+        &m.scratch,
+        "mkdir -p many/{1..300}/below; touch many/{1..300}/below/{a,b}; cp -r many more",
+    ));
+    for (folder, script) in [("many", "ls -RU *"), ("more", "du -ab")] {
+        let asked = compare(m, &m.scratch.join(folder), script);
+        assert!(asked < 300, "{script}: {asked} requests");
+    }
+}
+
+/// Once the host has stopped, the kernel finds only the names that it has got before.
+fn look_ups_come_with_their_list(m: &Mounted) {
+    if linux::kernel::version() < (6, 2) {
+        return skips::skip("trees", "this kernel remembers no names");
+    }
+    text(native(&m.scratch, "mkdir -p plus/{1..20}; touch plus/{1..20}/{1..20}"));
+    let top = m.path(m.scratch.join("plus"));
+    let folders: Vec<PathBuf> = names(&top).iter().map(|name| top.join(name)).collect();
+    for folder in &folders[..19] {
+        names(folder).iter().for_each(|name| assert!(folder.join(name).exists()));
+    }
+    let (last, names) = (fs::File::open(&folders[19]).expect("opened"), names(&folders[19]));
+    m.host.stop();
+    let find = |name: &&PathBuf| {
+        nix::fcntl::openat(&last, *name, nix::fcntl::OFlag::O_PATH, nix::sys::stat::Mode::empty()).is_ok()
+    };
+    assert!(names.iter().filter(find).count() >= 18);
+}
+
+/// Each run is on a new host.
+fn a_second_start_follows_the_trail_of_the_first(m: &Mounted) {
+    let (top, trails) = (tree(m, "modules"), m.scratch.join("trails"));
+    homefs::keep_trails_in(&trails);
+    let start = |script: &str| {
+        let mut asked = 0;
+        homefs_support::second(m, |host| asked = compare(host, &top, &format!("{script} 2>&1; true")));
+        asked
+    };
+    let script = "stat -c %s d{0..4}/d{0..4}/d{0..2}/{missing,f1.h}";
+    // A name that a list has shown to be missing gets into a trail only when home is asked for it.
+    let asked = [(); 3].map(|()| start(script));
+    assert!(asked[2] * 2 < asked[0], "{asked:?} requests");
+    let as_user =
+        "setpriv --reuid 65534 --regid 65534 --clear-groups cat d{0..4}/d{0..4}/d{0..2}/{missing,f1.h}";
+    start(as_user);
+    text(native(
+        &top,
+        "touch */d0/d1/missing; rm */d1/d1/f1.h; echo new | tee */d2/d0/f1.h; chmod 700 */d3; chmod 600 */d4/*/f1.h; mv d2 gone",
+    ));
+    start(script);
+    start(as_user);
+    let (mut bytes, mut dice) = (fs::read(&trails).expect("read"), dice(9));
+    for byte in bytes.iter_mut().filter(|byte| **byte != 0) {
+        *byte = if dice(40) == 0 { dice(256) as u8 } else { *byte };
+    }
+    fs::write(&trails, bytes).expect("damaged");
+    start(script);
+}
+
 /// One test, as the requests of all mounts are counted together.
 #[test]
 fn trees() {
@@ -240,6 +300,10 @@ fn trees() {
         a_copy_waits_once_a_file,
         a_library_and_its_link_are_asked_for_once,
         rights_come_with_a_name,
+        the_trees_of_a_command_line_come_ahead,
+        look_ups_come_with_their_list,
+        // All later mounts would have trails.
+        a_second_start_follows_the_trail_of_the_first,
     ] {
         mounted(Join::Tcp, move |m| {
             fs::set_permissions(&m.scratch, Permissions::from_mode(0o755)).expect("set");

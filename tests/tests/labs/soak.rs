@@ -17,7 +17,7 @@ use systest::require_labs;
 
 /// The programs, which all run at once on node 1. Each reads the files of [`inputs`], and prints one result. `JOB` stands
 /// where a command does not begin with the job.
-const PROGRAMS: [(&str, &str); 21] = [
+const PROGRAMS: [(&str, &str); 22] = [
     (
         "unpacker",
         "sh -ec 'cd /srv/tmp; mkdir u; tar c -C /usr/include linux | tar x -C u; rsync -a u/linux/netfilter u; \
@@ -53,6 +53,7 @@ const PROGRAMS: [(&str, &str); 21] = [
     ),
     ("commits", "bash /srv/commits.sh | sha256sum"),
     ("attributes", "bash /srv/attributes.sh"),
+    ("edits", "bash /srv/edits.sh"),
     ("spawn", "python3 /srv/spawn.py | sha256sum"),
     ("files", "python3 /srv/files.py /srv/changed 1500 | sha256sum"),
     ("locks", "python3 /srv/locks.py /srv/counters 600"),
@@ -89,6 +90,7 @@ fn inputs(lab: &Lab, random: &mut SmallRng) {
         ("make/Makefile", include_str!("../../programs/eight.mk")),
         ("commits.sh", include_str!("../../programs/commits.sh")),
         ("attributes.sh", include_str!("../../programs/attributes.sh")),
+        ("edits.sh", include_str!("../../programs/edits.sh")),
         ("spawn.py", include_str!("../../programs/spawn.py")),
         ("files.py", include_str!("../../programs/files.py")),
         ("chain.py", include_str!("../../programs/chain.py")),
@@ -98,6 +100,14 @@ fn inputs(lab: &Lab, random: &mut SmallRng) {
         ("jobcontrol.sh", include_str!("../../programs/jobcontrol.sh")),
     ] {
         std::fs::write(lab.srv("node1", name), text).expect("written");
+    }
+}
+
+/// The command without mosrun. It fails with its program: one that fails at home and away alike would show nothing.
+fn unmoved(command: &str) -> String {
+    match command.strip_suffix(" | sha256sum") {
+        Some(program) => format!("{{ {program} || kill $$; }} | sha256sum"),
+        None => command.replace("JOB ", ""),
     }
 }
 
@@ -131,7 +141,7 @@ fn programs_that_never_rest_stay_what_they_are() {
         |name: &str| std::env::var("SOAK_ONLY").map_or(true, |only| only.split(',').any(|one| one == name));
     let programs: Vec<_> = PROGRAMS.into_iter().filter(|(name, _)| is_wanted(name)).collect();
     let expected: Vec<String> =
-        programs.iter().map(|(_, command)| lab.sh("node1", &command.replace("JOB ", "")).ok()).collect();
+        programs.iter().map(|(_, command)| lab.sh("node1", &unmoved(command)).ok()).collect();
     let before = NODES.map(|node| traces(&lab, node));
     let end = Instant::now() + Duration::from_secs(60 * number("SOAK_MINUTES", 0));
     let mut all_moves = 0;
