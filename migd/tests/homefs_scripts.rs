@@ -42,18 +42,29 @@ fn compare(m: &Mounted, prepare: &str, script: &str) -> impl Fn(&[u32]) -> u64 +
 }
 
 fn own_files_are_opened_without_waiting(m: &Mounted) {
-    for line in ["echo $n x >>old", "echo $n x >>new", "echo $((n % 3 * 99)) x >new; test -s new; echo $(<new)", "echo x$n 1<>old"] {
+    for line in [
+        "echo $n x >>old",
+        "echo $n x >>new",
+        "echo $((n % 3 * 99)) x >new; test -s new; echo $(<new)",
+        "echo x$n 1<>old",
+    ] {
         let sent = compare(m, "echo a long line >old", &format!("for n in $(seq 200); do {line}; done"));
-        assert!(sent(&[op::OPEN]) < 100 && sent(&[op::OPEN_AHEAD]) > 100, "{line}: {} waits", sent(&[op::OPEN]));
+        assert!(
+            sent(&[op::OPEN]) < 100 && sent(&[op::OPEN_AHEAD]) > 100,
+            "{line}: {} waits",
+            sent(&[op::OPEN])
+        );
     }
 }
 
 fn opens_are_refused_as_at_home(m: &Mounted) {
-    let script = "for mode in 600 400 200 066 600; do for f in own others; do chmod 600 $f; echo a >>$f; echo b >>$f
+    let script =
+        "for mode in 600 400 200 066 600; do for f in own others; do chmod 600 $f; echo a >>$f; echo b >>$f
         chmod $mode $f; test -s $f; echo $mode >>$f; cat $f; true <>$f; done; done; true";
     let sent = compare(m, "touch others; chmod 622 others", &format!("{AS_USER} bash -c '{script}' 2>&1"));
     assert!(sent(&[op::OPEN_AHEAD]) > 0);
-    let guarded = "mkdir guarded; mount -t tmpfs -o size=4g log guarded; touch guarded/log; chattr +a guarded/log";
+    let guarded =
+        "mkdir guarded; mount -t tmpfs -o size=4g log guarded; touch guarded/log; chattr +a guarded/log";
     text(m.with_mounts_of_home(&m.scratch, guarded));
     let script = "for n in $(seq 50); do echo a >>log; ! true >log && ! true <>log || exit; done; wc -l <log";
     assert_eq!(text(native(&m.path(m.scratch.join("guarded")), script)), "50\n");
@@ -66,7 +77,9 @@ fn strangers_end_early_opens(m: &Mounted) {
         let write = || File::options().append(true).create(true).open(log)?.write_all(b"line\n");
         user.act(write).expect("a thread").map_err(|error| error.kind())
     };
-    for change in ["mv log old", "rm log", ": >log", "echo other >>log", "chmod 400 log", "chown 5 log", "chmod 700 ."] {
+    for change in
+        ["mv log old", "rm log", ": >log", "echo other >>log", "chmod 400 log", "chown 5 log", "chmod 700 ."]
+    {
         let (here, away) = (folder(m, ":"), folder(m, ":"));
         let both = || assert_eq!(append(&m.path(away.join("log"))), append(&here.join("log")), "{change}");
         drop(sent(m));
@@ -83,7 +96,8 @@ fn strangers_end_early_opens(m: &Mounted) {
 /// Some of these changes of rights cross an open.
 fn no_line_is_lost_whose_open_has_succeeded(m: &Mounted) {
     let top = folder(m, "touch log; chown 1234 log");
-    let script = format!("{AS_USER} bash -c 'for n in $(seq 3000); do echo $n x >>log && echo $n x; done; true'");
+    let script =
+        format!("{AS_USER} bash -c 'for n in $(seq 3000); do echo $n x >>log && echo $n x; done; true'");
     let written = std::thread::scope(|scope| {
         let guest = scope.spawn(|| text(native(&m.path(&top), &script)));
         for mode in [0o400, 0o600].into_iter().cycle().take_while(|_| !guest.is_finished()) {
@@ -107,7 +121,9 @@ fn known_folders_are_entered_and_opened_without_waiting(m: &Mounted) {
 }
 
 fn patterns_bring_their_files_ahead(m: &Mounted) {
-    let readers = ["cat *", "ls -f | grep f | xargs cat | sort", "sed -i s/e/E/ *", "gzip -n *"].into_iter().filter(|_| tells_at_once(m));
+    let readers = ["cat *", "ls -f | grep f | xargs cat | sort", "sed -i s/e/E/ *", "gzip -n *"]
+        .into_iter()
+        .filter(|_| tells_at_once(m));
     for script in ["stat -c '%n %s' *", "rm *"].into_iter().chain(readers) {
         let waits = compare(m, FILES, script)(&[op::LOOKUP, op::OPEN, op::FORESEE]);
         assert!(waits < 300, "{script}: {waits} waits");
@@ -131,11 +147,13 @@ fn seen(file: &Path) -> Option<(u64, u32, u64, Vec<u8>)> {
 fn changes_in_a_busy_folder_are_seen(m: &Mounted) {
     for has_strangers in [false, true] {
         let (top, mut dice) = (folder(m, FILES), dice(5));
-        let mut names: Vec<_> = fs::read_dir(m.path(&top)).expect("listed").flatten().map(|it| it.file_name()).collect();
+        let mut names: Vec<_> =
+            fs::read_dir(m.path(&top)).expect("listed").flatten().map(|it| it.file_name()).collect();
         names.sort();
         for three in names.windows(3) {
             let (what, is_guests) = (dice(60), !has_strangers || dice(2) == 0);
-            let [next, other] = [1, 2].map(|n| if is_guests { m.path(&top) } else { top.clone() }.join(&three[n]));
+            let [next, other] =
+                [1, 2].map(|n| if is_guests { m.path(&top) } else { top.clone() }.join(&three[n]));
             // An earlier change may have taken the file.
             let _ = match what {
                 0 => fs::remove_file(next),
@@ -158,7 +176,11 @@ fn changes_in_a_busy_folder_are_seen(m: &Mounted) {
 
 fn a_busy_folder_can_be_shut(m: &Mounted) {
     let script = "for f in a/f[1-4]*; do test -s $f; : >$f.o; done; chmod 600 a; stat -c %s a/f5{0..9}; true";
-    drop(compare(m, &format!("mkdir a; chown 1234 a; cd a; {FILES}"), &format!("{AS_USER} bash -c '{script}' 2>&1")));
+    drop(compare(
+        m,
+        &format!("mkdir a; chown 1234 a; cd a; {FILES}"),
+        &format!("{AS_USER} bash -c '{script}' 2>&1"),
+    ));
 }
 
 /// Git gives a new object its name by a link.

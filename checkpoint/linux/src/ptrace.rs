@@ -310,8 +310,18 @@ pub fn seccomp_filter(tid: i32, index: usize) -> Result<(Vec<u8>, bool), Errno> 
 
 /// Waits for a change of state of `tid`. Without `block`, returns `None` if there is none yet.
 pub fn wait(tid: i32, block: bool) -> Result<Option<Stop>, Errno> {
-    let mut status = 0;
-    let flags = libc::__WALL | if block { 0 } else { libc::WNOHANG };
+    wait_with(tid, if block { 0 } else { libc::WNOHANG })
+}
+
+/// Waits for the end of a task that was killed while the calling thread held it, so that a request has failed with `ESRCH`. The
+/// task's parent hears of the end only after its tracer has.
+pub fn await_killed(tid: i32) {
+    // An error: the end has been taken already.
+    let _ = wait_with(tid, libc::__WNOTHREAD);
+}
+
+fn wait_with(tid: i32, flags: i32) -> Result<Option<Stop>, Errno> {
+    let (mut status, flags) = (0, flags | libc::__WALL);
     loop {
         // SAFETY: `status` outlives the call.
         let got = unsafe { libc::waitpid(tid, &raw mut status, flags) };

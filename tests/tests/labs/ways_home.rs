@@ -357,3 +357,27 @@ assert all(open(file.name).read().split() == list('01234567') for file in files)
     go_on(&lab, "8");
     assert_eq!(job.end().ok().replace('\n', ""), "01234567");
 }
+
+/// The host holds a thread for a moment at the end of each stat(2). A limit of addresses keeps the board away.
+#[test]
+fn a_parent_hears_of_a_child_that_ends_in_a_stat() {
+    require_labs!();
+    let lab = lab();
+    let program = "
+import resource, threading
+resource.setrlimit(resource.RLIMIT_AS, (1 << 40, 1 << 40))
+def look():
+    while True: os.stat('/etc/passwd')
+wait('0')
+for n in range(200):
+    child, pause = os.fork(), 0.002 + n % 19 / 1e4
+    if not child and n % 2: look()
+    if not child: threading.Thread(target=look).start(); time.sleep(pause); os._exit(0)
+    if n % 2: time.sleep(pause); os.kill(child, 9)
+    assert os.waitpid(child, 0)[1] == n % 2 * 9
+wait('1')
+";
+    let running = start(&lab, program);
+    tour(&lab, &["node2", "node1"]);
+    running.end().ok();
+}

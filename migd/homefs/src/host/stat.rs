@@ -131,8 +131,9 @@ pub fn at_end_of_call<T>(
         Ok(_) => 0,
     };
     let corrected = ptrace::regs(tid).and_then(correct);
-    // ESRCH: the thread was killed.
-    let _ = ptrace::detach(tid, signal);
+    if ptrace::detach(tid, signal) == Err(Errno::ESRCH) {
+        ptrace::await_killed(tid);
+    }
     Some(corrected)
 }
 

@@ -35,6 +35,16 @@ pub fn begin_program(call: &Call, listener: BorrowedFd<'_>, is_secret: bool) -> 
     let tid = call.tid;
     let secret = string_at(tid, call.args[0]).filter(|_| is_secret && call.nr == libc::SYS_execve);
     ptrace::seize(tid, O_TRACEEXEC)?;
+    let led = lead(call, listener, secret);
+    if led == Err(Errno::ESRCH) {
+        ptrace::await_killed(tid);
+    }
+    led
+}
+
+/// Takes a seized thread through its execve(2), and lets it go.
+fn lead(call: &Call, listener: BorrowedFd<'_>, secret: Option<Vec<u8>>) -> Result<(), Errno> {
+    let tid = call.tid;
     // ENOENT: the thread was killed, or a freeze has taken it.
     let let_go = match secret {
         Some(_) => begin_shell(call, listener),
