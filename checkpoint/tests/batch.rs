@@ -244,6 +244,18 @@ fn who_is_killed_meanwhile_has_died() {
     killer.join().expect("has sent");
 }
 
+#[test]
+fn a_leader_that_is_killed_in_a_single_call_has_died() {
+    let victim = Victim::start(
+        "import threading\nthreading.Thread(target=time.sleep, args=[999]).start()\nprint('ready')",
+    );
+    let mut tracee = victim.frozen();
+    let error = tracee
+        .syscall(0, libc::SYS_kill, [victim.pid() as u64, libc::SIGKILL as u64, 0, 0, 0, 0])
+        .expect_err("dies");
+    assert!(matches!(error, TraceeError::Died { .. }), "{error}");
+}
+
 /// PID of the process to freeze. Set for the tracer that is killed in the middle of a batch.
 const TO_BE_KILLED: &str = "CHECKPOINT_TEST_BATCH_IN";
 

@@ -320,6 +320,13 @@ pub fn await_killed(tid: i32) {
     let _ = wait_with(tid, libc::__WNOTHREAD);
 }
 
+/// Waits until [`wait`] has something to tell of any tracee or child of the calling thread.
+pub fn await_any() {
+    use nix::sys::wait::{Id, WaitPidFlag as Flag, waitid};
+    // After an error, the caller's own wait tells more.
+    let _ = waitid(Id::All, Flag::WEXITED | Flag::WNOWAIT | Flag::__WALL | Flag::__WNOTHREAD);
+}
+
 fn wait_with(tid: i32, flags: i32) -> Result<Option<Stop>, Errno> {
     let (mut status, flags) = (0, flags | libc::__WALL);
     loop {

@@ -523,9 +523,7 @@ impl Tracee {
     fn next_stop(&self, tid: i32) -> Result<Stop, TraceeError> {
         /// Looks for a stop between two looks whether the thread has ended.
         const LOOK_EVERY: u32 = 64;
-        // The end of a leader is reported only after the ends of the other threads have been waited for, which nobody
-        // does here.
-        let is_told = self.threads.len() == 1 || tid != self.process();
+        let is_told = !self.leads_others(tid);
         let (mut naps, mut looks) = (Naps::default(), 0u32);
         loop {
             match ptrace::wait(tid, is_told).map_err(|e| TraceeError::kernel("waitpid", tid, e))? {

@@ -1,5 +1,6 @@
 //! System calls run inside the frozen process, and the stub they run from.
 
+use super::naps::Naps;
 use super::stops::is_continued;
 use super::stub::{self, Journal, Phase};
 use super::way_back::{self, Gate};
@@ -20,13 +21,34 @@ const LOWEST: u64 = 0x1_0000;
 /// Upper end of the addresses for a stub.
 const HIGHEST: u64 = 0x7fff_f000_0000;
 
-/// Lets a thread run to its next stop, at a system call at the latest.
-pub(super) fn next_stop(tid: i32) -> Result<Option<Stop>, TraceeError> {
+/// Lets a thread run to its next stop, at a system call at the latest. `leads`: see [`Tracee::leads_others`].
+pub(super) fn next_stop(tid: i32, leads: bool) -> Result<Option<Stop>, TraceeError> {
     ptrace::cont_to_syscall(tid, 0).map_err(|e| TraceeError::kernel("PTRACE_SYSCALL", tid, e))?;
-    ptrace::wait(tid, true).map_err(|e| TraceeError::kernel("waitpid", tid, e))
+    await_stop(tid, leads)
+}
+
+/// Waits for the next stop of a thread that runs, or its end.
+fn await_stop(tid: i32, leads: bool) -> Result<Option<Stop>, TraceeError> {
+    let mut naps = Naps::default();
+    loop {
+        if leads {
+            ptrace::await_any();
+        }
+        match ptrace::wait(tid, !leads).map_err(|e| TraceeError::kernel("waitpid", tid, e))? {
+            None if !naps.is_eager() && tasks::is_zombie(tid) => return Err(TraceeError::Died { tid }),
+            None => naps.nap(),
+            stop => return Ok(stop),
+        }
+    }
 }
 
 impl Tracee {
+    /// Whether a thread is the leader of others. If the process is killed, such a thread's end is reported only after theirs have
+    /// been waited for, so a wait for it alone would never end.
+    pub(super) fn leads_others(&self, tid: i32) -> bool {
+        self.threads.len() > 1 && tid == self.process()
+    }
+
     /// Length of the scratch area, bytes.
     pub const SCRATCH_LEN: usize = stub::SCRATCH_LEN;
 
@@ -203,7 +225,7 @@ impl Tracee {
     /// Waits for the next system-call stop of a thread that runs.
     pub(super) fn await_syscall_stop(&mut self, tid: i32, nr: i64) -> Result<(), TraceeError> {
         for _ in 0..MAX_STOPS {
-            match ptrace::wait(tid, true).map_err(|e| TraceeError::kernel("waitpid", tid, e))? {
+            match await_stop(tid, self.leads_others(tid))? {
                 Some(Stop::Syscall) => return Ok(()),
                 Some(Stop::Gone(_)) => return Err(TraceeError::Died { tid }),
                 Some(Stop::Signal(signal)) if i32::from(signal) == libc::SIGSTOP => self.stop_owed = true,
@@ -296,7 +318,11 @@ impl Tracee {
     fn run_to_exit(&mut self, tid: i32, nr: i64, interrupt: bool) -> Result<i64, TraceeError> {
         let mut entered = false;
         for _ in 0..MAX_STOPS {
-            let stop = if entered && nr == libc::SYS_clone3 { self.run_clone(tid) } else { next_stop(tid) };
+            let stop = if entered && nr == libc::SYS_clone3 {
+                self.run_clone(tid)
+            } else {
+                next_stop(tid, self.leads_others(tid))
+            };
             match stop? {
                 Some(Stop::Syscall) if entered => {
                     let regs =

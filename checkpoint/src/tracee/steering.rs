@@ -44,7 +44,8 @@ impl Tracee {
     /// Lets a thread that stands at the entry of clone3(2) run to its next stop. No code of the process runs until then,
     /// so it gains nothing by the priority that it has meanwhile.
     pub(super) fn run_clone(&mut self, tid: i32) -> Result<Option<Stop>, TraceeError> {
-        let run = || super::inject::next_stop(tid);
+        let leads = self.leads_others(tid);
+        let run = || super::inject::next_stop(tid, leads);
         let Some(pid) = self.steering.wanted.take() else { return run() };
         let stop = next_pid::with(pid, tid, &mut self.steering.occupiers, run).unwrap_or_else(|error| {
             tracing::warn!(pid, %error, "the number of the next task cannot be set");
