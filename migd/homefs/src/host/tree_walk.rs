@@ -50,6 +50,8 @@ pub struct TreeWalk {
     /// Folders that have come ahead, with their numbers of files and their times.
     stock: HashMap<u64, (u32, Instant)>,
     ahead: u32,
+    /// The last folder that was taken from the stock.
+    taken: u64,
     credit: f32,
     /// Home knows further folders, and works on no wish.
     can_go_on: bool,
@@ -67,6 +69,7 @@ impl TreeWalk {
         }
         if let Some((files, came)) = self.stock.remove(&folder) {
             self.ahead = self.ahead.saturating_sub(FOLDER + files);
+            self.taken = folder;
             self.enter(folder, if came.elapsed() < UNASKED { FOR_USE } else { 0.0 });
             self.files += files;
         }
@@ -114,8 +117,12 @@ impl TreeWalk {
             || !self.entered.contains(&wish.folder);
         self.enter(wish.folder, FOR_WAITING);
         if wish.descends && wish.position == 0 {
-            // The guest has left out whatever is in stock.
-            (wish.further, self.ahead) = (self.credit as u32, 0);
+            if wish.folder != self.taken {
+                // The guest has left out whatever is in stock.
+                self.ahead = 0;
+            }
+            // Files that come too far ahead push out those that the guest needs next.
+            wish.further = if self.ahead < LOW { self.credit as u32 } else { 0 };
         }
     }
 
@@ -183,5 +190,26 @@ impl TreeWalk {
     /// Notes that home is through with a wish, and knows this many further folders.
     pub fn has_walked(&mut self, left: u64) {
         self.can_go_on = left > 0;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wait_in_a_folder_that_has_come_sends_home_no_further() {
+        let mut walk = TreeWalk { credit: MOST_CREDIT, ..TreeWalk::default() };
+        (1..=5).for_each(|folder| {
+            walk.has_come(&Part { user: (0, 0), folder, next: 0, files: 100, cause: Part::FURTHER })
+        });
+        let mut further = |folder| {
+            let mut wish = Wish { folder, ..Wish::default() };
+            walk.note(7, folder, op::OPEN, &[]);
+            walk.complete(&mut wish, false);
+            wish.further
+        };
+        assert_eq!(further(1), 0);
+        assert!(further(9) > 0, "the guest has gone another way");
     }
 }
