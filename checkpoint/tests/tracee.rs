@@ -230,3 +230,26 @@ fn what_a_failed_freeze_has_left_is_frozen() {
     }
     assert!(victim.0.wait().expect("ends").success());
 }
+
+#[test]
+fn the_memory_of_a_killed_process_is_not_taken_for_empty() {
+    use checkpoint::dump::{DumpError, tree::FrozenTree};
+    let mut victim = Victim::start("sleep", &["60"]);
+    let mut tree = FrozenTree::freeze(victim.pid()).expect("freezes");
+    let images = tree.read_states().expect("read");
+    let mut runs = 0;
+    tree.for_each_run(&images, 0, |_| {
+        runs += 1;
+        Ok::<_, DumpError>(())
+    })
+    .expect("read");
+    // No later read fails for a kill at the last run, which is like one in a scan of the page table.
+    let read = tree.for_each_run(&images, 0, |_| {
+        runs -= 1;
+        if runs == 0 {
+            victim.0.kill().expect("killed");
+        }
+        Ok::<_, DumpError>(())
+    });
+    assert!(read.is_err());
+}

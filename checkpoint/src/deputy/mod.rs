@@ -30,6 +30,7 @@ pub use home_coming::{
     drain_pending, drop_settings, drop_thread_signals, reap_ended_children, reconcile_threads, take_slot,
 };
 pub use locks::{Locks, copy_locks, locks_of_description, set_locks_of_description, whole_file};
+pub use park::pages_of_command;
 pub use taken::not_taken;
 pub use witness::{WITNESS_NAME, Witness, is_pending};
 
@@ -71,7 +72,16 @@ pub struct Deputy {
     stopped: bool,
     /// The descriptor of the last call of [`Deputy::lock`].
     last_locked: Option<i32>,
-    not_send: std::marker::PhantomData<*const ()>,
+    traced: Traced,
+}
+
+/// The PID of a deputy as long as this OS thread traces it. Whichever step fails for a deputy that was killed, its parent hears of that.
+struct Traced(Option<i32>, std::marker::PhantomData<*const ()>);
+
+impl Drop for Traced {
+    fn drop(&mut self) {
+        self.0.map(crate::tracee::pass_end_on);
+    }
 }
 
 /// How a process ended, for [`Deputy::end`].
@@ -190,9 +200,16 @@ impl Deputy {
         if !std::mem::replace(&mut self.holding, false) {
             return Ok(());
         }
-        self.write(stub::SLOT, &[0; SIGINFO_LEN])?;
-        self.enter_park_loop()?;
-        self.go(0)
+        let emptied = self.write(stub::SLOT, &[0; SIGINFO_LEN]);
+        self.park_after(emptied)
+    }
+
+    /// Lets the leader wait for signals again after a step. A kill is no error: [`Deputy::poll`] reports it.
+    fn park_after(&mut self, step: Result<(), TraceeError>) -> Result<(), TraceeError> {
+        match step.and_then(|()| self.enter_park_loop()).and_then(|()| self.go(0)) {
+            Err(_) if !crate::tracee::goes_on(self.pid) => Ok(()),
+            result => result,
+        }
     }
 
     /// Whether a reported signal has not been passed on yet.
@@ -206,10 +223,8 @@ impl Deputy {
             self.kill(libc::SIGSTOP);
             return Ok(());
         }
-        self.interrupted()?;
-        self.let_through(signal)?;
-        self.enter_park_loop()?;
-        self.go(0)
+        let sent = self.interrupted().and_then(|()| self.let_through(signal));
+        self.park_after(sent)
     }
 
     /// Ends the deputy as the guest has ended, which is just what the parent sees.
@@ -241,7 +256,13 @@ impl Deputy {
                 self.enter_park_loop()?;
             }
         }
-        ptrace::detach(self.pid, 0).map_err(|e| self.kernel("PTRACE_DETACH", e))
+        self.detach()
+    }
+
+    fn detach(&mut self) -> Result<(), TraceeError> {
+        ptrace::detach(self.pid, 0).map_err(|e| self.kernel("PTRACE_DETACH", e))?;
+        self.traced.0 = None;
+        Ok(())
     }
 
     /// Ends a parked process that has lost its tracer, with this exit code.
@@ -274,7 +295,7 @@ impl Deputy {
     pub fn freeze(mut self) -> Result<(Tracee, Vec<SigInfo>), TraceeError> {
         self.interrupted()?;
         self.enter_park_loop()?;
-        ptrace::detach(self.pid, 0).map_err(|e| self.kernel("PTRACE_DETACH", e))?;
+        self.detach()?;
         let mut tracee = Tracee::freeze(self.pid)?;
         // The leader has run its park loop untraced for a moment, and may have caught one more.
         self.caught.extend(take_slot(&mut tracee)?);

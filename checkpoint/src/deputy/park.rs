@@ -1,7 +1,7 @@
 //! Parks a frozen process as a deputy.
 
 use super::taken::forget_taken;
-use super::{Deputy, DeputyEvent, SigInfo};
+use super::{Deputy, DeputyEvent, SigInfo, Traced};
 use crate::image::{Backing, ProcessImage, Vma};
 use crate::restore::prefill;
 use crate::tracee::stub::{self, PAGE, Phase};
@@ -93,9 +93,7 @@ impl Deputy {
         tracee.apply_settings()?;
         tracee.deliver_unsaved_stop();
         let tids = tracee.into_tids();
-        for &tid in &tids[1..] {
-            ptrace::detach(tid, 0).map_err(|e| TraceeError::kernel("PTRACE_DETACH", tid, e))?;
-        }
+
         let deputy = Deputy {
             pid,
             tids,
@@ -106,9 +104,12 @@ impl Deputy {
             // The freeze may have taken the place of this report.
             noted: stop.map(DeputyEvent::Stopped).into_iter().collect(),
             stopped: stop.is_some(),
-            not_send: PhantomData,
+            traced: Traced(Some(pid), PhantomData),
             last_locked: None,
         };
+        for &tid in &deputy.tids[1..] {
+            ptrace::detach(tid, 0).map_err(|e| TraceeError::kernel("PTRACE_DETACH", tid, e))?;
+        }
         deputy.go(0)?;
         Ok(deputy)
     }
@@ -159,6 +160,12 @@ fn empty(tracee: &mut Tracee, image: &ProcessImage) -> Result<(), TraceeError> {
     empty_but(tracee, image, kernels)
 }
 
+/// The pages with the command line and the environment of a process.
+pub fn pages_of_command(image: &ProcessImage) -> Option<(u64, u64)> {
+    let [.., arg_start, _, _, env_end] = image.mm.layout;
+    (arg_start < env_end).then(|| (arg_start & !(PAGE - 1), env_end.next_multiple_of(PAGE)))
+}
+
 /// Unmaps what [`empty`] does, except for the ranges `keep`.
 fn empty_but(
     tracee: &mut Tracee,
@@ -174,10 +181,7 @@ fn empty_but(
     if let Some((at, len)) = tracee.stub_range() {
         keep.push((at, at + len));
     }
-    let [.., arg_start, _, _, env_end] = image.mm.layout;
-    if arg_start < env_end {
-        keep.push((arg_start & !(PAGE - 1), env_end.next_multiple_of(PAGE)));
-    }
+    keep.extend(pages_of_command(image));
     keep.sort_unstable();
     let unmap = |(start, end): (u64, u64)| {
         Call::must("unmapping", libc::SYS_munmap, [start, end - start, 0, 0, 0, 0])

@@ -306,17 +306,19 @@ impl FrozenTree {
         each: impl FnMut(Run<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
         let member = &self.members[index];
+        let is_whole = || member.tracee.check_alive().map_err(|error| DumpError::from(error).into());
         if images[index].shares.memory != 0 {
             // An earlier process has the same memory, and gives it.
-            return Ok(());
+            return is_whole();
         }
         match self.members.iter().position(|parent| parent.tracee.process() == member.ppid) {
             Some(parent) => {
                 let parent = (self.members[parent].tracee.pid(), &images[parent].mm);
-                for_each_run_of_child(&member.tracee, mm, parent, each)
+                for_each_run_of_child(&member.tracee, mm, parent, each)?
             }
-            None => for_each_run(&member.tracee, mm, each),
+            None => for_each_run(&member.tracee, mm, each)?,
         }
+        is_whole()
     }
 
     /// Like [`Self::for_each_run`], but without the ranges in `carried` (in rising order), which the target has

@@ -12,7 +12,7 @@ use crate::image::{Vma, VmaFlags};
 use crate::inspect;
 use crate::tracee::Tracee;
 use crate::tracee::fds::pass_one;
-use linux::fd::copy_of;
+use linux::fd::{copy_of, pidfd_open, pidfd_send_signal};
 use linux::pagemap_scan::Scanner;
 use linux::proc;
 use linux::rlimit::Lifted;
@@ -39,6 +39,8 @@ const AT_ONCE: usize = 256;
 #[derive(Debug)]
 pub struct Missing {
     state: Mutex<State>,
+    /// A pidfd of the process.
+    process: OwnedFd,
 }
 
 /// Missing pages of one memory, with their addresses here and at the source.
@@ -222,10 +224,12 @@ impl Missing {
         if !filled.is_empty() {
             drop_registered(tracee, &faults, filled)?;
         }
+        let process =
+            pidfd_open(tracee.process()).map_err(|errno| RestoreError::file("pidfd_open", errno))?;
         witness(faults.as_fd());
         let missed = Missed { same: pages, moved: Vec::new() };
         let memories = vec![Memory { pid: Some(tracee.process()), missed, faults, asked: Vec::new() }];
-        Ok(Missing { state: Mutex::new(State { memories, witness }) })
+        Ok(Missing { state: Mutex::new(State { memories, witness }), process })
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -249,6 +253,20 @@ impl Missing {
         let State { memories, witness } = &mut *self.lock();
         // While the witness has its copy, each munmap(2) in the process waits for a reader of its event.
         memories.drain(..).for_each(|memory| witness(memory.faults.as_fd()));
+    }
+
+    /// Kills the process, whose missing pages are lost. `false`: children that it has forked still wait for these pages.
+    pub fn kill(&self) -> bool {
+        // The process may have ended already. Until it has, a call of it could carry zeros into a file.
+        let _ = pidfd_send_signal(self.process.as_fd(), libc::SIGKILL);
+        while poll(&mut [PollFd::new(self.process.as_fd(), PollFlags::POLLIN)], 2u8) != Ok(1) {
+            let _ = self.faults(Duration::ZERO);
+        }
+        let is_alone = self.lock().memories.iter().all(|memory| memory.pid.is_some());
+        if is_alone {
+            self.give_up();
+        }
+        is_alone
     }
 
     /// Places pages, as far as they are still missing. `addr`: their address at the source.

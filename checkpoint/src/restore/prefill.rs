@@ -200,6 +200,11 @@ impl Prefill {
         Ok(())
     }
 
+    /// Makes a range the task's own memory, which [`Prefill::forget`] leaves.
+    pub fn leave_to_task(&mut self, range: (u64, u64)) {
+        self.vmas = outside(&self.vmas, &[range]);
+    }
+
     /// The process' mappings that the task has, in rising order.
     pub fn vmas(&self) -> &[Vma] {
         &self.vmas

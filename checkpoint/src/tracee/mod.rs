@@ -25,6 +25,7 @@ mod error;
 pub mod fds;
 mod inject;
 mod install;
+mod killed;
 pub(crate) mod naps;
 mod new_threads;
 mod offspring;
@@ -46,6 +47,8 @@ pub use batch::{Call, Jobs, Reply, must_each_of};
 pub use error::TraceeError;
 pub(crate) use inject::set_call;
 pub use install::install_stubs;
+pub use killed::goes_on;
+pub(crate) use killed::pass_end_on;
 pub use new_threads::NewThread;
 pub use offspring::Offspring;
 pub use one_thread::{Stopping, set_supervision};
@@ -194,6 +197,7 @@ impl Tracee {
         let mut under_way = BTreeSet::new();
         let frozen = tracee.seize_all(patience, interrupted, &mut under_way);
         if frozen.is_err() {
+            pass_end_on(process);
             // Threads that stand are let go with the tracee.
             under_way.into_iter().for_each(tasks::let_go);
         }
@@ -456,6 +460,7 @@ impl Tracee {
             result = result.and(first.give_back());
         }
         self.deliver_owed_stop();
+        result = result.map_err(|error| self.cause_of(error));
         for thread in &self.threads {
             result = result.and(tasks::detach(thread.found.tid));
         }
@@ -487,7 +492,7 @@ impl Tracee {
     pub fn release(mut self) -> Result<(), TraceeError> {
         self.live = false;
         if !self.settled {
-            self.settle()?;
+            self.settle().map_err(|error| self.cause_of(error))?;
         }
         self.deliver_owed_stop();
         for thread in &self.threads {

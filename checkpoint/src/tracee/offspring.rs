@@ -66,6 +66,7 @@ impl Tracee {
         };
         self.take_over(pid).inspect_err(|_| {
             let _ = linux::wait::kill(pid, libc::SIGKILL);
+            super::pass_end_on(pid);
         })
     }
 

@@ -353,7 +353,9 @@ pub fn detach(tid: i32) -> Result<(), TraceeError> {
     match ptrace::detach(tid, 0) {
         Ok(()) => Ok(()),
         Err(Errno::ESRCH) => {
-            let_go(tid);
+            if !super::pass_end_on(tid) {
+                let_go(tid);
+            }
             Ok(())
         }
         Err(errno) => Err(TraceeError::kernel("PTRACE_DETACH", tid, errno)),

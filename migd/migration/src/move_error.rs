@@ -4,8 +4,8 @@ use crate::preflight;
 use crate::sandbox::OTHER_KIN;
 use crate::target::intake::NO_ROOM;
 use api::{ApiError, Blocker, ErrorKind};
-use checkpoint::inspect::tree;
-use checkpoint::tracee::TraceeError;
+
+use checkpoint::tracee::{TraceeError, goes_on};
 
 /// Why a move has failed. The process runs where it was, unless the reason says otherwise.
 #[derive(Debug, thiserror::Error)]
@@ -53,7 +53,7 @@ impl MoveError {
     /// of that: a file of `/proc` that has gone, a descriptor that cannot be had any more.
     pub(crate) fn or_ended(self, pid: i32) -> MoveError {
         match self {
-            MoveError::Failed(_) if !tree::lives(pid) => MoveError::Ended,
+            MoveError::Failed(_) if !goes_on(pid) => MoveError::Ended,
             other => other,
         }
     }
@@ -121,9 +121,7 @@ impl MoveError {
 
 impl From<TraceeError> for MoveError {
     fn from(error: TraceeError) -> MoveError {
-        match error {
-            TraceeError::Died { .. } => MoveError::Ended,
-            other => MoveError::failed(other),
-        }
+        // A task that has died may be one of many: see `or_ended`.
+        MoveError::failed(error)
     }
 }

@@ -349,17 +349,6 @@ pub fn index_inside(tracee: &Tracee, tid: i32) -> Option<usize> {
         .find(|&i| Status::read(tracee.tid(i)).ok().and_then(|status| status.inner_id()) == Some(tid))
 }
 
-/// Whether a process is neither ending nor killed.
-pub fn goes_on(pid: i32) -> bool {
-    /// `PF_EXITING` (include/linux/sched.h), which a task has before it closes its files.
-    const EXITING: u64 = 4;
-    let (face, killed) = (linux::proc::face(pid), 1 << (libc::SIGKILL - 1));
-    let is_spared =
-        |status: Status| ["SigPnd", "ShdPnd"].iter().all(|key| status.mask(key).unwrap_or(0) & killed == 0);
-    Status::read(face).is_ok_and(is_spared)
-        && Stat::read(face).ok().and_then(|stat| stat.number(9)).is_some_and(|flags| flags & EXITING == 0)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

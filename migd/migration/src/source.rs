@@ -10,7 +10,7 @@ mod side_by_side;
 pub(crate) mod throttle;
 
 use crate::messages::rounds;
-use crate::messages::session::SendFigures;
+use crate::messages::session::{SendFigures, WITH_LOST_PAGES};
 use crate::move_error::MoveError;
 use crate::preflight;
 use crate::transport::link::ImageWriter;
@@ -135,6 +135,16 @@ impl Leaving {
         tree: &mut FrozenTree,
         node: &mut dyn SourceNode,
     ) -> Result<Sent, MoveError> {
+        self.read_and_send(tree, node).map_err(|error| {
+            // A kill shows as nearly any error.
+            match tree.tracees().all(|tracee| tracee.check_alive().is_ok()) {
+                true => error,
+                false => MoveError::failed("one of its processes was killed during the move"),
+            }
+        })
+    }
+
+    fn read_and_send(&mut self, tree: &mut FrozenTree, node: &mut dyn SourceNode) -> Result<Sent, MoveError> {
         let begun = Instant::now();
         let mut out = self.out.take().ok_or_else(already_sent)?;
         let memory = &mut self.memory;
@@ -184,7 +194,8 @@ impl Leaving {
         let (late, lanes) = memory.take_late();
         let late_pages = late.values().map(PageSet::pages).sum();
         if !late.is_empty() {
-            let push = Push::start(node.requests()?, late, |pid| node.pid_here(pid));
+            let tells_losses = node.target_version() >= WITH_LOST_PAGES;
+            let push = Push::start(node.requests()?, late, tells_losses, |pid| node.pid_here(pid));
             let push = push.map_err(|error| MoveError::while_("keeping pages that come late", error))?;
             self.push = Some((push, lanes));
         }

@@ -11,6 +11,7 @@ mod backlogs;
 mod balance;
 mod belongings;
 mod bench;
+mod casualties;
 mod checkpoints;
 mod cpu_time;
 mod crowd;

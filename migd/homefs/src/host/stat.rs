@@ -32,7 +32,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use checkpoint::tracee::{Seizing, restart};
+use checkpoint::tracee::{Seizing, goes_on, restart};
 use linux::proc::status::Status;
 use linux::process_vm;
 use linux::ptrace::{self, Regs, Stop};
@@ -98,11 +98,13 @@ impl Stat {
         self.state().is_interrupted
     }
 
-    /// Whether the thread will stop at the end of its call without this view's doing, or is gone. A freeze seizes all
+    /// Whether the thread will stop at the end of its call without this view's doing, or is ending. A freeze seizes all
     /// threads before it interrupts the first: one that got its answer in between would run on.
     pub fn is_stopped_by_others(&self, tid: i32) -> bool {
         tracer_of(tid).is_none_or(|tracer| {
-            tracer != 0 && !Seizing::is_under_way(tracer as i32) && self.is_interrupted()
+            // The tracer of a killed process waits for the ends of all threads, and these for their answers.
+            self.is_interrupted()
+                && if tracer == 0 { !goes_on(tid) } else { !Seizing::is_under_way(tracer as i32) }
         })
     }
 

@@ -11,8 +11,7 @@ use crate::target::{Act, Tasks};
 use crate::transport::link::ImageReader;
 use crate::transport::page_streams;
 use api::move_options::{Manner, PostCopy};
-use checkpoint::deputy::Deputy;
-use checkpoint::deputy::Locks;
+use checkpoint::deputy::{Deputy, Locks, pages_of_command};
 use checkpoint::image::Vma;
 use checkpoint::image::objects::ObjectKey;
 use checkpoint::restore::objects::Objects;
@@ -206,6 +205,11 @@ impl Homewards {
         };
         let mut deputies = Deputies { members, objects, family, view: &view, host: &self.host };
         for (pid, prefill) in std::mem::take(&mut self.memory.prefills) {
+            let member = deputies.members.iter().find(|member| member.deputy.pid() == pid);
+            // `ps` and `pkill -f` read these pages, which are among retained memory.
+            if let Some(shown) = member.and_then(|member| pages_of_command(&member.image)) {
+                prefill::lock(&prefill).leave_to_task(shown);
+            }
             let forget = deputies.standing(pid, &[], &mut |tracee, _| prefill::lock(&prefill).forget(tracee));
             match forget {
                 // A child that has ended meanwhile has no deputy any more.

@@ -61,6 +61,7 @@ impl Away {
         let creds = owner.map(|owner| users.find(owner).ok_or_else(unknown)).transpose()?;
         let maker = Maker::among(&self.pids(), kin, creds)?;
         let (mut made, family) = (None, &mut self.family);
+        let maker_pid = self.members[maker.at].deputy.pid();
         let relative = self.members.remove(maker.at).with_deputy(|deputy, image| {
             let (mut tracee, caught) = deputy.freeze()?;
             let born = maker.make(&mut tracee, libc::SIGCHLD, family);
@@ -69,6 +70,7 @@ impl Away {
         });
         // Nobody would attend to the new deputy if its maker has been killed.
         let relative: Member = relative.inspect_err(|_: &TraceeError| {
+            self.host.kill_guest(Some(maker_pid));
             made.take().into_iter().flatten().for_each(Deputy::kill_and_reap)
         })?;
         let deputy = made.unwrap_or(Err(RestoreError::Unfit("nobody has made it".into())));

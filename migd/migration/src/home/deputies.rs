@@ -5,6 +5,7 @@ use crate::messages::control::Fate;
 use crate::messages::session::{ToHome, ToHost};
 use crate::sandbox::HouseEvent;
 use checkpoint::deputy::{Deputy, DeputyEvent, signal_number};
+use checkpoint::tracee::{TraceeError, goes_on};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -14,6 +15,13 @@ const THREADS_LIMIT: usize = 256;
 /// The last pages of a killed guest are awaited until its host has sent nothing for so long, and so long in all.
 const LAST_PAGES_PAUSE: Duration = Duration::from_secs(2);
 const LAST_PAGES_LIMIT: Duration = Duration::from_secs(60);
+
+/// Logs why a deputy is given up, unless somebody has killed it.
+pub(super) fn note_loss(pid: i32, error: &TraceeError) {
+    if goes_on(pid) {
+        tracing::error!(pid, %error, "a deputy cannot be handled");
+    }
+}
 
 impl Home {
     /// Handles what has happened to the deputies; `true`: the shepherd's work is done.
@@ -65,7 +73,10 @@ impl Home {
                 Ok(Some(event)) => event,
                 Ok(None) => return Ok(false),
                 Err(error) => {
-                    tracing::error!(pid, %error, "a deputy cannot be handled");
+                    note_loss(pid, &error);
+                    if !is_awaited {
+                        self.await_last_pages(pid);
+                    }
                     return Ok(self.deputy_died(pid, "the deputy is gone"));
                 }
             };
@@ -151,7 +162,7 @@ impl Home {
                 Ok(false)
             }
             Err(error) => {
-                tracing::error!(pid, %error, "a deputy cannot be handled");
+                note_loss(pid, &error);
                 away.host.kill_guest(Some(pid));
                 Ok(self.none_left("the deputy is gone"))
             }

@@ -7,7 +7,7 @@ use crate::syscalls::{AT_HOME_ONLY, Errand, NO_DEPUTY};
 use crate::terminal;
 use checkpoint::deputy::Deputy;
 use checkpoint::inspect::tree;
-use checkpoint::tracee::TraceeError;
+use checkpoint::tracee::{TraceeError, goes_on};
 use nix::errno::Errno;
 use std::os::fd::AsFd;
 
@@ -87,7 +87,7 @@ impl Home {
 }
 
 impl Away {
-    /// Has the deputy `pid` make a call. `EINTR`: the deputy is stopped.
+    /// Has the deputy `pid` make a call. `EINTR`: the deputy is stopped, or killed.
     fn have_done(
         &mut self,
         pid: i32,
@@ -95,6 +95,7 @@ impl Away {
     ) -> Result<Reply, Errno> {
         match call(&mut self.member(pid).ok_or(NO_DEPUTY)?.deputy) {
             Ok(result) => result.map(Reply::number).ok_or(Errno::EINTR),
+            Err(_) if !goes_on(pid) => Err(Errno::EINTR),
             Err(error) => {
                 tracing::warn!(pid, %error, "a deputy could not make a call for its guest");
                 Err(AT_HOME_ONLY)

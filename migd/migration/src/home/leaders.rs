@@ -105,7 +105,7 @@ impl Away {
         match member {
             Ok(member) => self.members.insert(at, member),
             Err(error) => {
-                tracing::error!(pid, %error, "a deputy cannot be handled");
+                super::deputies::note_loss(pid, &error);
                 self.host.kill_guest(Some(pid));
             }
         }

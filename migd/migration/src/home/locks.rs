@@ -4,7 +4,7 @@ use super::{Away, Member};
 use crate::messages::session::Reply;
 use crate::syscalls::LockRequest;
 use checkpoint::deputy::{Deputy, pass_directly};
-use checkpoint::tracee::TraceeError;
+use checkpoint::tracee::{TraceeError, goes_on};
 use linux::file_lock;
 use nix::errno::Errno;
 use std::os::fd::BorrowedFd;
@@ -38,17 +38,25 @@ pub(super) fn later() -> Reply {
     Reply { result: -i64::from(libc::EINTR), bytes: Vec::new() }
 }
 
+/// The answer if a step of a deputy has failed. The guest of one that was killed must not live to see an error.
+fn failed(owner: i32, error: impl std::fmt::Display) -> Reply {
+    if !goes_on(owner) {
+        return later();
+    }
+    tracing::warn!(%error, owner, "a deputy could not change its locks");
+    Reply::refused(Errno::ENOLCK)
+}
+
 impl Away {
     /// Ends the locks that a deputy has taken through these descriptors, which lead to one file.
     pub(super) fn unlock(&mut self, owner: i32, fds: &[i32]) -> Result<Reply, Errno> {
         let member = self.member(owner).ok_or(Errno::ESRCH)?;
         // A descriptor that the deputy has closed has taken the locks along.
         for &fd in fds.iter().filter(|fd| member.carried.locked.contains(fd)) {
-            let done = member.deputy.unlock(fd);
-            let done =
-                done.inspect_err(|error| tracing::warn!(%error, owner, "a deputy could not end its locks"));
-            if !done.map_err(|_| Errno::ENOLCK)? {
-                return Ok(later());
+            match member.deputy.unlock(fd) {
+                Ok(true) => {}
+                Ok(false) => return Ok(later()),
+                Err(error) => return Ok(failed(owner, error)),
             }
         }
         Ok(Reply::number(0))
@@ -88,13 +96,12 @@ impl Away {
             match member {
                 Ok(member) => self.members.insert(at, member),
                 Err(error) => {
-                    tracing::error!(%error, owner, "the deputy is lost that was to lock a file");
-                    return refused(libc::ENOLCK);
+                    self.host.kill_guest(Some(owner));
+                    return failed(owner, error);
                 }
             }
             if let Err(error) = passed {
-                tracing::warn!(%error, owner, "a deputy could not open a file that it was to lock");
-                return refused(libc::ENOLCK);
+                return failed(owner, error);
             }
             self.members[at].carried.fds.insert(fd, handle);
             self.members[at].carried.locked.remove(&fd);
@@ -123,10 +130,7 @@ impl Away {
                 Reply { result, bytes: vec![member.deputy.has_locks(fd, &member.carried.locked).into()] }
             }
             Ok(None) => later(),
-            Err(error) => {
-                tracing::warn!(%error, owner, "a deputy could not lock a file");
-                refused(libc::ENOLCK)
-            }
+            Err(error) => failed(owner, error),
         }
     }
 }

@@ -20,6 +20,7 @@ use checkpoint::deputy::births;
 use checkpoint::image::ProcessImage;
 use checkpoint::image::stream::StreamReader;
 use checkpoint::restore::MovingSockets;
+use checkpoint::tracee::goes_on;
 use homefs::HandleHold;
 use linux::userfaultfd::Tracking;
 use std::collections::BTreeSet;
@@ -259,6 +260,10 @@ impl Phases for Homewards {
         let mut members = Vec::with_capacity(all.len());
         while let Some(frozen) = all.pop() {
             let pid = frozen.tracee.pid();
+            if !goes_on(pid) {
+                self.host.kill_guest(Some(pid));
+                continue;
+            }
             if frozen.is_new {
                 // The process lives on, as the native of its host that it was before.
                 let above = all.iter().position(|other| other.image.pid == frozen.image.ppid).unwrap_or(0);

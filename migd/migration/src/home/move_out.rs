@@ -350,6 +350,7 @@ impl Out {
     }
 
     fn failed(&mut self, home: &mut Home, error: MoveError) -> Vec<HomeEvent> {
+        let error = error.or_ended(home.args.pid);
         if let Some(heard) = home.reason_of_target(self.parties(), &error, self.course.is_frozen()) {
             return vec![self.course.heard(heard)];
         }

@@ -1,6 +1,5 @@
 //! Keeps deputies in step with the programs that their guests start away ([`checkpoint::deputy::program`]).
 
-use super::frozen::Frozen;
 use super::move_home::Homewards;
 use super::{Home, Member, MoveError, Place};
 use crate::messages::session::Program;
@@ -30,7 +29,7 @@ impl Home {
                 match member.deputy.take_program(&program.path, &appearance.command, &mut member.image) {
                     Ok(deputy) => deputy,
                     Err(error) => {
-                        tracing::error!(pid, %error, "a deputy cannot be handled");
+                        super::deputies::note_loss(pid, &error);
                         return self.deputy_died(pid, "the deputy is gone");
                     }
                 };
@@ -54,30 +53,34 @@ impl Home {
 }
 
 impl Homewards {
-    /// Has the deputy of a process that comes home execute a program of which home had not heard.
+    /// Has the frozen deputy at this place execute a program of which home had not heard.
     pub(super) fn run_program(
         &mut self,
-        mut frozen: Frozen,
+        at: usize,
         image: &ProcessImage,
         home: &Home,
-    ) -> Result<Frozen, MoveError> {
+    ) -> Result<(), MoveError> {
+        let frozen = &mut self.frozen[at];
         if image.creds.no_new_privs {
             rights::forbid_new(&mut frozen.tracee)?;
         }
         // A host sends memory ahead only of programs that it has named, and the deputy has tried those.
         let has_memory = self.memory.prefills.get(&image.pid).is_some_and(|it| prefill::lock(it).is_whole());
         if has_memory || home.has_program(image) {
-            return Ok(frozen);
+            return Ok(());
         }
         let avoid: Vec<(u64, u64)> = image.mm.vmas.iter().map(|vma| (vma.start, vma.end)).collect();
         let is_large = avoid.iter().any(|(start, end)| end.saturating_sub(*start) >= LARGE);
         if is_large && !program::can_execute(&mut frozen.tracee, &image.mm.exe) {
-            return Ok(frozen);
+            return Ok(());
         }
         self.memory.take(image.pid);
         self.memory.heritages.remove(&image.pid);
+        let mut frozen = self.frozen.remove(at);
         frozen.tracee =
-            program::execute(frozen.tracee, &image.mm.exe, &image.mm.exe, &mut frozen.image, &avoid)?;
-        Ok(frozen)
+            program::execute(frozen.tracee, &image.mm.exe, &image.mm.exe, &mut frozen.image, &avoid)
+                .inspect_err(|_| self.host.kill_guest(Some(image.pid)))?;
+        self.frozen.insert(at, frozen);
+        Ok(())
     }
 }

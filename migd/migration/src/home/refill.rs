@@ -105,19 +105,18 @@ impl Homewards {
             self.memory.after_births(image.pid, &mut frozen.tracee).and(left).map_err(MoveError::failed)?;
         }
         self.join_groups(images)?;
-        let others = std::mem::take(&mut self.frozen).into_iter().zip(images);
-        for (mut frozen, image) in others {
-            if frozen.born {
-                frozen = self.run_program(frozen, image, home)?;
+        for (at, image) in images.iter().enumerate() {
+            if self.frozen.get(at).is_some_and(|frozen| frozen.born) {
+                self.run_program(at, image, home)?;
             }
-            self.frozen.push(frozen);
         }
         Ok(())
     }
 
     fn freeze_one(&mut self, member: Member, stopped: bool) -> Result<(), MoveError> {
         let Member { deputy, image, carried, born, continued, .. } = member;
-        let (tracee, queued) = deputy.freeze()?;
+        let pid = deputy.pid();
+        let (tracee, queued) = deputy.freeze().inspect_err(|_| self.host.kill_guest(Some(pid)))?;
         self.stand(tracee, image, carried, false);
         if let Some(frozen) = self.frozen.last_mut() {
             (frozen.queued, frozen.born) = (queued, born);

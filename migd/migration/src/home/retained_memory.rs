@@ -74,7 +74,7 @@ impl Home {
             match member.with_deputy(|deputy, image| deputy.give_back(image)) {
                 Ok(member) => away.members.push(Member { kept_until: None, ..member }),
                 Err(error) => {
-                    tracing::error!(pid, %error, "a deputy cannot be handled");
+                    super::deputies::note_loss(pid, &error);
                     away.host.kill_guest(Some(pid));
                 }
             }

@@ -118,7 +118,7 @@ impl Home {
         let Place::Away(away) = &mut self.place else { return Ok(true) };
         let (node, is_member) = (away.host.name.clone(), away.member(pid).is_some());
         // A SIGKILL from home ends the deputy first, although this thread may not have heard of that yet.
-        let is_spared = || crate::preflight::goes_on(pid);
+        let is_spared = || checkpoint::tracee::goes_on(pid);
         let is_killed = pid == self.args.pid && is_member && status == libc::SIGKILL && is_spared();
         if is_killed && self.restart_later(&format!("it was killed on {node}, perhaps for lack of memory")) {
             return Ok(false);
@@ -262,7 +262,9 @@ pub(super) fn end_deputy(deputy: Deputy, status: i32) {
     let pid = deputy.pid();
     match End::from_status(status) {
         Some(end) => {
-            if let Err(error) = deputy.end(end) {
+            if let Err(error) = deputy.end(end)
+                && checkpoint::tracee::goes_on(pid)
+            {
                 tracing::warn!(pid, %error, "a deputy could not be ended as its guest");
                 let _ = linux::wait::kill(pid, libc::SIGKILL);
             }

@@ -94,7 +94,7 @@ impl Host {
     pub(super) fn confirm_closes(&self, handles: Vec<u64>) {
         let first =
             self.guests.iter().find(|guest| self.welcome.as_ref().is_some_and(|it| it.pid == guest.inside));
-        if first.is_some_and(|guest| preflight::goes_on(guest.pid)) {
+        if first.is_some_and(|guest| checkpoint::tracee::goes_on(guest.pid)) {
             self.tell(&ToHome::Closes { handles });
         }
     }

@@ -20,6 +20,7 @@ use checkpoint::image::{Backing, ProcessImage, Vma};
 use checkpoint::inspect::mapped_files::named_and_written;
 use checkpoint::inspect::{proc_files, tree};
 use checkpoint::restore::NativeVdso;
+use checkpoint::tracee::TraceeError;
 use homefs;
 use std::collections::VecDeque;
 use std::io;
@@ -180,7 +181,11 @@ impl Host {
         if let Some(leaving) = self.leaving.take() {
             leaving.stop();
         }
-        result.context("letting the guest run on")
+        match result {
+            // A guest was killed in the freeze. The others run.
+            Ok(()) | Err(TraceeError::Died { .. }) => Ok(()),
+            Err(error) => Err(error).context("letting the guest run on"),
+        }
     }
 
     /// Sends the guests' memory while they run. They are served all the while.

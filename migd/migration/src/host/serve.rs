@@ -8,7 +8,9 @@ use crate::syscalls::{IS_TERMINAL, LockRequest, OwnAddresses, OwnLocks, Supervis
 use checkpoint::deputy::{self, SigInfo};
 use checkpoint::tracee::{Tracee, TraceeError};
 use homefs::HostHooks;
+use linux::fd::pidfd_send_signal;
 use std::io;
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
@@ -51,6 +53,9 @@ impl Host {
         if let (Some(pid), libc::SIGSTOP | libc::SIGCONT) = (pid, signal) {
             return self.with_deputy(pid).into_iter().for_each(|here| self.send_signal(here, signal));
         }
+        if let (Some(pid), libc::SIGKILL) = (pid, signal) {
+            return self.kill_one(pid);
+        }
         let natives = if pid.is_none() { self.natives() } else { Vec::new() };
         let Some(house) = &mut self.house else { return };
         let meant = self.guests.iter_mut().filter(|guest| pid.is_none_or(|pid| pid == guest.inside));
@@ -61,6 +66,22 @@ impl Host {
         let new = pid.filter(|pid| self.new_deputies.contains(pid));
         for inside in guests.chain(new).chain(natives.iter().map(|found| found.kin.pid)) {
             let _ = house.kill(inside, signal);
+        }
+    }
+
+    /// Kills a guest before home's next word, which may be an order to send it on. Home may have made its deputy in a move.
+    fn kill_one(&mut self, inside: i32) {
+        // Home may wait for the end, also in the rounds of a move.
+        if let Some(at) = self.new_deputies.iter().position(|&new| new == inside) {
+            self.new_deputies.remove(at);
+            self.have_deputies(&[inside]);
+        }
+        if let Some(guest) = self.guests.iter_mut().find(|guest| guest.inside == inside) {
+            guest.is_killed = true;
+            // The guest may have ended.
+            let _ = pidfd_send_signal(guest.pidfd.as_fd(), libc::SIGKILL);
+        } else if self.wiring.is_relative(inside) {
+            self.wiring.pid_here(inside).into_iter().for_each(|here| self.send_signal(here, libc::SIGKILL));
         }
     }
 

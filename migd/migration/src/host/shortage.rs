@@ -8,8 +8,8 @@
 
 use super::{Host, lock};
 use crate::machine;
-use crate::preflight::goes_on;
 use checkpoint::inspect::tree;
+use checkpoint::tracee::goes_on;
 use linux::proc::status::Stat;
 use std::collections::BTreeMap;
 use std::fs::File;

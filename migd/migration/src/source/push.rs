@@ -10,7 +10,7 @@ use crate::transport::page_streams::outbound::Outbound;
 use crate::transport::page_streams::{Pages, TlsStream, asking};
 use checkpoint::live::Contents;
 use checkpoint::page_set::PageSet;
-use checkpoint::tracee::Memory;
+use checkpoint::tracee::{Memory, goes_on};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::{Shutdown, TcpStream};
@@ -70,8 +70,14 @@ pub struct Push {
 
 impl Push {
     /// Begins to answer the target's requests for pages. The processes are frozen, and their memory stays as
-    /// it is. `here`: gives the PID on this node for a PID at home.
-    pub fn start(mut lane: TlsStream, late: Late, here: impl Fn(i32) -> i32) -> io::Result<Push> {
+    /// it is. `here`: gives the PID on this node for a PID at home. `tells_losses`: the target knows the answer for a
+    /// process that was killed.
+    pub fn start(
+        mut lane: TlsStream,
+        late: Late,
+        tells_losses: bool,
+        here: impl Fn(i32) -> i32,
+    ) -> io::Result<Push> {
         let memory = |&pid: &i32| Memory::of(here(pid)).map(|memory| (pid, memory)).map_err(io::Error::other);
         let memory = late.keys().map(memory).collect::<io::Result<_>>()?;
         let state = State { left: late, near: (0, 0), pages: 0, runs: Runs::default() };
@@ -80,7 +86,14 @@ impl Push {
         let end = lane.socket()?;
         std::thread::Builder::new().name("asked".into()).spawn(move || {
             priority::hurry();
-            let answered = asking::answer(&mut lane, |pid, addr, pages| answering.asked(pid, addr, pages));
+            let answered =
+                asking::answer(&mut lane, |pid, addr, pages| match answering.asked(pid, addr, pages) {
+                    Err(_) if tells_losses && answering.is_killed(pid) => {
+                        pages.clear();
+                        Ok(())
+                    }
+                    result => result,
+                });
             if let Err(error) = answered
                 && !answering.is_over()
             {
@@ -138,6 +151,10 @@ impl Left {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn is_killed(&self, pid: i32) -> bool {
+        self.memory.get(&pid).is_some_and(|memory| !goes_on(memory.pid()))
+    }
+
     fn read(&self, pid: i32, addr: u64, bytes: &mut [u8]) -> io::Result<()> {
         let memory = self.memory.get(&pid).ok_or(io::ErrorKind::InvalidInput)?;
         memory.read(addr, bytes).map_err(io::Error::other)
@@ -189,8 +206,12 @@ impl Left {
         let mut bytes = vec![0; PIECE as usize];
         while let Some((pid, start, end)) = self.next() {
             let bytes = &mut bytes[..(end - start) as usize];
-            self.read(pid, start, bytes)?;
-            lanes.data(pid, start, Contents::Part(bytes), &mut attend)?;
+            match self.read(pid, start, bytes) {
+                Ok(()) => lanes.data(pid, start, Contents::Part(bytes), &mut attend)?,
+                // The target learns of it when it asks for a page.
+                Err(_) if self.is_killed(pid) => _ = self.lock().left.remove(&pid),
+                Err(error) => return Err(error),
+            }
         }
         lanes.end_round(&mut attend).map(drop)
     }

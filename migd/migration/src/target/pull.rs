@@ -102,17 +102,24 @@ fn serve(
     while !missing.is_whole() {
         let mut wanted = missing.faults(LOOK_EVERY)?;
         let are_waited_for = !wanted.is_empty();
-        if !are_waited_for && coming.has_stopped(missing) {
-            wanted = missing.rest(ASKED).1;
+        if !are_waited_for && let count @ 1.. = coming.pages_wanted(missing) {
+            wanted = missing.rest(count).1;
         }
         for pages in wanted.chunks(ASKED) {
             let begun = Instant::now();
             let mut asking = asking.lock().unwrap_or_else(PoisonError::into_inner);
             let came = asking.ask(pid, pages)?;
+            if came.ranges.is_empty() {
+                drop(asking);
+                let has_children = "a process was killed whose children still missed its pages";
+                return missing.kill().then_some(()).ok_or_else(|| io::Error::other(has_children));
+            }
             let mut to_place = came.to_place();
             came.ranges.iter().try_for_each(|range| place.pages(range, &mut to_place))?;
             let took = begun.elapsed().as_micros() as u64;
             if !are_waited_for {
+                coming.left =
+                    coming.left.saturating_sub(came.ranges.iter().map(|range| u64::from(range.pages)).sum());
                 continue;
             }
             let pulled = &mut figures.lock().unwrap_or_else(PoisonError::into_inner).pulled;
@@ -140,8 +147,9 @@ impl Coming {
         Coming { left: u64::MAX, less: now, looked: now, has_stopped: false }
     }
 
-    fn has_stopped(&mut self, missing: &Missing) -> bool {
-        const COUNT_EVERY: Duration = Duration::from_secs(1);
+    /// How many pages to ask for although no thread waits. After a pause, one page shows whether the source still has them.
+    fn pages_wanted(&mut self, missing: &Missing) -> usize {
+        const COUNT_EVERY: Duration = Duration::from_millis(250);
         if !self.has_stopped && self.looked.elapsed() >= COUNT_EVERY {
             self.looked = Instant::now();
             let left = missing.rest(0).0;
@@ -149,7 +157,8 @@ impl Coming {
                 (self.left, self.less) = (left, self.looked);
             }
             self.has_stopped = self.less.elapsed() >= COMES_WITHIN;
+            return usize::from(self.less != self.looked);
         }
-        self.has_stopped
+        if self.has_stopped { ASKED } else { 0 }
     }
 }

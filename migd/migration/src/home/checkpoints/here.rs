@@ -64,9 +64,11 @@ impl Home {
             Begun { epoch: 0, id, shelf: shelf.clone(), host: None, marking: None, is_called_off: false };
         let Some(mut out) = self.write_from_here(begun, earlier)? else { return Ok(()) };
         let reflinked = &mut self.checkpoints.reflinked;
-        let outcome = take(&subject, &shelf, &mut series, reflinked, &mut out).map_err(|error| match error {
-            MoveError::Ended => "it has ended".into(),
-            other => other.why(),
+        let outcome = take(&subject, &shelf, &mut series, reflinked, &mut out).map_err(|error| {
+            match error.or_ended(subject.pid) {
+                MoveError::Ended => "it has ended".into(),
+                other => other.why(),
+            }
         });
         if out.end(&outcome).is_ok() && outcome.is_ok() && wish.goes_on {
             series.rest();

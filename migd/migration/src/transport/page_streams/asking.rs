@@ -6,7 +6,8 @@
 //! 8..    the addresses of the pages (u64)
 //! ```
 //!
-//! The answer is a frame of pages ([`super::frame`]): those that were asked for, and pages behind them.
+//! The answer is a frame of pages ([`super::frame`]): those that were asked for, and pages behind them. It has no pages
+//! if the process was killed at the source.
 
 use super::TlsStream;
 use super::frame::{CONTENTS, Frame, PAGE, Pages, Reader};

@@ -1,0 +1,51 @@
+//! Processes that are killed while they are traced.
+//!
+//! Nothing holds SIGKILL up, so any step with a tracee can fail for it, with nearly any error. A read may even succeed: the page
+//! table of a dead process is empty. Its parent hears of the end only after its tracer has waited for each traced thread.
+
+use super::{Tracee, TraceeError, tasks};
+use linux::proc::status::{Stat, Status};
+use linux::ptrace;
+
+/// Whether a process is neither ending nor killed.
+pub fn goes_on(pid: i32) -> bool {
+    thread_goes_on(linux::proc::face(pid))
+}
+
+fn thread_goes_on(tid: i32) -> bool {
+    /// `PF_EXITING` (include/linux/sched.h), which a task has before it closes its files.
+    const EXITING: u64 = 4;
+    let killed = 1 << (libc::SIGKILL - 1);
+    let is_spared =
+        |status: Status| ["SigPnd", "ShdPnd"].iter().all(|key| status.mask(key).unwrap_or(0) & killed == 0);
+    Status::read(tid).is_ok_and(is_spared)
+        && Stat::read(tid).ok().and_then(|stat| stat.number(9)).is_some_and(|flags| flags & EXITING == 0)
+}
+
+/// Lets the parent of a killed process hear of its end. Returns `false`, and does nothing, if the process goes on.
+///
+/// The end of a process that takes long to give its memory back is left to [`super::let_late_go`].
+pub(crate) fn pass_end_on(pid: i32) -> bool {
+    if goes_on(pid) {
+        return false;
+    }
+    // The leader's end is reported last, and `pid` may be another thread.
+    let leader = Status::read(pid).ok().and_then(|status| status.decimal("Tgid")).map_or(pid, |it| it as i32);
+    let others = tasks::list(pid).into_iter().flatten().filter(|&tid| tid != leader);
+    others.chain([leader]).filter(|&tid| !thread_goes_on(tid)).for_each(tasks::let_go);
+    true
+}
+
+impl Tracee {
+    /// Fails if the process has been killed. Otherwise all that was read of it until now is whole.
+    pub fn check_alive(&self) -> Result<(), TraceeError> {
+        ptrace::sigmask(self.pid)
+            .map(drop)
+            .map_err(|errno| TraceeError::kernel("reading the signal mask", self.pid, errno))
+    }
+
+    /// The cause of an error in letting the process go.
+    pub(super) fn cause_of(&self, error: TraceeError) -> TraceeError {
+        if pass_end_on(self.process()) { TraceeError::Died { tid: self.process() } } else { error }
+    }
+}
