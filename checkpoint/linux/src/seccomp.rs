@@ -70,6 +70,8 @@ pub struct Call {
     pub arch: u32,
     /// Arguments of the system call.
     pub args: [u64; 6],
+    /// The address behind the `syscall` instruction.
+    pub behind: u64,
 }
 
 /// An answer, which ends a waiting call.
@@ -99,7 +101,14 @@ pub fn receive(listener: BorrowedFd<'_>) -> Result<Call, Errno> {
     let mut got = Notification::default();
     // SAFETY: the request fills a `struct seccomp_notif`, which `got` is, and which outlives it.
     Errno::result(unsafe { libc::ioctl(listener.as_raw_fd(), IOCTL_RECV, &raw mut got) })?;
-    Ok(Call { id: got.id, tid: got.pid as i32, nr: got.nr.into(), arch: got.arch, args: got.args })
+    Ok(Call {
+        id: got.id,
+        tid: got.pid as i32,
+        nr: got.nr.into(),
+        arch: got.arch,
+        args: got.args,
+        behind: got.instruction_pointer,
+    })
 }
 
 /// Makes a notifying thread go to sleep before the supervisor is woken, on the same CPU. So the notification is

@@ -370,6 +370,12 @@ impl Faults {
         self.zero(0, 0) == Err(Errno::EAGAIN)
     }
 
+    /// Whether the memory is gone, as its process has ended or runs another program.
+    pub fn has_ended(&self) -> bool {
+        // A range that is in no single mapping gets no page. The kernel finds that out after it has looked for the memory.
+        self.zero(1 << 20, (1 << 47) - (2 << 20)) == Err(Errno::ESRCH)
+    }
+
     /// Wakes the threads that wait for pages of a range. They touch the pages again.
     pub fn wake(&self, start: u64, len: u64) -> Result<(), Errno> {
         let mut range = [start, len];

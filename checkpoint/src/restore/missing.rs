@@ -262,7 +262,8 @@ impl Missing {
         while poll(&mut [PollFd::new(self.process.as_fd(), PollFlags::POLLIN)], 2u8) != Ok(1) {
             let _ = self.faults(Duration::ZERO);
         }
-        let is_alone = self.lock().memories.iter().all(|memory| memory.pid.is_some());
+        let is_alone =
+            self.lock().memories.iter().all(|memory| memory.pid.is_some() || memory.faults.has_ended());
         if is_alone {
             self.give_up();
         }

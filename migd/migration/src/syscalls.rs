@@ -18,7 +18,7 @@
 //! A call that was told waits in the kernel, and only a signal that kills can end the wait. Otherwise a
 //! signal whose action has no `SA_RESTART` would end the call with an `EINTR` that fork(2) does not have. The
 //! call waits in this way only after it has been received, which takes a few µs. So calls that must not fail
-//! at all are not told (`policy::Native`).
+//! at all are not told (`policy::Native`), and some others are repeated (`retries`).
 //!
 //! A tracer's interrupt does not end such a call either. The guest must therefore be frozen by
 //! [`Supervisor::freeze`], which lets its calls go. If the freeze ends at home, the calls are repeated there,
@@ -53,6 +53,7 @@ mod pinned;
 mod policy;
 mod program;
 mod queues;
+mod retries;
 mod settings;
 mod sleep;
 mod unix_sockets;
@@ -66,7 +67,7 @@ pub use errands::{AT_HOME_ONLY, Errand, NO_DEPUTY};
 pub use freezing::{admit_trackers, freeze, is_told, pause};
 pub use home_sockets::SocketRequest;
 pub use hooks::SupervisorHooks;
-pub use install::{Lacks, install, install_confined};
+pub use install::{install, install_confined};
 pub use ipc::IpcCall;
 pub use locks::LockRequest;
 pub use network::{AddressRequest, Endpoint};
@@ -245,6 +246,7 @@ fn run(shared: &Arc<Shared>, stop: &EventFd) {
 impl Shared {
     fn take(self: &Arc<Self>, call: Call) {
         if self.admit(&call) {
+            retries::add(&call, self.listener.as_fd());
             self.tell(call);
         }
     }
@@ -534,8 +536,7 @@ impl Shared {
         match !has_flags || policy::makes_plain_child(flags) {
             // A child of vfork(2) could not go home to run its program.
             _ if self.hooks.is_confined() => Outcome::Retreat(confined::reason(rule)),
-            true if self.hooks.has_all_memory() => Outcome::NATIVE,
-            true => Outcome::Again,
+            true => Outcome::NATIVE,
             false => Outcome::Retreat(format!("a special {}", rule.name)),
         }
     }

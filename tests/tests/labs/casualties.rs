@@ -1,6 +1,6 @@
 //! Kills single processes of a job during its moves. The job must notice no more than their ends.
 
-use crate::steps::{expect_at, go_on, lab, start};
+use crate::steps::{await_step, expect_at, go_on, lab, start};
 use std::fs;
 use systest::lab::wait_for;
 use systest::require_labs;
@@ -46,7 +46,8 @@ fn a_parent_hears_of_each_kill_and_of_nothing_else() {
 const TWO: &str = r#"
 import subprocess, zlib
 wait("0")
-child = subprocess.Popen(["perl", "-e", "$0 = 'casualty'; $| = 1; read STDIN, $all, 20 << 20; print 1; sleep"],
+child = subprocess.Popen(["perl", "-e", "$0 = 'casualty'; $| = 1; read STDIN, $all, 20 << 20; print 1;"
+                          "$SIG{USR1} = sub { system 'touch forked' }; sleep while 1"],
                          stdin=open("/dev/urandom"), stdout=subprocess.PIPE)
 memory = os.urandom(4 << 20); before = zlib.crc32(memory); child.stdout.read(1)
 wait("1")
@@ -70,7 +71,10 @@ fn late_pages_that_die_with_a_process_end_only_that_one() {
         let runs =
             "cd /proc/$(pgrep -x casualty) && grep -q '^TracerPid:.0' status && grep '^SigBlk:.0*$' status";
         wait_for("its arrival", || (lab.sh(to, runs).status == 0).then_some(()));
-        lab.sh(from, "kill -9 $(pgrep -x casualty)").ok();
+        lab.sh(to, "kill -USR1 $(pgrep -x casualty)").ok();
+        // A child that has ended misses nothing.
+        await_step(&lab, "forked");
+        lab.sh(from, "kill -9 $(pgrep -ox casualty)").ok();
         go_on(&lab, "1");
         assert_eq!(running.end().ok(), "-9 True\n", "from {from} to {to}");
         moving.end();

@@ -92,3 +92,26 @@ print([memory[::4096].count(b"x") for memory in (early, late, plain)])
         .ok();
     assert_eq!(running.end().ok(), "[0, 0, 1024]\n[1024, 1024, 1024]\n");
 }
+
+#[test]
+fn a_guest_forks_before_its_pages_have_come() {
+    require_labs!();
+    const FORKER: &str = r#"
+import mmap, zlib
+home = os.readlink("/proc/self/ns/pid")
+memory = mmap.mmap(-1, 8 << 20, mmap.MAP_PRIVATE); memory.write(os.urandom(8 << 20)); before = zlib.crc32(memory)
+def resident(): return int(open("/proc/self/status").read().split("RssAnon:")[1].split()[0])
+whole = resident()
+open("filled", "w").close()
+while os.readlink("/proc/self/ns/pid") == home: time.sleep(0.01)
+if os.fork(): os.wait()
+else: print(resident() < whole - 1024)
+print(zlib.crc32(memory) == before)
+"#;
+    let lab = lab();
+    let running = start(&lab, FORKER);
+    expect_at(&lab, "filled", "node1");
+    lab.sh("node1", "mosctl policy set migration_bandwidth=1000000 && migrate --post-copy job:away node2")
+        .ok();
+    assert_eq!(running.end().ok(), "True\nTrue\nTrue\n");
+}

@@ -32,3 +32,25 @@ fn calls_signals_and_freezes_do_not_disturb_each_other() {
     fs::write(lab.srv("node1", "end"), "").expect("written");
     assert_eq!(job.end().stderr, "0\n");
 }
+
+#[test]
+fn a_signal_does_not_make_kill_fail() {
+    require_labs!();
+    // The handlers of Python have no `SA_RESTART`, like those of dash and Perl.
+    const KILLER: &str = r#"
+import signal
+signal.signal(signal.SIGALRM, lambda *_: None)
+child = os.fork() or signal.pause()
+for step in "012":
+    wait(step); os.kill(child, 0); signal.setitimer(signal.ITIMER_REAL, 0.0003, 0.0003)
+    for _ in range(3000): os.kill(child, 0)
+    try: os.kill(child, 99)
+    except OSError as error: print(error.strerror)
+    signal.setitimer(signal.ITIMER_REAL, 0)
+os.kill(child, 9)
+"#;
+    let lab = crate::steps::lab();
+    let running = crate::steps::start(&lab, KILLER);
+    crate::steps::tour(&lab, &["node2", "node3", "node1"]);
+    assert_eq!(running.end().ok(), "Invalid argument\n".repeat(3));
+}

@@ -22,7 +22,7 @@ use checkpoint::restore::memory_holder::Keeper;
 use checkpoint::restore::prefill::{self, Heritage};
 use checkpoint::tracee::Alongside;
 use linux::sched;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -37,8 +37,7 @@ pub(super) struct Coming {
     pub keeper: Option<Keeper>,
     /// The guest was here before, and its memory still is.
     pub is_back: bool,
-    /// PIDs at home of processes whose memory may come late.
-    pub may_lack: BTreeSet<i32>,
+
     /// Sockets of the job stay at home.
     pub lacks_sockets: Arc<AtomicBool>,
     /// Ranges of mapped files that are to be read as soon as they are mapped.
@@ -71,7 +70,7 @@ impl Coming {
             keeper: None,
             is_back: false,
             lacks_sockets: Arc::default(),
-            may_lack: BTreeSet::new(),
+
             in_use: BTreeMap::new(),
             kins: Vec::new(),
             root: welcome.setup.root,
@@ -147,10 +146,7 @@ impl Coming {
                 Arrival::Whole(Piece::Outline(pid, outline)) => {
                     self.make_stand_by(house, pid, outline).context("readying a guest")?
                 }
-                Arrival::Whole(Piece::Later(pid, pages)) if pages.is_empty() => {
-                    self.may_lack.insert(pid);
-                    self.memory.disarm(pid);
-                }
+                Arrival::Whole(Piece::Later(pid, pages)) if pages.is_empty() => self.memory.disarm(pid),
                 Arrival::Whole(Piece::Later(pid, pages)) => drop(self.late.pages.insert(pid, pages)),
                 Arrival::Whole(Piece::InUse(pid, ranges)) => drop(self.in_use.insert(pid, ranges)),
                 // No round has come, so nobody has taken the retained memory up.

@@ -496,16 +496,15 @@ fn fill(
     late.context("making ready for memory that comes late")?;
     // Threads are made before the filter is installed, as all of them are to have it.
     rebuild.make_threads().context("making its threads")?;
-    let memory = coming.may_lack.contains(&image.pid) || coming.late.pages.contains_key(&image.pid);
-    let lacks = syscalls::Lacks { memory, sockets: coming.lacks_sockets.load(Ordering::Acquire) };
+    let lacks_sockets = coming.lacks_sockets.load(Ordering::Acquire);
     let listener = match listener {
         Some(_) if image.supplement.is_confined => bail!("it has a filter that does not keep its sandbox"),
         Some(listener) => listener,
         None if image.supplement.is_confined => {
-            syscalls::install_confined(rebuild.tracee(), &coming.kin_of(image), lacks)
+            syscalls::install_confined(rebuild.tracee(), &coming.kin_of(image), lacks_sockets)
                 .context("installing the filter")?
         }
-        None => syscalls::install(rebuild.tracee(), &coming.kin_of(image), lacks)
+        None => syscalls::install(rebuild.tracee(), &coming.kin_of(image), lacks_sockets)
             .context("installing the filter")?,
     };
     checkpoint::deputy::copy_locks(rebuild.tracee(), &image.files).context("taking its locks")?;

@@ -324,10 +324,6 @@ impl SupervisorHooks for Hooks {
         self.wiring.may_execute(tid, |pid| self.wiring.tell(&ToHome::Executes { pid }).is_ok())
     }
 
-    fn has_all_memory(&self) -> bool {
-        !self.wiring.lacks_memory.load(Ordering::Acquire)
-    }
-
     fn closes_quietly(&self) -> bool {
         self.wiring.view.get().is_some_and(|view| view.closes_quietly())
     }

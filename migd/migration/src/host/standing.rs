@@ -79,9 +79,7 @@ impl Coming {
                 None => Some(enter_directory(tracee, kin.pid, &self.token)?),
             };
             let at_home = if kin.ppid == 0 { Kin { ppid: self.root.ppid, ..kin } } else { kin };
-            let sockets = self.lacks_sockets.load(Ordering::Acquire);
-            let lacks = syscalls::Lacks { memory: self.may_lack.contains(&kin.pid), sockets };
-            let listener = syscalls::install(tracee, &at_home, lacks);
+            let listener = syscalls::install(tracee, &at_home, self.lacks_sockets.load(Ordering::Acquire));
             readied.listener = Some(listener.context("installing the filter")?);
         }
         Ok(())

@@ -103,10 +103,7 @@ pub trait SupervisorHooks: Send + Sync {
     fn may_execute(&self, _tid: i32) -> bool {
         true
     }
-    /// Whether all of the guests' memory is here. Until then, no guest may make a child that would lack a part of it.
-    fn has_all_memory(&self) -> bool {
-        true
-    }
+
     /// Whether home hears nothing when a copy of a guest's descriptor is closed.
     fn closes_quietly(&self) -> bool {
         false

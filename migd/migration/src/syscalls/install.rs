@@ -14,32 +14,22 @@ const PAGE: usize = 4096;
 /// Length of `struct sock_fprog`.
 const FPROG: usize = 16;
 
-/// Things that a guest does not have on its host, and for which further calls are told.
-#[derive(Debug, Default, Clone, Copy)]
-pub struct Lacks {
-    /// A part of the memory comes late, so the guest has to ask before it makes a child.
-    pub memory: bool,
-    /// Sockets of the job have stayed at home.
-    pub sockets: bool,
-}
-
 /// Installs the filter in every thread of a frozen guest, and returns the listener. `home`: how the guest is
 /// related there. To be called while the guest still has the right to install a filter (CAP_SYS_ADMIN), and
 /// with the stub in it: calls from the stub's code page are not filtered, so that the rest can still be
-/// injected.
-pub fn install(tracee: &mut Tracee, home: &Kin, lacks: Lacks) -> Result<OwnedFd> {
+/// injected. `lacks_sockets`: sockets of the job have stayed at home, so further calls are told.
+pub fn install(tracee: &mut Tracee, home: &Kin, lacks_sockets: bool) -> Result<OwnedFd> {
     let (stub, _) = tracee.stub_range().context("the guest has no stub")?;
-    let native =
-        Native { children: !lacks.memory, sockets: !lacks.sockets, ..Native::of(tracee.pid(), home) };
+    let native = Native { children: true, sockets: !lacks_sockets, ..Native::of(tracee.pid(), home) };
     put(tracee, &filter::program(home.pid, stub, native))
 }
 
 /// Like [`install`], for a guest that is in a sandbox of landlock(7) at home.
-pub fn install_confined(tracee: &mut Tracee, home: &Kin, lacks: Lacks) -> Result<OwnedFd> {
+pub fn install_confined(tracee: &mut Tracee, home: &Kin, lacks_sockets: bool) -> Result<OwnedFd> {
     tracee.suspend_filters()?;
     put(
         tracee,
-        &filter::of_confined(home.pid, Native { sockets: !lacks.sockets, ..Native::of(tracee.pid(), home) }),
+        &filter::of_confined(home.pid, Native { sockets: !lacks_sockets, ..Native::of(tracee.pid(), home) }),
     )
 }
 

@@ -55,7 +55,7 @@ pub enum When {
 pub enum What {
     /// Bring the guest home, where the call is made natively.
     Retreat,
-    /// fork(2) and its like: native if [`makes_plain_child`], and if all of the memory is here.
+    /// fork(2) and its like: native if [`makes_plain_child`].
     Fork,
     /// A shared and writable mapping of a file: see [`super::descriptors::map`].
     Map,
@@ -132,7 +132,7 @@ pub struct Native {
     pub group: bool,
     /// The guest's own session.
     pub session: bool,
-    /// Children may be made at any time: all of the guest's memory is here.
+    /// Children may be made here: the guest is not [confined](super::confined).
     pub children: bool,
     /// All sockets of the job are here.
     pub sockets: bool,

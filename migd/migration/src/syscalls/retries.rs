@@ -1,0 +1,73 @@
+//! Has a guest's C library repeat calls that only their way to the supervisor lets fail with `EINTR`.
+//!
+//! A signal ends a reported call until the supervisor has received it. That is rare, unless the calls cause the signals: in
+//! `kill $children` of a shell, each `SIGCHLD` may meet the next kill(2). So the first call of a process that has signal
+//! handlers changes its copy of the function. The change does no harm at home, and stays.
+//!
+//! ```text
+//! start:  mov eax, NUMBER; syscall; cmp rax, -4095; jae failed; ret      the jump now leads to `retry`
+//! failed: sets errno; ret
+//! retry:  cmp eax, -EINTR; je start; jmp failed                          was padding
+//! ```
+
+use super::memory;
+use linux::proc::status::Status;
+use linux::seccomp::{self, Call};
+use std::os::fd::BorrowedFd;
+use std::os::unix::fs::FileExt;
+
+/// Calls that have no `EINTR` of their own, and whose functions in glibc have this form.
+const CALLS: [i64; 8] = [
+    libc::SYS_kill,
+    libc::SYS_tgkill,
+    libc::SYS_setpgid,
+    libc::SYS_getpgid,
+    libc::SYS_getsid,
+    libc::SYS_setpriority,
+    libc::SYS_socket,
+    libc::SYS_listen,
+];
+/// The function, with zeros for its call's number and for the place of `errno`.
+const FUNCTION: [u8; RETRY] =
+    *b"\xb8\0\0\0\0\x0f\x05\x48\x3d\x01\xf0\xff\xff\x73\x01\xc3\x48\x8b\x0d\0\0\0\0\xf7\xd8\x64\x89\x01\x48\x83\xc8\xff\xc3";
+/// Offsets in the function.
+const BEHIND_SYSCALL: usize = 7;
+const JUMP: usize = 14;
+const FAILED: usize = 16;
+const ERRNO: usize = 19;
+const RETRY: usize = 33;
+/// The long instructions without effect with which assemblers pad.
+const PADDINGS: [&[u8]; 2] = [b"\x66\x2e\x0f\x1f\x84\0\0\0\0\0", b"\x66\x66\x2e\x0f\x1f\x84\0\0\0\0"];
+const LENGTH: usize = RETRY + 10;
+
+/// The operand of a short jump to `target`, which stands at the offset `at`.
+const fn distance(at: usize, target: usize) -> u8 {
+    target.wrapping_sub(at + 1) as u8
+}
+
+const CODE: [u8; 7] =
+    [0x83, 0xf8, -libc::EINTR as u8, 0x74, distance(RETRY + 4, 0), 0xeb, distance(RETRY + 6, FAILED)];
+
+fn is_unchanged(code: &[u8; LENGTH], nr: i64) -> bool {
+    let mut wanted = FUNCTION;
+    wanted[1..5].copy_from_slice(&(nr as u32).to_le_bytes());
+    wanted[ERRNO..ERRNO + 4].copy_from_slice(&code[ERRNO..ERRNO + 4]);
+    code[..RETRY] == wanted && PADDINGS.contains(&&code[RETRY..])
+}
+
+/// Changes the function from which a waiting call comes. `None`: that is not needed, or not possible.
+pub fn add(call: &Call, listener: BorrowedFd<'_>) -> Option<()> {
+    let start = call.behind.checked_sub(BEHIND_SYSCALL as u64).filter(|_| CALLS.contains(&call.nr))?;
+    let mut code = [0; LENGTH];
+    memory::read(call.tid, start, &mut code).ok()?;
+    // A move might carry one page with its change, and the other without.
+    let is_in_one_page = start >> 12 == (start + LENGTH as u64) >> 12;
+    if !is_in_one_page || !is_unchanged(&code, call.nr) || Status::read(call.tid).ok()?.mask("SigCgt")? == 0 {
+        return None;
+    }
+    let memory = std::fs::File::options().write(true).open(format!("/proc/{}/mem", call.tid)).ok();
+    let memory = memory.filter(|_| seccomp::is_waiting(listener, call.id))?;
+    // Other threads run the function meanwhile. A single byte switches them over.
+    memory.write_all_at(&CODE, start + RETRY as u64).ok()?;
+    memory.write_all_at(&[distance(JUMP, RETRY)], start + JUMP as u64).ok()
+}
