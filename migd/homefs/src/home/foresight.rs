@@ -16,7 +16,7 @@ use nix::unistd::{Whence, lseek};
 
 use super::devices::Found;
 use super::large_folders::LargeFolder;
-use super::leases::Ticket;
+use super::leases::{Ticket, VALID_AT};
 use super::nodes::{Key, Node};
 use super::{Call, attributes, directories, files, listings, names};
 use crate::abi::{
@@ -63,6 +63,8 @@ struct Notice {
     part: Part,
     /// The whole list of names, and its flags.
     list: Option<(Reply, u64)>,
+    /// The LOOKUP of a name that nothing has.
+    missing: Option<Vec<u8>>,
     own: Answers,
     neighbours: Vec<Neighbour>,
     /// The length of their records.
@@ -133,10 +135,7 @@ pub(super) fn of_name(call: &mut Call<'_>, wish: &Wish, name: &[u8], cause: u32)
         Err(Errno::ENOENT)
             if wish.folder != ROOT_ID && (wish.asks(op::READDIR).is_some() || cause == Part::TRAIL) =>
         {
-            if cause == Part::TRAIL {
-                Record::of(op::LOOKUP, wish.folder, &[name, b"\0"].concat(), &[0; ENTRY])
-                    .put(&mut notice.own.records);
-            }
+            notice.missing = (cause == Part::TRAIL).then(|| [name, b"\0"].concat());
             // A folder's size is about that of its list.
             let is_small = nix::sys::stat::fstat(notice.folder.fd()?)?.st_size <= LONGEST_LIST as i64 / 2;
             if is_small && let (list, true) = read_list(call, &notice.folder, 0, LONGEST_LIST)? {
@@ -311,6 +310,7 @@ impl Notice {
             folder: node,
             part: Part { user: (call.header.uid, call.header.gid), folder, next: 0, files: 0, cause },
             list: None,
+            missing: None,
             own: Answers { records: Reply::empty(), handle: None },
             neighbours: Vec::new(),
             bytes: 0,
@@ -430,6 +430,12 @@ impl Notice {
                 }
                 .put(&mut notice);
             }
+        }
+        if let Some(question) = self.missing.filter(|_| holds) {
+            let mut entry = Reply::empty();
+            entry.bytes(&[0; ENTRY]);
+            entry.put_u64_at(VALID_AT, if lease.lets_in { NAME_SECONDS } else { 0 });
+            Record::of(op::LOOKUP, folder, &question, entry.body()).put(&mut notice);
         }
         if let Some((list, flags)) = self.list.filter(|_| holds) {
             let flags = flags | if lease.lets_in { FOR_ALL } else { 0 };
