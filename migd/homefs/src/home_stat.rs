@@ -10,7 +10,7 @@ use super::abi::{Answer, Reader, Reply, op};
 /// Bit of `getattr_flags`, the first word of a GETATTR and of a STATX: the request names an open file. The kernel names
 /// one when it asks for itself, before a read(2) for example; never for a stat(2), not even for an fstat(2)
 /// (`fuse_getattr`, fs/fuse/dir.c).
-const NAMES_FILE: u32 = 1;
+pub const NAMES_FILE: u32 = 1;
 
 /// The bits of an inode number that a host's kernel is told as they are. Those above them tell file systems apart.
 pub const INODE_BITS: u32 = 48;

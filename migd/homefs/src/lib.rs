@@ -21,8 +21,8 @@
 //! (`host/local_copies.rs`).
 //!
 //! Deliberate choices:
-//! * **The guest's next call sees what anybody does at home.** The host's kernel keeps no attributes, and names only as long
-//!   as home watches their folder. Answers that the host uses again end before home's next word (`home/leases.rs`).
+//! * **The guest's next call sees what anybody does at home.** The host's kernel keeps names and lengths only as long
+//!   as home watches them. Answers that the host uses again end before home's next word (`home/leases.rs`).
 //! * **Home checks permissions, the mount does not** (no `default_permissions`): each path component that the kernel does
 //!   not remember is looked up at home under the caller's ids, with home's ACLs, which the host's kernel could only guess
 //!   at. It may remember a name only if all who could use it may look it up.

@@ -26,6 +26,7 @@ mod features;
 mod file_cache;
 mod file_promises;
 mod file_suites;
+mod free_reads;
 mod group_signals;
 mod guest_view;
 mod home_sockets;

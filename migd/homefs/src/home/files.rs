@@ -116,6 +116,22 @@ fn flags_of_open(shared: &Shared, handle: &Handle, maps: bool) -> u32 {
     }
 }
 
+/// Answers the open of a handle that a guest brings along. The host's kernel drops its pages of the file at this open, so
+/// later reads can go by a lease, like those of a file that is opened away.
+fn open_brought(call: &mut Call<'_>, node: &Node, handle: &Handle, maps: bool) {
+    let flags = flags_of_open(call.shared, handle, maps);
+    put_open_with(call, handle, flags);
+    let is_read =
+        || fcntl(&handle.file, FcntlArg::F_GETFL).is_ok_and(|it| it & libc::O_ACCMODE == libc::O_RDONLY);
+    if node.kind == libc::S_IFREG && !maps && flags & fopen::DIRECT_IO == 0 && is_read() {
+        // The look for writers changes the owner and the signal of its open file, so it must not use the job's.
+        let own = call
+            .assume()
+            .and_then(|()| call.shared.reopen(&handle.file, OFlag::O_RDONLY | OFlag::O_NONBLOCK));
+        own.into_iter().for_each(|file| _ = still_holds(call, node, file.as_fd()));
+    }
+}
+
 pub(super) fn open(call: &mut Call<'_>, body: Request) -> Answer<Done> {
     let node = call.shared.nodes.get(call.header.nodeid)?;
     let flags = body.reader().u32()?;
@@ -126,14 +142,12 @@ pub(super) fn open(call: &mut Call<'_>, body: Request) -> Answer<Done> {
         if intent.maps {
             call.shared.note_mapped(&handle);
         }
-        let flags = flags_of_open(call.shared, &handle, intent.maps);
-        put_open_with(call, &handle, flags);
+        open_brought(call, &node, &handle, intent.maps);
         return Ok(Done::Reply);
     }
     if let Some(handle) = names::take_named(call, &node) {
         let handle = call.shared.handles.open(call.connection.id, handle)?;
-        let flags = flags_of_open(call.shared, &handle, false);
-        put_open_with(call, &handle, flags);
+        open_brought(call, &node, &handle, false);
         return Ok(Done::Reply);
     }
     if let Body::Handle(..) = &node.body {

@@ -1,7 +1,7 @@
 //! Answers of home's that may be used again, until home says that something has changed (`home/leases.rs`).
 //!
-//! The kernel remembers no attributes, and asks for them each time. So this host knows when a program calls stat(2), for
-//! example. Home is asked only once.
+//! The kernel asks for attributes each time, except for some reads (`free_reads.rs`). So this host knows when a program calls
+//! stat(2), for example. Home is asked only once.
 
 use foldhash::{HashMap, HashSet};
 use std::collections::VecDeque;

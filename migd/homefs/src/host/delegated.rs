@@ -17,9 +17,9 @@ use crate::abi::{
 };
 use crate::home_stat::{self, HomeStat};
 
-/// Largest file whose contents are kept, and most files of which they are.
-const LARGEST: u64 = 1 << 20;
-const MOST_WITH_CONTENTS: usize = 16;
+/// Most bytes of contents that are kept, and most files of which they are.
+const MOST_BYTES: usize = 32 << 20;
+const MOST_WITH_CONTENTS: usize = 128;
 
 /// The name of a file while it is renamed. No look-up finds it, but a recall of its folder does. The kernel holds the folder
 /// meanwhile, so each has one such file at most.
@@ -68,6 +68,8 @@ struct State {
     names: HashMap<Name, u64>,
     /// Whole contents by their nodes, the oldest first.
     contents: Vec<(u64, Vec<u8>)>,
+    /// The sum of their lengths.
+    bytes: usize,
     now: Moment,
     /// The last change of any file that is not delegated.
     others_changed: Moment,
@@ -80,15 +82,18 @@ impl State {
     }
 
     fn take_contents(&mut self, node: u64) -> Option<Vec<u8>> {
-        let at = self.contents.iter().position(|(of, _)| *of == node)?;
+        let at = self.contents.iter().rposition(|(of, _)| *of == node)?;
+        self.bytes -= self.contents[at].1.len();
         Some(self.contents.remove(at).1)
     }
 
     fn keep_contents(&mut self, node: u64, bytes: Vec<u8>) {
-        if self.take_contents(node).is_none() && self.contents.len() == MOST_WITH_CONTENTS {
-            self.contents.remove(0);
-        }
+        self.take_contents(node);
+        self.bytes += bytes.len();
         self.contents.push((node, bytes));
+        while self.contents.len() > MOST_WITH_CONTENTS || self.bytes > MOST_BYTES {
+            self.bytes -= self.contents.remove(0).1.len();
+        }
     }
 
     fn change(&mut self, node: u64) -> Moment {
@@ -113,7 +118,7 @@ impl State {
         file.attributes.as_mut()?[SIZE_AT..][..8].copy_from_slice(&size.to_le_bytes());
         (file.changed, file.is_exact) = (now, false);
         file.is_being_filled |= offset == 0;
-        if let Some(mut contents) = self.take_contents(node).filter(|_| size <= LARGEST) {
+        if let Some(mut contents) = self.take_contents(node).filter(|_| size <= MOST_BYTES as u64) {
             contents.resize(size as usize, 0);
             contents[offset as usize..end as usize].copy_from_slice(bytes);
             self.keep_contents(node, contents);
@@ -268,10 +273,12 @@ impl Delegated {
         }
     }
 
-    /// Has a file that is opened read from home again: nothing tells of a stranger's write through an old mapping.
+    /// Has an old file that is opened read from home again: nothing tells of a stranger's write through an old mapping.
     pub fn opened(&self, node: u64, flags: i32) {
         let mut state = self.lock();
-        state.take_contents(node);
+        if !state.files.get(&node).is_some_and(|file| file.is_new) {
+            state.take_contents(node);
+        }
         let overwrites = flags & libc::O_ACCMODE != libc::O_RDONLY && flags & libc::O_APPEND == 0;
         state.files.entry(node).and_modify(|file| file.is_overwritten |= overwrites);
     }
@@ -398,6 +405,16 @@ mod tests {
 
     fn attributes(size: u8) -> [u8; ATTR] {
         std::array::from_fn(|at| if at == SIZE_AT { size } else { 0 })
+    }
+
+    #[test]
+    fn the_oldest_contents_make_room() {
+        let mut state = State::default();
+        for node in [1, 2, 1, 3] {
+            state.keep_contents(node, vec![0; MOST_BYTES / 2]);
+        }
+        assert_eq!([1, 2, 3].map(|node| state.take_contents(node).is_some()), [true, false, true]);
+        assert_eq!(state.bytes, 0);
     }
 
     fn empty_file() -> Delegated {

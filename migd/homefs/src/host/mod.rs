@@ -18,8 +18,10 @@ mod delegated;
 mod disk_cache;
 mod early_opens;
 mod foresight;
+mod free_reads;
 mod fresh;
 mod gates;
+mod giving_back;
 mod init;
 mod libraries;
 mod listings;
@@ -258,6 +260,7 @@ pub struct HostView {
     closing: chores::Chores,
     delegated: Delegated,
     early_opens: Mutex<early_opens::EarlyOpens>,
+    free_reads: free_reads::FreeReads,
     fresh: Fresh,
     gates: gates::Gates,
     mapped: mapped::Mapped,
@@ -339,6 +342,7 @@ impl HostView {
             closing: Default::default(),
             delegated: Delegated::default(),
             early_opens: Mutex::default(),
+            free_reads: Default::default(),
             fresh: Fresh::default(),
             gates: Default::default(),
             mapped: Default::default(),
@@ -377,7 +381,11 @@ impl HostView {
     /// Takes a frame from home: the answer to a request, or a notification. A frame that is neither is refused with
     /// `InvalidData`, and an answer that comes too late is dropped.
     pub fn deliver(&self, frame: &[u8]) -> io::Result<()> {
-        self.take_answer(frame, true)
+        let taken = self.take_answer(frame, true);
+        if abi::OutHeader::parse(frame).is_some_and(|(header, _)| header.unique == 0) {
+            self.review_free_reads();
+        }
+        taken
     }
 
     /// Notes that home has said something on another way, of which guests may hear.
@@ -469,6 +477,7 @@ impl HostView {
     pub fn stop(&self) {
         self.refusing.store(true, Ordering::SeqCst);
         self.boards.set(Closure::Stopped, true);
+        self.end_free_reads(&|_| true);
         self.fail_all();
         // The thread that tells the kernel to ask again may wait for a folder, and so for an answer to a guest.
         for _ in 0..STOP_STEPS {
@@ -526,6 +535,7 @@ impl HostView {
     /// Writes one whole frame to the device.
     fn write(&self, frame: &[u8]) -> io::Result<()> {
         let Some(device) = self.device() else { return Ok(()) };
+        self.end_free_reads_by(frame);
         let passed = self.passthrough.answered(frame);
         // The device takes a frame whole or not at all (fuse_dev_do_write): there is no rest to write.
         match (&*device).write_all(passed.as_deref().unwrap_or(frame)) {

@@ -108,6 +108,11 @@ impl Passthrough {
         Some([&frame[..OUT_HEADER + 8], &flags.to_le_bytes(), &number.to_le_bytes()].concat())
     }
 
+    /// How often the kernel has a file open without passing it through.
+    pub fn opens(&self, node: u64) -> u64 {
+        self.state().ordinary.get(&node).copied().unwrap_or(0)
+    }
+
     /// Notes that somebody wants to write a file. `false`: it is not lent.
     pub fn want(&self, node: u64) -> bool {
         self.state().loans.get_mut(&node).map(|loan| loan.is_wanted = true).is_some()

@@ -248,6 +248,8 @@ impl Remembered {
         }
         state.answer(thread, folder);
         self.has_answered.store(true, Ordering::Release);
+        drop(state);
+        view.end_free_reads(&|read| read.nodeid == node);
     }
 
     fn start(&self, view: &HostView) -> bool {
@@ -307,6 +309,18 @@ impl Remembered {
             drop(state);
             self.changed.notify_all();
         }
+    }
+
+    /// Has the kernel told to ask again for the names of a regular file. Returns whether it has been told already.
+    pub fn drop_names_of(&self, file: u64) -> bool {
+        let mut state = self.lock();
+        if state.places.contains_key(&file) {
+            state.expire_file(file);
+            self.note_unsure(&state);
+            self.changed.notify_all();
+        }
+        // First passes stand before all others.
+        state.passes.front().into_iter().chain(&state.passing).all(|pass| pass.number > 0)
     }
 
     /// Forgets the names in a folder that the kernel has forgotten itself.

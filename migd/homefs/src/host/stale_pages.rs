@@ -27,14 +27,14 @@ const UNKNOWN: u64 = u64::MAX;
 /// The files whose pages are dropped.
 #[derive(Default)]
 pub struct StalePages {
-    /// The threads that open files for this purpose.
-    openers: Mutex<Vec<u32>>,
+    /// The threads that open files in this way, and the flags that they want.
+    openers: Mutex<Vec<(u32, u32)>>,
     /// The nodes that home has named. The kernel may still have their old lengths.
     changed: Mutex<BTreeSet<u64>>,
 }
 
 impl StalePages {
-    fn openers(&self) -> MutexGuard<'_, Vec<u32>> {
+    fn openers(&self) -> MutexGuard<'_, Vec<(u32, u32)>> {
         self.openers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -47,31 +47,29 @@ impl StalePages {
         self.changed().remove(&node);
     }
 
-    /// `ESTALE`: the kernel does not know the file.
-    fn open(&self, root: &Path, node: u64, size: Option<u64>) -> io::Result<()> {
-        let open = || {
-            let thread = nix::unistd::gettid().as_raw() as u32;
-            let handle = handle_of_node(node).ok_or(io::ErrorKind::InvalidInput)?;
-            self.openers().push(thread);
-            let opened =
-                File::open(root).and_then(|root| file_handle::open(root.as_fd(), &handle, libc::O_RDONLY));
-            self.openers().retain(|other| *other != thread);
-            let file = opened?;
-            size.map_or(Ok(()), |size| renew_size(file.as_fd(), size))
-        };
-        AsksHome::ask(open)?
+    /// Opens a file without a word to home, with these flags of [`fopen`]. `ESTALE`: the kernel does not know the file.
+    pub fn open(&self, root: &Path, node: u64, flags: u32) -> io::Result<File> {
+        let thread = nix::unistd::gettid().as_raw() as u32;
+        let handle = handle_of_node(node).ok_or(io::ErrorKind::InvalidInput)?;
+        self.openers().push((thread, flags));
+        let opened =
+            File::open(root).and_then(|root| file_handle::open(root.as_fd(), &handle, libc::O_RDONLY));
+        self.openers().retain(|(other, _)| *other != thread);
+        opened.map(File::from)
     }
 
     /// Answers a request, if it belongs to such an open.
     pub fn answer(&self, header: &InHeader, body: &[u8]) -> Option<Vec<u8>> {
         let bare = |error| Some(abi::bare_reply(header.unique, error).to_vec());
-        let is_ours = || self.openers().contains(&header.pid);
+        let wanted =
+            || self.openers().iter().find(|(thread, _)| *thread == header.pid).map(|(_, flags)| *flags);
+        let is_ours = || wanted().is_some();
         let flags = match header.opcode {
             op::RELEASE | op::RELEASEDIR if Reader(body).u64() == Ok(HANDLE) => return bare(0),
             // The kernel has forgotten the file.
             op::LOOKUP if is_ours() => return bare(-libc::ESTALE),
             op::OPENDIR if is_ours() => fopen::KEEP_CACHE,
-            op::OPEN if is_ours() => fopen::NOFLUSH,
+            op::OPEN => wanted()? | fopen::NOFLUSH,
             _ => return None,
         };
         // The header, and `struct fuse_open_out`.
@@ -99,7 +97,11 @@ impl HostView {
     pub(super) fn renew_pages(&self, node: u64, size: Option<u64>) -> bool {
         static WARNED: Once = Once::new();
         let Some(root) = self.names.root() else { return false };
-        let Err(error) = self.stale_pages.open(root, node, size) else { return true };
+        let renew = || {
+            let file = self.stale_pages.open(root, node, 0)?;
+            size.map_or(Ok(()), |size| renew_size(file.as_fd(), size))
+        };
+        let Err(error) = AsksHome::ask(renew).and_then(|renewed| renewed) else { return true };
         // The file, the house or home is gone.
         if !matches!(
             error.raw_os_error(),

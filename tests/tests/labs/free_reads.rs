@@ -1,0 +1,105 @@
+//! Tests files that the host's kernel reads without asking (`migd/homefs/src/host/free_reads.rs`).
+
+use crate::steps::{WAIT, lab, tour};
+use std::fs;
+use systest::require_labs;
+
+/// `make_free` reads a file until that goes without a wait. `at_home` has a shell there run a command.
+const READER: &str = r#"
+import resource, subprocess
+def switches(): return sum(resource.getrusage(resource.RUSAGE_THREAD)[-2:])
+def make_free(fd):
+    for _ in range(2000):
+        before = switches()
+        for _ in range(100): os.pread(fd, 1, 0)
+        if switches() - before < 10: return
+    sys.exit("each read asks")
+def at_home(command):
+    print(command + "; echo", flush=True); return input()
+def new_file(name, is_own):
+    if is_own:
+        with open(name, "w") as file: file.write("old")
+    else: at_home("printf old >" + name)
+    return os.open(name, os.O_RDONLY)
+# Before Linux 6.13, home leases no file that has just changed.
+kinds = [True, False][:1 + (tuple(map(int, os.uname().release.split(".")[:2])) >= (6, 13))]
+wait("0")
+"#;
+
+fn run(program: &str, nodes: &[&str]) {
+    let lab = lab();
+    fs::write(lab.srv("node1", "jobs/job.py"), format!("{WAIT}{READER}{program}")).expect("written");
+    let job = "cd /srv/jobs; mkfifo back; { mosrun -J away /usr/bin/python3 job.py <back; echo $? >&2; } | sh >back";
+    let running = lab.start("node1", job);
+    lab.await_job("node1", "away");
+    tour(&lab, nodes);
+    assert_eq!(running.end().stderr, "0\n");
+}
+
+#[test]
+fn the_next_read_has_each_change() {
+    require_labs!();
+    const CHANGES: &str = r#"
+changes = {"printf new 1<>F": b"new", "printf er >>F": b"older", "truncate -s 1 F": b"o",
+           "ln F F.2; printf b 1<>F.2": b"bld", "mv F F.2; printf e 1<>F.2": b"eld"}
+for number, (change, wanted) in enumerate(changes.items()):
+    for is_own in kinds:
+        for shell in at_home, os.system:
+            name = f"{number}{is_own}{shell.__name__}"
+            fd = new_file(name, is_own); make_free(fd); shell(change.replace("F", name))
+            assert os.pread(fd, 9, 0) == wanted, name
+fd = os.open("written", os.O_RDWR | os.O_CREAT)
+for length in range(1, 5):
+    os.write(fd, b"x"); assert os.pread(fd, 9, 0) == b"x" * length; make_free(fd)
+"#;
+    run(CHANGES, &["node2"]);
+}
+
+#[test]
+fn stat_has_homes_numbers() {
+    require_labs!();
+    // stat(1) asks only for the attributes that it prints.
+    const LOOKS: &str = r#"
+for is_own in kinds:
+    name = str(is_own); fd = new_file(name, is_own); right = at_home("stat --printf %d:%i " + name)
+    shown = lambda found: f"{found.st_dev}:{found.st_ino}"
+    for _ in range(40):
+        make_free(fd); assert shown(os.fstat(fd)) == right
+        make_free(fd); assert shown(os.stat(name)) == right
+    make_free(fd); assert subprocess.getoutput("stat -c %d:%i " + name) == right
+"#;
+    run(LOOKS, &["node2"]);
+}
+
+#[test]
+fn a_file_that_comes_along_is_free_too() {
+    require_labs!();
+    const BRINGS: &str = r#"
+installed = os.open("/etc/passwd", os.O_RDONLY)
+for step in "123":
+    fd = new_file("file" + step, kinds[-1]); right = os.fstat(fd)[1:3]; make_free(fd); wait(step)
+    for each in (installed, fd)[:len(kinds)]: make_free(each)
+    at_home(f"printf {step} 1<>file{step}")
+    assert (os.pread(fd, 1, 0).decode(), os.fstat(fd)[1:3]) == (step, right)
+"#;
+    run(BRINGS, &["node2", "node1", "node2", "node3"]);
+}
+
+#[test]
+fn the_kernel_remembers_missing_names_that_a_trail_has_brought() {
+    require_labs!();
+    if linux::kernel::version() < (6, 2) {
+        return skips::skip_this("the kernel remembers no names before Linux 6.2");
+    }
+    const SEARCHES: &str = r#"
+def search():
+    for name in "etc", "usr", "usr/lib", "usr/share", "usr/bin": os.access(f"/{name}/nonesuch", os.F_OK)
+for step in "12":
+    subprocess.run([sys.executable, "-c", "import json"]); search(); subprocess.run([sys.executable, "-c", "import unittest"])
+    before = switches()
+    for _ in range(200): search(); os.access("/etc/ld.so.preload", os.F_OK)
+    assert switches() - before < 100, step
+    wait(step)
+"#;
+    run(SEARCHES, &["node2", "node3", "node1"]);
+}
