@@ -4,7 +4,6 @@ use crate::preflight;
 use crate::sandbox::OTHER_KIN;
 use crate::target::intake::NO_ROOM;
 use api::{ApiError, Blocker, ErrorKind};
-
 use checkpoint::tracee::{TraceeError, goes_on};
 
 /// Why a move has failed. The process runs where it was, unless the reason says otherwise.

@@ -37,7 +37,6 @@ pub(super) struct Coming {
     pub keeper: Option<Keeper>,
     /// The guest was here before, and its memory still is.
     pub is_back: bool,
-
     /// Sockets of the job stay at home.
     pub lacks_sockets: Arc<AtomicBool>,
     /// Ranges of mapped files that are to be read as soon as they are mapped.
@@ -70,7 +69,6 @@ impl Coming {
             keeper: None,
             is_back: false,
             lacks_sockets: Arc::default(),
-
             in_use: BTreeMap::new(),
             kins: Vec::new(),
             root: welcome.setup.root,

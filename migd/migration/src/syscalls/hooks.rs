@@ -103,7 +103,6 @@ pub trait SupervisorHooks: Send + Sync {
     fn may_execute(&self, _tid: i32) -> bool {
         true
     }
-
     /// Whether home hears nothing when a copy of a guest's descriptor is closed.
     fn closes_quietly(&self) -> bool {
         false
