@@ -194,17 +194,19 @@ fn a_retreat_is_held_through_signals_and_freezes() {
 }
 
 #[test]
-fn system_calls_that_are_not_told_cost_nothing() {
+fn system_calls_that_are_not_told_do_not_wait() {
     if unprivileged() {
         return;
     }
     let mut victim = Victim::start();
-    let measure = "min((lambda a:([os.getpid() for _ in range(50000)],time.thread_time()-a)[1])(time.thread_time()) for _ in range(20))";
-    let before: f64 = victim.ask(measure).parse().expect("seconds");
     let (_supervisor, _, _) = victim.supervise();
-    let after: f64 = victim.ask(measure).parse().expect("seconds");
-    eprintln!("getpid: {:.0} ns before, {:.0} ns with the filter", before * 2e4, after * 2e4);
-    assert!(after < before * 1.6, "{before} s, {after} s");
+    let mut waits_of = |call: &str| -> u32 {
+        let waits = "__import__('resource').getrusage(0).ru_nvcsw";
+        let count = format!("-{waits}+([os.{call}() for _ in range(5000)],{waits})[1]");
+        victim.ask(&count).parse().expect("a number")
+    };
+    let (told, native) = (waits_of("getppid"), waits_of("getpid"));
+    assert!(told > 10 && native <= 10, "{told} and {native} waits");
 }
 
 #[test]
