@@ -17,8 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const MAP_DROPPABLE: libc::c_int = 8;
 /// Most files that are open at a time while mappings of them are made.
 const OPEN_FILES: usize = 64;
-/// Zeros written over a private copy of a file's page.
-static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
+/// Most zeros that are written at once over private copies of a file's pages, bytes.
+const ZEROS: u64 = 64 << 10;
 
 /// Most ranges of one call that drops pages: a page of them.
 const VECTOR: usize = 256;
@@ -351,8 +351,8 @@ impl Contents {
             }
             let (mut at, end) = (addr.max(vma.start), (addr + len).min(vma.end));
             while at < end {
-                let n = (end - at).min(ZEROS.len() as u64);
-                self.data(tracee, at, &ZEROS[..n as usize])?;
+                let n = (end - at).min(ZEROS);
+                self.data(tracee, at, &vec![0; n as usize])?;
                 at += n;
             }
         }
