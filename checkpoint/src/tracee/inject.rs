@@ -46,7 +46,7 @@ impl Tracee {
     /// Whether a thread is the leader of others. If the process is killed, such a thread's end is reported only after theirs have
     /// been waited for, so a wait for it alone would never end.
     pub(super) fn leads_others(&self, tid: i32) -> bool {
-        self.threads.len() > 1 && tid == self.process()
+        (self.is_part || self.threads.len() > 1) && tid == self.process()
     }
 
     /// Length of the scratch area, bytes.

@@ -39,6 +39,7 @@ mod steering;
 mod stops;
 pub mod stub;
 mod tasks;
+mod transfers;
 mod vdso;
 mod way_back;
 
@@ -142,6 +143,8 @@ pub struct Tracee {
     /// The leader is to end when the process is let go.
     leaves: bool,
     threads: Vec<Thread>,
+    /// This tracer may hold further threads of the process.
+    is_part: bool,
     group_stop: Option<u8>,
     stub: Option<Stub>,
     /// A SIGSTOP came while system calls were injected. It cannot be blocked, so it is sent again later.
@@ -171,7 +174,8 @@ struct Stub {
 }
 
 impl Tracee {
-    /// Freezes a process: no thread of it runs when this returns. Nothing in the process is changed.
+    /// Freezes a process: no thread of it runs when this returns. Nothing in the process is changed, but that a thread may get
+    /// a page of code to finish a transfer.
     ///
     /// The parent sees nothing. A stub left by an earlier tracer is found and used again.
     pub fn freeze(pid: i32) -> Result<Tracee, TraceeError> {
@@ -211,6 +215,7 @@ impl Tracee {
             leader: None,
             leaves: false,
             threads: Vec::new(),
+            is_part: false,
             group_stop: None,
             stub: None,
             stop_owed: false,
@@ -558,6 +563,7 @@ impl Thread {
 
     /// Reads a stopped thread of a program.
     fn read(mem: &File, tid: i32) -> Result<Thread, TraceeError> {
+        transfers::finish(tid);
         let mut found = tasks::read_thread(mem, tid)?;
         let mut read = |at: u64, buffer: &mut [u8]| mem.read_exact_at(buffer, at).is_ok();
         let undone = restart::undo_restart(&mut found.regs, &mut read);

@@ -4,7 +4,7 @@
 //! before it has its answer, but it stops before it runs its program again.
 
 use super::naps::Naps;
-use super::{STOP_LIMIT, restart, tasks};
+use super::{STOP_LIMIT, restart, tasks, transfers};
 use linux::ptrace::{self, Stop};
 use std::collections::BTreeSet;
 use std::marker::PhantomData;
@@ -80,6 +80,9 @@ fn let_go(tid: i32, is_told: &dyn Fn(i64) -> bool) -> bool {
         Ok(Some(Stop::Signal(signal))) => signal,
         Ok(Some(_)) => 0,
     };
+    if signal == 0 {
+        transfers::finish(tid);
+    }
     // An error: the thread has been killed.
     let _ = ptrace::regs(tid).and_then(|mut regs| {
         let is_amended = restart::hide_interrupt(&mut regs)

@@ -40,8 +40,8 @@ const BARE_EINTR_WAITS: [libc::c_long; 8] = [
 
 /// Transfers that answer a bare `EINTR` too: on a socket with a time-out (socket(7), SO_RCVTIMEO), and on a FUSE file
 /// whose server was told of the interrupt (FUSE cannot answer `ERESTARTSYS`, fs/fuse/dev.c). Opening a FIFO is among
-/// them.
-const BARE_EINTR_TRANSFERS: [libc::c_long; 24] = [
+/// them, and so is fallocate(2), which any signal ends on hugetlbfs and on the tmpfs of older kernels.
+const BARE_EINTR_TRANSFERS: [libc::c_long; 27] = [
     libc::SYS_open,
     libc::SYS_openat,
     libc::SYS_openat2,
@@ -66,6 +66,9 @@ const BARE_EINTR_TRANSFERS: [libc::c_long; 24] = [
     libc::SYS_sendmsg,
     libc::SYS_accept,
     libc::SYS_accept4,
+    libc::SYS_sendmmsg,
+    libc::SYS_connect,
+    libc::SYS_fallocate,
 ];
 
 /// Whether the thread is in a call that the kernel will repeat, or end with `EINTR`, when it goes on.
@@ -117,6 +120,8 @@ pub fn hide_interrupt(regs: &mut Regs) -> bool {
         // Waits are never repeated after a handler, transfers as the signal's action says (signal(7)).
         EINTR if BARE_EINTR_WAITS.contains(&nr) => ERESTARTNOHAND,
         EINTR if BARE_EINTR_TRANSFERS.contains(&nr) => ERESTARTSYS,
+        // tcdrain(3).
+        EINTR if nr == libc::SYS_ioctl && regs.rsi() == libc::TCSBRK && regs.rdx() != 0 => ERESTARTNOHAND,
         // The kernel has no restart block of this sleep yet.
         EFAULT if [libc::SYS_nanosleep, libc::SYS_clock_nanosleep].contains(&nr) => ERESTARTNOHAND,
         EFAULT if nr == libc::SYS_restart_syscall => ERESTART_RESTARTBLOCK,
@@ -357,6 +362,8 @@ mod tests {
             (libc::SYS_epoll_wait, EINTR, ERESTARTNOHAND),
             (libc::SYS_read, EINTR, ERESTARTSYS),
             (libc::SYS_openat, EINTR, ERESTARTSYS),
+            (libc::SYS_connect, EINTR, ERESTARTSYS),
+            (libc::SYS_fallocate, EINTR, ERESTARTSYS),
             (libc::SYS_statx, ENOMEM, ERESTARTNOINTR),
             (libc::SYS_clock_nanosleep, EFAULT, ERESTARTNOHAND),
             (libc::SYS_restart_syscall, EFAULT, ERESTART_RESTARTBLOCK),
@@ -368,7 +375,8 @@ mod tests {
         for mut regs in [
             stopped_in(libc::SYS_read, 17),
             stopped_in(libc::SYS_read, EFAULT),
-            stopped_in(libc::SYS_connect, EINTR),
+            stopped_in(libc::SYS_close, EINTR),
+            stopped_in(libc::SYS_ioctl, EINTR),
             stopped_in(libc::SYS_mmap, ENOMEM),
         ] {
             assert!(!hide_interrupt(&mut regs) && !is_interrupted(&regs));

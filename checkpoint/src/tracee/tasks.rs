@@ -399,6 +399,9 @@ fn let_go_now(tid: i32) -> bool {
         Ok(None) if !stands => return false,
         Ok(_) => 0,
     };
+    if signal == 0 {
+        super::transfers::finish(tid);
+    }
     amend_result(tid);
     ptrace::detach(tid, signal).is_ok()
 }

@@ -59,6 +59,7 @@ const CHANGED_FILES: &str = "checkpoint/tests/roundtrip/changed_files.rs";
 const ORDINARY_USER: &str = "checkpoint/tests/roundtrip/ordinary_user.rs";
 const OBJECTS: &str = "checkpoint/tests/roundtrip/objects.rs";
 const OTHER_CPUS: &str = "checkpoint/tests/roundtrip/other_cpus.rs";
+const TRANSFERS: &str = "tests/tests/labs/transfers.rs";
 const GUEST_VIEW: &str = "tests/tests/labs/guest_view.rs";
 const JOBS: &str = "tests/tests/labs/jobs.rs";
 const MOVED_TREES: &str = "tests/tests/labs/trees.rs";

@@ -76,6 +76,7 @@ mod steps;
 mod storm;
 mod terminal;
 mod threads;
+mod transfers;
 mod trees;
 mod unix_sockets;
 mod urings;

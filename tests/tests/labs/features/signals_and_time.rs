@@ -1,8 +1,8 @@
 //! Rows of the feature table about signals and time.
 
 use super::{
-    CLOCKS, CPU_TIME, Feature, GROUP_SIGNALS, GUEST_VIEW, Instead, JOBS, MOVED, Refused, Same, VICTIMS,
-    WAITS, Yes,
+    CLOCKS, CPU_TIME, Feature, GROUP_SIGNALS, GUEST_VIEW, Instead, JOBS, MOVED, Refused, Same, TRANSFERS,
+    VICTIMS, WAITS, Yes,
 };
 
 pub const FEATURES: &[Feature] = &[
@@ -72,6 +72,12 @@ pub const FEATURES: &[Feature] = &[
         Yes(VICTIMS, "waits_until_a_time_and_for_locks"),
         Same,
         "sleeps until a time of a clock of CPU time wait longer: the kernel counts anew; migrate refuses locks",
+    ),
+    (
+        "large reads and writes that are half done",
+        Yes(TRANSFERS, "an_image_has_the_rest_of_a_transfer"),
+        Yes(TRANSFERS, "no_move_shortens_a_transfer"),
+        "the call [returns all bytes](internals/system-calls.md#transfers-that-a-freeze-meets)",
     ),
     (
         "handlers that interrupt them, SA_RESTART or not",

@@ -1,0 +1,71 @@
+//! Large reads and writes that a freeze meets half way. The program must get all of their bytes from one call.
+
+use crate::steps::{WAIT, await_step, expect_at, go_on, lab, start};
+use std::fs;
+use systest::lab::wait_for;
+use systest::require_labs;
+
+const TRANSFERS: &str = include_str!("../../programs/transfers.py");
+
+#[test]
+fn no_move_shortens_a_transfer() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, TRANSFERS);
+    let mut at = "node1";
+    let manners = ["", "", "--stop", "--post-copy", "--stop", "--post-copy"];
+    for (step, (to, manner)) in ["node2", "node3", "node1"].into_iter().cycle().zip(manners).enumerate() {
+        expect_at(&lab, &step.to_string(), at);
+        lab.sh("node1", &format!("migrate {manner} job:away {to}")).ok();
+        go_on(&lab, &step.to_string());
+        at = to;
+    }
+    assert_eq!(running.end().ok(), "wrong:\n");
+}
+
+#[test]
+fn an_image_has_the_rest_of_a_transfer() {
+    require_labs!();
+    let lab = lab();
+    fs::write(lab.srv("node1", "jobs/job.py"), format!("{WAIT}{TRANSFERS}")).expect("written");
+    let mut running =
+        lab.start("node1", "cd /srv/jobs; /usr/bin/python3 job.py >said 2>&1 & echo $! >pid; wait");
+    for step in 0..6 {
+        await_step(&lab, &step.to_string());
+        if step % 3 == 0 {
+            lab.sh("node1", &format!("cd /srv/jobs; migckpt dump $(cat pid) --to image{step}")).ok();
+            running.end();
+            running = lab.start("node1", &format!("migckpt restore /srv/jobs/image{step}"));
+        }
+        go_on(&lab, &step.to_string());
+    }
+    running.end().ok();
+    assert_eq!(lab.sh("node1", "cat /srv/jobs/said").ok(), "wrong:\n");
+}
+
+/// `python3 -u` drops what a write has left.
+#[test]
+fn slow_readers_get_all_bytes_through_moves_and_a_cut() {
+    require_labs!();
+    let lab = lab();
+    let script = r#"cd /srv/jobs
+        sip() { for n in 0 1 2 3; do head -c 300000; touch $1$n; until [ -e $n.on ]; do sleep 0.05; done; done; cat; }
+        say() { /usr/bin/python3 -uc 'print("x" * 4999999)'; }
+        if [ "$1" ]; then say | sip inside | wc -c >count & say; wait
+        else mosrun -J away sh job.sh job | sip outside | wc -c; cat count; fi"#;
+    fs::write(lab.srv("node1", "jobs/job.sh"), script).expect("written");
+    let running = lab.start("node1", "sh /srv/jobs/job.sh");
+    for (step, to) in [Some("node2"), None, Some("node3"), Some("node1")].into_iter().enumerate() {
+        await_step(&lab, &format!("inside{step}"));
+        await_step(&lab, &format!("outside{step}"));
+        if let Some(to) = to {
+            lab.migrate("away", to);
+        } else {
+            lab.verb("partition", &["node2"]).ok();
+            wait_for("the pause", || (lab.sh("node2", "pgrep -r t python3").status == 0).then_some(()));
+            lab.verb("heal", &[]).ok();
+        }
+        go_on(&lab, &step.to_string());
+    }
+    assert_eq!(running.end().ok(), "5000000\n5000000\n");
+}
