@@ -24,6 +24,8 @@ pub const WITH_EARLY_OPENS: u32 = 43;
 pub const WITH_TRAILS: u32 = 43;
 /// The first version whose homes tell of a folder's files from the guest's own on (`home/large_folders.rs`).
 pub const WITH_ORDERS: u32 = 43;
+/// The first version whose hosts take a delegation with the answer to a GETATTR or a TMPFILE.
+pub const WITH_LATE_DELEGATIONS: u32 = 45;
 
 /// Largest WRITE (and READ) this file system negotiates, bytes.
 pub const MAX_WRITE: u32 = 1 << 20;
@@ -290,7 +292,8 @@ pub const FRESH: u64 = 1 << 57;
 /// Bit in the number of a reply to a CREATE, MKDIR or OPEN with `O_TRUNC`: the caller owns the file, and only a full or
 /// broken disk can hinder changes of it. The host may answer them before home has made them. In a reply to an UNLINK,
 /// the same holds for the caller's next removals in the folder, and in one to a SETATTR for like changes. In a reply to
-/// a LOOKUP, the name leads to a delegated file until [`NOTIFY_RECALL`].
+/// a LOOKUP, the name leads to a delegated file until [`NOTIFY_RECALL`]. In one to a GETATTR, the file is delegated from now on,
+/// and [`WHOLE`] adds that nobody else has it open or mapped.
 pub const OWNED: u64 = 1 << 56;
 /// In a reply to [`op::READ_UNLESS`], instead of an error: home has the same bytes as the host.
 pub const SAME: i32 = 0x4d47;
@@ -300,6 +303,8 @@ pub const FMODE_EXEC: u32 = 0o40;
 pub const POLL_SCHEDULE_NOTIFY: u32 = 1;
 /// Flag in `fuse_write_in.write_flags`: the bytes come from the page cache, and the kernel has guessed the file handle.
 pub const WRITE_CACHE: u32 = 1;
+/// Flag in the same field: the write passes by the kernel's pages (`fuse_direct_io`).
+pub const WRITE_LOCKOWNER: u32 = 2;
 /// Flag in `fuse_read_in.read_flags`: a program calls read(2), and the kernel does not fill a page of its cache
 /// (`fuse_direct_io`).
 pub const READ_LOCKOWNER: u32 = 2;
@@ -341,12 +346,13 @@ impl InHeader {
         }
     }
 
-    /// The delegated file whose name a host follows through a rename. The host appends its node, which older homes pass over.
+    /// The delegated file whose name a host follows through a rename or a removal. The host appends its node, which older homes pass over.
     pub fn renamed_file(&self, body: &[u8]) -> Option<u64> {
         // `struct fuse_rename_in` or `struct fuse_rename2_in`, and both names.
         let mut r = match self.opcode {
             op::RENAME => Reader(body.get(8..)?),
             op::RENAME2 => Reader(body.get(16..)?),
+            op::UNLINK => return Reader(body.splitn(2, |&byte| byte == 0).nth(1)?).u64().ok(),
             _ => return None,
         };
         r.string().and_then(|_| r.string()).and_then(|_| r.u64()).ok()

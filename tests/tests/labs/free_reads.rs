@@ -26,7 +26,8 @@ kinds = [True, False][:1 + (tuple(map(int, os.uname().release.split(".")[:2])) >
 wait("0")
 "#;
 
-fn run(program: &str, nodes: &[&str]) {
+/// Runs a program behind [`READER`], and moves it to these nodes at its steps.
+pub fn run(program: &str, nodes: &[&str]) {
     let lab = lab();
     fs::write(lab.srv("node1", "jobs/job.py"), format!("{WAIT}{READER}{program}")).expect("written");
     let job = "cd /srv/jobs; mkfifo back; { mosrun -J away /usr/bin/python3 job.py <back; echo $? >&2; } | sh >back";

@@ -48,6 +48,7 @@ mod memory_files;
 mod natives;
 mod new_pids;
 mod new_programs;
+mod open_files;
 mod owners;
 mod package;
 mod page;

@@ -13,7 +13,7 @@ use nix::unistd::{AccessFlags, Gid, Uid};
 
 use super::devices::{Found, Shown, put_attr};
 use super::nodes::{Body, Node};
-use super::{Brings, Call, files, names, number, places};
+use super::{Brings, Call, delegations, files, names, number, places};
 use crate::abi::{Answer, FRESH, OWNED, Reader, Reply, TOKEN_DIR_ID, fattr};
 use crate::home_stat::{self, HomeStat};
 
@@ -26,6 +26,7 @@ pub(super) fn getattr(call: &mut Call<'_>, r: Reader<'_>) -> Answer<()> {
     if is_folder || node.kind == libc::S_IFREG && !node.is_stream() {
         call.brings = Brings { marks: FRESH, said: call.shared.said.load(Ordering::SeqCst), ..call.brings };
     }
+    call.brings.grant = delegations::of_open_file(call, &node, r.0);
     let home = put_attributes(call, &node)?;
     if home_stat::is_asked(call.header.opcode, r.0) {
         home.put(&mut call.thread.reply);

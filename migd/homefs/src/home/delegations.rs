@@ -9,21 +9,30 @@ use std::ffi::CStr;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use foldhash::HashMap;
+use foldhash::{HashMap, HashSet};
 use linux::file_events::FileEvents;
 use linux::file_handle::{self, FileHandle};
-use nix::fcntl::AtFlags;
+use linux::file_lock::nobody_else_has;
+use nix::fcntl::{AtFlags, FcntlArg, OFlag, fcntl};
 use nix::sys::fanotify::MaskFlags;
 use nix::sys::stat::fstatat;
 
 use super::devices::Found;
+use super::files::may_change_ahead;
 use super::nodes::Node;
 use super::{Call, Shared, early_opens, listings, watch_limit};
-use crate::abi::{InHeader, NOTIFY_RECALL, Reply, WITH_EARLY_OPENS, op};
+use crate::abi::{
+    InHeader, NOTIFY_RECALL, OPENED, OWNED, Reader, Reply, WHOLE, WITH_EARLY_OPENS, WITH_LATE_DELEGATIONS,
+    fopen, op, opened_len,
+};
+use crate::home_stat;
 
 /// Most watches. Beyond them, all delegations are recalled.
 const MOST: usize = 1024;
+/// Reads from one step of [`of_open_file`] to the next.
+const READS: u32 = 8;
 /// The events that guests may cause without a recall.
 const USES: MaskFlags = MaskFlags::FAN_OPEN.union(MaskFlags::FAN_MODIFY);
 /// The events of a file. Its attributes change when it loses a name.
@@ -35,6 +44,22 @@ const OF_FOLDER: MaskFlags = MaskFlags::FAN_ATTRIB.union(MaskFlags::FAN_ONDIR);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Grant {
     recalls: u64,
+    /// Nobody else has the file open or mapped.
+    is_sole: bool,
+}
+
+impl Grant {
+    /// Has an answer bring the delegation. Returns the bits for the answer's number.
+    pub fn put(self, reply: &mut Reply, opcode: u32) -> u64 {
+        if matches!(opcode, op::LOOKUP | op::GETATTR) {
+            return if self.is_sole { OWNED | WHOLE } else { OWNED };
+        }
+        // The flags follow the handle in `struct fuse_open_out`.
+        let at = opened_len(opcode) - OPENED + 8;
+        let flags = Reader(&reply.body()[at..]).u32().unwrap_or(0);
+        reply.put_u64_at(at, (flags | fopen::DELEGATED).into());
+        0
+    }
 }
 
 /// The delegated files, and the folders in which hosts know names of them.
@@ -48,6 +73,8 @@ pub struct Delegations {
     watches: usize,
     /// The node that each thread opens or changes for a guest, and the events that the host expects of that.
     at_work: HashMap<i32, (u64, MaskFlags)>,
+    /// The nodes of files that guests have written lately.
+    written: HashSet<u64>,
     recalls: u64,
 }
 
@@ -55,6 +82,31 @@ pub struct Delegations {
 pub(super) fn of_file(call: &Call<'_>, node: &Node, file: BorrowedFd<'_>) -> Option<Grant> {
     early_opens::supply(call);
     call.shared.leases.with_delegations(|all| all.watch(call.shared, node, file))
+}
+
+/// Delegates an open file at the GETATTR of a read (`struct fuse_getattr_in`), if the guests write it or may do so. It has come with
+/// the job, or its delegation was recalled. It is watched for some reads first, so one that strangers use all the time stays as it is.
+pub(super) fn of_open_file(call: &Call<'_>, node: &Node, request: &[u8]) -> Option<Grant> {
+    let (shared, opcode) = (call.shared, call.header.opcode);
+    let is_of_read = opcode == op::GETATTR && !home_stat::is_asked(opcode, request);
+    (is_of_read && call.connection.wire.version() >= WITH_LATE_DELEGATIONS).then_some(())?;
+    let handle = shared.handles.get(Reader(request.get(8..)?).u64().ok()?).ok()?;
+    (handle.questions.fetch_add(1, Ordering::Relaxed) % READS == READS - 1).then_some(())?;
+    let (file, flags) =
+        (handle.file.as_fd(), OFlag::from_bits_retain(fcntl(&handle.file, FcntlArg::F_GETFL).ok()?));
+    let is_written = flags & OFlag::O_ACCMODE != OFlag::O_RDONLY
+        || shared.leases.with_delegations(|all| all.written.contains(&node.id));
+    let is_fit = is_written
+        && handle.open_flags & fopen::DIRECT_IO == 0
+        && !shared.is_mapped(file)
+        && may_change_ahead(node.device, &handle, flags);
+    is_fit.then_some(())?;
+    let grant = shared.leases.with_delegations(|all| {
+        let was_watched = all.has(node.id);
+        all.watch(shared, node, file).filter(|_| was_watched)
+    })?;
+    // A process at home may have mapped the very description that a job has brought.
+    Some(Grant { is_sole: !handle.handed_over && nobody_else_has(file), ..grant })
 }
 
 /// Delegates the name under which a guest has `found` the file `node`, if the file is delegated.
@@ -66,7 +118,7 @@ pub(super) fn of_name(
     found: &Found,
 ) -> Option<Grant> {
     let (grant, place) = call.shared.leases.with_delegations(|all| {
-        let before = all.handles.contains_key(&node).then_some(Grant { recalls: all.recalls })?;
+        let before = all.handles.contains_key(&node).then_some(all.grant())?;
         let place = folder.fd().ok()?;
         all.watch(call.shared, folder, place.as_fd()).map(|_| (before, place))
     })?;
@@ -111,7 +163,11 @@ impl Delegations {
             self.nodes.insert(handle.clone(), node.id);
             self.handles.insert(node.id, handle);
         }
-        Some(Grant { recalls: self.recalls })
+        Some(self.grant())
+    }
+
+    fn grant(&self) -> Grant {
+        Grant { recalls: self.recalls, is_sole: false }
     }
 
     /// Whether a file is delegated.
@@ -122,8 +178,16 @@ impl Delegations {
     /// Notes that a thread begins a request of a host that speaks this version.
     pub fn begin(&mut self, thread: i32, header: &InHeader, body: &[u8], version: u32) {
         if let Some(node) = header.renamed_file(body) {
-            self.at_work.insert(thread, (node, MaskFlags::FAN_MOVE_SELF));
+            let event =
+                if header.opcode == op::UNLINK { MaskFlags::FAN_ATTRIB } else { MaskFlags::FAN_MOVE_SELF };
+            self.at_work.insert(thread, (node, event));
             return;
+        }
+        if matches!(header.opcode, op::WRITE | op::WRITE_AHEAD) {
+            if self.written.len() >= MOST {
+                self.written.clear();
+            }
+            self.written.insert(header.nodeid);
         }
         let opened = matches!(header.opcode, op::OPEN | op::OPEN_AHEAD).then_some(header.nodeid);
         let events = match header.opcode {
@@ -134,10 +198,10 @@ impl Delegations {
         self.at_work.extend(opened.or(header.changed_file(body)).map(|node| (thread, (node, events))));
     }
 
-    /// Notes that the events of a thread's request have been taken. Returns whether its grant still holds.
-    pub fn end(&mut self, thread: i32, grant: Option<Grant>) -> bool {
+    /// Notes that the events of a thread's request have been taken. Returns its grant if that still holds.
+    pub fn end(&mut self, thread: i32, grant: Option<Grant>) -> Option<Grant> {
         self.at_work.remove(&thread);
-        grant == Some(Grant { recalls: self.recalls })
+        grant.filter(|grant| grant.recalls == self.recalls)
     }
 
     /// Recalls the delegations of files to which something has happened.

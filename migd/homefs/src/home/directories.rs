@@ -72,6 +72,7 @@ pub(super) fn new_handle(id: u64, file: OwnedFd) -> Handle {
         append: AtomicBool::new(false),
         append_seen: AtomicBool::new(false),
         last_change: Default::default(),
+        questions: Default::default(),
     }
 }
 

@@ -65,6 +65,7 @@ pub(super) fn new_handle(
         append: AtomicBool::new(flags.contains(OFlag::O_APPEND)),
         append_seen: AtomicBool::new(flags.contains(OFlag::O_APPEND)),
         last_change: Default::default(),
+        questions: Default::default(),
     }
 }
 
@@ -366,6 +367,7 @@ impl Shared {
             append: AtomicBool::new(flags.contains(OFlag::O_APPEND)),
             append_seen: AtomicBool::new(flags.contains(OFlag::O_APPEND)),
             last_change: Default::default(),
+            questions: Default::default(),
         })?;
         Ok(handle.id)
     }

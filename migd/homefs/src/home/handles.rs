@@ -103,6 +103,8 @@ pub struct Handle {
     pub append_seen: AtomicBool,
     /// For a regular file: its last change.
     pub last_change: LastChange,
+    /// Number of reads before which a host has asked for the attributes.
+    pub questions: AtomicU32,
 }
 
 impl Handle {

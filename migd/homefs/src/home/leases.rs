@@ -35,7 +35,7 @@ use super::thread::Thread;
 use super::watch_limit::{WatchLimit, new_inotify};
 use super::{Brings, Connection, Shared};
 use crate::abi::{
-    ATTR, ENTRY, ITS_NAMES, InHeader, NAME_SECONDS, NOTIFY_CHANGED, OPENED, OWNED, Reader, Reply, WHOLE,
+    ATTR, ENTRY, ITS_NAMES, InHeader, NAME_SECONDS, NOTIFY_CHANGED, OWNED, Reader, Reply, WHOLE,
     WITH_EARLY_OPENS, WITH_FILE, WITH_SINGLE_NAMES, fopen, op, opened_len,
 };
 use crate::home_stat;
@@ -404,8 +404,10 @@ impl Leases {
         let mut unique = header.unique | brings.marks & if is_timeless { !0 } else { OWNED };
         tell_others(shared);
         self.take_changes(shared, &mut state);
-        if state.delegations.end(thread.tid(), brings.grant) && error == 0 {
-            unique |= put_grant(&mut thread.reply, header.opcode);
+        if let Some(grant) = state.delegations.end(thread.tid(), brings.grant)
+            && error == 0
+        {
+            unique |= grant.put(&mut thread.reply, header.opcode);
         }
         if error == 0 && brings.knows.is_some_and(|knows| shared.listings.holds(shared, knows)) {
             match (header.opcode, plain_kind(shared, thread.reply.body())) {
@@ -602,17 +604,6 @@ impl Leases {
         state.delegations.recall_all(shared);
         notify(shared, std::iter::once(0));
     }
-}
-
-/// Has an answer bring a delegation. Returns the bits for the answer's number.
-fn put_grant(reply: &mut Reply, opcode: u32) -> u64 {
-    if opcode == op::LOOKUP {
-        return OWNED;
-    }
-    let at = opened_len(opcode) - OPENED + FLAGS_AT;
-    let flags = Reader(&reply.body()[at..]).u32().unwrap_or(0);
-    reply.put_u64_at(at, (flags | fopen::DELEGATED).into());
-    0
 }
 
 /// Tells hosts of the changes that no lease is about.

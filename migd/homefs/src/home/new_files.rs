@@ -13,7 +13,7 @@ use super::devices::Found;
 use super::files::{has_room, may_change_ahead, new_handle, put_file, put_open, wanted};
 use super::nodes::{Key, Node};
 use super::{Call, attributes, delegations, names};
-use crate::abi::{Answer, NOTIFY_PERMIT, OWNED, Reader, Reply, WANTS_PERMIT};
+use crate::abi::{Answer, NOTIFY_PERMIT, OWNED, Reader, Reply, WANTS_PERMIT, WITH_LATE_DELEGATIONS};
 
 /// Files of one permit.
 const PERMITTED: u64 = 256;
@@ -157,9 +157,11 @@ fn finish_create(
     put_open(call, &handle);
     let (owner, _) = call.shared.identity.squash(call.header.uid, call.header.gid);
     let is_owned = found.st.stx_uid == owner && may_change_ahead(Some(found.device), &handle, wanted);
-    if is_owned && let Some(name) = name {
+    if is_owned && (name.is_some() || call.connection.wire.version() >= WITH_LATE_DELEGATIONS) {
         call.brings.grant = delegations::of_file(call, &*call.shared.nodes.get(id)?, handle.file.as_fd())
-            .and_then(|_| delegations::of_name(call, parent, name, id, &found));
+            .and_then(|grant| {
+                name.map_or(Some(grant), |name| delegations::of_name(call, parent, name, id, &found))
+            });
     }
     if cached {
         put_file(call, &handle, false);

@@ -104,6 +104,7 @@ pub(super) fn open(call: &mut Call<'_>, node: &Arc<Node>, flags: OFlag) -> Answe
             append: false.into(),
             append_seen: false.into(),
             last_change: Default::default(),
+            questions: Default::default(),
         })?;
         files::put_open(call, &handle);
         Ok(())

@@ -99,8 +99,13 @@ impl Changing {
         }
     }
 
+    /// Has the pages of a file dropped before its next read, as if a write had been overtaken.
+    pub fn distrust(&self, node: u64) {
+        self.lock().entry(node).or_default().overtaken += 1;
+    }
+
     /// The number of overtaken writes, if pages may be from before one of them.
-    fn overtaken(&self, node: u64) -> Option<u64> {
+    pub fn overtaken(&self, node: u64) -> Option<u64> {
         self.lock().get(&node).filter(|file| file.overtaken > file.mended).map(|file| file.overtaken)
     }
 

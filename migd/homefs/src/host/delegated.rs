@@ -13,7 +13,8 @@ use super::closed::CONFIRMED;
 use super::fresh::part;
 use super::owned::mode_and_owner;
 use crate::abi::{
-    ATTR, ENTRY, InHeader, MODE_AT, OUT_HEADER, READ_LOCKOWNER, Reader, SIZE_AT, op, put_header,
+    ATTR, ENTRY, InHeader, MODE_AT, OUT_HEADER, READ_LOCKOWNER, Reader, SIZE_AT, WRITE_CACHE,
+    WRITE_LOCKOWNER, op, put_header,
 };
 use crate::home_stat::{self, HomeStat};
 
@@ -46,8 +47,10 @@ struct File {
     /// Open files that write where their requests say. Those that have come with the job may share a position at home.
     handles: Vec<u64>,
     name: Option<Name>,
-    /// The file was delegated at its birth, so no stranger has mapped it.
+    /// The file was delegated at its birth.
     is_new: bool,
+    /// No stranger has the file open or mapped.
+    is_sole: bool,
     /// Home has opened the file for writing, without `O_APPEND`.
     is_overwritten: bool,
     /// The file has been written from its beginning, and not closed since.
@@ -112,7 +115,9 @@ impl State {
         let (handle, offset) = (r.u64().ok()?, r.u64().ok()?);
         let appends = Reader(body.get(32..)?).u32().ok()? as i32 & libc::O_APPEND != 0;
         let bytes = body.get(40..)?;
-        let file = self.files.get_mut(&node).filter(|file| file.handles.contains(&handle))?;
+        // A write through the kernel's pages has its own position.
+        let is_cached = Reader(&body[20..]).u32().ok()? & (WRITE_LOCKOWNER | WRITE_CACHE) == 0;
+        let file = self.files.get_mut(&node).filter(|file| is_cached || file.handles.contains(&handle))?;
         let end = offset.checked_add(bytes.len() as u64)?;
         let size = file.size().filter(|&size| !appends || size == offset)?.max(end);
         file.attributes.as_mut()?[SIZE_AT..][..8].copy_from_slice(&size.to_le_bytes());
@@ -196,6 +201,7 @@ impl Delegated {
         let mut state = self.lock();
         if let Some(file) = state.files.get_mut(&node) {
             file.confirmed = Some(Instant::now());
+            file.handles.retain(|other| *other != handle);
             file.handles.push(handle);
             return asked;
         }
@@ -207,11 +213,26 @@ impl Delegated {
                 granted: now,
                 handles: vec![handle],
                 is_new,
+                is_sole: is_new,
                 confirmed: Some(Instant::now()),
                 ..File::default()
             },
         );
         if is_new || state.others_changed <= asked { now } else { asked }
+    }
+
+    /// Like [`Delegated::grant`], for a file that has been open for a while. That tells nothing of a new open.
+    pub fn grant_late(&self, node: u64, handle: u64, asked: Moment, is_sole: bool) -> Moment {
+        let asked = self.grant(node, handle, asked, false);
+        if let Some(file) = self.lock().files.get_mut(&node) {
+            (file.confirmed, file.is_sole) = (None, file.is_sole || is_sole);
+        }
+        asked
+    }
+
+    /// Whether all changes of a file pass through this host's kernel.
+    pub fn is_sole(&self, node: u64) -> bool {
+        self.lock().files.get(&node).is_some_and(|file| file.is_sole)
     }
 
     /// Whether a file is delegated.
@@ -241,6 +262,13 @@ impl Delegated {
     /// Notes the answer to a rename in a folder: the file's `new` name, or `None` after an error.
     pub fn end_rename(&self, folder: u64, user: (u32, u32), new: Option<&[u8]>) {
         self.lock().rename(&(folder, BETWEEN_NAMES.to_vec(), user), new);
+    }
+
+    /// Notes that a removal is about to go home. Returns the node of the delegated file with this name, if that stays in use.
+    pub fn begin_removal(&self, name: Name) -> Option<u64> {
+        let mut state = self.lock();
+        state.files.get(state.names.get(&name)?)?.handles.first()?;
+        state.rename(&name, None)
     }
 
     /// Takes the attributes that home has `told`, and the numbers of [`HomeStat`] if they follow.
@@ -424,7 +452,8 @@ mod tests {
     }
 
     fn write(all: &Delegated, handle: u64, offset: u64, flags: i32, bytes: &[u8]) {
-        let head = [handle, offset, bytes.len() as u64, 0, flags as u64].map(u64::to_le_bytes).concat();
+        let length_and_flags = bytes.len() as u64 | u64::from(WRITE_LOCKOWNER) << 32;
+        let head = [handle, offset, length_and_flags, 0, flags as u64].map(u64::to_le_bytes).concat();
         all.written(NODE, &[&head, bytes].concat());
     }
 

@@ -16,7 +16,7 @@ use crate::home_stat::{self, HomeStat, INODE_BITS};
 /// Most files of which something is known.
 const MOST: usize = 64;
 /// Longest time for which something is known.
-const LASTS: Duration = Duration::from_millis(10);
+pub const LASTS: Duration = Duration::from_millis(10);
 
 struct File {
     /// Number of home's words up to the one that told of the file.

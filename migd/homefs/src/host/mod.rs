@@ -37,6 +37,7 @@ mod picks;
 mod places;
 mod polls;
 mod readers;
+mod readiness;
 mod remembered;
 mod removals;
 mod replies;
@@ -259,6 +260,7 @@ pub struct HostView {
     closed: Closed,
     closing: chores::Chores,
     delegated: Delegated,
+    readiness: readiness::Readiness,
     early_opens: Mutex<early_opens::EarlyOpens>,
     free_reads: free_reads::FreeReads,
     fresh: Fresh,
@@ -341,6 +343,7 @@ impl HostView {
             closed: Closed::default(),
             closing: Default::default(),
             delegated: Delegated::default(),
+            readiness: Default::default(),
             early_opens: Mutex::default(),
             free_reads: Default::default(),
             fresh: Fresh::default(),

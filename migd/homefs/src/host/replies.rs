@@ -34,6 +34,10 @@ impl HostView {
                 // Few notifications go to the kernel. Others would let home write this host's memory of files.
                 abi::NOTIFY_INVAL_INODE if body.len() == 24 => {
                     let node = Reader(body).u64()?;
+                    // Home has seen the guests' own writes.
+                    if self.delegated.is_sole(node) && self.changing.overtaken(node).is_none() {
+                        return Ok(());
+                    }
                     self.delegated.changed(node, Moment::default());
                     self.drop_pages_soon(node, frame.to_vec())
                 }
@@ -146,10 +150,15 @@ impl HostView {
         }
         if is_new && header.error == 0 {
             self.judge_local_copies(&request, leased, body, file);
+            // Before its guests run, they may still write on another host.
+            if request.opcode == op::GETATTR && is_owned && self.hooks.may_remember() {
+                self.take_late_delegation(&mut request, is_whole);
+            }
             self.learn_of_delegated(&request, is_owned, body, file);
         }
+        let is_no_news = request.opcode == op::POLL && self.readiness.repeats(header.unique, body);
         // Guests do not hear of the end of a close.
-        if is_new && request.opcode != op::RELEASE {
+        if is_new && request.opcode != op::RELEASE && !is_no_news {
             self.fresh.hear();
         }
         if request.opcode == op::WRITE {
@@ -342,10 +351,20 @@ impl HostView {
         self.write(&frame)
     }
 
+    /// Takes the delegation of a file that has been open for a while.
+    fn take_late_delegation(&self, read: &mut Request, is_sole: bool) {
+        // A stranger may have written through memory until now.
+        if !self.delegated.has(read.node) || is_sole && !self.delegated.is_sole(read.node) {
+            self.changing.distrust(read.node);
+            read.moment = self.delegated.changed(read.node, read.moment);
+        }
+        read.moment = self.delegated.grant_late(read.node, read.handle, read.moment, is_sole);
+    }
+
     /// Takes what an answer, and the `file` that has come with it, tell of a delegated file.
     fn learn_of_delegated(&self, request: &Request, is_owned: bool, body: &[u8], file: &[u8]) -> Option<()> {
         let (all, mut asked) = (&self.delegated, request.moment);
-        let has_entry = matches!(request.opcode, op::LOOKUP | op::CREATE);
+        let has_entry = matches!(request.opcode, op::LOOKUP | op::CREATE | op::TMPFILE);
         let node = if has_entry { Reader(body).u64().ok()? } else { request.node };
         let granted = opened(request.opcode, body).filter(|(_, flags)| flags & fopen::DELEGATED != 0);
         if let Some((handle, _)) = granted {
@@ -356,15 +375,16 @@ impl HostView {
             asked = all.grant(node, handle, asked, has_entry);
         }
         if has_entry && (granted.is_some() || request.opcode == op::LOOKUP && is_owned) {
-            let (folder, name) = request.names.first()?.clone();
             // An early removal may have taken the name since.
-            if !self.ahead.is_behind(folder) {
+            if let Some((folder, name)) = request.names.first().cloned()
+                && !self.ahead.is_behind(folder)
+            {
                 all.name(node, (folder, name, request.user));
             }
             all.learn(node, asked, body.get(abi::ENTRY - abi::ATTR..abi::ENTRY)?);
         }
         match request.opcode {
-            op::OPEN | op::CREATE => {
+            op::OPEN | op::CREATE | op::TMPFILE => {
                 if !has_entry {
                     all.opened(node, request.question.as_ref().map_or(0, Question::flags));
                 }

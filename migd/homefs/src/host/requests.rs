@@ -67,6 +67,7 @@ impl HostView {
             op::POLL if !self.table().streams.contains_key(&Reader(body).u64().unwrap_or(0)) => {
                 self.poll_regular(&header)
             }
+            op::POLL => self.poll_stream(&header, frame),
             op::FSYNC if self.spares_disk.load(Ordering::Acquire) => {
                 self.write(&abi::bare_reply(header.unique, 0))
             }
@@ -193,6 +194,7 @@ impl HostView {
         }
         let handle = match header.opcode {
             op::READ | op::WRITE | op::RELEASE | op::FSYNC | op::FLUSH => Reader(body).u64().unwrap_or(0),
+            op::GETATTR => Reader(body.get(8..).unwrap_or_default()).u64().unwrap_or(0),
             _ => 0,
         };
         match header.opcode {
@@ -399,6 +401,7 @@ impl HostView {
                 None => self.wire.send(question.as_deref().unwrap_or(frame)),
             },
         };
+        self.readiness.sent(opcode);
         if let Some(stat) = stat {
             match sent {
                 Ok(()) => self.see_to(tid, &stat, could_know),
@@ -414,12 +417,17 @@ impl HostView {
         sent
     }
 
-    /// Adds to a request what keeps a delegated file known here: an FSYNC brings its times, and a rename keeps the delegation.
+    /// Adds to a request what keeps a delegated file known here: an FSYNC brings its times, and a rename or a removal keeps the
+    /// delegation.
     fn for_delegated(&self, header: &InHeader, frame: &[u8], names: &[(u64, Vec<u8>)]) -> Option<Vec<u8>> {
         let body = &frame[abi::IN_HEADER..];
         // The flags follow the handle in `struct fuse_fsync_in`, and the folder in `struct fuse_rename2_in`.
         let flags = || Reader(body.get(8..)?).u32().ok();
         let is_plain = || header.opcode == op::RENAME || flags() == Some(libc::RENAME_NOREPLACE);
+        let user = (header.uid, header.gid);
+        let with_node = |node: u64| {
+            [&InHeader { len: header.len + 8, ..*header }.to_bytes(), body, &node.to_le_bytes()].concat()
+        };
         match (header.opcode, names) {
             (op::FSYNC, _) if self.delegated.has(header.nodeid) => {
                 let flags = (flags()? | abi::WANTS_ATTRIBUTES).to_le_bytes();
@@ -427,9 +435,10 @@ impl HostView {
             }
             // Home does not watch who may look names up in another folder.
             (op::RENAME | op::RENAME2, [(from, old), (to, _)]) if from == to && is_plain() => {
-                let node = self.delegated.begin_rename((*from, old.clone(), (header.uid, header.gid)))?;
-                let header = InHeader { len: header.len + 8, ..*header };
-                Some([&header.to_bytes(), body, &node.to_le_bytes()].concat())
+                self.delegated.begin_rename((*from, old.clone(), user)).map(with_node)
+            }
+            (op::UNLINK, [(folder, name)]) => {
+                self.delegated.begin_removal((*folder, name.clone(), user)).map(with_node)
             }
             _ => None,
         }
@@ -478,6 +487,7 @@ impl HostView {
             // The guest's next request is sent later, and so comes later.
             if is_awaited { self.wire.send(&frame) } else { self.wire.send_soon(&frame) }?;
         }
+        self.readiness.sent(opcode);
         match opcode {
             op::WRITE => {
                 let body = &frame[abi::IN_HEADER..];

@@ -1,0 +1,105 @@
+//! Files and pipes that a job keeps open for long: home is seldom asked about them, and no answer is out of date.
+
+use crate::free_reads::run;
+use systest::require_labs;
+
+/// `sent` has the bytes and the packets that home has sent so far. `settle` repeats an action until it needs few of them.
+const SENT: &str = r#"
+import random, select, signal, tempfile
+def sent(): return [int(n) for n in at_home("awk '/eth0/ { printf $10 FS $11 }' /proc/net/dev").split()]
+def packets_of(action):
+    before = sent()[1]
+    for _ in range(200): action()
+    return sent()[1] - before
+def settle(action): assert any(packets_of(action) < 100 for _ in range(20)), "each turn asks home"
+"#;
+
+#[test]
+fn a_scratch_file_is_read_back_on_the_host() {
+    require_labs!();
+    const SCRATCH: &str = r#"
+files = [tempfile.TemporaryFile(dir=".", buffering=0), open("named", "w+b", 0), open("removed", "w+b", 0)]
+os.unlink("removed"); data = os.urandom(2 << 20)
+for file in files: file.write(data)
+# Home looks at open files once a second.
+time.sleep(2.5); before = sent()[0]
+assert [os.fstat(file.fileno()).st_nlink for file in files] == [0, 1, 0] and not os.path.exists("removed")
+assert all(os.pread(file.fileno(), 3 << 20, 0) == data for file in files)
+assert sent()[0] - before < 1 << 20
+at_home("printf new 1<>$(find /proc/[0-9]*/fd -lname '/srv/jobs/removed*' -print -quit 2>/dev/null)")
+assert os.pread(files[2].fileno(), 3, 0) == b"new"
+"#;
+    run(&format!("{SENT}{SCRATCH}"), &["node2"]);
+}
+
+#[test]
+fn a_file_is_delegated_again_after_moves_and_strangers() {
+    require_labs!();
+    const TURNS: &str = r#"
+random.seed(1)
+both, appender, reader = (os.open("file", os.O_CREAT | how) for how in (os.O_RDWR, os.O_WRONLY | os.O_APPEND, os.O_RDONLY))
+model = bytearray(b"." * 20000); os.write(both, model)
+def change(how):
+    text, at = str(random.random()), random.randrange(len(model)); new = text.encode()
+    if how == 0: os.pwrite(both, new, at)
+    if how == 1: at_home(f"printf {text} | dd of=file oflag=seek_bytes seek={at} conv=notrunc status=none")
+    if how == 2: os.write(appender, new)
+    if how == 3: at_home(f"printf {text} >>file")
+    if how == 4: os.ftruncate(both, len(model) - 9)
+    if how == 5: at_home("truncate -s -9 file")
+    if how < 2: model[at:at + len(new)] = new
+    elif how < 4: model.extend(new)
+    else: del model[-9:]
+for step in "1234":
+    wait(step)
+    for fd in reader, both:
+        change(1); settle(lambda: (change(2), os.pread(fd, 1, 0)))
+    for turn in range(400):
+        change(random.choice([0, 2] * 10 + [1, 3, 4, 5]))
+        assert os.pread(random.choice([both, reader]), 1 << 20, 0) == model, (step, turn)
+        assert turn % 7 or os.lseek(appender, 0, os.SEEK_END) == len(model), (step, turn)
+"#;
+    run(&format!("{SENT}{TURNS}"), &["node2", "node3", "node1", "node2", "node1"]);
+}
+
+#[test]
+fn a_strangers_write_through_memory_shows_in_a_delegated_file() {
+    require_labs!();
+    const MAPS: &str = r#"
+with open("maps.py", "w") as file: file.write("""
+import mmap, os
+memory = mmap.mmap(os.open("file", os.O_RDWR), 0); open("turn", "w").close(); open("next").read(); memory[:] = b"new"
+""")
+fd = os.open("file", os.O_RDWR | os.O_CREAT); os.write(fd, b"old"); make_free(fd)
+at_home("mkfifo turn next; /usr/bin/python3 maps.py & cat turn")
+make_free(fd); time.sleep(2.5); make_free(fd); at_home(": >next; wait")
+for _ in range(600):
+    if os.pread(fd, 3, 0) == b"new": break
+    time.sleep(0.05)
+else: sys.exit("old bytes")
+"#;
+    run(MAPS, &["node2"]);
+}
+
+#[test]
+fn a_poll_of_an_idle_pipe_seldom_asks_and_misses_nothing() {
+    require_labs!();
+    const POLLS: &str = r#"
+at_home("mkfifo pipe; exec 5<>pipe"); fd = os.open("pipe", os.O_RDWR)
+def ready(patience=0): return select.select([0, fd], [], [], patience)[0]
+settle(ready)
+def expect(wanted):
+    for _ in range(5): assert ready() == wanted
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+for turn in range(200):
+    expect([]); at_home("echo >&5"); expect([fd]); at_home("read line <&5")
+    expect([]); os.write(fd, b"x"); expect([fd]); os.read(fd, 1)
+    print(f"sleep 0.00{turn % 5}; echo >&5", flush=True)
+    for _ in range(turn % 9): ready()
+    assert ready(None) == [fd]; os.read(fd, 1)
+    print(f"echo >&5; kill -USR1 {os.getpid()}", flush=True)
+    while not signal.sigtimedwait([signal.SIGUSR1], 0): ready()
+    expect([fd]); os.read(fd, 1)
+"#;
+    run(&format!("{SENT}{POLLS}"), &["node2"]);
+}
