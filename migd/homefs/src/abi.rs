@@ -26,6 +26,8 @@ pub const WITH_TRAILS: u32 = 43;
 pub const WITH_ORDERS: u32 = 43;
 /// The first version whose hosts take a delegation with the answer to a GETATTR or a TMPFILE.
 pub const WITH_LATE_DELEGATIONS: u32 = 45;
+/// The first version that has [`WANTS_PREVIEW`] and [`op::TAKEN`].
+pub const WITH_PREVIEWS: u32 = 45;
 
 /// Largest WRITE (and READ) this file system negotiates, bytes.
 pub const MAX_WRITE: u32 = 1 << 20;
@@ -154,6 +156,8 @@ pub mod op {
     /// Private to migd: a LOOKUP or an OPEN whose answer had come ahead, for a trail. The request is the body, and for a LOOKUP
     /// `nodeid` is the file that it has found. There is no answer.
     pub const PICKED: u32 = 0x4d51_0000;
+    /// Private to migd: guests have read so many bytes (u64) of the preview of the handle `nodeid`. There is no answer.
+    pub const TAKEN: u32 = 0x4d52_0000;
     /// Private to migd: a thread of a guest works in the directory `nodeid`, or in one that is not home's (0). The
     /// header's `pid` is the thread's number at home. There is no answer.
     pub const DIRECTORY: u32 = 0x4d47_0000;
@@ -308,6 +312,8 @@ pub const WRITE_LOCKOWNER: u32 = 2;
 /// Flag in `fuse_read_in.read_flags`: a program calls read(2), and the kernel does not fill a page of its cache
 /// (`fuse_direct_io`).
 pub const READ_LOCKOWNER: u32 = 2;
+/// Private flag in the same field: an answer may be longer than asked. The surplus is still in the pipe (`home/previews.rs`).
+pub const WANTS_PREVIEW: u32 = 1 << 31;
 
 /// `struct fuse_in_header`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -360,7 +366,7 @@ impl InHeader {
 
     /// Whether a frame comes from a guest's call, and is no preparation for later ones.
     pub fn is_of_call(&self) -> bool {
-        !matches!(self.opcode, op::PICKED | op::GETATTR_AHEAD)
+        !matches!(self.opcode, op::PICKED | op::GETATTR_AHEAD | op::TAKEN)
     }
 
     /// Whether the guest has had its answer already ([`op::AHEAD`]).

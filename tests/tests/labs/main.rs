@@ -55,6 +55,7 @@ mod page;
 mod pools;
 mod posix_locks;
 mod precopy;
+mod previews;
 mod programs;
 mod queues;
 mod readme;

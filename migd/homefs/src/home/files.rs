@@ -22,7 +22,7 @@ use super::unchanged::will_tell;
 use super::{Brings, Call, Connection, Done, Shared, attributes, delegations, loans, mapped, names, streams};
 use crate::abi::{
     Answer, FMODE_EXEC, MAX_WRITE, NOTIFY_NAME, OWNED, READ_LOCKOWNER, Reader, Reply, WANTS_ATTRIBUTES,
-    WHOLE, WITH_FILE, WITH_LOANS, WRITE_CACHE, fopen, provisional_node,
+    WANTS_PREVIEW, WHOLE, WITH_FILE, WITH_LOANS, WRITE_CACHE, fopen, provisional_node,
 };
 use crate::digests::Version;
 
@@ -411,13 +411,22 @@ pub(super) fn read(call: &mut Call<'_>, body: Request) -> Answer<Done> {
     let handle = call.shared.handles.get(r.u64()?)?;
     let offset = r.offset()?;
     let size = r.u32()?.min(MAX_WRITE) as usize;
-    let for_cache = r.u32()? & READ_LOCKOWNER == 0;
+    let read_flags = r.u32()?;
+    let for_cache = read_flags & READ_LOCKOWNER == 0;
     let _lock_owner = r.u64()?;
     let flags = OFlag::from_bits_retain(r.u32()? as i32);
     match &handle.kind {
         // Bytes that went into the host's page cache, after readahead(2) for example, would never reach a read(2).
         Kind::Stream(_) if for_cache => return Err(Errno::EINVAL),
-        Kind::Stream(_) => return streams::read(call, handle, size, flags.contains(OFlag::O_NONBLOCK)),
+        Kind::Stream(_) => {
+            return streams::read(
+                call,
+                handle,
+                size,
+                flags.contains(OFlag::O_NONBLOCK),
+                read_flags & WANTS_PREVIEW != 0,
+            );
+        }
         Kind::Directory(_) => return Err(Errno::EISDIR),
         Kind::Regular(position) => {
             // Files of the kernel's own judge each read.

@@ -83,6 +83,8 @@ pub struct Stream {
     pub pipe: Option<(u64, u64)>,
     /// The size that the pipe had before it was enlarged for a write; 0: it was not.
     pub usual_capacity: AtomicU32,
+    /// Only the guests can read the pipe.
+    pub has_previews: AtomicBool,
 }
 
 /// An open file at home.
@@ -103,7 +105,7 @@ pub struct Handle {
     pub append_seen: AtomicBool,
     /// For a regular file: its last change.
     pub last_change: LastChange,
-    /// Number of reads before which a host has asked for the attributes.
+    /// Number of reads that have waited for home, which a delegation or a preview would spare.
     pub questions: AtomicU32,
 }
 
@@ -196,6 +198,16 @@ impl Handles {
     pub fn number_above(&self, id: u64) {
         let mut table = self.lock();
         table.next = table.next.max(id);
+    }
+
+    /// The number of handles of a pipe.
+    pub fn ends_of(&self, pipe: (u64, u64)) -> usize {
+        self.lock()
+            .handles
+            .values()
+            .filter_map(|entry| entry.handle.stream())
+            .filter(|it| it.pipe == Some(pipe))
+            .count()
     }
 
     /// The handles of regular files.

@@ -19,6 +19,7 @@
 //! | `foresight`, `tree_walk`, `large_folders`, `trails` | answers that a host gets before it asks |
 //! | `listings` | folders of which a host knows all names |
 //! | `pipe_room` | writes to pipes that a host answers before they are made |
+//! | `previews` | reads of pipes that a host answers before they are made |
 //! | `journal` | changes since a checkpoint, which can be taken back |
 //! | `thread`, `identity` | worker threads, and the user that each acts for |
 //! | `poller`, `terminal` | readiness and job control of streams |
@@ -54,6 +55,7 @@ mod paths;
 mod pipe_room;
 mod places;
 mod poller;
+mod previews;
 mod sockets;
 mod streams;
 mod terminal;
@@ -318,6 +320,7 @@ impl HomeView {
                 }
             }
             op::PICKED => _ = trails::picked(&self.shared, &connection, header.nodeid, body),
+            op::TAKEN => _ = previews::taken(&self.shared, header.nodeid, body),
             op::LOOKED => self.shared.moves.looked(),
             op::OPENED_HANDLES => self.shared.count_opens(&connection, body),
             // The guest has its answer already, so everything that comes later has to wait for the change.

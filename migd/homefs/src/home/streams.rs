@@ -23,7 +23,7 @@ use super::journal::Pass;
 use super::nodes::{Node, NodeFd};
 use super::terminal::{self, Wants};
 use super::thread::{Thread, Work};
-use super::{Brings, Call, Connection, Done, HomeView, Shared, files, pipe_room};
+use super::{Brings, Call, Connection, Done, HomeView, Shared, files, pipe_room, previews};
 use crate::abi::{Answer, InHeader, MAX_WRITE, NOTIFY_POLL, POLL_SCHEDULE_NOTIFY, Reader, Reply, op};
 
 /// Interval at which a background group is looked at, to see whether it has come to the foreground.
@@ -167,16 +167,24 @@ fn go_on(call: &Call<'_>, work: impl FnOnce(&mut Call<'_>) -> Answer<()> + Send 
     }
 }
 
-pub(super) fn read(call: &mut Call<'_>, handle: Arc<Handle>, size: usize, nonblock: bool) -> Answer<Done> {
+pub(super) fn read(
+    call: &mut Call<'_>,
+    handle: Arc<Handle>,
+    size: usize,
+    nonblock: bool,
+    previews: bool,
+) -> Answer<Done> {
     let size = if size > SPLIT_FROM { size - 1 } else { size };
     if background(call, &handle, Wants::Input).is_none() {
-        match try_read(call, &handle, size) {
+        match try_read(call, &handle, size, previews) {
             Ok(()) => return Ok(Done::Reply),
             Err(Errno::EAGAIN) if !nonblock => {}
             Err(errno) => return Err(errno),
         }
     }
-    go_on(call, move |call| patiently(call, &handle, Wants::Input, |call| try_read(call, &handle, size)))
+    go_on(call, move |call| {
+        patiently(call, &handle, Wants::Input, |call| try_read(call, &handle, size, previews))
+    })
 }
 
 pub(super) fn write(
@@ -350,14 +358,19 @@ fn attempt<T>(
     }
 }
 
-fn try_read(call: &mut Call<'_>, handle: &Handle, size: usize) -> Answer<()> {
-    let (shared, pipe, room) =
-        (call.shared, handle.stream().and_then(|stream| stream.pipe), call.thread.reply.room(size));
-    let got = attempt(shared, handle, PollFlags::POLLIN, |fd, flags, _| {
-        shared.pass(pipe, fd, Pass::Read(room), flags)
-    })?;
+fn try_read(call: &mut Call<'_>, handle: &Arc<Handle>, size: usize, previews: bool) -> Answer<()> {
+    let got = read_now(call.shared, handle, call.thread.reply.room(size))?;
     call.thread.reply.advance(got);
+    if previews {
+        previews::append(call, handle, size);
+    }
     Ok(())
+}
+
+/// Reads what a stream has, without waiting.
+pub(super) fn read_now(shared: &Shared, handle: &Handle, room: &mut [u8]) -> Answer<usize> {
+    let pipe = handle.stream().and_then(|stream| stream.pipe);
+    attempt(shared, handle, PollFlags::POLLIN, |fd, flags, _| shared.pass(pipe, fd, Pass::Read(room), flags))
 }
 
 fn try_write(call: &Call<'_>, handle: &Handle, data: &[u8]) -> Answer<usize> {

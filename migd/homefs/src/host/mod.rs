@@ -36,6 +36,7 @@ mod passthrough;
 mod picks;
 mod places;
 mod polls;
+mod previews;
 mod readers;
 mod readiness;
 mod remembered;
@@ -260,6 +261,7 @@ pub struct HostView {
     closed: Closed,
     closing: chores::Chores,
     delegated: Delegated,
+    previews: previews::Previews,
     readiness: readiness::Readiness,
     early_opens: Mutex<early_opens::EarlyOpens>,
     free_reads: free_reads::FreeReads,
@@ -343,6 +345,7 @@ impl HostView {
             closed: Closed::default(),
             closing: Default::default(),
             delegated: Delegated::default(),
+            previews: Default::default(),
             readiness: Default::default(),
             early_opens: Mutex::default(),
             free_reads: Default::default(),

@@ -47,7 +47,7 @@ impl Readiness {
 
     /// Notes that a request has been sent, of whose effect home may tell only after the guest has gone on.
     pub fn sent(&self, opcode: u32) {
-        if matches!(opcode, op::WRITE | op::RELEASE) {
+        if matches!(opcode, op::WRITE | op::RELEASE | op::TAKEN) {
             self.uses.fetch_add(1, SeqCst);
         }
     }

@@ -161,6 +161,11 @@ impl HostView {
         if is_new && request.opcode != op::RELEASE && !is_no_news {
             self.fresh.hear();
         }
+        if request.opcode == op::READ
+            && let Some(own) = self.previews.answered(request.handle, header.unique, body)
+        {
+            return self.write(&reply_of(&header, own));
+        }
         if request.opcode == op::WRITE {
             self.ahead.written((request.node, request.handle), request.ahead, header.error, body);
             if request.ahead.is_some() {

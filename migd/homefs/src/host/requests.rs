@@ -39,6 +39,7 @@ impl HostView {
         if header.opcode == op::RELEASEDIR {
             self.lists().close(header.nodeid, Reader(body).u64().unwrap_or(0));
         }
+        let is_of_stream = || self.table().streams.contains_key(&Reader(body).u64().unwrap_or(0));
         let sent = match header.opcode {
             op::READDIR | op::READDIRPLUS => self.list(&header, body),
             op::INIT => {
@@ -64,9 +65,7 @@ impl HostView {
                 let _ = self.close_at_home(Reader(body).u64().into_iter().collect());
                 self.write(&abi::bare_reply(header.unique, 0))
             }
-            op::POLL if !self.table().streams.contains_key(&Reader(body).u64().unwrap_or(0)) => {
-                self.poll_regular(&header)
-            }
+            op::POLL if !is_of_stream() => self.poll_regular(&header),
             op::POLL => self.poll_stream(&header, frame),
             op::FSYNC if self.spares_disk.load(Ordering::Acquire) => {
                 self.write(&abi::bare_reply(header.unique, 0))
@@ -82,6 +81,7 @@ impl HostView {
                 self.write(&abi::bare_reply(header.unique, -libc::ESTALE))
             }
             _ if self.passthrough.hinders(&header, body) => self.write_at_home(&header),
+            op::READ if is_of_stream() => self.read_stream(&header, frame),
             op::ACCESS if only_asks(&header, body) => {
                 let mut frame = frame.to_vec();
                 frame[abi::IN_HEADER] |= abi::ONLY_ASKS;
@@ -380,6 +380,7 @@ impl HostView {
                 *opens -= 1;
                 if *opens == 0 {
                     table.streams.remove(&handle);
+                    self.previews.forget(Some(handle));
                 }
             }
         }

@@ -114,9 +114,10 @@ impl HostView {
         false
     }
 
-    /// Forgets which files have changed so far. The guests of a new move look all of theirs up.
+    /// Forgets which files have changed so far, and what pipes had. The guests of a new move look all of theirs up.
     pub fn forget_changed_files(&self) {
         self.stale_pages.changed().clear();
+        self.previews.forget(None);
     }
 
     /// Gives the kernel the lengths of the files that have changed during a move, and drops their pages. It does not ask before an
