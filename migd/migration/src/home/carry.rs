@@ -151,8 +151,8 @@ impl Home {
     }
 }
 
-/// Leaves only those pipes internal that go along: those that lead from one process of the subtree to another. A single
-/// end may lead to a process that cannot be seen from here, and anybody may open a FIFO. A pipe of a process to itself
+/// Leaves only those pipes internal that go along: those that may lead from one thread of the subtree to another. A single
+/// end may lead to a process that cannot be seen from here, and anybody may open a FIFO. A pipe of a lone thread to itself
 /// carries little, and keeps its inode by staying.
 pub(super) fn choose_pipes(images: &mut [ProcessImage]) {
     const INTERNAL: FileKind = FileKind::Pipe { internal: true };
@@ -162,7 +162,7 @@ pub(super) fn choose_pipes(images: &mut [ProcessImage]) {
             image.files.files.iter().filter(|file| file.kind == INTERNAL && !file.link.starts_with(b"/"))
         {
             let (holders, ends) = pipes.entry(identity(file)).or_default();
-            holders.insert(image.pid);
+            holders.extend(image.threads.iter().take(2).map(|thread| thread.tid));
             ends.insert(file.flags as i32 & libc::O_ACCMODE);
         }
     }
