@@ -22,7 +22,7 @@ use crate::home_stat::{self, HomeStat};
 const MOST_BYTES: usize = 32 << 20;
 const MOST_WITH_CONTENTS: usize = 128;
 
-/// The name of a file while it is renamed. No look-up finds it, but a recall of its folder does. The kernel holds the folder
+/// The name of a file while it is renamed or removed. No look-up finds it, but a recall of its folder does. The kernel holds the folder
 /// meanwhile, so each has one such file at most.
 const BETWEEN_NAMES: &[u8] = b"/";
 
@@ -259,7 +259,7 @@ impl Delegated {
         self.lock().rename(&old, Some(BETWEEN_NAMES))
     }
 
-    /// Notes the answer to a rename in a folder: the file's `new` name, or `None` after an error.
+    /// Notes the answer to a rename in a folder: the file's `new` name, or `None` after an error or a removal.
     pub fn end_rename(&self, folder: u64, user: (u32, u32), new: Option<&[u8]>) {
         self.lock().rename(&(folder, BETWEEN_NAMES.to_vec(), user), new);
     }
@@ -268,7 +268,7 @@ impl Delegated {
     pub fn begin_removal(&self, name: Name) -> Option<u64> {
         let mut state = self.lock();
         state.files.get(state.names.get(&name)?)?.handles.first()?;
-        state.rename(&name, None)
+        state.rename(&name, Some(BETWEEN_NAMES))
     }
 
     /// Takes the attributes that home has `told`, and the numbers of [`HomeStat`] if they follow.
@@ -472,6 +472,18 @@ mod tests {
         assert_eq!(read(&all).as_deref(), Some(&b"\0\0ab"[..]));
         all.recall(NODE);
         assert_eq!(read(&all), None);
+    }
+
+    #[test]
+    fn attributes_that_cross_a_removal_serve_no_stat() {
+        let (all, name) = (empty_file(), (1, b"name".to_vec(), (0, 0)));
+        let knows = || all.answer(&InHeader::word(op::GETATTR, NODE, 1), &[0; 16], drop).is_some();
+        all.name(NODE, name.clone());
+        assert_eq!(all.begin_removal(name), Some(NODE));
+        all.learn(NODE, all.asks(None), &[0; ATTR + HomeStat::LEN]);
+        assert!(knows());
+        all.end_rename(1, (0, 0), None);
+        assert!(!knows() && read(&all).is_some());
     }
 
     #[test]

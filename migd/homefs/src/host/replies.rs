@@ -177,6 +177,9 @@ impl HostView {
         if matches!(request.opcode, op::UNLINK | op::RMDIR | op::RENAME | op::RENAME2) {
             self.listings.renamed(&request.names);
         }
+        if request.opcode == op::UNLINK && request.ahead.is_none() {
+            self.delegated.end_rename(request.node, request.user, None);
+        }
         match (request.opcode, request.ahead) {
             (op::SETATTR | op::SETXATTR, Some(size)) => {
                 if header.error != 0 {
