@@ -194,16 +194,18 @@ pub(super) fn follow(call: &mut Call<'_>, body: &[u8], expected: &[Asked]) -> Op
     let (shared, connection) = (call.shared, call.connection);
     let step = new_step(shared, connection, &call.header, name)?;
     let mut state = connection.trails.lock();
-    let Some(mut trail) = load(&step, call.header.uid).filter(|_| wanted == FOLLOWS_TRAILS) else {
+    let Some(trail) = load(&step, call.header.uid).filter(|_| wanted == FOLLOWS_TRAILS) else {
         state.add(Step { questions: expected.to_vec(), ..step }, &call.header, 0);
         return None;
     };
     state.steps.clear();
     state.seen.remove(&step.number(call.header.uid));
-    trail.retain(|step| state.seen.insert(step.number(call.header.uid)));
     drop(state);
-    for Step { folder, name, questions } in trail {
-        if let Some(folder) = if folder == ROOT { Some(ROOT_ID) } else { shared.nodes.number(&folder) } {
+    for step in trail {
+        let (number, Step { folder, name, questions }) = (step.number(call.header.uid), step);
+        // The way to a folder may lead through one that is in no trail. The trail then goes on when the guest gets there.
+        let folder = if folder == ROOT { Some(ROOT_ID) } else { shared.nodes.number(&folder) };
+        if let Some(folder) = folder.filter(|_| connection.trails.lock().seen.insert(number)) {
             // The host asks by itself for what does not come.
             let _ =
                 foresight::of_name(call, &Wish { folder, questions, ..Wish::default() }, &name, Part::TRAIL);
