@@ -1,6 +1,6 @@
 //! The code that makes the rest of a transfer, and its frame on the thread's stack.
 //!
-//! It makes the program's own call, which any seccomp filter of the program allows, once for each piece of a vector. rbx has the
+//! The code makes the program's own call, which any seccomp filter of the program allows, once for each piece of a vector. rbx has the
 //! bytes so far, r12 the length of the present piece, and r13 the address of the next `struct iovec`.
 //!
 //! ```text

@@ -93,7 +93,7 @@ fn is_stream(tid: i32, fd: i32) -> Option<bool> {
     Some(linux::socket::number(socket.as_fd(), libc::SOL_SOCKET, libc::SO_TYPE) == Ok(libc::SOCK_STREAM))
 }
 
-/// What is left of a call that has returned; `None` if it is whole.
+/// The rest of a call that has returned; `None` if the call has moved all its bytes.
 fn rest_of(mem: &File, call: &Regs, form: Form) -> Option<Rest> {
     let vector = |at: u64, count: u64| {
         let count = Some(count as usize).filter(|&count| count <= libc::UIO_MAXIOV as usize)?;

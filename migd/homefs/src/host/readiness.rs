@@ -1,4 +1,4 @@
-//! What home has told of the readiness of its pipes and terminals.
+//! The readiness of home's pipes and terminals, as home has last told it.
 //!
 //! poll(2) and select(2) ask about each of their descriptors, before and after they wait. So a loop that has an idle standard
 //! input among its own pipes would wait for home in each turn. An answer is given again until home's next word, as in `fresh.rs`,
