@@ -160,6 +160,8 @@ pub struct StreamWriter<W: Write> {
     judge: Judge,
     /// Bytes in a row that have not become smaller.
     in_vain: usize,
+    /// See [`StreamWriter::set_behind`].
+    is_behind: bool,
     sequence: u64,
     stats: StreamStats,
 }
@@ -179,8 +181,15 @@ impl<W: Write> StreamWriter<W> {
             small: Vec::with_capacity(2 * SMALL + HEADER),
             judge: Judge::default(),
             in_vain: 0,
+            is_behind: false,
             stats: StreamStats::default(),
         })
+    }
+
+    /// Tells whether the output is still busy with earlier frames. [`Compress::Auto`] then uses that time: the speed of its
+    /// writes does not show a slow output behind a large buffer.
+    pub fn set_behind(&mut self, is_behind: bool) {
+        self.is_behind = is_behind;
     }
 
     /// Writes the state of a process. All states come before anything else.
@@ -254,7 +263,7 @@ impl<W: Write> StreamWriter<W> {
                 has_shrunk(sample.len(), compressor.compress_to_buffer(sample, compressed)?)
             }
             Compress::Level(_) => true,
-            Compress::Auto => self.is_worth_it(bytes)?,
+            Compress::Auto => self.is_behind && self.in_vain < MUCH_IN_VAIN || self.is_worth_it(bytes)?,
         };
         if !compress {
             self.judge.left_plain();

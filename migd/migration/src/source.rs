@@ -13,7 +13,7 @@ use crate::messages::rounds;
 use crate::messages::session::{SendFigures, WITH_LOST_PAGES};
 use crate::move_error::MoveError;
 use crate::preflight;
-use crate::transport::link::ImageWriter;
+use crate::transport::link::{IMAGE_FRAME, ImageWriter};
 use crate::transport::page_streams::TlsStream;
 use crate::transport::page_streams::outbound::Outbound;
 use api::move_options::Manner;
@@ -247,6 +247,16 @@ fn already_sent() -> MoveError {
     MoveError::Failed("the processes were not followed in this move".into())
 }
 
+/// Sends contents of memory, compressed whenever the network is behind.
+fn send_pages(stream: &mut StreamWriter<ImageWriter>, addr: u64, bytes: &[u8]) -> anyhow::Result<()> {
+    for (at, piece) in (addr..).step_by(IMAGE_FRAME).zip(bytes.chunks(IMAGE_FRAME)) {
+        let is_behind = stream.output().is_behind();
+        stream.set_behind(is_behind);
+        stream.data(at, piece)?;
+    }
+    Ok(())
+}
+
 /// Sends the states and pages of frozen processes, and the objects that they share. Pages that a child has in
 /// common with its parent are sent once. Pages that the target already has (`carried`, by PID) are not sent, and
 /// neither are the contents of the objects in `went_ahead`.
@@ -272,7 +282,7 @@ fn send_images(
         }
         object.for_each_run(|offset, bytes| -> anyhow::Result<()> {
             goes_on()?;
-            Ok(stream.data(offset, bytes)?)
+            send_pages(&mut stream, offset, bytes)
         })?;
     }
     let mut is_first = true;
@@ -284,7 +294,7 @@ fn send_images(
         tree.for_each_run_outside(images, index, carried, |run| -> anyhow::Result<()> {
             goes_on()?;
             match run {
-                Run::Data { addr, bytes } => stream.data(addr, bytes)?,
+                Run::Data { addr, bytes } => send_pages(&mut stream, addr, bytes)?,
                 Run::Zero { addr, len } => stream.zero(addr, len)?,
                 Run::Same { addr, len } => stream.same(addr, len)?,
             }

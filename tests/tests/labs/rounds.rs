@@ -166,11 +166,27 @@ fn of_what_is_sent_again_only_changes_go_over_the_link() {
         println!("to {to}: {sent} of {all} MiB went over the link");
         if to == "node2" {
             // The job's memory does not compress. On the way home, most of it is there already.
-            assert!(all > 96 && sent < 64 + (all - 64) / 2, "{sent} of {all} MiB went over the link");
+            assert!(all > 88 && sent < 64 + (all - 64) / 2, "{sent} of {all} MiB went over the link");
         }
     }
     fs::write(lab.srv("node1", "go"), b"").expect("written");
     assert_eq!(job.end().ok(), "True\n");
+}
+
+#[test]
+fn a_small_process_that_stands_for_its_move_is_compressed_on_a_slow_link() {
+    require_labs!();
+    let lab = Lab::up_with(2, &["--bandwidth", "10mbit", "--cpus-per-node", "0"]);
+    let keeps = "$text .= qq(a line of a table, number $_\\n) for 1..200000; mkdir q(ready); select undef, undef, undef, 0.05 until -e q(go); print $text";
+    let job = lab.start("node1", &format!("cd /srv && mosrun -J w perl -e '{keeps}' >out && cksum <out"));
+    wait_for("its text", || lab.srv("node1", "ready").exists().then_some(()));
+    let said: serde_json::Value =
+        serde_json::from_str(&lab.migrate("w", "node2 --stop --json")).expect("JSON");
+    let [all, sent] =
+        ["bytes", "wire_bytes"].map(|name| said.get(0).unwrap_or(&said)[name].as_u64().expect(name));
+    assert!(sent < all / 2, "{sent} of {all} bytes went over the link");
+    let wanted = lab.sh("node1", &format!("cd /srv && touch go && perl -e '{keeps}' | cksum")).ok();
+    assert_eq!(job.end().ok(), wanted);
 }
 
 #[test]

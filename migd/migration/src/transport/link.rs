@@ -24,7 +24,7 @@ mod readers;
 
 pub use cable::RESET_LIMIT;
 pub use endurance::endure;
-pub use image::{Credits, ImageQueue, ImageReader, ImageWriter, Pulse, tell_placed};
+pub use image::{Credits, IMAGE_FRAME, ImageQueue, ImageReader, ImageWriter, Pulse, tell_placed};
 pub use mending::{DIAL_EVERY, Dial, GONE, is_for_mending};
 
 use self::cable::{Cable, Counts};
@@ -146,6 +146,11 @@ impl Link {
     /// gets `lost`.
     pub fn close(&self) {
         self.0.iter().for_each(|end| end.out.close());
+    }
+
+    /// The number of bytes that were sent, and have not reached the peer's node.
+    pub fn under_way(&self) -> usize {
+        self.end().map_or(0, |end| end.out.under_way())
     }
 
     /// The newest version of the session's messages that both ends know.

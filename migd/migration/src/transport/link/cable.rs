@@ -178,6 +178,13 @@ impl Cable {
         true
     }
 
+    /// The number of bytes that have not reached the peer's node.
+    pub fn under_way(&self) -> usize {
+        let sending = lock(&self.sending);
+        (sending.end() - sending.written) as usize
+            + linux::socket::queued(sending.socket.as_fd(), true).unwrap_or(0)
+    }
+
     /// Ends the stream behind what has been appended.
     pub fn finish(&self) {
         lock(&self.sending).is_finished = true;

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 /// Most image bytes that may be under way.
 const IMAGE_WINDOW: usize = 16 << 20;
 /// Size of an image frame's body.
-const IMAGE_FRAME: usize = 256 << 10;
+pub const IMAGE_FRAME: usize = 256 << 10;
 /// How long a writer that has other work waits at a time.
 const ATTEND_EVERY: Duration = Duration::from_millis(2);
 /// Length of the move's number at the beginning of each frame, bytes.
@@ -154,6 +154,11 @@ impl ImageWriter {
     /// Makes a pulse, which tells the peer now and then that the stream goes on.
     pub fn pulse(&self) -> Pulse {
         Pulse { link: self.link.clone(), epoch: self.epoch, last: Cell::new(Instant::now()) }
+    }
+
+    /// Whether the network has work left from before the last frame. No write waits for that until the whole window is full.
+    pub fn is_behind(&self) -> bool {
+        self.link.under_way() > IMAGE_FRAME + IMAGE_FRAME / 8
     }
 
     /// Whether writing so many bytes sends a frame.

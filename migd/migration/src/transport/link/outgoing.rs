@@ -127,6 +127,12 @@ impl Outgoing {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// See [`super::Link::under_way`].
+    pub fn under_way(&self) -> usize {
+        let queued: usize = self.lock().queue.iter().map(|(_, body)| body.len()).sum();
+        queued + self.cable.under_way()
+    }
+
     /// Holds a frame back. `false`: it has to be sent.
     pub fn hold(&self, channel: Channel, body: &[u8]) -> bool {
         let mut state = self.lock();
