@@ -4,7 +4,7 @@
 mod homefs_support;
 
 use std::fs::{self, File, Permissions};
-use std::io::Write;
+use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
@@ -190,6 +190,23 @@ fn a_new_file_stays_known_through_a_link(m: &Mounted) {
     assert!(compare(m, ":", script)(&[op::LOOKUP, op::FORESEE]) < 50);
 }
 
+fn facts_of_the_machine_take_one_wait(m: &Mounted) {
+    let read = |path: &str| {
+        drop(sent(m));
+        let wanted = fs::read_to_string(path).expect("read");
+        for _ in 0..50 {
+            // Without `take`, Rust would ask home for the time of birth.
+            let file = File::open(m.path(path)).expect("opened").take(u64::MAX);
+            assert_eq!(io::read_to_string(file).expect("read"), wanted, "{path}");
+        }
+        let sent = sent(m);
+        assert!(sent(&[op::READ, op::GETATTR, op::STATX]) < 25, "{path}: {} reads", sent(&[op::READ]));
+        sent(&[op::LOOKUP])
+    };
+    assert!(read("/sys/devices/system/cpu/online") < 25);
+    read(&format!("/proc/{}/mounts", std::process::id()));
+}
+
 /// One test, as the requests of all mounts are counted together.
 #[test]
 fn scripts() {
@@ -204,6 +221,7 @@ fn scripts() {
         changes_in_a_busy_folder_are_seen,
         a_busy_folder_can_be_shut,
         a_new_file_stays_known_through_a_link,
+        facts_of_the_machine_take_one_wait,
     ] {
         mounted(Join::Tcp, move |m| {
             m.host.follow_names(m.at.clone());

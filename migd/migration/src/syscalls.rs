@@ -379,6 +379,7 @@ impl Shared {
             What::CopyBytes if descriptors::copies_plain_files(&call, self.hooks.closes_quietly()) => {
                 self.settle(call, Outcome::NATIVE)
             }
+            What::FileSystem if file_system::names_nothing(&call) => self.settle(call, Outcome::NATIVE),
             What::Lock if locks::make_if_covered(self, &call) => {}
             What::Map
             | What::CopyBytes

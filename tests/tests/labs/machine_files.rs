@@ -16,7 +16,7 @@ const QUESTIONS: [(&str, &str); 22] = [
     ("set -- /proc/[0-9]*; echo \" $* \" | grep -c \" /proc/$OTHER \"", "node1"),
     ("cat /proc/mounts /srv/bin/mounts /proc/$$/mountinfo /proc/self/cgroup | cksum", "node2"),
     ("df --output=source,target /run /srv; mountpoint /srv; find /srv -maxdepth 0 -printf '%F\\n'", "node2"),
-    ("stat -f -c '%T %b %l' /proc", "node2"),
+    ("stat -f -c '%T %b %l' /proc /usr/nothing /usr/nothing /selinux /usr/bin 2>&1; nproc --all", "node2"),
     ("cut -d: -f1 /proc/net/dev; cat /proc/sys/kernel/random/boot_id", "node2"),
     ("head -n 1 /proc/net/tcp", "node1"),
     ("cat /proc/$$/oom_score_adj /proc/self/comm /dev/stdin </dev/null; readlink /proc/$$/cwd", "node2"),

@@ -107,7 +107,7 @@ impl Status {
 }
 
 /// Fields of `/proc/PID/stat` by their number in proc_pid_stat(5), from 3 on.
-pub struct Stat(Vec<String>);
+pub struct Stat(String);
 
 impl Stat {
     /// Reads the file of a process or a thread.
@@ -119,12 +119,12 @@ impl Stat {
     pub fn parse(text: &str) -> Stat {
         // The name may contain anything, including `) `.
         let tail = text.rsplit_once(')').map_or("", |(_, tail)| tail);
-        Stat(tail.split_ascii_whitespace().map(str::to_string).collect())
+        Stat(tail.into())
     }
 
     /// Field `n`.
     pub fn field(&self, n: usize) -> Option<&str> {
-        self.0.get(n.checked_sub(3)?).map(String::as_str)
+        self.0.split_ascii_whitespace().nth(n.checked_sub(3)?)
     }
 
     /// Field `n` as a number. Negative numbers wrap around, as in the kernel.

@@ -19,7 +19,10 @@ use super::exec::Body as Request;
 use super::handles::{Handle, HandleKind, Kind, Position, STREAM_FLAGS};
 use super::nodes::{Body, Node};
 use super::unchanged::will_tell;
-use super::{Brings, Call, Connection, Done, Shared, attributes, delegations, loans, mapped, names, streams};
+use super::{
+    Brings, Call, Connection, Done, Shared, attributes, delegations, kernel_files, loans, mapped, names,
+    streams,
+};
 use crate::abi::{
     Answer, FMODE_EXEC, MAX_WRITE, NOTIFY_NAME, OWNED, READ_LOCKOWNER, Reader, Reply, WANTS_ATTRIBUTES,
     WANTS_PREVIEW, WHOLE, WITH_FILE, WITH_LOANS, WRITE_CACHE, fopen, provisional_node,
@@ -192,6 +195,8 @@ pub(super) fn open(call: &mut Call<'_>, body: Request) -> Answer<Done> {
     }
     if cached {
         put_file(call, &handle, keep == 0 && access == OFlag::O_RDONLY);
+    } else if access == OFlag::O_RDONLY && node.device.is_some_and(|device| !device.cached) {
+        kernel_files::put_contents(call, handle.file.as_fd());
     }
     let (caller, _) = call.shared.identity.squash(call.header.uid, call.header.gid);
     // No flag guards a file that can be emptied.

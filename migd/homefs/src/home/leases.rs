@@ -619,7 +619,7 @@ fn plain_kind(shared: &Shared, entry: &[u8]) -> Option<u32> {
 }
 
 /// Whether everybody may look names up in a folder.
-fn lets_everybody_in(folder: BorrowedFd<'_>) -> bool {
+pub(super) fn lets_everybody_in(folder: BorrowedFd<'_>) -> bool {
     nix::sys::stat::fstat(folder).is_ok_and(|found| found.st_mode & 0o111 == 0o111)
         && !has_access_list(folder)
 }

@@ -42,6 +42,7 @@ mod handles;
 mod identity;
 mod job_files;
 mod journal;
+mod kernel_files;
 mod large_folders;
 mod leases;
 mod listings;

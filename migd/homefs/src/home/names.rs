@@ -13,7 +13,6 @@ use linux::rights::assume_own;
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, RenameFlags};
 use nix::sys::stat::{Mode, SFlag, fstatat};
-use nix::sys::statfs::{SYSFS_MAGIC, fstatfs};
 use nix::unistd::UnlinkatFlags;
 
 use super::devices::{Found, Shown, decode_dev, put_attr};
@@ -25,7 +24,8 @@ use super::nodes::{Body, Key, Node, NodeFd};
 use super::places::{Goal, Known};
 use super::unchanged::Seen;
 use super::{
-    Brings, Call, Connection, Intent, Shared, delegations, files, new_files, number, places, sockets,
+    Brings, Call, Connection, Intent, Shared, delegations, files, kernel_files, new_files, number, places,
+    sockets,
 };
 use crate::abi::{Answer, COVERED, ENTRY, FRESH, InHeader, OWNED, ROOT_ID, Reader, Reply, TOKEN_DIR_ID, op};
 use crate::home_stat::INODE_BITS;
@@ -59,7 +59,7 @@ pub(super) fn lookup(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     }
     let name = CString::new(name).map_err(|_| Errno::EINVAL)?;
     call.assume()?;
-    if is_fixed_in_sysfs(&parent, name.as_bytes()) {
+    if kernel_files::is_fixed(call.shared, &parent, name.as_bytes()) {
         return enter_for_a_second(call, &parent, &name);
     }
     let said = call.shared.said.load(Ordering::SeqCst);
@@ -84,14 +84,6 @@ fn bring_attributes(call: &mut Call<'_>, found: &Found, said: u64) {
     if is_plain && found.st.stx_ino >> INODE_BITS == 0 {
         call.brings = Brings { marks: FRESH, said, ..call.brings };
     }
-}
-
-/// Whether a name is on the way to `/sys/fs/selinux`, where `sed`, `ls`, `cp` and many more look at their start, to `/sys/fs/cgroup`,
-/// where Java looks all the time, or to `/sys/devices/system/cpu`, where glibc counts the CPUs. No watch tells of changes in
-/// sysfs, but the kernel makes these names when it boots.
-fn is_fixed_in_sysfs(folder: &Node, name: &[u8]) -> bool {
-    matches!(name, b"fs" | b"cgroup" | b"selinux" | b"devices" | b"system" | b"cpu")
-        && folder.fd().and_then(fstatfs).is_ok_and(|found| found.filesystem_type() == SYSFS_MAGIC)
 }
 
 /// Looks a name up, and lets the host remember for a second what is there, or that nothing is.

@@ -44,6 +44,8 @@ pub(super) const WITH_EXPIRY: u32 = 38;
 /// Folders of `/` with installed software (hier(7)), and the name of those below them in which people work.
 const SOFTWARE: [&[u8]; 6] = [b"bin", b"etc", b"lib", b"lib64", b"sbin", b"usr"];
 const SOURCES: &[u8] = b"src";
+/// A name in `/` that each program with libselinux looks for.
+const SELINUX: &[u8] = b"selinux";
 /// Place of the name's time-out in `struct fuse_entry_out`.
 pub(super) const VALID_AT: usize = 16;
 
@@ -232,7 +234,8 @@ impl Remembered {
         if kind == libc::S_IFDIR {
             state.found_folder(folder, name, node);
         }
-        if !is_to_be(entry) || node == 0 && !state.software.contains(&folder) {
+        let may_miss = state.software.contains(&folder) || (folder, name) == (ROOT_ID, SELINUX);
+        if !is_to_be(entry) || node == 0 && !may_miss {
             return take_back(entry);
         }
         if !self.is_able.load(Ordering::Acquire) || state.count >= MOST || !self.start(view) {

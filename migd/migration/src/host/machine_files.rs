@@ -157,9 +157,10 @@ impl Wiring {
         if !is_there(Path::new(&over)) {
             return Ok(!is_there(&served));
         }
-        // The file that is mounted already may be that of a deputy which has ended.
         let identity = |path: &Path| file_identity::of(path).map(|found| (found.dev, found.ino));
-        if identity(Path::new(&over))? != identity(&served)? {
+        let present = identity(Path::new(&over))?;
+        // A file that is mounted already may be that of a deputy which has ended. Only home can tell that.
+        if present.0 == identity(Path::new("/proc"))?.0 || present != identity(&served)? {
             // A mount in the folder of a process goes when the process ends.
             mount(Some(&served), over.as_str(), None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
         }

@@ -22,6 +22,13 @@ pub fn describe(call: &Call, hooks: &dyn SupervisorHooks) -> Outcome {
     Outcome::Filled { address: call.args[1], bytes: reply.bytes, value: 0 }
 }
 
+/// Whether a call is sure to fail. `sed`, `ls`, `cp` and many more look for the file system of SELinux twice at their start.
+pub fn names_nothing(call: &Call) -> bool {
+    call.nr == libc::SYS_statfs
+        && path_at(call.tid, None, call.args[0])
+            .is_some_and(|path| program::is_known_as_missing(call.tid, &path))
+}
+
 /// Has home write a file system, or all of them, to its disks.
 pub fn flush(call: &Call, guest: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) -> Outcome {
     let handle = match call.nr {

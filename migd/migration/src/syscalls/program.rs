@@ -74,10 +74,7 @@ pub fn only_runs(call: &Call) -> bool {
 /// be enough.
 pub fn runs_here(call: &Call) -> bool {
     let look = || {
-        let path = path_of(call)?;
-        let program =
-            find(call.tid, &path, OFlag::empty(), ResolveFlag::from_bits_retain(libc::RESOLVE_CACHED))
-                .ok()?;
+        let program = find_remembered(call.tid, &path_of(call)?).ok()?;
         let found = statx::statx_fd(program.as_fd(), libc::AT_STATX_DONT_SYNC).ok()?;
         // If home had given the program other rights since, the kernel would not remember the name.
         let gives = u32::from(found.stx_mode) & (libc::S_ISUID | libc::S_ISGID) != 0;
@@ -85,6 +82,15 @@ pub fn runs_here(call: &Call) -> bool {
         Some(!gives && !is_secret(&found) && (known_capabilities(&found) == Some(false) || is_root()))
     };
     look().unwrap_or(false)
+}
+
+/// Whether this node's kernel remembers that a path in the house of a thread leads nowhere.
+pub fn is_known_as_missing(tid: i32, path: &Path) -> bool {
+    descriptor_in(path).is_none() && find_remembered(tid, path).err() == Some(Errno::ENOENT)
+}
+
+fn find_remembered(tid: i32, path: &Path) -> Result<OwnedFd, Errno> {
+    find(tid, path, OFlag::empty(), ResolveFlag::from_bits_retain(libc::RESOLVE_CACHED))
 }
 
 /// Home's handle of a file in the house of a thread. `None`: the file is not home's.
