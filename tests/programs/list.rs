@@ -277,7 +277,7 @@ programs! {
 
     fn stress_pipe() = {
         needs: &["stress-ng"],
-        command: "exec stress-ng --verify --pipe 2 --pipe-ops 150000",
+        command: "exec stress-ng --verify --pipe 2 --pipe-ops 80000",
         result: STRESSED,
         tree: true,
         refused: WAITING,

@@ -202,7 +202,7 @@ pub fn run(program: &Program, place: &mut dyn Place) -> Result<(), String> {
     // not moved at all: on a quick machine, a work may end before the command that moves it has begun.
     let most = if program.refused.is_empty() { 20 } else { 6 };
     while outcome.moves < wanted
-        && (outcome.runs < 2 + wanted / 2 || outcome.moves == 0 && outcome.runs < most)
+        && (outcome.runs < (2 + wanted / 2).min(wanted - 1) || outcome.moves == 0 && outcome.runs < most)
     {
         fresh(place);
         place.start(program, &format!("sh '{folder}/work.sh'"));

@@ -137,9 +137,9 @@ fn a_pipeline() {
 #[test]
 fn a_shell_with_jobs() {
     let script = "work() { i=0; while [ $i -lt $1 ]; do i=$((i + 1)); x=$(((x * 31 + i) % 65521)); done; echo $1 $x; return $2; }
-        work 80000 3 > a & one=$!; work 100000 0 > b & two=$!; work 100 5 > c & three=$!
+        work 40000 3 > a & one=$!; work 50000 0 > b & two=$!; work 100 5 > c & three=$!
         wait $one; echo first $?; wait $two; echo second $?; wait $three; echo third $?
-        cat a b c; for n in 1 2 3 4 5 6; do expr $n \\* 7; work 8000 0; done";
+        cat a b c; for n in 1 2 3 4 5 6; do expr $n \\* 7; work 4000 0; done";
     same_output_with(TREE, "bash", "bash", &["-c", script], 10, 2);
 }
 

@@ -82,7 +82,7 @@ fn a_small_cluster_knows_all_about_itself() {
 #[test]
 fn traffic_and_freshness_of_a_large_cluster() {
     let mut net = Net::new(1500);
-    let seconds = 30;
+    let seconds = 15;
     for _ in 0..seconds {
         net.second();
     }

@@ -10,7 +10,7 @@ use systest::require_labs;
 
 /// Counts into a file until there is a file `end`. Each line names the node that has written it. An argument is a number of
 /// random words for its memory.
-const COUNTER: &str = r#"perl -MPOSIX -e '$| = 1; $big = join "", map { pack "d", rand } 1..$ARGV[0];
+const COUNTER: &str = r#"perl -MPOSIX -e '$| = 1; $big .= pack "d", rand for 1..$ARGV[0];
     until (-e "end") { print ++$n, " ", (uname)[1], "\n"; select undef, undef, undef, 0.05 }'"#;
 
 /// A lab whose nodes all see one folder, as by NFS. Node 3 may have a bucket.

@@ -182,9 +182,6 @@ fn leaves_the_same(name: &str, program: &str, does: Does, command: &str) {
     let fresh = "cd /srv/jobs && rm -rf w x && python3 tree";
     lab.sh("node1", fresh).ok();
     let run = |how: &str| {
-        if does != Does::Reads {
-            lab.sh("node1", fresh).ok();
-        }
         let slowly = "python3 slowly >out";
         let status = "echo $? >status";
         lab.start("node1", &format!("cd /srv/jobs && {{ {how} sh command 2>err; {status}; }} | {slowly}"))
@@ -193,6 +190,9 @@ fn leaves_the_same(name: &str, program: &str, does: Does, command: &str) {
     let result = || (read("status"), read("err"), read("out"), lab.sh("node1", LEFT).ok());
     run("").end().ok();
     let at_home = result();
+    if does != Does::Reads {
+        lab.sh("node1", fresh).ok();
+    }
     let mut running = run("mosrun -J walk");
     lab.await_job("node1", "walk");
     let (moves, refused) = move_about(&lab, &mut running, "walk", MOVES);

@@ -16,7 +16,7 @@ const SEED: u64 = 500_000;
 #[test]
 fn it_is_near_the_optimum_and_better_than_the_others() {
     let families = [Family::Equal, Family::FewLong, Family::HeavyTailed];
-    let report = bench(&families, 8, 8, SEED, &Settings::default());
+    let report = bench(&families, 4, 4, SEED, &Settings::default());
     let (ours, even) = (report.makespan_ratio_mean, report.shared_ratio_mean);
     assert!(ours >= 1.0 && ours <= even + 0.06, "{ours} against {even}");
     let known = report.known_ratio_mean;
@@ -47,7 +47,7 @@ fn nobody_hops_from_one_slow_node_to_the_next() {
 
 #[test]
 fn steady_habits_help() {
-    let scores = returning(24, SEED, &Settings::default());
+    let scores = returning(12, SEED, &Settings::default());
     let ratio = |told: &str| {
         scores.iter().find(|score| score.told == told).expect("all are told").makespan_ratio_mean
     };

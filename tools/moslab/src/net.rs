@@ -5,7 +5,7 @@
 //! cut off together still see each other.
 
 use super::delay::DelayLine;
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use api::advice::advised;
 use std::net::Ipv4Addr;
 use std::process::{Command, Stdio};
@@ -28,8 +28,7 @@ fn port(node: &str) -> String {
 /// Makes the bridge of an island, in this process' network namespace.
 pub fn make_bridge(island: u32) -> Result<()> {
     let bridge = bridge(island);
-    run("ip", &["link", "add", &bridge, "type", "bridge"])?;
-    run("ip", &["link", "set", &bridge, "up"])
+    run("ip", &["link", "add", &bridge, "up", "type", "bridge"])
 }
 
 /// Links the node whose PID 1 is `init` to an island.
@@ -41,14 +40,21 @@ pub fn attach(
     delay: Option<&DelayLine>,
 ) -> Result<()> {
     let port = port(node);
-    let init = init.to_string();
+    let (init, bridge) = (init.to_string(), bridge(island));
     match delay {
         Some(line) => {
-            line.add("eth0", &port).and_then(|()| run("ip", &["link", "set", "eth0", "netns", &init]))?
+            line.add("eth0", &port)?;
+            run("ip", &["link", "set", "eth0", "netns", &init])?;
+            run("ip", &["link", "set", &port, "master", &bridge, "up"])?;
         }
-        None => run("ip", &["link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &init])?,
+        None => run(
+            "ip",
+            &[
+                "link", "add", &port, "master", &bridge, "up", "type", "veth", "peer", "name", "eth0",
+                "netns", &init,
+            ],
+        )?,
     }
-    run("ip", &["link", "set", &port, "master", &bridge(island), "up"])?;
     limit(&port, bandwidth)
 }
 
@@ -65,7 +71,7 @@ pub fn move_to(node: &str, island: u32) -> Result<()> {
 
 /// Configures `lo` and the address, inside the node.
 pub fn configure_node(address: Ipv4Addr, bandwidth: Option<&str>) -> Result<()> {
-    run("ip", &["link", "set", "lo", "up"])?;
+    linux::loopback::up().context("setting `lo` up")?;
     run("ip", &["addr", "add", &format!("{address}/24"), "dev", "eth0"])?;
     run("ip", &["link", "set", "eth0", "up"])?;
     limit("eth0", bandwidth)
