@@ -6,6 +6,27 @@ use crate::inspect::tree::has_ended;
 use crate::tracee::{Call, Tracee, TraceeError, stub};
 use linux::proc::status::Status;
 use linux::ptrace::SIGINFO_LEN;
+use linux::rlimit;
+
+/// Has a deputy raise its own limits on memory and descriptors, if this program may not do that: another user's limits need
+/// `CAP_SYS_RESOURCE`, which containers lack. The rebuild must then set the limits.
+pub fn raise_own_limits(tracee: &mut Tracee) -> Result<(), TraceeError> {
+    if rlimit::get(tracee.pid(), libc::RLIMIT_NOFILE).is_ok() {
+        return Ok(());
+    }
+    let resources = || {
+        rlimit::OF_MEMORY
+            .into_iter()
+            .chain([libc::RLIMIT_NOFILE])
+            .map(|resource| [resource.into(), 0, 0, 0, 0, 0])
+    };
+    let get = |args| Call::must("getrlimit", libc::SYS_getrlimit, args).output(1, 16);
+    let limits = tracee.must_all(0, &resources().map(get).collect::<Vec<_>>())?;
+    let raises = resources().zip(limits).map(|(args, limit)| {
+        Call::may("setrlimit", libc::SYS_setrlimit, args).input(1, &limit.answer(0)[8..].repeat(2))
+    });
+    tracee.must_all(0, &raises.collect::<Vec<_>>()).map(drop)
+}
 
 /// Gives the deputy just the threads that its guest has. Other threads end, and new ones are made under the TIDs that
 /// they got on the host node.

@@ -27,7 +27,8 @@ pub use crate::tracee::fds::{install_fds, pass_directly, pass_fds, pass_one, set
 pub use crate::tracee::siginfo::{SigInfo, requeue_signal, signal_number};
 pub use appearance::Appearance;
 pub use home_coming::{
-    drain_pending, drop_settings, drop_thread_signals, reap_ended_children, reconcile_threads, take_slot,
+    drain_pending, drop_settings, drop_thread_signals, raise_own_limits, reap_ended_children,
+    reconcile_threads, take_slot,
 };
 pub use locks::{Locks, copy_locks, locks_of_description, set_locks_of_description, whole_file};
 pub use park::pages_of_command;

@@ -32,13 +32,12 @@ pub fn inherited(child: &FilesImage, parent: &FilesImage) -> BTreeSet<i32> {
 }
 
 /// Gives `child` the descriptor table of its image. `kept`: descriptors that the child has already. The others are
-/// taken from `helper`. `base`: a number above all of them.
+/// taken from `helper`.
 pub fn take(
     child: &mut Tracee,
     files: &FilesImage,
     kept: &BTreeSet<i32>,
     helper: Option<&Helper>,
-    base: i32,
 ) -> Result<(), RestoreError> {
     let mut calls = close_all_but(kept);
     for fd in files.fds.iter().filter(|fd| kept.contains(&fd.fd)) {
@@ -50,19 +49,23 @@ pub fn take(
     let Some(helper) = helper else { return Ok(()) };
     let args = [helper.pid() as u64, 0, 0, 0, 0, 0];
     let opened = child.must(0, "pidfd_open", libc::SYS_pidfd_open, args)? as u64;
-    let door = base as u64;
+    let door =
+        super::numbers::unused(files).find(|&number| number as u64 != opened).unwrap_or(i32::MAX) as u64;
     let args = [opened, door, libc::O_CLOEXEC as u64, 0, 0, 0];
     child.must(0, "moving a pidfd", libc::SYS_dup3, args)?;
     let mut calls = vec![close(opened)];
     let mut expected = vec![None];
-    let mut taken = kept.clone();
+    let (mut taken, mut lowest) = (kept.clone(), 0);
+    taken.insert(door as i32);
     for fd in files.fds.iter().filter(|fd| !kept.contains(&fd.fd)) {
         if !helper.has(fd.fd) {
             // The process itself makes this descriptor later.
             continue;
         }
         // The kernel gives the lowest number that is free.
-        let lowest = (0..).zip(&taken).find(|&(n, &taken)| n != taken).map_or(taken.len() as i32, |(n, _)| n);
+        while taken.contains(&lowest) {
+            lowest += 1;
+        }
         let args = [door, fd.fd as u64, 0, 0, 0, 0];
         calls.push(Call::must("taking a descriptor", libc::SYS_pidfd_getfd, args));
         expected.push(Some(lowest));

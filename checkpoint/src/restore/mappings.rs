@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A kind of mapping beside private and shared (Linux 6.11, mmap(2)).
 const MAP_DROPPABLE: libc::c_int = 8;
 /// Most files that are open at a time while mappings of them are made.
-const OPEN_FILES: usize = 64;
+pub(super) const OPEN_FILES: usize = 64;
 /// Most zeros that are written at once over private copies of a file's pages, bytes.
 const ZEROS: u64 = 64 << 10;
 

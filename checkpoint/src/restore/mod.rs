@@ -26,6 +26,7 @@ pub mod memory_holder;
 pub mod missing;
 mod nameless;
 mod new_threads;
+pub mod numbers;
 pub mod objects;
 mod one_cpu;
 mod options;

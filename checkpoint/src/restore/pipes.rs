@@ -1,7 +1,6 @@
 //! Makes the pipes and FIFOs that the processes of an image have among themselves, filled with what was in them.
 
 use super::RestoreError;
-use super::table::lift;
 use crate::image::{FileKind, FilesImage, OpenFile, PipeImage};
 use crate::inspect::pipes::identity;
 use linux::pipe;
@@ -60,11 +59,6 @@ impl Pipes {
             made.insert(pipe.id, fresh);
         }
         Ok(Pipes(made))
-    }
-
-    /// Gives a descriptor of an end like the recorded one, at a number of at least `base`.
-    pub(super) fn end(&mut self, file: &OpenFile, base: i32) -> Result<i32, RestoreError> {
-        lift(self.open(file)?.as_fd(), base)
     }
 
     /// Gives an end like the recorded one, with an open file description of its own.

@@ -12,6 +12,7 @@ use crate::inspect::objects::is_object;
 use linux::statx;
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags};
+use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::unistd::{AccessFlags, faccessat};
 use std::collections::BTreeSet;
@@ -31,6 +32,7 @@ pub fn obstacles<'a>(
         let apart = image.threads.iter().filter_map(|thread| thread.apart.fs.as_ref());
         std::iter::once(&image.fs).chain(apart).for_each(|fs| of_directories(fs, &mut found));
     }
+    found.blockers.extend(lack_of_descriptors(images));
     for place in images.first().iter().flat_map(|first| &first.supplement.places) {
         if place.is_another() {
             // Something was mounted over the directory, or its file system is mounted nowhere any more.
@@ -58,6 +60,46 @@ pub fn obstacles<'a>(
         }
     }
     found.blockers
+}
+
+/// Names a limit of this program that is too low for the descriptors which a restore has open at one time. The restorer holds each
+/// pipe, socket and object itself, beside the open files that the processes get of it.
+fn lack_of_descriptors(images: &[ProcessImage]) -> Option<Blocker> {
+    /// The restorer's own: standard streams and their copies, the image, pipes to children.
+    const OWN: usize = 12;
+    let (mut held, mut shared) = (BTreeSet::new(), BTreeSet::new());
+    let (mut sources, mut made, mut most_alone) = (0, 0, 0);
+    for table in images.iter().map(|image| &image.files) {
+        let mut alone = 0;
+        for file in &table.files {
+            let holds = match file.kind {
+                FileKind::Pipe { internal: true } => 2,
+                FileKind::Socket { .. } => 1,
+                _ => usize::from(is_object(file)),
+            };
+            sources += if holds > 0 && held.insert((file.stat.0, file.stat.1)) { holds } else { 0 };
+            match file.shared {
+                0 if holds == 0 => alone += 1,
+                number => made += usize::from(number == 0 || shared.insert(number)),
+            }
+        }
+        most_alone = most_alone.max(alone);
+    }
+    let needed = images.iter().map(descriptors_inside).fold(OWN + made + sources.max(most_alone), usize::max);
+    let (_, limit) = getrlimit(Resource::RLIMIT_NOFILE).ok().filter(|&(_, hard)| hard < needed as u64)?;
+    let what = format!("a restore needs about {needed} open files, and may have {limit} (`ulimit -Hn`)");
+    Some(Blocker { kind: "fd", what })
+}
+
+/// The limit that a process needs while its mapped files, and a directory for every two of them, are open beside its own.
+fn descriptors_inside(image: &ProcessImage) -> usize {
+    let paths = image.mm.vmas.iter().filter_map(|vma| match &vma.backing {
+        Backing::File(file) => Some(&file.path),
+        _ => None,
+    });
+    let mapped = paths.collect::<BTreeSet<_>>().len().min(super::mappings::OPEN_FILES);
+    let fds = &image.files.fds;
+    (fds.len() + mapped * 3 / 2 + 3).max(fds.last().map_or(0, |fd| fd.fd as usize + 1))
 }
 
 #[derive(Default)]

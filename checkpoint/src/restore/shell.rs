@@ -5,11 +5,11 @@
 //! process.
 
 use super::RestoreError;
-use super::table::lift;
-use crate::image::ZombieImage;
+use super::numbers::set_aside;
+use crate::image::{FilesImage, ZombieImage};
 use linux::fork::{Side, die_of, exit_now, fork};
 use linux::proc::status::Status;
-use linux::{fd, wait};
+use linux::wait;
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
 use nix::sys::prctl::set_pdeathsig;
@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::fs::File;
 use std::io::{Read, Write};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 /// Longest text of a child's failure, bytes.
@@ -33,18 +33,18 @@ const READY: &[u8] = b"ready";
 pub(super) const ZOMBIE_LIMIT: Duration = Duration::from_secs(10);
 
 /// Starts a child with PID `pid`, and runs `setup` in it. `setup` gets the one descriptor number that it must leave
-/// open, which is at least `base`. Gives the child's PID as this process knows it.
+/// open, which `files` does not have. Gives the child's PID as this process knows it.
 pub fn spawn(
     pid: i32,
-    base: i32,
+    files: &FilesImage,
     setup: impl FnOnce(i32) -> Result<(), RestoreError>,
 ) -> Result<i32, RestoreError> {
-    start(|| fork_as(pid), base, setup)
+    start(|| fork_as(pid), files, setup)
 }
 
 fn start(
     fork: impl FnOnce() -> Result<Side, RestoreError>,
-    base: i32,
+    files: &FilesImage,
     setup: impl FnOnce(i32) -> Result<(), RestoreError>,
 ) -> Result<i32, RestoreError> {
     let (ours, theirs) =
@@ -52,7 +52,7 @@ fn start(
     match fork()? {
         Side::Child => {
             drop(ours);
-            let Err(error) = become_shell(setup, theirs, base);
+            let Err(error) = become_shell(setup, theirs, files);
             tracing::debug!("{error}");
             exit_now(1)
         }
@@ -76,7 +76,7 @@ impl Helper {
     /// Starts a helper whose PID is none of `avoid`. `setup` is as in [`spawn`].
     pub fn start(
         avoid: &BTreeSet<i32>,
-        base: i32,
+        files: &FilesImage,
         setup: impl Fn(i32) -> Result<(), RestoreError>,
     ) -> Result<Helper, RestoreError> {
         let mut unfit = Vec::new();
@@ -88,7 +88,7 @@ impl Helper {
                     .map_err(|errno| RestoreError::file("PR_SET_PDEATHSIG", errno))?;
                 setup(keep)
             };
-            let helper = Helper { pid: start(fork, base, prepared)? };
+            let helper = Helper { pid: start(fork, files, prepared)? };
             if !avoid.contains(&helper.pid) {
                 return Ok(helper);
             }
@@ -185,19 +185,13 @@ pub(super) fn taken(id: i32) -> RestoreError {
 fn become_shell(
     setup: impl FnOnce(i32) -> Result<(), RestoreError>,
     told: OwnedFd,
-    base: i32,
+    files: &FilesImage,
 ) -> Result<Infallible, std::io::Error> {
-    let lifted = lift(told.as_fd(), base);
-    drop(told);
-    let told = match lifted {
-        Ok(told) => told,
-        Err(error) => return Err(std::io::Error::other(error.to_string())),
-    };
-    let mut tell = File::from(fd::own(told));
+    let mut tell = File::from(set_aside(told, files).map_err(std::io::Error::other)?);
     // Signals that come before the process is filled have to wait.
     let blocked = sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::all()), None)
         .map_err(|errno| RestoreError::file("blocking signals", errno));
-    if let Err(error) = blocked.and_then(|()| setup(told)) {
+    if let Err(error) = blocked.and_then(|()| setup(tell.as_raw_fd())) {
         let text = error.to_string();
         tell.write_all(&text.as_bytes()[..text.len().min(MAX_TEXT as usize)])?;
         return Err(std::io::Error::other(text));

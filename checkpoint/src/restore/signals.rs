@@ -5,6 +5,7 @@ use crate::image::ProcessImage;
 use crate::tracee::siginfo::{SigInfo, requeue_signal};
 use crate::tracee::{Call, Tracee, TraceeError, is_continued};
 use linux::proc::status::Status;
+use linux::rlimit::Lifted;
 
 const STOPS: [i32; 4] = [libc::SIGSTOP, libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU];
 
@@ -72,6 +73,8 @@ pub fn queue_pending(
 fn queue(tracee: &mut Tracee, thread: Option<usize>, info: &[u8]) -> Result<(), RestoreError> {
     let info = SigInfo::try_from(info)
         .map_err(|_| RestoreError::Unfit("a pending signal has not the size of a siginfo".into()))?;
+    // The signal was queued before, whatever the process' limit is at present.
+    let _lifted = Lifted::of(tracee.pid(), &[libc::RLIMIT_SIGPENDING]);
     match requeue_signal(tracee, thread, &info) {
         // The limit on queued signals is the user's, and may be lower here.
         Err(TraceeError::Inside { errno: nix::errno::Errno::EAGAIN, .. }) => Ok(()),

@@ -104,10 +104,8 @@ fn rebuild_all<R: Read>(
 ) -> Result<Restored, RestoreError> {
     let files = Traces::default();
     changes.begin_anew(images, &files)?;
-    let bases: Result<Vec<i32>, RestoreError> =
-        images.iter().map(|image| table::above(&image.files)).collect();
-    let base = bases?.into_iter().max().unwrap_or(3);
-    let shared = table::make_shared(images, base, &objects)?;
+    images.iter().try_for_each(|image| table::check(&image.files))?;
+    let shared = table::make_shared(images, &objects)?;
     let ids = images.iter().flat_map(ids_of).collect();
     let mut put_back = changes::put_back(images)?;
     for path in &put_back {
@@ -115,10 +113,10 @@ fn rebuild_all<R: Read>(
     }
     put_back.extend(changes.gone.iter().filter(|path| changes.copied.contains_key(*path)).cloned());
     let objects = Some(objects);
-    let mut here = Here { shared, base, how, ids, objects, put_back, segments: Traces::default() };
+    let mut here = Here { shared, how, ids, objects, put_back, segments: Traces::default() };
     let cpu = OneCpu::take(images.len());
     let (clocks, for_children) = clocks::continue_from(&images[0])?;
-    let root = shell::spawn(images[0].pid, base, |keep| here.set_up_root(images, keep))?;
+    let root = shell::spawn(images[0].pid, &images[0].files, |keep| here.set_up_root(images, keep))?;
     drop(for_children);
     let root = Tracee::adopt(root).inspect_err(|_| {
         let _ = wait::kill(root, libc::SIGKILL);
@@ -163,8 +161,6 @@ fn rebuild_all<R: Read>(
 /// Files and objects that this program gives to the processes.
 struct Here {
     shared: table::SharedFiles,
-    /// A descriptor number above those of all tables.
-    base: i32,
     how: Standalone,
     /// All PIDs and TIDs that the processes need.
     ids: BTreeSet<i32>,
@@ -203,9 +199,9 @@ impl Surroundings for Here {
         let build = |keep| table::build(files, &self.shared.given[who], self.how.no_input, keep);
         let helper = match complete {
             true => None,
-            false => Some(shell::Helper::start(&self.ids, self.base, build)?),
+            false => Some(shell::Helper::start(&self.ids, files, build)?),
         };
-        child_fds::take(child, files, &kept, helper.as_ref(), self.base)
+        child_fds::take(child, files, &kept, helper.as_ref())
     }
 
     fn session_made(&mut self, session: i32, leader: &mut Tracee) -> Result<(), RestoreError> {

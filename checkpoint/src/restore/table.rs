@@ -1,10 +1,10 @@
 //! Builds the descriptor table of an image that stands alone, in the process that will be filled.
 //!
-//! All files are first opened at numbers above the table's, then moved to their places, and the rest is closed. A
-//! file whose other end is elsewhere (a terminal, a pipe to another process) is replaced by a standard stream of the
+//! A file whose other end is elsewhere (a terminal, a pipe to another process) is replaced by a standard stream of the
 //! restoring program, as its own child would have it.
 
 use super::files::{flags_to_open, open_removed_place, set_position};
+use super::numbers::{arrange, copy};
 use super::objects::Objects;
 use super::pipes::Pipes;
 use super::sockets::Sockets;
@@ -16,7 +16,6 @@ use crate::image::streams::{self, is_stream};
 use crate::image::{FdImage, FileKind, FilesImage, OpenFile, ProcessImage};
 use crate::inspect::objects::is_object;
 use crate::inspect::owners::referred;
-use linux::close_range::{close_range, place};
 use linux::fd;
 use nix::fcntl::{FcntlArg, OFlag, fcntl, open};
 use nix::sys::stat::Mode;
@@ -26,25 +25,17 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 /// Highest descriptor number of an image.
 const MAX_FD: i32 = 1 << 20;
 
-/// A number above all of the table's. Fails if the table is not consistent.
-pub fn above(files: &FilesImage) -> Result<i32, RestoreError> {
+/// Fails if a table is not consistent.
+pub fn check(files: &FilesImage) -> Result<(), RestoreError> {
     let rising = files.fds.windows(2).all(|pair| pair[0].fd < pair[1].fd);
     let there = |fd: &FdImage| (0..=MAX_FD).contains(&fd.fd) && (fd.file as usize) < files.files.len();
     if !rising || !files.fds.iter().all(there) {
         return Err(RestoreError::Unfit("the image is not consistent: its table of descriptors".into()));
     }
-    Ok(files.fds.iter().map(|fd| fd.fd).max().unwrap_or(2).max(2) + 1)
+    Ok(())
 }
 
-/// Moves a descriptor to a number of at least `base`. From here on it is only a number, as its owner will be another
-/// program.
-pub fn lift(file: BorrowedFd<'_>, base: i32) -> Result<i32, RestoreError> {
-    fcntl(file, FcntlArg::F_DUPFD_CLOEXEC(base)).map_err(|errno| {
-        RestoreError::file(format!("having descriptor {base} (limit of open files?)"), errno)
-    })
-}
-
-/// Makes this process' table that of the image. Only `keep`, which must be above the table, stays open too.
+/// Makes this process' table that of the image. Only `keep`, which the table must not have, stays open too.
 ///
 /// `given`: files that were made before, by their place in the image ([`make_shared`]). `no_input`: the standard input
 /// is `/dev/null` where it would be this program's own.
@@ -54,34 +45,26 @@ pub fn build(
     no_input: bool,
     keep: i32,
 ) -> Result<(), RestoreError> {
-    // The given files have numbers from here on too. New descriptors get others, as those are in use.
-    let base = above(files)?;
-    let own = own_streams(base, no_input)?;
-    let mut made = Vec::with_capacity(files.files.len());
+    let own = own_streams(no_input)?;
+    let (fds, mut made) = (files.by_file(), Vec::with_capacity(files.files.len()));
     for (index, file) in files.files.iter().enumerate() {
         if let Some(&given) = given.get(&index) {
             made.push(Some(given));
             continue;
         }
-        let numbers = || files.fds.iter().filter(|fd| fd.file as usize == index).map(|fd| fd.fd);
+        let numbers = || fds[index].iter().map(|fd| fd.fd);
         // A copy of a standard stream is the same as that stream.
         let stream = numbers().filter(|&number| number <= 2).max();
         made.push(match stream.or(numbers().max()) {
-            Some(number) => open_one(file, number, base, &own)?,
+            Some(number) => open_one(file, number, &own)?,
             None => None,
         });
     }
-    for fd in &files.fds {
-        let from = match streams::source(&files.files[fd.file as usize], fd.fd) {
-            Some(stream) if fd.fd <= 2 => Some(own[stream]),
-            _ => made[fd.file as usize],
-        };
-        if let Some(from) = from {
-            place(from, fd.fd, fd.cloexec)
-                .map_err(|errno| RestoreError::file(format!("placing descriptor {}", fd.fd), errno))?;
-        }
-    }
-    close_gaps(files, keep)
+    let source = |fd: &FdImage| match streams::source(&files.files[fd.file as usize], fd.fd) {
+        Some(stream) if fd.fd <= 2 => Some(own[stream]),
+        _ => made[fd.file as usize],
+    };
+    arrange(files, &source, keep)
 }
 
 /// Whether a file refers to another process. The file is given to its owner when that process is there
@@ -90,18 +73,18 @@ pub(super) fn is_late(file: &OpenFile) -> bool {
     referred(file) != 0
 }
 
-fn own_streams(base: i32, no_input: bool) -> Result<[i32; 3], RestoreError> {
+fn own_streams(no_input: bool) -> Result<[i32; 3], RestoreError> {
     let null = open("/dev/null", OFlag::O_RDWR | OFlag::O_CLOEXEC, Mode::empty())
         .map_err(|errno| RestoreError::file("opening /dev/null", errno))?;
     let (input, output, errors) = (std::io::stdin(), std::io::stdout(), std::io::stderr());
     // A closed stream becomes `/dev/null`: there is nothing to write to, and nothing to read from.
-    let lift_or_null = |fd: BorrowedFd<'_>| lift(fd, base).or_else(|_| lift(null.as_fd(), base));
-    let input = if no_input { lift(null.as_fd(), base)? } else { lift_or_null(input.as_fd())? };
-    Ok([input, lift_or_null(output.as_fd())?, lift_or_null(errors.as_fd())?])
+    let copy_or_null = |fd: BorrowedFd<'_>| copy(fd).or_else(|_| copy(null.as_fd()));
+    let input = if no_input { copy(null.as_fd())? } else { copy_or_null(input.as_fd())? };
+    Ok([input, copy_or_null(output.as_fd())?, copy_or_null(errors.as_fd())?])
 }
 
 /// Opens one file of the table. `None`: the file is made later, or elsewhere.
-fn open_one(file: &OpenFile, number: i32, base: i32, own: &[i32; 3]) -> Result<Option<i32>, RestoreError> {
+fn open_one(file: &OpenFile, number: i32, own: &[i32; 3]) -> Result<Option<i32>, RestoreError> {
     let opened = match &file.kind {
         FileKind::Pipe { internal: true }
         | FileKind::Socket { .. }
@@ -118,7 +101,7 @@ fn open_one(file: &OpenFile, number: i32, base: i32, own: &[i32; 3]) -> Result<O
         },
         _ => make_local(file)?,
     };
-    lift(opened.as_fd(), base).map(Some)
+    copy(opened.as_fd()).map(Some)
 }
 
 /// Opens this program's terminal, for a file that is a terminal beside the standard streams.
@@ -145,18 +128,14 @@ pub struct SharedFiles {
 }
 
 /// Makes files that several processes of the image have (open file descriptions, the two ends of pipes), and all other
-/// pipes and sockets within it, filled with what was in them. All of them get numbers of at least `base`.
-pub fn make_shared(
-    images: &[ProcessImage],
-    base: i32,
-    objects: &Objects,
-) -> Result<SharedFiles, RestoreError> {
+/// pipes and sockets within it, filled with what was in them.
+pub fn make_shared(images: &[ProcessImage], objects: &Objects) -> Result<SharedFiles, RestoreError> {
     let terminals = Terminals::make(images)?;
     let (sockets, pipes) = (
         Sockets::make(images)?,
         Pipes::make(images.iter().map(|image| (&image.files, image.creds.owner())))?,
     );
-    let mut makers = Makers { sockets, terminals: &terminals, pipes, objects, base };
+    let mut makers = Makers { sockets, terminals: &terminals, pipes, objects };
     let mut given = vec![BTreeMap::new(); images.len()];
     let mut known: BTreeMap<u32, i32> = BTreeMap::new();
     let mut own = Vec::new();
@@ -166,7 +145,7 @@ pub fn make_shared(
             return Ok(Some(number));
         }
         let made = match target {
-            Some(target) => Some(lift(open_removed_place(file, Some(target))?.as_fd(), base)?),
+            Some(target) => Some(copy(open_removed_place(file, Some(target))?.as_fd())?),
             None => makers.make(file, also_alone)?,
         };
         let Some(number) = made else { return Ok(None) };
@@ -198,59 +177,41 @@ struct Makers<'a> {
     terminals: &'a Terminals,
     pipes: Pipes,
     objects: &'a Objects,
-    base: i32,
 }
 
 impl Makers<'_> {
     /// Makes an open file description. `None`: the process that has the file makes it. `must`: it must be made here.
     fn make(&mut self, file: &OpenFile, must: bool) -> Result<Option<i32>, RestoreError> {
         let lacks = |what: &str| RestoreError::Unfit(format!("the image lacks {what}"));
-        let base = self.base;
         Ok(Some(match &file.kind {
-            FileKind::Pipe { internal: true } => self.pipes.end(file, base)?,
+            FileKind::Pipe { internal: true } => copy(self.pipes.open(file)?.as_fd())?,
             FileKind::PtyMaster { index } => {
                 let made = self.terminals.master(*index).ok_or_else(|| lacks("a terminal"))?;
                 let flags = OFlag::from_bits_retain(file.flags as i32 & libc::O_NONBLOCK);
                 fcntl(made, FcntlArg::F_SETFL(flags))
                     .map_err(|errno| RestoreError::file("setting a terminal's flags", errno))?;
-                lift(made, base)?
+                copy(made)?
             }
             FileKind::PtySlave { index } => {
-                lift(self.terminals.slave(*index, file.flags as i32, &file.link)?.as_fd(), base)?
+                copy(self.terminals.slave(*index, file.flags as i32, &file.link)?.as_fd())?
             }
             FileKind::Socket { .. } => {
                 let made = self.sockets.get(file.stat.1).ok_or_else(|| lacks("a socket"))?;
                 let flags = OFlag::from_bits_retain(file.flags as i32 & libc::O_NONBLOCK);
                 fcntl(made, FcntlArg::F_SETFL(flags))
                     .map_err(|errno| RestoreError::file("setting a socket's flags", errno))?;
-                lift(made, base)?
+                copy(made)?
             }
             _ if is_late(file) => return Ok(None),
             _ if is_object(file) => {
                 let opened = self.objects.open(file, flags_to_open(file))?;
                 set_position(file, &opened)
                     .map_err(|errno| RestoreError::file("setting a position", errno))?;
-                lift(opened.as_fd(), base)?
+                copy(opened.as_fd())?
             }
-            FileKind::Tty if !is_stream(file) => lift(terminals::hung_up(file)?.as_fd(), base)?,
-            _ if (must || file.shared != 0) && !is_stream(file) => lift(make_local(file)?.as_fd(), base)?,
+            FileKind::Tty if !is_stream(file) => copy(terminals::hung_up(file)?.as_fd())?,
+            _ if (must || file.shared != 0) && !is_stream(file) => copy(make_local(file)?.as_fd())?,
             _ => return Ok(None),
         }))
     }
-}
-
-/// Closes every descriptor that is neither in the table nor `keep`.
-fn close_gaps(files: &FilesImage, keep: i32) -> Result<(), RestoreError> {
-    let failed = |errno| RestoreError::file("closing what the process does not have", errno);
-    let mut from = 0u32;
-    let mut wanted: Vec<u32> = files.fds.iter().map(|fd| fd.fd as u32).chain([keep as u32]).collect();
-    wanted.sort_unstable();
-    wanted.dedup();
-    for fd in wanted {
-        if fd > from {
-            close_range(from, fd - 1).map_err(failed)?;
-        }
-        from = fd + 1;
-    }
-    close_range(from, u32::MAX).map_err(failed)
 }

@@ -28,6 +28,7 @@ mod shared_memory;
 mod shares;
 mod sockets;
 mod terminals;
+mod tight_limits;
 mod traceless;
 mod trees;
 mod trees_edges;

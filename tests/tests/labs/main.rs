@@ -78,6 +78,7 @@ mod steps;
 mod storm;
 mod terminal;
 mod threads;
+mod tight_limits;
 mod transfers;
 mod trees;
 mod unix_sockets;

@@ -45,13 +45,14 @@ pub fn expect_at(lab: &Lab, name: &str, node: &str) {
     assert_eq!(job["node"], node, "at step {name}: {}", lab.verb("logs", &["node1"]).stdout);
 }
 
-/// Moves the job at its steps `0`, `1` and so on to these nodes. Between the steps it has to stay where it is.
+/// Moves the job at its steps `0`, `1` and so on to these nodes, each with any options of `migrate`.
+/// Between the steps it has to stay where it is.
 pub fn tour(lab: &Lab, nodes: &[&str]) {
     let mut at = "node1";
     for (step, to) in nodes.iter().enumerate() {
         expect_at(lab, &step.to_string(), at);
         lab.migrate("away", to);
         go_on(lab, &step.to_string());
-        at = to;
+        at = to.split(' ').next().unwrap_or(to);
     }
 }

@@ -312,6 +312,12 @@ impl Home {
         }
         // The process may have set its limits below what it had by then, and all of that has to come back.
         let lifted = Lifted::of(tracee.pid(), &rlimit::OF_MEMORY);
+        let limits = *born || has_new_settings(known, image) || lacks_descriptors(image);
+        if limits {
+            // The deputy's limits are unknown until the rebuild has set them, so an attempt after a failure sets them too.
+            known.limits.clear();
+            deputy::raise_own_limits(tracee)?;
+        }
         let wanted: Vec<(u64, u64)> = image.mm.vmas.iter().map(|vma| (vma.start, vma.end)).collect();
         tracee.make_way(&wanted)?;
         let unknown: Vec<i32> = image.zombies.iter().map(|zombie| zombie.pid).collect();
@@ -326,7 +332,7 @@ impl Home {
             // Nothing of these is kept by the deputy of a process that was born away.
             place_vdso: *born,
             copies_vdso: *born,
-            limits: *born || has_new_settings(known, image),
+            limits,
             affinity: files.has_affinities,
             misc: *born,
             pdeathsig: *born && image.ppid != 0,
@@ -337,7 +343,7 @@ impl Home {
         let ((pull, pages), takes_locks) = (&mut files.late, files.takes_locks);
         let view = self.view.clone().ok_or_else(no_view)?;
         let mut files = AtHome { objects: files.makers.objects, view: &view, locks: &locks };
-        known.clone_from(image);
+        *known = ProcessImage { limits: std::mem::take(&mut known.limits), ..image.clone() };
         let goes_on = || self.limit.check();
         let (mut rebuild, next) =
             filling.fill(tracee, image, &mut files, stream, &pages.inbound.intake, &goes_on)?;
@@ -349,8 +355,9 @@ impl Home {
         pull.attend(rebuild.tracee(), &image.mm.vmas, pages)?;
         rebuild.queue_after(queued.clone());
         rebuild.finish().map_err(MoveError::failed)?;
-        if options.limits {
+        if limits {
             lifted.are_replaced();
+            known.limits.clone_from(&image.limits);
         }
         *filled = true;
         Ok(next)
@@ -365,6 +372,16 @@ fn has_new_settings(known: &ProcessImage, image: &ProcessImage) -> bool {
         before.is_some_and(|before| (&before.sched, before.ioprio) != (&thread.sched, thread.ioprio))
     };
     known.limits != image.limits || image.threads.iter().any(is_changed)
+}
+
+/// Whether the soft limit of a process may leave no room for the descriptors that its rebuild needs.
+fn lacks_descriptors(image: &ProcessImage) -> bool {
+    const ROOM: u64 = 64;
+    let highest = image.files.fds.last().map_or(0, |fd| fd.fd as u64);
+    image
+        .limits
+        .iter()
+        .any(|&(resource, soft, _)| resource == libc::RLIMIT_NOFILE && soft < highest.saturating_add(ROOM))
 }
 
 /// Takes the signals that wait in the deputy: the one in the slot, then those in the kernel's queue. They

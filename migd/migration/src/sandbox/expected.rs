@@ -4,8 +4,8 @@
 //! Each process waits for its orders. Then it makes its descriptors, and those children that have been born meanwhile.
 
 use super::ancestors::{self, Ancestors};
-use super::family::{Family, await_made, base_of, hold_still};
-use super::files::{self, Given, Sources, lift};
+use super::family::{Family, await_made, hold_still};
+use super::files::{self, Given, Sources};
 use super::protocol::{self, Kin, Member, Setup};
 use super::sessions::Tops;
 use anyhow::{Context, Result, bail};
@@ -14,6 +14,7 @@ use checkpoint::inspect::relations::{Relation, is_older_than_its_parents_session
 use checkpoint::restore::shell::forget_ends_of_children;
 use linux::fork::{Side, exit_now, fork};
 use linux::{fd, wait};
+use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::resource::{Resource, getrlimit};
 use nix::unistd::setsid;
 use serde::{Deserialize, Serialize};
@@ -133,7 +134,9 @@ impl Waiting<'_> {
         let (_, mut theirs) = self.sockets.take();
         let socket = theirs.swap_remove(who);
         drop(theirs);
-        let socket = UnixStream::from(fd::own(lift(socket.into(), orders_at())?));
+        let socket = UnixStream::from(fd::own(
+            fcntl(socket, FcntlArg::F_DUPFD_CLOEXEC(orders_at())).context("cannot move a socket")?,
+        ));
         // Names are looked up at home, a directory at a time. If the process stays in this directory, the
         // freeze is spared that.
         let _ = nix::unistd::chdir(&self.setup.directory_path(me.pid));
@@ -155,12 +158,12 @@ fn await_orders(socket: UnixStream, setup: &Setup) -> Result<Infallible> {
         let _ = wait::child(child);
     }
     let received = protocol::receive_files(&socket, files).context("receiving shared files")?;
-    let base = base_of(&members)?;
-    let given = Given::received(received, &given, members.len(), base)?;
+
+    let given = Given::received(received, &given, members.len())?;
     let objects = objects.into_iter().collect();
     let with_names = files::have_names(members.iter().map(|member| &member.files));
     let sources = Sources { setup, objects: &objects, with_names };
-    let family = Family::of(&members, sources, &given, base, &expected);
+    let family = Family::of(&members, sources, &given, &expected);
     family.become_leader(who, OwnedFd::from(socket))
 }
 

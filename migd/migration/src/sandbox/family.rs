@@ -14,10 +14,11 @@ use anyhow::{Context, Result, bail};
 use checkpoint::deputy::groups::{self, Joiner};
 use checkpoint::image::ZombieImage;
 use checkpoint::inspect::relations::{Relation, is_older_than_its_parents_session};
+use checkpoint::restore::numbers::set_aside;
 use checkpoint::restore::shell::{forget_ends_of_children, leave_zombie};
 use checkpoint::tracee::Tracee;
 use linux::fork::{Side, exit_now, fork};
-use linux::{fd, wait};
+use linux::wait;
 use nix::fcntl::OFlag;
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{SigSet, SigmaskHow, Signal, sigprocmask};
@@ -26,18 +27,12 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fs::File;
 use std::io::{Read, Write};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 
 /// Longest text of a child's failure, bytes.
 const MAX_TEXT: u64 = 8 << 10;
 /// A child says this when it and its descendants are made.
 const MADE: &[u8] = b"made";
-
-/// A descriptor number above those in all tables.
-pub(super) fn base_of(members: &[Member]) -> Result<i32> {
-    let base = members.iter().map(|member| files::above(&member.files)).collect::<Result<Vec<_>>>()?;
-    Ok(base.into_iter().max().unwrap_or(3))
-}
 
 /// Waits until a process says that it and its descendants are made.
 pub(super) fn await_made(child: i32, told: impl Read) -> Result<i32> {
@@ -76,15 +71,16 @@ pub fn make(
     let with_names = files::have_names(members.iter().map(|member| &member.files));
     let sources = Sources { setup, objects: &objects, with_names };
     for (index, member) in members.iter().enumerate() {
+        files::check(&member.files)?;
         let known = member.ppid == 0 || members[..index].iter().any(|other| other.pid == member.ppid);
         if member.pid <= 1 || !known {
             bail!("the image is not consistent: a process without a parent");
         }
     }
     let there = expected::match_with(&expected, members)?;
-    let base = base_of(members)?;
-    let given = files::open_shared(members, sources, base)?;
-    let family = Family::of(members, sources, &given, base, &there);
+
+    let given = files::open_shared(members, sources)?;
+    let family = Family::of(members, sources, &given, &there);
     let made = expected::tell(&expected, &family);
     let births = || family.tops.bear_first(&|who| family.spawn(who));
     let born = made.and_then(|()| match ancestors {
@@ -99,8 +95,6 @@ pub(super) struct Family<'a> {
     pub members: &'a [Member],
     pub sources: Sources<'a>,
     pub given: &'a Given,
-    /// A descriptor number above those in all tables.
-    pub base: i32,
     /// PIDs of the processes that exist already.
     pub expected: &'a [i32],
     tops: Tops,
@@ -111,13 +105,13 @@ impl<'a> Family<'a> {
         members: &'a [Member],
         sources: Sources<'a>,
         given: &'a Given,
-        base: i32,
+
         expected: &'a [i32],
     ) -> Family<'a> {
         let zombies =
             members.iter().flat_map(|member| member.zombies.iter().map(|zombie| of_zombie(zombie, member)));
         let all: Vec<Relation> = members.iter().map(relation).chain(zombies).collect();
-        Family { members, sources, given, base, expected, tops: Tops::of(&all, expected, sources.setup) }
+        Family { members, sources, given, expected, tops: Tops::of(&all, expected, sources.setup) }
     }
 
     fn is_there(&self, who: usize) -> bool {
@@ -144,9 +138,8 @@ impl<'a> Family<'a> {
 
     /// Runs in the new process: makes its children and its descriptors, reports, and waits to be filled.
     pub fn become_leader(&self, who: usize, told: OwnedFd) -> Result<Infallible> {
-        let told = files::lift(told, self.base)?;
-        let mut tell = File::from(fd::own(told));
-        if let Err(error) = self.prepare(who, told) {
+        let mut tell = File::from(set_aside(told, &self.members[who].files)?);
+        if let Err(error) = self.prepare(who, tell.as_raw_fd()) {
             let text = format!("{error:#}");
             tell.write_all(&text.as_bytes()[..text.len().min(MAX_TEXT as usize)])?;
             return Err(error);
@@ -199,7 +192,7 @@ impl<'a> Family<'a> {
         self.tops.bear_for(member.pid, &|who| self.spawn(who))?;
         // Pending signals come from the image.
         forget_ends_of_children().context("cannot take SIGCHLD")?;
-        files::build(&member.files, &self.given.of[who], self.sources, self.base, keep)
+        files::build(&member.files, &self.given.of[who], self.sources, keep)
     }
 }
 

@@ -1,7 +1,6 @@
 //! The guests' descriptors. Each table is made by the process that becomes the guest's leader, in the house's root.
 //!
-//! A file that stays open at home is opened by its handle's name; every other file is made anew. All files
-//! are first opened at numbers above the table's, then put where they belong.
+//! A file that stays open at home is opened by its handle's name; every other file is made anew.
 
 use super::protocol::{Member, Setup};
 use anyhow::{Context, Result, bail};
@@ -9,12 +8,12 @@ use checkpoint::image::objects::ObjectKey;
 use checkpoint::image::sockets::SocketImage;
 use checkpoint::image::{FileKind, FilesImage, OpenFile};
 use checkpoint::restore::make_local;
+use checkpoint::restore::numbers::arrange;
 use checkpoint::restore::pipes::Pipes;
 use checkpoint::restore::{MovingSockets, Reserved, Site};
 use homefs;
-use linux::close_range::{close_range, place};
 use linux::proc::status::Owner;
-use linux::{fd, socket, socket_address};
+use linux::{socket, socket_address};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, FcntlArg, OFlag, OpenHow, ResolveFlag, fcntl, open, openat2};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -24,7 +23,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, IntoRawFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
@@ -72,8 +71,8 @@ pub struct Given {
     own: Vec<OwnedFd>,
 }
 
-/// Opens the files that several of the processes share, at numbers of at least `base`.
-pub fn open_shared(members: &[Member], sources: Sources<'_>, base: i32) -> Result<Given> {
+/// Opens the files that several of the processes share.
+pub fn open_shared(members: &[Member], sources: Sources<'_>) -> Result<Given> {
     let mut given = Given { of: vec![BTreeMap::new(); members.len()], own: Vec::new() };
     let mut known: BTreeMap<u32, i32> = BTreeMap::new();
     // The two ends of a pipe, or of a pair of sockets, have something in common as well.
@@ -89,8 +88,8 @@ pub fn open_shared(members: &[Member], sources: Sources<'_>, base: i32) -> Resul
                 Some(&number) => number,
                 None => {
                     let opened = if is_stream { streams.open(file)? } else { open_named(file, sources)? };
-                    let number = lift(opened, base)?;
-                    given.own.push(fd::own(number));
+                    let number = opened.as_raw_fd();
+                    given.own.push(opened);
                     known.insert(file.shared, number);
                     number
                 }
@@ -170,20 +169,14 @@ impl Given {
         (self.own.iter().map(AsFd::as_fd).collect(), files.collect())
     }
 
-    /// Takes the files that [`Given::to_send`] has given, at numbers of at least `base`.
-    pub fn received(
-        files: Vec<OwnedFd>,
-        places: &[(usize, usize, usize)],
-        members: usize,
-        base: i32,
-    ) -> Result<Given> {
-        let numbers = files.into_iter().map(|file| lift(file, base)).collect::<Result<Vec<i32>>>()?;
+    /// Takes the files that [`Given::to_send`] has given.
+    pub fn received(files: Vec<OwnedFd>, places: &[(usize, usize, usize)], members: usize) -> Result<Given> {
         let mut of = vec![BTreeMap::new(); members];
         for &(who, index, place) in places {
-            let number = *numbers.get(place).context("a shared file that was not sent")?;
+            let number = files.get(place).context("a shared file that was not sent")?.as_raw_fd();
             of.get_mut(who).context("a shared file of nobody")?.insert(index, number);
         }
-        Ok(Given { of, own: numbers.into_iter().map(fd::own).collect() })
+        Ok(Given { of, own: files })
     }
 }
 
@@ -219,7 +212,7 @@ impl Offered {
     /// Opens the files that several of the processes share.
     pub fn share(members: Vec<Member>, setup: &Setup, objects: &Objects) -> Result<Offered> {
         let with_names = have_names(members.iter().map(|member| &member.files));
-        let shared = open_shared(&members, Sources { setup, objects: &numbers(objects), with_names }, 0)?;
+        let shared = open_shared(&members, Sources { setup, objects: &numbers(objects), with_names })?;
         Ok(Offered { members, shared, own: Vec::new() })
     }
 
@@ -270,52 +263,34 @@ pub fn close_shared(given: Given) {
     drop(given.own);
 }
 
-/// Builds the descriptor table of this process. Nothing else stays open but `keep`, which must be above every
-/// number of the table (see [`above`]). `given` are files that were opened before; all others are opened at
-/// numbers of at least `base`.
+/// Builds the descriptor table of this process. Nothing else stays open but `keep`, which the table must not
+/// have. `given` are files that were opened before.
 pub fn build(
     files: &FilesImage,
     given: &BTreeMap<usize, i32>,
     sources: Sources<'_>,
-    base: i32,
     keep: i32,
 ) -> Result<()> {
     let mut made: Vec<Option<i32>> = (0..files.files.len()).map(|index| given.get(&index).copied()).collect();
     let own: Vec<usize> = to_open(files).filter(|&index| made[index].is_none()).collect();
     for (&index, file) in own.iter().zip(open_many(files, &own, sources)?) {
-        made[index] = Some(lift(file, base)?);
+        made[index] = Some(file.into_raw_fd());
     }
-    for fd in &files.fds {
-        let from = made.get(fd.file as usize).context("a descriptor stands for no file")?;
-        if let Some(from) = from {
-            place(*from, fd.fd, fd.cloexec).with_context(|| format!("cannot place descriptor {}", fd.fd))?;
-        }
-    }
-    close_gaps(files, keep).context("cannot close what the guest does not have")
+    Ok(arrange(files, &|fd| made[fd.file as usize], keep)?)
 }
 
-/// A number above all descriptors of the table.
-pub fn above(files: &FilesImage) -> Result<i32> {
-    let highest = files.fds.iter().map(|fd| fd.fd).max().unwrap_or(2);
-    if files.fds.iter().any(|fd| fd.fd < 0 || fd.fd > MAX_FD) {
-        bail!("a descriptor number is out of range");
+/// Fails if a table is not consistent.
+pub fn check(files: &FilesImage) -> Result<()> {
+    if files.fds.iter().any(|fd| fd.fd < 0 || fd.fd > MAX_FD || fd.file as usize >= files.files.len()) {
+        bail!("a descriptor is out of range");
     }
-    Ok(highest.max(2) + 1)
+    Ok(())
 }
 
 /// Raises this process' limit of open files as far as it may.
 pub fn raise_limit() -> Result<()> {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).context("cannot read the limit of open files")?;
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard).context("cannot raise the limit of open files")
-}
-
-/// Moves a descriptor to a number of at least `base`. From here on it is a plain number, as its owner will be
-/// the guest.
-pub fn lift(file: OwnedFd, base: i32) -> Result<i32> {
-    let lifted = fcntl(&file, FcntlArg::F_DUPFD_CLOEXEC(base))
-        .with_context(|| format!("cannot have descriptor {base} (limit of open files?)"))?;
-    drop(file);
-    Ok(lifted)
 }
 
 fn open_named(file: &OpenFile, sources: Sources<'_>) -> Result<OwnedFd> {
@@ -422,20 +397,6 @@ fn flags_of(file: &OpenFile) -> OFlag {
     OFlag::from_bits_retain(flags | libc::O_CLOEXEC | libc::O_NOCTTY)
 }
 
-/// Closes every descriptor that is not in the table.
-fn close_gaps(files: &FilesImage, keep: i32) -> Result<()> {
-    let mut from = 0u32;
-    let mut wanted: Vec<u32> = files.fds.iter().map(|fd| fd.fd as u32).chain([keep as u32]).collect();
-    wanted.sort_unstable();
-    for fd in wanted {
-        if fd > from {
-            close_range(from, fd - 1)?;
-        }
-        from = fd + 1;
-    }
-    Ok(close_range(from, u32::MAX)?)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -461,6 +422,6 @@ mod tests {
     #[test]
     fn a_hostile_number_is_refused() {
         let fd = checkpoint::image::FdImage { fd: -5, cloexec: false, file: 0 };
-        assert!(above(&FilesImage { fds: vec![fd], ..FilesImage::default() }).is_err());
+        assert!(check(&FilesImage { fds: vec![fd], ..FilesImage::default() }).is_err());
     }
 }
