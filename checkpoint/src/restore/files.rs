@@ -343,7 +343,9 @@ pub(super) fn make_inside(
     is_guest: bool,
 ) -> Result<(), RestoreError> {
     for (index, file) in files.files.iter().enumerate() {
-        if let (FileKind::Pidfd { pid: pid @ 1.. }, Some(_)) = (&file.kind, number_of(files, index)) {
+        if let FileKind::Pidfd { pid: pid @ 1.. } = &file.kind
+            && number_of(files, index).is_some()
+        {
             let args = [*pid as u64, pidfd_flags(file.flags).into(), 0, 0, 0, 0];
             let made = tracee.must(0, "opening a pidfd", libc::SYS_pidfd_open, args)?;
             place_inside(tracee, files, index, made)?;

@@ -89,9 +89,9 @@ impl Tracee {
         ptrace::set_options(leader, options).map_err(at("PTRACE_SETOPTIONS"))?;
         let got = self.must(0, "making a thread", libc::SYS_clone3, [scratch, CLONE_ARGS_LEN, 0, 0, 0, 0]);
         ptrace::set_options(leader, self.options).map_err(at("PTRACE_SETOPTIONS"))?;
-        // The kernel answers with the TID in the process' namespace. The tracer's own view of it is looked up.
-        got?;
-        let new = self.newest_tid()?;
+        // The kernel answers with the TID in the process' namespace.
+        let inside = got? as i32;
+        let new = if self.is_in_our_pid_namespace() { inside } else { self.newest_tid()? };
         match tasks::wait_for_stop(new, Instant::now() + super::STOP_LIMIT)? {
             None => return Err(TraceeError::Died { tid: new }),
             Some(_) => {
@@ -241,7 +241,7 @@ impl Tracee {
         let known = |tid: &i32| self.threads.iter().any(|thread| thread.found.tid == *tid);
         tasks::list(self.pid)?
             .into_iter()
-            .find(|tid| !known(tid))
+            .rfind(|tid| !known(tid))
             .ok_or(TraceeError::Unfit { pid: self.pid, what: "the thread just made is not there" })
     }
 }
