@@ -103,12 +103,41 @@ fn read_some(pid: i32, numbers: &[i32], family: &[i32]) -> Vec<Option<(bool, Ope
 }
 
 /// Reads one descriptor: whether it is closed on exec, and its file. `None` if it was closed meanwhile.
+///
+/// A descriptor that is open and cannot be read is [`FileKind::Unsupported`]: the process must not go on without it.
 pub fn read_one(pid: i32, fd: i32, family: &[i32], pidfd: Option<&OwnedFd>) -> Option<(bool, OpenFile)> {
-    let link = proc::link(pid, &format!("fd/{fd}")).ok()?;
-    let info = FdInfo::parse(&proc::read(pid, &format!("fdinfo/{fd}")).ok()?)?;
+    /// A process that runs may close the descriptor during a look, and have the number again afterwards.
+    const LOOKS: usize = 32;
+    let mut what = String::new();
+    for _ in 0..LOOKS {
+        match examine(pid, fd, family, pidfd) {
+            Ok(found) => return Some(found),
+            Err(_) if is_closed(pid, fd) => return None,
+            Err(error) => what = format!("a file that cannot be examined: {error}"),
+        }
+    }
+    let (kind, (link, stat, owner, locks)) = (FileKind::Unsupported { what }, Default::default());
+    Some((false, OpenFile { flags: 0, pos: 0, link, stat, owner, write_hint: 0, locks, kind, shared: 0 }))
+}
+
+fn is_closed(pid: i32, fd: i32) -> bool {
+    let found = fs::symlink_metadata(format!("/proc/{pid}/fd/{fd}"));
+    found.is_err_and(|error| matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESRCH)))
+}
+
+fn examine(pid: i32, fd: i32, family: &[i32], pidfd: Option<&OwnedFd>) -> io::Result<(bool, OpenFile)> {
+    let link = proc::link(pid, &format!("fd/{fd}"));
+    let info = FdInfo::parse(&proc::read(pid, &format!("fdinfo/{fd}"))?).ok_or(io::ErrorKind::InvalidData)?;
     let cloexec = info.flags & libc::O_CLOEXEC as u32 != 0;
     let flags = info.flags & !(libc::O_CLOEXEC as u32);
-    let found = file_identity::of(Path::new(&format!("/proc/{pid}/fd/{fd}"))).ok()?;
+    let found = file_identity::of(Path::new(&format!("/proc/{pid}/fd/{fd}")))?;
+    let link = match link {
+        // The kernel shows no path of more than a page. A served file is known by its handle.
+        Err(error) if error.raw_os_error() == Some(libc::ENAMETOOLONG) && is_served(found.dev) => {
+            b"/...".to_vec()
+        }
+        link => link?,
+    };
     let stat = (found.dev, found.ino, found.mode, found.rdev);
     // An O_PATH descriptor answers no questions and takes no settings.
     let may_ask = flags & libc::O_PATH as u32 == 0;
@@ -123,7 +152,7 @@ pub fn read_one(pid: i32, fd: i32, family: &[i32], pidfd: Option<&OwnedFd>) -> O
     let (owner, write_hint) = told_inside(copy.as_ref(), flags);
     let locks = locks::parse_all(info.locks());
     let pos = info.pos;
-    Some((cloexec, OpenFile { flags, pos, link, stat, owner, write_hint, locks, kind, shared: 0 }))
+    Ok((cloexec, OpenFile { flags, pos, link, stat, owner, write_hint, locks, kind, shared: 0 }))
 }
 
 /// Device of the file system that this program serves to the processes it examines; 0 if there is none.

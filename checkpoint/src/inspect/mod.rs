@@ -311,6 +311,11 @@ pub fn image_blockers(image: &ProcessImage, rules: Rules) -> Vec<Blocker> {
     } else {
         blockers.extend(urings::blockers(&image.files, &image.mm.vmas));
     }
+    let unread = image.files.pipes.iter().map(|pipe| pipe.data.len()).sum::<usize>();
+    if unread >= crate::image::codec::LIMIT {
+        let what = format!("{} MiB are unread in its pipes, more than an image holds", unread >> 20);
+        blockers.push(Blocker { kind: "fd", what });
+    }
     locks::blockers(&image.files, rules, &mut blockers);
     tree::image_threads(image, rules, &mut blockers);
     process_settings::blockers(image, rules, &mut blockers);

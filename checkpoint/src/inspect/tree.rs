@@ -193,6 +193,12 @@ pub fn surroundings(pid: i32, family: &Family, rules: Rules, blockers: &mut Vec<
             blockers.push(Blocker { kind: "namespace", what });
         }
     }
+    if proc::link(pid, "cwd").is_err_and(|error| error.raw_os_error() == Some(libc::ENAMETOOLONG)) {
+        blockers.push(Blocker {
+            kind: "fd",
+            what: "its working directory has a path of more than 4095 bytes".into(),
+        });
+    }
     if rules == Rules::Homed
         && let Ok(root) = proc::link(pid, "root")
         && root != b"/"

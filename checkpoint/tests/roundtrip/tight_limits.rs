@@ -53,3 +53,20 @@ signal.pthread_sigmask(signal.SIG_BLOCK, [40]); signal.raise_signal(40)
 resource.setrlimit(resource.RLIMIT_SIGPENDING, (0, 9999))
 pause(); check('pending', (signal.sigpending(), resource.getrlimit(resource.RLIMIT_SIGPENDING)), ({40}, (0, 9999)))");
 }
+
+#[test]
+fn a_file_below_the_longest_path_is_not_left_out() {
+    const TEST: &str = "a_file_below_the_longest_path_is_not_left_out";
+    if !can_run(TEST) || !installed(TEST, "python3") {
+        return;
+    }
+    let case = Case::new();
+    let running = prepared(
+        &case,
+        "at = None
+for _ in range(30): os.mkdir('d' * 200, dir_fd=at); at = os.open('d' * 200, 0, dir_fd=at)
+pause()",
+    );
+    let saved = with_few_descriptors(&case, &["dump", &running.pid().to_string(), "--to"]);
+    assert!(String::from_utf8_lossy(&saved.stderr).contains("File name too long"), "{saved:?}");
+}

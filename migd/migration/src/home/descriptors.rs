@@ -59,7 +59,12 @@ impl Home {
                 continue;
             }
             let ours = match &file.kind {
-                FileKind::Foreign { handle } => view.handle_file(*handle).ok_or_else(closed)?,
+                FileKind::Foreign { handle } => view
+                    .with_file(*handle, |ours| ours.try_clone_to_owned())
+                    .ok_or_else(closed)?
+                    .map_err(|error| {
+                        MoveError::while_("taking its open files (is migd's `ulimit -Hn` too low?)", error)
+                    })?,
                 _ => make(file)?,
             };
             opened.insert(fd.file, ours);

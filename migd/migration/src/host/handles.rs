@@ -19,6 +19,7 @@ use nix::unistd::{Whence, gettid, lseek};
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
+use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex};
@@ -171,9 +172,9 @@ fn is_copy_of(copy: &OwnedFd, pid: i32, fd: i32) -> bool {
     kcmp::same_file(gettid().as_raw(), copy.as_raw_fd(), pid, fd) == Ok(true)
 }
 
-/// Copies of descriptors with their handles, by process and number.
+/// Copies of descriptors with their handles, by number and process. Relatives share the copy of an inherited descriptor.
 #[derive(Default)]
-struct Known(BTreeMap<(i32, i32), (OwnedFd, u64)>);
+struct Known(BTreeMap<(i32, i32), (Rc<OwnedFd>, u64)>);
 
 impl Known {
     fn look(&mut self, pid: i32) {
@@ -181,6 +182,9 @@ impl Known {
         let Ok(entries) = std::fs::read_dir(format!("/proc/{pid}/fd")) else { return };
         let numbers = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<i32>().ok());
         for fd in numbers {
+            if self.still(pid, fd).is_some() {
+                continue;
+            }
             let found = file_identity::of(Path::new(&format!("/proc/{pid}/fd/{fd}")));
             if !found.is_ok_and(|found| found.dev == at_home) {
                 continue;
@@ -193,7 +197,7 @@ impl Known {
                 continue;
             }
             if let Ok(handle) = homefs::handle_of(copy.as_fd()) {
-                self.0.insert((pid, fd), (copy, handle));
+                self.0.insert((fd, pid), (Rc::new(copy), handle));
             }
         }
     }
@@ -207,19 +211,21 @@ impl Known {
             let copy = pidfd_getfd(pidfd.as_fd(), fd)?;
             let handle = homefs::handle_of(copy.as_fd()).ok();
             // The copy is closed later, outside the freeze.
-            self.0.extend(handle.map(|handle| ((pid, fd), (copy, handle))));
+            self.0.extend(handle.map(|handle| ((fd, pid), (Rc::new(copy), handle))));
             Ok(handle)
         };
         fds.iter().map(one).collect()
     }
 
-    /// The handle that was found before, if the descriptor still refers to the same open file.
-    fn still(&self, pid: i32, fd: i32) -> Option<u64> {
-        let (copy, handle) = self.0.get(&(pid, fd))?;
-        is_copy_of(copy, pid, fd).then_some(*handle)
+    /// The handle that was found before, if the descriptor refers to the same open file as then, or as the next older process' does.
+    fn still(&mut self, pid: i32, fd: i32) -> Option<u64> {
+        let (_, (copy, handle)) = self.0.range((fd, 0)..=(fd, pid)).next_back()?;
+        let (copy, handle) = is_copy_of(copy, pid, fd).then(|| (Rc::clone(copy), *handle))?;
+        self.0.insert((fd, pid), (copy, handle));
+        Some(handle)
     }
 
     fn close_stale(&mut self) {
-        self.0.retain(|&(pid, fd), (copy, _)| is_copy_of(copy, pid, fd));
+        self.0.retain(|&(fd, pid), (copy, _)| is_copy_of(copy, pid, fd));
     }
 }

@@ -36,8 +36,8 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-/// Longest message, bytes: a table of about 100,000 descriptors.
-pub const MAX_MESSAGE: usize = 16 << 20;
+/// Longest message, bytes. A descriptor table comes with the contents of its pipes and sockets, as in an image.
+pub const MAX_MESSAGE: usize = codec::LIMIT;
 /// How long the rest of a message may take once its first byte is there.
 const REST_LIMIT: Duration = Duration::from_secs(10);
 

@@ -93,6 +93,15 @@ fn find_remembered(tid: i32, path: &Path) -> Result<OwnedFd, Errno> {
     find(tid, path, OFlag::empty(), ResolveFlag::from_bits_retain(libc::RESOLVE_CACHED))
 }
 
+/// The directory in which a thread's path begins, for [`place_of`]. That is `.` if the whole path would be too long for the kernel.
+pub fn start_of(tid: i32, path: &Path) -> PathBuf {
+    if path.is_absolute() {
+        return "/".into();
+    }
+    let fits = |start: &PathBuf| start.join(path).as_os_str().len() < libc::PATH_MAX as usize;
+    std::fs::read_link(format!("/proc/{tid}/cwd")).ok().filter(fits).unwrap_or_else(|| ".".into())
+}
+
 /// Home's handle of a file in the house of a thread. `None`: the file is not home's.
 pub fn place_of(tid: i32, path: &Path, follows: bool) -> Result<Option<u64>, Errno> {
     apart::ask(|| {
@@ -170,10 +179,13 @@ fn is_homes(tid: i32, file: BorrowedFd<'_>) -> bool {
 
 fn find(tid: i32, path: &Path, how: OFlag, also: ResolveFlag) -> Result<OwnedFd, Errno> {
     let flags = libc::O_PATH | libc::O_DIRECTORY | libc::O_CLOEXEC;
-    let root = File::options().read(true).custom_flags(flags).open(format!("/proc/{tid}/root"));
-    let root = root.map_err(|_| Errno::ESRCH)?;
-    let resolve = ResolveFlag::RESOLVE_IN_ROOT | also;
-    openat2(root.as_fd(), path, OpenHow::new().flags(how | OFlag::O_PATH | OFlag::O_CLOEXEC).resolve(resolve))
+    let (start, bound) = match path.starts_with(".") {
+        true => ("cwd", ResolveFlag::RESOLVE_BENEATH),
+        false => ("root", ResolveFlag::RESOLVE_IN_ROOT),
+    };
+    let start = File::options().read(true).custom_flags(flags).open(format!("/proc/{tid}/{start}"));
+    let how = OpenHow::new().flags(how | OFlag::O_PATH | OFlag::O_CLOEXEC).resolve(bound | also);
+    openat2(start.map_err(|_| Errno::ESRCH)?, path, how)
 }
 
 fn has_capabilities(program: BorrowedFd<'_>) -> bool {

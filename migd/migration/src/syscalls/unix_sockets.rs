@@ -55,10 +55,7 @@ pub fn decide(
             ),
         });
     };
-    let start = match path.is_absolute() {
-        true => PathBuf::from("/"),
-        false => std::fs::read_link(format!("/proc/{}/cwd", call.tid)).map_err(|_| Errno::ESRCH)?,
-    };
+    let start = program::start_of(call.tid, &path);
     let path = start.join(path);
     if is_of_host(&path) {
         // A machine without a system log has no `/dev/log`.

@@ -4,11 +4,14 @@
 use super::unix_sockets::is_of_host;
 use super::{Outcome, SupervisorHooks, descriptors, person_of, program};
 use crate::messages::session::Question;
-use linux::path_call::{path_at, string_at};
+use linux::path_call::string_at;
 use linux::seccomp::{Answer, Call};
 use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
+use std::ffi::OsString;
 use std::os::fd::BorrowedFd;
+use std::os::unix::ffi::OsStringExt;
+use std::path::PathBuf;
 
 /// A request about an inotify.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,12 +62,12 @@ pub fn decide(call: &Call, name: &str, guest: BorrowedFd<'_>, hooks: &dyn Superv
         WatchRequest::Remove { handle, wd: call.args[1] as i32 }
     } else {
         let mask = call.args[2] as u32;
-        if string_at(call.tid, call.args[1]).is_some_and(|name| name.is_empty()) {
-            return Outcome::Answer(Answer::Error(Errno::ENOENT));
-        }
-        let Some(path) = path_at(call.tid, None, call.args[1]) else {
-            return Outcome::Answer(Answer::Error(Errno::EFAULT));
+        let path = match string_at(call.tid, call.args[1]) {
+            None => return Outcome::Answer(Answer::Error(Errno::EFAULT)),
+            Some(path) if path.is_empty() => return Outcome::Answer(Answer::Error(Errno::ENOENT)),
+            Some(path) => PathBuf::from(OsString::from_vec(path)),
         };
+        let path = program::start_of(call.tid, &path).join(path);
         match program::place_of(call.tid, &path, mask & libc::IN_DONT_FOLLOW == 0) {
             Ok(Some(place)) => WatchRequest::Add { handle, place, mask },
             Err(errno) if !is_of_host(&path) => return Outcome::Answer(Answer::Error(errno)),
