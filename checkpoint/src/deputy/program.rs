@@ -2,11 +2,12 @@
 //!
 //! Only so `/proc/PID/exe` is right for every user, and the kernel keeps the file from being overwritten (`ETXTBSY`).
 
-use super::{Deputy, births, reconcile_threads, rights, set_cloexec};
+use super::{Deputy, births, pass_one, reconcile_threads, rights, set_cloexec};
 use crate::image::ProcessImage;
 use crate::tracee::stub::Phase;
 use crate::tracee::{Offspring, Tracee, TraceeError};
 use linux::proc::{self, status::Stat};
+use std::os::fd::{AsFd, OwnedFd};
 
 /// Most bytes of a command line that fit into the stub beside a path.
 const LONGEST_TITLE: usize = 2048;
@@ -16,19 +17,31 @@ const ROOM: u64 = 48 << 10;
 const ENV_END: usize = 51;
 
 impl Deputy {
-    /// Executes a program if that is possible, and is parked again without any memory. `known`: the deputy's state.
+    /// Executes a program if that is possible, and is parked again without any memory. `open` gives the program's file, in case its name
+    /// leads there no more. `known`: the deputy's state.
     pub fn take_program(
         self,
         program: &[u8],
+        open: impl FnOnce() -> Option<OwnedFd>,
         command: &[u8],
         known: &mut ProcessImage,
     ) -> Result<Deputy, TraceeError> {
         let (mut tracee, caught) = self.freeze()?;
         if can_execute(&mut tracee, program) {
             tracee = execute(tracee, program, command, known, &[])?;
+        } else if let Some(fd) = open().and_then(|file| pass_one(&mut tracee, file.as_fd()).ok()) {
+            if can_execute(&mut tracee, &path_of(fd)) {
+                tracee = execute(tracee, &path_of(fd), command, known, &[])?;
+            }
+            tracee.syscall(0, libc::SYS_close, [fd as u64, 0, 0, 0, 0, 0])?;
         }
         Ok(Deputy { caught: caught.into(), ..Deputy::park_again(tracee, known)? })
     }
+}
+
+/// The path by which a deputy executes a file that it has open.
+pub fn path_of(fd: i32) -> Vec<u8> {
+    format!("/proc/self/fd/{fd}").into_bytes()
 }
 
 /// Has a child execute the program first. An execve(2) that fails late kills its caller, as for a program whose arrays fit

@@ -138,6 +138,20 @@ for step in range(6):
 }
 
 #[test]
+fn one_that_is_removed_at_its_start_is_the_program_at_home() {
+    require_labs!();
+    let lab = lab();
+    let program = "size = os.stat('own').st_size; os.unlink('own'); wait('end'); assert os.stat('/proc/self/exe').st_size == size";
+    for way in [&["home"][..], &["home --stop"], &["node3", "home"]] {
+        let running = started_away(&lab, "echo >>own; ./own large.py; exit", program);
+        way.iter().for_each(|to| _ = lab.migrate("away", to));
+        go_on(&lab, "end");
+        running.end().ok();
+        lab.sh("node1", "rm /srv/jobs/*").ok();
+    }
+}
+
+#[test]
 fn one_that_its_script_has_left_in_the_background_moves_on() {
     require_labs!();
     let lab = lab();

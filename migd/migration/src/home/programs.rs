@@ -3,9 +3,10 @@
 use super::move_home::Homewards;
 use super::{Home, Member, MoveError, Place};
 use crate::messages::session::Program;
-use checkpoint::deputy::{Appearance, program, rights};
+use checkpoint::deputy::{Appearance, pass_one, program, rights};
 use checkpoint::image::ProcessImage;
 use checkpoint::restore::prefill;
+use std::os::fd::AsFd;
 
 /// A mapping that home may have no room for, bytes. Without one, the freeze is spared a trial of the program.
 const LARGE: u64 = 256 << 20;
@@ -25,8 +26,10 @@ impl Home {
             program.filter(|it| it.path.len() < libc::PATH_MAX as usize && Some(it.inode) != now)
         {
             member.kept_until = None;
+            let open = || self.view.as_ref()?.file_for_reading(program.inode);
             member.deputy =
-                match member.deputy.take_program(&program.path, &appearance.command, &mut member.image) {
+                match member.deputy.take_program(&program.path, open, &appearance.command, &mut member.image)
+                {
                     Ok(deputy) => deputy,
                     Err(error) => {
                         super::deputies::note_loss(pid, &error);
@@ -71,15 +74,19 @@ impl Homewards {
         }
         let avoid: Vec<(u64, u64)> = image.mm.vmas.iter().map(|vma| (vma.start, vma.end)).collect();
         let is_large = avoid.iter().any(|(start, end)| end.saturating_sub(*start) >= LARGE);
-        if is_large && !program::can_execute(&mut frozen.tracee, &image.mm.exe) {
+        // A program that was removed or replaced is executed through a descriptor, which the rebuild closes.
+        let path = match home.view.as_ref().and_then(|view| view.file_at(image.mm.program())) {
+            Some(file) => program::path_of(pass_one(&mut frozen.tracee, file.as_fd())?),
+            None => image.mm.exe.clone(),
+        };
+        if is_large && !program::can_execute(&mut frozen.tracee, &path) {
             return Ok(());
         }
         self.memory.take(image.pid);
         self.memory.heritages.remove(&image.pid);
         let mut frozen = self.frozen.remove(at);
-        frozen.tracee =
-            program::execute(frozen.tracee, &image.mm.exe, &image.mm.exe, &mut frozen.image, &avoid)
-                .inspect_err(|_| self.host.kill_guest(Some(image.pid)))?;
+        frozen.tracee = program::execute(frozen.tracee, &path, &image.mm.exe, &mut frozen.image, &avoid)
+            .inspect_err(|_| self.host.kill_guest(Some(image.pid)))?;
         self.frozen.insert(at, frozen);
         Ok(())
     }
