@@ -8,6 +8,7 @@ use linux::proc::status::Status;
 use linux::proc::{self, maps};
 use linux::vm_flags;
 use linux::{apart, bpf};
+use nix::sys::statfs::{FsType, NFS_SUPER_MAGIC, TMPFS_MAGIC, statfs};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
@@ -150,6 +151,9 @@ pub(crate) fn named_lately(pid: i32, path: &[u8], dev: u64, ino: u64) -> bool {
     names
 }
 
+/// File systems without a block device whose files have the same device number in `stat` and `maps`.
+const ONE_DEVICE: [FsType; 2] = [TMPFS_MAGIC, NFS_SUPER_MAGIC];
+
 /// Whether `path`, as `/proc` tells it, is the file with this inode number.
 ///
 /// The device is compared only if the mount is not an overlay or a subvolume, where `stat` and `maps`
@@ -167,7 +171,11 @@ pub(crate) fn names_file(pid: i32, path: &[u8], dev: u64, ino: u64) -> bool {
             found => found.ok(),
         };
         let Some(found) = found else { return false };
-        found.ino() == ino && (found.dev() == dev || libc::major(dev) == 0 || libc::major(found.dev()) == 0)
+        // A file system that was mounted over the name may have the same inode numbers, as a snapshot has.
+        let has_one_device =
+            || statfs(full.as_slice()).is_ok_and(|it| ONE_DEVICE.contains(&it.filesystem_type()));
+        let may_differ = || (libc::major(dev) == 0 || libc::major(found.dev()) == 0) && !has_one_device();
+        found.ino() == ino && (found.dev() == dev || may_differ())
     };
     // The kernel shows paths as this program sees them (d_path in fs/d_path.c). A path of a process in another mount
     // namespace starts at that process' root. If the root is a part of what is mounted here (chroot(2)), the path

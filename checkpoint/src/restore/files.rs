@@ -46,6 +46,15 @@ pub fn open_by_path(tracee: &mut Tracee, files: &[(&MappedFile, bool)]) -> Resul
     open_all_inside(tracee, &paths)
 }
 
+/// Closes descriptors inside the task, as the name of a mapped file has led to another file. Gives the error for that.
+pub fn give_up_replaced(tracee: &mut Tracee, file: &MappedFile, fds: &[i32]) -> RestoreError {
+    let name = String::from_utf8_lossy(&file.path);
+    let closed = fds.iter().try_for_each(|&fd| close_inside(tracee, fd));
+    closed.err().unwrap_or_else(|| {
+        RestoreError::Unfit(format!("the mapped file {name} was replaced during the move"))
+    })
+}
+
 /// Opens several files by path inside the task, each with whether it is to be writable.
 ///
 /// A directory that many of them are in is looked up once: on a file system across a network each component of a path

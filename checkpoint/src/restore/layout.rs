@@ -164,10 +164,11 @@ pub struct Directories {
 }
 
 impl Directories {
-    /// Prepares the calls for thread `tid`. `root`: its root is set too, as it may have one of its own.
+    /// Prepares the calls for thread `tid`. `root`: its root is set too, as it may have one of its own. Without a path, the
+    /// thread stays in the directory that it has entered.
     pub fn of(tid: i32, fs: &FsImage, root: bool) -> Result<Directories, RestoreError> {
         let mut calls = vec![Call::must("umask", libc::SYS_umask, [fs.umask.into(), 0, 0, 0, 0, 0])];
-        let now = linux::proc::link(tid, "cwd").unwrap_or_default();
+
         let enter = |path: &[u8]| Call::must(ENTERING, libc::SYS_chdir, [0; 6]).string(0, path);
         let mut removed = None;
         if fs.cwd_deleted {
@@ -177,7 +178,7 @@ impl Directories {
             let ours = format!("/proc/{}/fd/{}", std::process::id(), made.as_raw_fd());
             calls.push(enter(ours.as_bytes()));
             removed = Some(made);
-        } else if now != fs.cwd {
+        } else if !fs.cwd.is_empty() && linux::proc::link(tid, "cwd").unwrap_or_default() != fs.cwd {
             calls.push(enter(&fs.cwd));
         }
         // The root comes after the directory, whose path begins at the present root.

@@ -54,7 +54,7 @@ mod xstate;
 
 pub(crate) use create_children::finish_off;
 pub use error::RestoreError;
-pub use files::{make_local, open_by_path, open_inside};
+pub use files::{give_up_replaced, make_local, open_by_path, open_inside};
 pub use layout::{open_program, set_program};
 pub use options::{GUEST_CAPABILITIES, RebuildOptions};
 pub use pkeys::are_here as has_protection_keys;

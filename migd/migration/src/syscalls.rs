@@ -74,6 +74,7 @@ pub use network::{AddressRequest, Endpoint};
 pub use own_addresses::OwnAddresses;
 pub use own_locks::OwnLocks;
 pub use queues::QueueRequest;
+pub use unix_sockets::is_of_host;
 pub use vfork::holds_its_parent;
 pub use watches::WatchRequest;
 

@@ -76,6 +76,7 @@ mod spreading;
 mod staying;
 mod steps;
 mod storm;
+mod taken_names;
 mod terminal;
 mod threads;
 mod tight_limits;

@@ -17,7 +17,7 @@ use nix::unistd::UnlinkatFlags;
 
 use super::devices::{Found, Shown, decode_dev, put_attr};
 use super::fd_cache::Kept;
-use super::handles::{Handle, HandleKind, Kind};
+use super::handles::{Handle, Kind};
 use super::leases::VALID_AT;
 use super::listings::folds_case;
 use super::nodes::{Body, Key, Node, NodeFd};
@@ -216,10 +216,7 @@ fn lookup_handle(call: &mut Call<'_>, name: &[u8]) -> Answer<()> {
             (Err(Errno::ENOTDIR), _) => named_handle(call.shared, name)?,
             // The directory is outside of the root, and is opened below the directory of handles.
             (Err(Errno::EXDEV), Goal::Handle(handle)) if up == 0 => call.shared.handles.get(handle)?,
-            (Err(Errno::EXDEV), _) if up == 0 => {
-                let directory = call.shared.hand_over(goal.open(call.shared)?, HandleKind::Place);
-                call.shared.handles.get(directory.map_err(|_| Errno::ENOENT)?)?
-            }
+            (Err(Errno::EXDEV), _) if up == 0 => return enter_place(call, goal.open(call.shared)?),
             (done, _) => return done,
         },
         None => named_handle(call.shared, name)?,
@@ -311,6 +308,10 @@ fn open_handle(call: &mut Call<'_>, id: u64) -> Answer<()> {
 /// Writes the entry of a file that hosts know already.
 fn enter_node(call: &mut Call<'_>, id: u64) -> Answer<()> {
     let file = call.shared.reopen(call.shared.nodes.get(id)?.fd()?, OFlag::O_PATH)?;
+    enter_place(call, file)
+}
+
+fn enter_place(call: &mut Call<'_>, file: OwnedFd) -> Answer<()> {
     let found = call.shared.devices.find(file.as_fd())?;
     let node = enter(call.shared, call.connection, file, 0, &found)?;
     put_entry(&mut call.thread.reply, node, &found);

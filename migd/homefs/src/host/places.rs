@@ -92,6 +92,11 @@ pub fn works_in(here: i32, token: &[u8; 16], thread: i32) -> Option<bool> {
         let flags = libc::AT_SYMLINK_NOFOLLOW | libc::AT_STATX_DONT_SYNC;
         statx::statx(nix::fcntl::AT_FDCWD, &path, flags, libc::STATX_SIZE)
     });
-    let wanted = wanted.ok()?.ok()?.stx_size;
-    Some(node_of(here, "cwd").ok().flatten() == Some(wanted))
+    let wanted = wanted.ok()?.ok()?;
+    Some(match u32::from(wanted.stx_mode) & libc::S_IFMT {
+        libc::S_IFLNK => node_of(here, "cwd").ok().flatten() == Some(wanted.stx_size),
+        // A directory without a place has no link.
+        _ => file_identity::of(format!("/proc/{here}/cwd").as_ref())
+            .is_ok_and(|found| found.ino == wanted.stx_ino),
+    })
 }

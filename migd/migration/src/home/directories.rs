@@ -12,7 +12,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
 
 impl Home {
-    /// Puts a deputy into the working directory of its guest, and notes its path in the image.
+    /// Puts a deputy into the working directory of its guest, and takes the path out of the image.
     pub(super) fn enter_directory(
         &self,
         tracee: &mut Tracee,
@@ -31,7 +31,7 @@ impl Home {
             ];
             tracee.must_all(0, &calls)?;
         }
-        image.fs.cwd = linux::proc::link(pid, "cwd").map_err(MoveError::failed)?;
+        image.fs.cwd.clear();
         image.fs.cwd_deleted = false;
         Ok(())
     }

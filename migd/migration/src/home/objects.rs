@@ -106,6 +106,18 @@ pub(super) struct AtHome<'a> {
     pub locks: &'a deputy::Locks,
 }
 
+fn open_by_name(tracee: &mut Tracee, file: &MappedFile, writable: bool) -> Result<i32, RestoreError> {
+    let fd = restore::open_inside(tracee, &file.path, writable)?;
+    check_mapped(tracee, file, fd)
+}
+
+fn check_mapped(tracee: &mut Tracee, file: &MappedFile, fd: i32) -> Result<i32, RestoreError> {
+    match homefs::is_another_file(tracee.pid(), fd, file) {
+        true => Err(restore::give_up_replaced(tracee, file, &[fd])),
+        false => Ok(fd),
+    }
+}
+
 impl FileSource for AtHome<'_> {
     fn open_all_mapped(
         &mut self,
@@ -118,6 +130,7 @@ impl FileSource for AtHome<'_> {
             if !self.locks.is_empty()
                 && let Ok(found) = ours.as_ref().map_or_else(|| stat(file.path.as_slice()), fstat)
                 && let Some(fd) = self.locks.to_map(&found, writable)
+                && !homefs::is_another_file(tracee.pid(), fd, file)
             {
                 return Ok(fd);
             }
@@ -126,13 +139,12 @@ impl FileSource for AtHome<'_> {
                 None if is_confined && !writable => {
                     let what = format!("opening {}", String::from_utf8_lossy(&file.path));
                     let ours = super::descriptors::open_for_confined(&file.path, tracee.pid());
-                    Ok(deputy::pass_one(
-                        tracee,
-                        ours.map_err(|source| RestoreError::File { what, source })?.as_fd(),
-                    )?)
+                    let ours = ours.map_err(|source| RestoreError::File { what, source })?;
+                    let fd = deputy::pass_one(tracee, ours.as_fd())?;
+                    check_mapped(tracee, file, fd)
                 }
-                // The user may have lost the right to open a file that the guest has had open all along.
-                None => restore::open_inside(tracee, &file.path, writable).or_else(|error| {
+                // The guest has had the file open all along, which may have lost its name, or be closed to the user.
+                None => open_by_name(tracee, file, writable).or_else(|error| {
                     let ours = self.view.file_for_reading(file.ino).filter(|_| !writable).ok_or(error)?;
                     Ok(deputy::pass_one(tracee, ours.as_fd())?)
                 }),

@@ -21,7 +21,14 @@ impl FileSource for ByPath {
         files: &[(&MappedFile, bool)],
     ) -> Result<Vec<i32>, RestoreError> {
         let paths = files.iter().filter(|(_, writable)| !writable).map(|(file, _)| &file.path[..]);
-        self.0.with_libraries(tracee.pid(), paths, || restore::open_by_path(tracee, files))
+        let fds = self.0.with_libraries(tracee.pid(), paths, || restore::open_by_path(tracee, files))?;
+        let is_replaced = |((file, _), fd): &(&(&MappedFile, bool), &i32)| {
+            homefs::is_another_file(tracee.pid(), **fd, file)
+        };
+        match files.iter().zip(&fds).find(is_replaced) {
+            Some(((file, _), _)) => Err(restore::give_up_replaced(tracee, file, &fds)),
+            None => Ok(fds),
+        }
     }
 }
 

@@ -173,10 +173,19 @@ pub(super) fn enter_directory(tracee: &mut Tracee, at_home: i32, token: &[u8; 16
 fn walk_to_directory(tracee: &mut Tracee, at_home: i32, token: &[u8; 16]) -> anyhow::Result<()> {
     let path = homefs::directory_path(token, at_home).into_os_string().into_vec();
     let enter = Call::must("entering its working directory", libc::SYS_chdir, [0; 6]);
-    tracee.must_all(0, &[enter.string(0, &path)]).context("readying a guest").map(drop)
+    tracee.must_all(0, &[enter.string(0, &path)]).context("readying a guest")?;
+    // Home does not lead the task past names that this kernel remembers.
+    let pid = tracee.pid();
+    let is_hosts = || {
+        link(pid, "cwd")
+            .is_ok_and(|here| crate::syscalls::is_of_host(std::ffi::OsString::from_vec(here).as_ref()))
+    };
+    let has_arrived = homefs::host::works_in(pid, token, at_home) != Some(false) || is_hosts();
+    anyhow::ensure!(has_arrived, "another directory has the name of its working directory");
+    Ok(())
 }
 
-/// Notes in an image the directory that its task has entered.
+/// Notes in an image that its task has entered its directory. The path may lead to another one by the time of the rebuild.
 pub(super) fn note_directory(
     image: &mut ProcessImage,
     tracee: &mut Tracee,
@@ -184,13 +193,13 @@ pub(super) fn note_directory(
 ) -> anyhow::Result<()> {
     let pid = tracee.pid();
     if image.fs.cwd_deleted {
+        enter_directory(tracee, image.pid, token)?;
         homefs::host::forget_directory(pid, token);
     } else if link(pid, "cwd").is_ok_and(|here| here != image.fs.cwd) {
         // Home does not tell of a guest's own renames, which it may have made on another host. This kernel learns of them on the way.
         walk_to_directory(tracee, image.pid, token)?;
     }
-    let path = link(pid, "cwd").context("looking for its working directory")?;
-    (image.fs.cwd, image.fs.cwd_deleted) = (path, false);
+    (image.fs.cwd, image.fs.cwd_deleted) = (Vec::new(), false);
     Ok(())
 }
 

@@ -324,6 +324,9 @@ fn open_foreign(file: &OpenFile, handle: u64, sources: Sources<'_>) -> Result<Ow
         None => open(&setup.handle_path(handle), flags_of(file), Mode::empty())?,
     };
     let kind = file.stat.2 & libc::S_IFMT;
+    if kind == libc::S_IFDIR && homefs::is_another_directory(opened.as_fd(), file.stat.1) {
+        anyhow::bail!("another directory has its name");
+    }
     if kind == libc::S_IFDIR && file.link.ends_with(b" (deleted)") {
         forget_name(&opened);
     }
