@@ -245,6 +245,7 @@ impl Jobs {
             if process.comm != stat.comm {
                 process.comm.clone_from(&stat.comm);
                 look.push(stat.pid);
+                process.was_parent = false;
             }
             // While a process is away, `/proc` tells of its deputy. The shepherd tells of the guest.
             if process.node == home {
@@ -252,6 +253,9 @@ impl Jobs {
                 (process.rss_bytes, process.common_bytes) = (stat.rss_bytes, stat.common_bytes);
                 process.used(stat.cpu_ms, now);
             }
+        }
+        for parent in self.processes.values().map(|process| process.parent).collect::<Vec<_>>() {
+            self.processes.entry(parent).and_modify(|parent| parent.was_parent = true);
         }
         self.count_cpu_time(home, stats);
         let used: std::collections::BTreeSet<u64> = self.processes.values().map(|p| p.kept.job).collect();

@@ -125,9 +125,8 @@ impl Jobs {
     fn shows_program(&self, ended: &Process, terms: Terms) -> Option<u64> {
         // The time that a script has used away includes that of its programs.
         let is_script = |one: &Process| {
-            (one.with.is_some() || one.away_ms > 0)
-                && (matches!(self.kind_of(one), Some((Kind::ChildrenOf(_), _)))
-                    || self.lately().any(|child| child.parent == one.kept.pid))
+            (one.with.is_some() || one.away_ms > 0 || one.kept.migrations > 0)
+                && (matches!(self.kind_of(one), Some((Kind::ChildrenOf(_), _))) || one.was_parent)
         };
         if is_script(ended) {
             return None;

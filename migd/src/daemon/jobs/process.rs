@@ -121,6 +121,8 @@ pub struct Process {
     pub returns: Returns,
     /// The children that the process has waited for while both were at home.
     pub children: Children,
+    /// The present program of the process was seen with a child. A look may well find a script between two of its programs.
+    pub was_parent: bool,
     /// CPU use of short-lived children at home, per cent of one CPU, decayed.
     children_pct: f64,
     /// Number of threads of the process and of its descendants at home that want to run, decayed. Programs that end
@@ -201,6 +203,7 @@ impl Process {
             home_calls: HomeCalls::since_start(),
             returns: Returns::default(),
             children: Children::default(),
+            was_parent: false,
             children_pct: 0.0,
             family_demand: Average::default(),
             like_away_rate: None,

@@ -5,9 +5,15 @@ use super::*;
 
 const TERMS: Terms = Terms { bytes_per_sec: 1e8, min_age_ms: 2000, is_crowded: false, has_room: false };
 
+/// Takes in process 10 and its descendants, each with its parent.
+fn scan(jobs: &mut Jobs, descendants: impl Iterator<Item = (i32, i32)>, now: Instant) {
+    let stat =
+        |(pid, parent)| (pid, Stat { pid, parent, state: 'R', comm: "perl".into(), ..Stat::default() });
+    jobs.scanned("n1", &descendants.chain([(10, 1)]).map(stat).collect(), now);
+}
+
 fn look(jobs: &mut Jobs, children: &[i32], now: Instant) {
-    let stat = |pid, parent| (pid, Stat { pid, parent, state: 'R', comm: "perl".into(), ..Stat::default() });
-    jobs.scanned("n1", &children.iter().map(|&pid| stat(pid, 10)).chain([stat(10, 1)]).collect(), now);
+    scan(jobs, children.iter().map(|&pid| (pid, 10)), now);
     jobs.find_batches(TERMS, now);
 }
 
@@ -124,6 +130,21 @@ fn scripts_that_are_away_do_not_pass_for_programs() {
     jobs.processes.entry(13).and_modify(|run| (run.with, run.away_ms) = (Some(13), 900));
     for left in [&[13, 20][..], &[20]] {
         look(&mut jobs, left, Instant::now());
+        assert!(jobs.jobs.values().flat_map(|job| job.batch.parents()).eq([10]));
+    }
+}
+
+#[test]
+fn a_script_between_two_of_its_programs_is_still_a_script() {
+    let changes: [fn(&mut Process); 2] = [|run| run.with = Some(10), |run| run.kept.migrations = 2];
+    for change in changes {
+        let mut jobs = after(JobSpec::default(), &[11, 12, 13], change);
+        jobs.jobs.values_mut().for_each(|job| job.batch = Batch::default());
+        scan(&mut jobs, [(12, 10), (13, 10), (30, 12), (31, 13)].into_iter(), Instant::now());
+        for left in [&[12, 13][..], &[13]] {
+            look(&mut jobs, left, Instant::now());
+        }
+        jobs.find_batches(Terms { is_crowded: true, has_room: true, ..TERMS }, Instant::now());
         assert!(jobs.jobs.values().flat_map(|job| job.batch.parents()).eq([10]));
     }
 }
