@@ -4,6 +4,9 @@
 //! An idle node costs next to nothing: as long as nothing runs and there are neither jobs nor guests, the kernel's
 //! own count of running tasks is enough.
 
+mod work_left;
+
+use self::work_left::{Known, Look, WorkLeft};
 use super::Daemon;
 use super::jobs::Process;
 use super::processes::{self, Stat};
@@ -29,9 +32,6 @@ const CHEAP: Duration = Duration::from_millis(5);
 const LOOK_IDLE: Duration = Duration::from_secs(4);
 /// CPU time used in a second below which a node counts as idle, ms.
 const IDLE_MS: u64 = 20;
-/// The least CPU time that a running process is expected to need still, even if it has just begun, ms. The policy has
-/// the same value.
-const LEAST_LEFT_MS: u64 = 1000;
 
 /// Starts the thread; it ends with the daemon.
 pub fn start(daemon: &Arc<Daemon>) -> io::Result<()> {
@@ -52,6 +52,7 @@ struct Before {
     guest_runnable: Average,
     available: Option<u64>,
     falls: Average,
+    work_left: WorkLeft,
     /// Whether no thread has run, and next to no CPU time was used.
     is_idle: bool,
 }
@@ -132,6 +133,7 @@ fn run(daemon: &Weak<Daemon>, machine: &Machine) {
         guest_runnable: Average::default(),
         available: None,
         falls: Average::default(),
+        work_left: WorkLeft::default(),
         is_idle: false,
     };
     loop {
@@ -216,21 +218,25 @@ fn sample(
     let habits = habits(daemon, stats, uptime_ms);
     let (look, nameless) = {
         let mut state = daemon.lock();
-        let running = Running::of(&state, stats, seen);
-        before.runnable.see(running.all, elapsed);
-        before.steady_runnable.see(running.all, elapsed);
-        before.guest_runnable.see(running.guests, elapsed);
-        before.is_idle = running.all == 0.0 && (used_ms as f64) < IDLE_MS as f64 * elapsed;
+        let (known, arrived) = (&known(&state), state.arrived_within(EVERY).collect());
+        let (runnable, of_guests) = seen.sums(|pid| matches!(known.get(&pid), Some(Known::Guest(_))));
+        let speed = f64::from(state.own.speed.max(1)) / f64::from(STANDARD_SPEED);
+        // An idle node is measured seldom.
+        let thread_ms = elapsed.min(EVERY.as_secs_f64()) * 1000.0 * (offer.cpus / runnable.max(1.0)).min(1.0);
+        before.work_left.see(&Look { stats, seen, known, arrived, speed, thread_ms });
+        before.runnable.see(runnable, elapsed);
+        before.steady_runnable.see(runnable, elapsed);
+        before.guest_runnable.see(of_guests, elapsed);
+        before.is_idle = runnable == 0.0 && (used_ms as f64) < IDLE_MS as f64 * elapsed;
         state.measured = now;
         let info = &mut state.own;
         info.cpu_pct = round((used_ms as f64 / 10.0 / elapsed / offer.cpus.max(0.01)).min(100.0));
         info.runnable = round(before.runnable.value());
         info.steady_runnable = round(before.steady_runnable.value());
         info.guest_runnable = round(before.guest_runnable.value());
-        info.work_left_ms = running.left_ms as f64;
-        info.longest_left_ms = running.longest_ms as f64;
+        info.work_left_ms = before.work_left.all_ms.round();
+        info.longest_left_ms = before.work_left.longest_ms.round();
         info.mem_falls_bytes_per_sec = before.falls.value().max(0.0) as u64;
-        let speed = f64::from(info.speed.max(1)) / f64::from(STANDARD_SPEED);
         info.load = round(before.runnable.value() / speed / offer.cpus.max(0.01));
         offered(&mut state, &offer);
         let news = daemon.news_of_jobs(&state, stats);
@@ -239,8 +245,8 @@ fn sample(
         let terms = super::jobs::batch::Terms {
             bytes_per_sec: state.policy.slowest_rate(),
             min_age_ms: state.policy.settings.min_age_ms,
-            is_crowded: running.all > offer.cpus.max(1.0) + 0.5,
-            has_room: running.all < offer.cpus.max(1.0) - 0.5,
+            is_crowded: runnable > offer.cpus.max(1.0) + 0.5,
+            has_room: runnable < offer.cpus.max(1.0) - 0.5,
         };
         state.jobs.find_batches(terms, now);
         if state.settle_accounts(stats) {
@@ -333,45 +339,18 @@ fn habits(daemon: &Daemon, stats: &BTreeMap<i32, Stat>, uptime_ms: u64) -> HashM
     known.map(of).collect()
 }
 
-/// The processes that run on this node.
-#[derive(Default)]
-struct Running {
-    /// Number of threads that want to run.
-    all: f64,
-    /// Number of such threads of guests.
-    guests: f64,
-    /// CPU time that the processes have used so far, on whatever node, ms of a standard CPU.
-    left_ms: u64,
-    /// CPU time of the one process that has used the most, ms of a standard CPU.
-    longest_ms: u64,
-}
-
-impl Running {
-    fn of(state: &State, stats: &BTreeMap<i32, Stat>, seen: &Seen) -> Running {
-        let guests: HashMap<i32, u64> = state.guest_processes().collect();
-        let arrived: HashSet<i32> = state.arrived_within(EVERY).collect();
-        let speed = f64::from(state.own.speed.max(1)) / f64::from(STANDARD_SPEED);
-        let (all, of_guests) = seen.sums(|pid| guests.contains_key(&pid));
-        let mut running = Running { all, guests: of_guests, ..Running::default() };
-        for &pid in seen.runnable.keys() {
-            let Some(stat) = stats.get(&pid) else { continue };
-            let (threads, elsewhere_ms) = (seen.mean(pid), guests.get(&pid));
-            let job = state.jobs.processes.get(&pid);
-            // A process that works elsewhere runs here only for its calls.
-            let here = job.is_none_or(|job| job.node == state.own.name);
-            // A process that runs now and then needs no CPU of its own. One that has just come is counted whole,
-            // because the policy assumes that it is counted.
-            if here && (threads >= 0.5 || arrived.contains(&pid)) {
-                let job = job.map(|process| process.total_cpu_ms);
-                let here_ms = (stat.cpu_ms as f64 * speed) as u64;
-                let used_ms = elsewhere_ms.map_or(0, |ms| ms.saturating_add(here_ms));
-                let used_ms = used_ms.max(job.unwrap_or(0)).max(here_ms).max(LEAST_LEFT_MS);
-                running.left_ms += used_ms;
-                running.longest_ms = running.longest_ms.max(used_ms);
-            }
-        }
-        running
-    }
+/// The guests, and the processes of this node's jobs. The shell in which a user types is left out: its past tells nothing of
+/// the next command.
+fn known(state: &State) -> HashMap<i32, Known> {
+    let own = state.jobs.processes.values().filter_map(|process| {
+        let known = match process.node == state.own.name {
+            true if process.leads_terminal => return None,
+            true => Known::AtHome(process.whole_cpu_ms()),
+            false => Known::Deputy,
+        };
+        Some((process.kept.pid, known))
+    });
+    own.chain(state.guest_processes().map(|(pid, ms)| (pid, Known::Guest(ms)))).collect()
 }
 
 fn round(value: f64) -> f64 {
