@@ -6,6 +6,7 @@
 pub mod batch;
 pub mod children;
 mod cpu_time;
+pub mod effort;
 mod home_calls;
 mod process;
 
@@ -222,7 +223,9 @@ impl Jobs {
         for process in self.processes.values().filter(|process| !alive(process)) {
             let (demand, left_ms) = (process.demand.value(), process.total_cpu_ms);
             let origin = process.first_node.clone().map(|node| (node, process.least_age_ms()));
-            self.ended.push_back(Ended { at: now, node: process.node.clone(), origin, demand, left_ms });
+            if !process.is_native() {
+                self.ended.push_back(Ended { at: now, node: process.node.clone(), origin, demand, left_ms });
+            }
             if process.is_counted {
                 self.habits.remember(&process.work(), process.total_cpu_ms);
                 self.habits.stayed(&process.like());
@@ -484,7 +487,9 @@ impl Jobs {
         let members = || members.iter().filter_map(|pid| self.processes.get(pid));
         // At home, the family's demand has that of programs in it that nobody has looked at yet.
         let demand = match first.with {
-            Some(_) => members().map(|process| process.demand.value()).sum(),
+            Some(_) => {
+                members().map(|process| process.demand.value()).sum::<f64>().max(first.effort.demand())
+            }
             None => first.whole_demand(),
         };
         let cpu_ms = members().map(Process::whole_cpu_ms).fold(0, u64::saturating_add);

@@ -273,7 +273,10 @@ impl Errand {
         let leaves_home = members
             .iter()
             .all(|pid| state.jobs.processes.get(pid).is_some_and(|process| process.node == state.own.name));
-        let gives_up = decision.reason == Reason::ToItsFiles;
+        // A job that has computed away before it turned to its files has not lost by leaving, and will compute again.
+        let has_gained =
+            state.jobs.processes.get(&decision.pid).is_some_and(|first| first.effort.has_computed());
+        let gives_up = decision.reason == Reason::ToItsFiles && !has_gained;
         // The average still contains the time that the process had at home. That of a family lacks the programs that have
         // just begun.
         let seen = if members.len() == 1 { rate } else { f64::INFINITY };

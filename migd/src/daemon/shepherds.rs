@@ -7,6 +7,7 @@ use super::Daemon;
 use super::checkpoints;
 use super::guest_priority;
 use super::jobs::Took;
+use super::jobs::effort::Counts;
 use super::moves;
 use super::processes::Stat;
 use super::rescue;
@@ -589,6 +590,11 @@ fn home_event(daemon: &Arc<Daemon>, pid: i32, event: HomeEvent) {
             rescue::note_restarted(&mut state, pid, &detail, stderr, &replaced)
         }
         HomeEvent::Used { cpu_ms } => state.jobs.used_away(pid, cpu_ms),
+        HomeEvent::Effort { requests, calls, bytes, runnable } => {
+            if let Some(first) = state.jobs.processes.get_mut(&pid).filter(|first| first.moving.is_none()) {
+                first.effort.see(now, Counts { cpu_ms: first.away_ms, requests, calls, bytes }, runnable);
+            }
+        }
         HomeEvent::UsedElsewhere { times } => state.jobs.used_elsewhere(times),
         HomeEvent::Gone { how, detail } => {
             tracing::debug!(pid, ?how, detail, "the shepherd has done its work");

@@ -10,7 +10,7 @@ use systest::require_labs;
 
 /// CPUs of the nodes, as 1 : 1 : 2.
 const SPEEDS: [f64; 3] = [0.4, 0.4, 0.8];
-/// CPU time of the jobs, s, with `BALANCE_LONG=1`. Otherwise they take a fifth of it.
+/// CPU time of the jobs, s, with `BALANCE_LONG=1`. Otherwise they take an eighth of it.
 const LENGTHS: [f64; 12] = [4.5, 12.5, 3.0, 15.5, 7.0, 2.0, 11.0, 5.5, 18.0, 4.0, 9.5, 1.5];
 /// A job that computes in one process, and prints its result.
 const JOB: &str = "x=$1; i=0; while [ $i -lt $1 ]; do x=$(( (x * 1103515245 + 12345) % 2147483648 )); \
@@ -81,7 +81,7 @@ fn twelve_jobs_on_three_unequal_nodes() {
     fs::write(lab.srv("node1", "job"), JOB).expect("written");
     let per_second = rounds_per_second(&lab);
     let is_long = std::env::var_os("BALANCE_LONG").is_some();
-    let planned = LENGTHS.map(|seconds| if is_long { seconds } else { seconds / 5.0 });
+    let planned = LENGTHS.map(|seconds| if is_long { seconds } else { seconds / 8.0 });
     let rounds = planned.map(|seconds| (seconds * per_second) as u64);
     let list = rounds.map(|rounds| rounds.to_string()).join(" ");
     let script = format!("for n in {list}; do mosrun -J j$n sh /srv/job $n > /srv/out.$n 2>&1 & done; wait");
@@ -213,6 +213,30 @@ fn programs_that_run_for_long_get_nodes_of_their_own() {
         nodes.dedup();
         (nodes.len() == 2 && nodes.iter().all(|node| !node.contains("node1"))).then_some(())
     });
+}
+
+/// Starts programs of some 50 ms, as long as there is no file `/srv/files`.
+const SCRIPT: &str = "until [ -e /srv/files ]; do perl -e '$x += $_ for 1..1_500_000'; done";
+
+fn await_script_on(lab: &Lab, node: &str) {
+    wait_for(&format!("the script to be on {node}"), || {
+        (lab.job("node1", "script")?["node"] == node).then_some(())
+    });
+}
+
+#[test]
+fn a_script_leaves_a_rival_and_comes_home_while_it_works_on_files() {
+    require_labs!();
+    let lab = Lab::up_with(2, &["--cpus-per-node", "0.3"]);
+    let files = "perl -e 'mkdir q(/srv/d) and rmdir q(/srv/d) while -e q(/srv/files)'";
+    fs::write(lab.srv("node1", "script"), format!("while :; do {SCRIPT}; {files}; done")).expect("written");
+    let _script = lab.start("node1", "exec mosrun -J script sh /srv/script");
+    // The rival is no job, and has run for a shorter time.
+    thread::sleep(Duration::from_secs(4));
+    let _rival = lab.start("node1", &SCRIPT.replace("files", "never"));
+    await_script_on(&lab, "node2");
+    fs::write(lab.srv("node1", "files"), "").expect("written");
+    await_script_on(&lab, "node1");
 }
 
 /// A job that takes ten more MiB again and again, and then waits for a sign.

@@ -55,7 +55,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -283,6 +283,8 @@ pub struct HostView {
     writes_at_close: AtomicBool,
     /// See [`HostView::without_disk`].
     spares_disk: AtomicBool,
+    /// See [`HostView::requests`].
+    requests: AtomicU64,
     walks: walks::Walks,
     tree_walk: Mutex<tree_walk::TreeWalk>,
     libraries: Mutex<Option<libraries::Libraries>>,
@@ -364,6 +366,7 @@ impl HostView {
             removals: Removals::default(),
             writes_at_close: AtomicBool::new(false),
             spares_disk: AtomicBool::new(false),
+            requests: AtomicU64::new(0),
             walks: Default::default(),
             tree_walk: Mutex::default(),
             libraries: Mutex::default(),
@@ -409,6 +412,11 @@ impl HostView {
     /// Whether home hears nothing when a copy of a guest's descriptor is closed.
     pub fn closes_quietly(&self) -> bool {
         !self.writes_at_close.load(Ordering::Acquire)
+    }
+
+    /// The number of the kernel's requests so far. Each has cost a guest time, even if home was not asked.
+    pub fn requests(&self) -> u64 {
+        self.requests.load(Ordering::Relaxed)
     }
 
     /// Runs `sync`, which writes pages of frozen guests back. They have to reach home, but not its disk.

@@ -26,6 +26,7 @@ impl HostView {
     pub(super) fn request(&self, header: InHeader, frame: &[u8], body: &[u8], reply: &mut Reply) {
         let name = || Some(String::from_utf8_lossy(&names_of(&header, body)?.first()?.1).into_owned());
         tracing::trace!(header.opcode, header.nodeid, header.pid, name = name(), "the kernel asks");
+        self.requests.fetch_add(1, Ordering::Relaxed);
         self.remembered.asked(header.pid);
         self.passthrough.asked(&header, body);
         let own = self.stale_pages.answer(&header, body).or_else(|| self.heed_free_reads(&header, body));

@@ -61,6 +61,12 @@ impl Home {
                     home_bytes,
                 });
             }
+            ToHome::Effort { requests, runnable } => {
+                let traffic = &away.host.traffic;
+                let (calls, bytes) =
+                    (traffic.calls.load(Ordering::Relaxed), traffic.bytes.load(Ordering::Relaxed));
+                self.control.send(&HomeEvent::Effort { requests, calls, bytes, runnable });
+            }
             ToHome::Event(HouseEvent::Ended { pid, status }) => return self.guest_ended(pid, status),
             // The link itself tells when a host is gone.
             ToHome::Event(HouseEvent::Gone) => {}

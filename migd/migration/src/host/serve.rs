@@ -1,7 +1,9 @@
 //! Serves a running guest: signals from home, questions and retreats.
 
 use super::{Host, Wiring, lock};
-use crate::messages::session::{IdentityQuestion, OLDEST, Question, Reply, ToHome, WITH_COMMON_PAGES};
+use crate::messages::session::{
+    IdentityQuestion, OLDEST, Question, Reply, ToHome, WITH_COMMON_PAGES, WITH_EFFORT,
+};
 use crate::preflight::Usage;
 use crate::syscalls::affinity::Affinities;
 use crate::syscalls::{IS_TERMINAL, LockRequest, OwnAddresses, OwnLocks, SupervisorHooks};
@@ -117,10 +119,16 @@ impl Host {
                 own.release_closed(|question| self.ask_without_waiting(question));
             }
         }
-        for (pid, .., Usage { cpu_ms, rss_bytes, common_bytes, state, runnable, .. }) in self.usage_of_all() {
-            if common_bytes > 0
-                && self.wiring.link.get().is_some_and(|link| link.version() >= WITH_COMMON_PAGES)
-            {
+        let (all, version) =
+            (self.usage_of_all(), self.wiring.link.get().map_or(OLDEST, |link| link.version()));
+        if let Some(view) =
+            self.wiring.view.get().filter(|_| self.released && !all.is_empty() && version >= WITH_EFFORT)
+        {
+            let runnable = all.iter().map(|(.., usage)| usage.runnable).sum();
+            self.tell(&ToHome::Effort { requests: view.requests(), runnable });
+        }
+        for (pid, .., Usage { cpu_ms, rss_bytes, common_bytes, state, runnable, .. }) in all {
+            if common_bytes > 0 && version >= WITH_COMMON_PAGES {
                 self.tell(&ToHome::Common { pid, bytes: common_bytes });
             }
             self.tell(&ToHome::Stat { pid, cpu_ms, rss_bytes, state, runnable });

@@ -31,6 +31,7 @@ pub(super) fn leaves_nothing(message: &ToHome) -> bool {
         | ToHome::Event(_)
         | ToHome::Stop { .. }
         | ToHome::Stat { .. }
+        | ToHome::Effort { .. }
         | ToHome::Common { .. }
         | ToHome::Used { .. }
         | ToHome::Executes { .. }

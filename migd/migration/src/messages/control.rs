@@ -240,6 +240,17 @@ pub enum HomeEvent {
         /// The checkpoint, or the reason why there is none.
         result: Result<api::CheckpointInfo, String>,
     },
+    /// Figures of all guests together, once a second. Counts begin anew on each host.
+    Effort {
+        /// The requests of the host's kernel for home's files.
+        requests: u64,
+        /// The calls that home has made.
+        calls: u64,
+        /// The bytes of these calls.
+        bytes: u64,
+        /// Number of processes that want to run.
+        runnable: u32,
+    },
     /// The guests were lost, and the job runs at home from its last checkpoint on.
     Restarted {
         /// Why they were lost.

@@ -56,7 +56,7 @@ impl ControlEvent for HomeEvent {
             // Without a daemon, the shepherd orders the way home itself.
             HomeEvent::Retreat { .. } => Keep::Drop,
             // These would crowd the other events out of the backlog.
-            HomeEvent::Used { .. } | HomeEvent::Checkpointed { .. } => Keep::Drop,
+            HomeEvent::Used { .. } | HomeEvent::Effort { .. } | HomeEvent::Checkpointed { .. } => Keep::Drop,
             HomeEvent::MoveFailed { .. }
             | HomeEvent::UsedElsewhere { .. }
             | HomeEvent::Restarted { .. }

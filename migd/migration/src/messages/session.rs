@@ -27,7 +27,9 @@ use std::collections::BTreeSet;
 
 /// Version of these messages. Two shepherds speak the newest that both know ([`crate::transport::link::Link::version`]).
 /// So a new version adds messages at the ends of the lists, and changes none.
-pub const VERSION: u32 = 45;
+pub const VERSION: u32 = 46;
+/// The first version that has [`ToHome::Effort`].
+pub const WITH_EFFORT: u32 = 46;
 /// The first version in which an empty answer to a request for late pages tells that their process was killed at the source.
 pub const WITH_LOST_PAGES: u32 = 44;
 /// The first version that has [`ToHost::ComesAlone`] and [`super::rounds::Piece::Outline`].
@@ -314,6 +316,13 @@ pub enum ToHome {
         signal: Option<u8>,
         /// The number of the last [`ToHost::AskStops`].
         asked: u64,
+    },
+    /// Figures of all guests together, once a second.
+    Effort {
+        /// The kernel's requests for home's files so far, whoever has answered them.
+        requests: u64,
+        /// Number of processes that want to run.
+        runnable: u32,
     },
 }
 

@@ -2,6 +2,7 @@
 
 use super::super::processes::Stat;
 use super::children::Children;
+use super::effort::Effort;
 use super::home_calls::HomeCalls;
 use loadsched::{Average, Habits, Returns};
 use migration::messages::session::RoundFigures;
@@ -117,6 +118,8 @@ pub struct Process {
     pub refusals: u32,
     /// How much home does for the process, or would do if it were away.
     pub home_calls: HomeCalls,
+    /// While it is the first process of a subtree that is away: the figures of all of them.
+    pub effort: Effort,
     /// The times at which the process came home for a call.
     pub returns: Returns,
     /// The children that the process has waited for while both were at home.
@@ -157,6 +160,12 @@ impl Process {
     /// The age, ms. A program may be placed before any look at `/proc` has told that.
     pub fn least_age_ms(&self) -> u64 {
         self.age_ms.max(self.moved_at.map_or(0, |at| at.elapsed().as_millis() as u64 + 1))
+    }
+
+    /// Whether the process was born on the host where it runs. Home hears of such starts and ends only now and then, so they
+    /// say nothing of that node's load.
+    pub fn is_native(&self) -> bool {
+        self.with.is_some() && self.kept.migrations == 0
     }
 
     /// Whether the process or a descendant was placed a moment ago.
@@ -201,6 +210,7 @@ impl Process {
             speed: 1.0,
             refusals: 0,
             home_calls: HomeCalls::since_start(),
+            effort: Effort::default(),
             returns: Returns::default(),
             children: Children::default(),
             was_parent: false,
@@ -291,6 +301,7 @@ impl Process {
     pub(super) fn recount(&mut self) {
         self.sampled = None;
         self.home_calls.recount();
+        self.effort = Effort::default();
         (self.family_demand, self.children_pct) = (Average::default(), 0.0);
     }
 

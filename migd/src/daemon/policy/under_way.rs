@@ -66,7 +66,7 @@ pub fn under_way(state: &State, nodes: &[NodeInfo]) -> Vec<UnderWay> {
 /// where it happened, as the moves are counted too.
 fn starts_and_ends(jobs: &Jobs, nodes: &[NodeInfo]) -> Vec<UnderWay> {
     let young = jobs.processes.values().filter(|process| process.age_ms < REMEMBER.as_millis() as u64);
-    let started = young.map(|process| UnderWay {
+    let started = young.filter(|process| !process.is_native()).map(|process| UnderWay {
         from: usize::MAX,
         to: index(nodes, process.first_node.as_ref().unwrap_or(&process.node)),
         demand: unseen_demand(process),

@@ -19,23 +19,28 @@ pub fn view(state: &State, nodes: &[NodeInfo]) -> Cluster {
     let own = &state.own.name;
     let now_ms = processes::uptime_ms();
     let families = Families::of(state);
+    let seen_nodes = seen_nodes(state, nodes);
     let processes = state.jobs.processes.values().filter_map(|process| {
         let job = state.jobs.jobs.get(&process.kept.job)?;
         let alone = seen(state, nodes, process, job, &families, now_ms);
-        Some(if families.part(process.kept.pid) == Part::Leads {
-            whole(state, nodes, &families, alone)
-        } else {
-            alone
-        })
+        let mut seen = match families.part(process.kept.pid) {
+            Part::Leads => whole(state, nodes, &families, alone),
+            // The policy adds up the threads that have left home, and the family's first process has all of them.
+            Part::Follows(_) if process.with.is_some() => loadsched::Process { demand: 0.0, ..alone },
+            _ => alone,
+        };
+        heed_effort(&mut seen, process, &seen_nodes);
+        Some(seen)
     });
+    let processes = processes.collect();
     let may_take = |mut node: Node| {
         node.blocked |= state.policy.refusals.cannot(&node.name).is_some();
         node
     };
     Cluster {
-        nodes: seen_nodes(state, nodes).into_iter().map(may_take).collect(),
+        nodes: seen_nodes.into_iter().map(may_take).collect(),
         home: nodes.iter().position(|node| node.name == *own),
-        processes: processes.collect(),
+        processes,
         under_way: under_way(state, nodes),
         dice: rand::random(),
     }
@@ -86,6 +91,15 @@ fn whole(
         home_io_bytes_per_sec: needs.bytes,
         expected_cpu_ms: None,
         ..first
+    }
+}
+
+/// Raises the needs of a process or family that the balancer has sent away, if it has turned to work on files since.
+fn heed_effort(seen: &mut loadsched::Process, first: &Process, nodes: &[Node]) {
+    let call_us = nodes.get(seen.node).and_then(|node| node.call_us).filter(|_| seen.is_sent);
+    if let Some((calls, bytes)) = call_us.and_then(|us| first.effort.needs(us.into(), seen.last_move_ms)) {
+        seen.home_calls_per_sec = seen.home_calls_per_sec.max(calls);
+        seen.home_io_bytes_per_sec = seen.home_io_bytes_per_sec.max(bytes);
     }
 }
 
