@@ -34,6 +34,8 @@ const START_US: f64 = 300.0;
 const READ_AHEAD: f64 = 131_072.0;
 /// CPU time after which older counts weigh half, µs.
 const HALF_US: f64 = 500_000.0;
+/// The part of a family's counts that remains at each look.
+const FAMILY_KEEPS: f64 = 0.4;
 
 /// The counters of a process on the node where it runs.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -46,17 +48,38 @@ struct Totals {
     made: u64,
 }
 
+/// Counts in which the past weighs less.
+#[derive(Debug, Clone, Copy, Default)]
+struct Sums {
+    cpu_us: f64,
+    calls: f64,
+    bytes: f64,
+    /// CPU time in the kernel that nothing explains, µs.
+    unexplained_us: f64,
+}
+
+impl Sums {
+    /// These counts, and the part `keep` of the others.
+    fn and(self, other: Sums, keep: f64) -> Sums {
+        Sums {
+            cpu_us: self.cpu_us + other.cpu_us * keep,
+            calls: self.calls + other.calls * keep,
+            bytes: self.bytes + other.bytes * keep,
+            unexplained_us: self.unexplained_us + other.unexplained_us * keep,
+        }
+    }
+}
+
 /// How much a process needs its home, as the module estimates it.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct HomeCalls {
     /// The counters at the last look. Absent: the process has just arrived, and what was counted there before is not
     /// its own.
     before: Option<Totals>,
-    cpu_us: f64,
-    calls: f64,
-    bytes: f64,
-    /// CPU time in the kernel that nothing explains, µs.
-    unexplained_us: f64,
+    /// These fade as the process runs.
+    sums: Sums,
+    /// These fade with each look, also while the process waits.
+    lately: Sums,
     is_threaded: bool,
     is_away: bool,
     /// While the process is away: its calls for each second of real time, and when they were last counted.
@@ -81,7 +104,7 @@ impl HomeCalls {
         let system_ms = stat.system_ms + stat.children_system_ms;
         let faults = stat.faults + stat.children_faults;
         let now = Totals { cpu_ms, system_ms, faults, reading, made: 0 };
-        let Some(before) = self.next(now) else { return };
+        let Some(before) = self.before.replace(now) else { return };
         let since = |now: u64, before: u64| now.saturating_sub(before) as f64;
         let (was, is) = (before.reading, reading);
         let (reads, writes) = (since(is.reads, was.reads), since(is.writes, was.writes));
@@ -90,13 +113,18 @@ impl HomeCalls {
         // Reads that move no file's position forward are from pipes and sockets. Each of them needs home.
         let from_files = !is.has_streams || since(is.positions, was.positions) > read / 2.0;
         self.is_threaded = stat.threads > 1;
-        self.calls += writes + if from_files { read / READ_AHEAD } else { reads } + starts as f64 * START;
-        self.bytes += read + written;
-        self.unexplained_us += since(system_ms, before.system_ms) * 1000.0
+        let calls = writes + if from_files { read / READ_AHEAD } else { reads } + starts as f64 * START;
+        let unexplained_us = since(system_ms, before.system_ms) * 1000.0
             - since(faults, before.faults) * FAULT_US
             - (read + written) / COPIED_PER_US
             - (reads + writes) * TRANSFER_US
             - starts as f64 * START_US;
+        self.add(Sums {
+            cpu_us: since(cpu_ms, before.cpu_ms) * 1000.0,
+            calls,
+            bytes: read + written,
+            unexplained_us,
+        });
     }
 
     /// Takes in the counters of a process that is away: calls that home has made for it, and bytes sent and received
@@ -104,7 +132,8 @@ impl HomeCalls {
     pub fn away(&mut self, now: Instant, cpu_ms: u64, calls: u64, bytes: u64) {
         self.is_away = true;
         let reading = Reading { read_bytes: bytes, ..Reading::default() };
-        let Some(before) = self.next(Totals { cpu_ms, reading, made: calls, ..Totals::default() }) else {
+        let Some(before) = self.before.replace(Totals { cpu_ms, reading, made: calls, ..Totals::default() })
+        else {
             return;
         };
         let made = calls.saturating_sub(before.made) as f64;
@@ -112,21 +141,27 @@ impl HomeCalls {
         if let Some(secs) = since.filter(|secs| *secs > 0.1) {
             self.per_sec = (self.per_sec + made / secs) / 2.0;
         }
-        self.calls += made;
-        self.bytes += bytes.saturating_sub(before.reading.read_bytes) as f64;
+        let cpu_us = cpu_ms.saturating_sub(before.cpu_ms) as f64 * 1000.0;
+        let bytes = bytes.saturating_sub(before.reading.read_bytes) as f64;
+        self.add(Sums { cpu_us, calls: made, bytes, unexplained_us: 0.0 });
     }
 
     /// The counts of both processes together.
     pub fn and(self, other: HomeCalls) -> HomeCalls {
         HomeCalls {
-            cpu_us: self.cpu_us + other.cpu_us,
-            calls: self.calls + other.calls,
-            bytes: self.bytes + other.bytes,
-            unexplained_us: self.unexplained_us + other.unexplained_us,
+            sums: self.sums.and(other.sums, 1.0),
+            lately: self.lately.and(other.lately, 1.0),
             is_threaded: self.is_threaded || other.is_threaded,
             is_away: self.is_away || other.is_away,
             ..self
         }
+    }
+
+    /// What a family does at present. A shell that has unpacked files keeps these counts while it waits for the next program, so
+    /// those of the last looks are taken, if they have enough CPU time.
+    pub fn of_family(members: impl Iterator<Item = HomeCalls>) -> HomeCalls {
+        let all = members.reduce(HomeCalls::and).unwrap_or_default();
+        if all.lately.cpu_us >= LEAST_US { HomeCalls { sums: all.lately, ..all } } else { all }
     }
 
     /// Forgets all counts: the process runs on another node, where it is counted anew.
@@ -134,21 +169,15 @@ impl HomeCalls {
         *self = HomeCalls::default();
     }
 
-    /// Takes in the CPU time, and lets older counts weigh less. Returns the counters of the last look.
-    fn next(&mut self, now: Totals) -> Option<Totals> {
-        let before = self.before.replace(now)?;
-        let cpu_us = now.cpu_ms.saturating_sub(before.cpu_ms) as f64 * 1000.0;
-        let keep = 0.5_f64.powf(cpu_us / HALF_US);
-        for sum in [&mut self.cpu_us, &mut self.calls, &mut self.bytes, &mut self.unexplained_us] {
-            *sum *= keep;
-        }
-        self.cpu_us += cpu_us;
-        Some(before)
+    /// Takes in the counts since the last look.
+    fn add(&mut self, new: Sums) {
+        self.sums = new.and(self.sums, 0.5_f64.powf(new.cpu_us / HALF_US));
+        self.lately = new.and(self.lately, FAMILY_KEEPS);
     }
 
     /// Whether the process has run for long enough on its node to show what it does.
     pub fn is_known(&self) -> bool {
-        self.cpu_us >= LEAST_US
+        self.sums.cpu_us >= LEAST_US
     }
 
     /// Calls that home makes for the process in a second while it is away.
@@ -160,22 +189,22 @@ impl HomeCalls {
     pub fn calls_per_cpu_sec(&self) -> f64 {
         let otherwise = if self.is_threaded { OTHERWISE_THREADED } else { OTHERWISE };
         let unexplained_us = match self.is_known() {
-            true => (self.unexplained_us - self.cpu_us * otherwise).max(0.0),
+            true => (self.sums.unexplained_us - self.sums.cpu_us * otherwise).max(0.0),
             false => 0.0,
         };
-        self.per_cpu_sec(self.calls + unexplained_us / NAME_US)
+        self.per_cpu_sec(self.sums.calls + unexplained_us / NAME_US)
     }
 
     /// Bytes for each second of CPU time.
     pub fn bytes_per_cpu_sec(&self) -> u64 {
-        self.per_cpu_sec(self.bytes) as u64
+        self.per_cpu_sec(self.sums.bytes) as u64
     }
 
     fn per_cpu_sec(&self, sum: f64) -> f64 {
         // A process that waits for its home has used next to no CPU time, and that is what counts. At home, a single
         // tick may say anything.
         let least_us = if self.is_away { 10_000.0 } else { LEAST_US };
-        sum * 1e6 / self.cpu_us.max(least_us)
+        sum * 1e6 / self.sums.cpu_us.max(least_us)
     }
 }
 
@@ -183,6 +212,19 @@ impl HomeCalls {
 mod tests {
     use super::*;
     use std::time::Duration;
+
+    #[test]
+    fn a_family_is_not_held_by_what_its_waiting_parent_has_done() {
+        let (mut shell, mut program) = (HomeCalls::since_start(), HomeCalls::since_start());
+        let unpacked = Stat { children_ms: 2000, children_system_ms: 1800, ..Stat::default() };
+        let mut look = |second: u64| {
+            shell.at_home(&unpacked, Reading::default(), 0);
+            program.at_home(&Stat { cpu_ms: second * 500, ..Stat::default() }, Reading::default(), 0);
+            HomeCalls::of_family([shell, program].into_iter()).calls_per_cpu_sec()
+        };
+        let calls = [0, 1, 2, 3, 4].map(&mut look);
+        assert!(calls[0] > 100_000.0 && calls[4] == 0.0, "{calls:?}");
+    }
 
     /// The calls for each second of CPU time, from counters as they were measured of real programs.
     fn calls(system_ms: u64, faults: u64, reads: u64, writes: u64, mb: (u64, u64)) -> f64 {

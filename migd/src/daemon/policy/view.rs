@@ -78,8 +78,11 @@ fn whole(
     // Away from home, nobody counts the calls of each process of a family, and programs that live for a moment are seldom
     // seen. The node's own figure has all that its guests want.
     let needs = state.policy.needs.get(&first.pid).copied().unwrap_or(measured);
-    let guests = nodes.get(first.node).map_or(0.0, |node| node.guest_runnable);
-    let demand = burden.demand.max(needs.demand.min(guests));
+    let host = nodes.get(first.node).filter(|node| node.name != state.own.name);
+    let of_host = |node: &NodeInfo| {
+        if node.guests_in == 1 { node.guest_runnable } else { needs.demand.min(node.guest_runnable) }
+    };
+    let demand = burden.demand.max(host.map_or(0.0, of_host));
     let (movers, mover_ms) = families.movers(&members);
     loadsched::Process {
         movers,
@@ -106,7 +109,7 @@ fn heed_effort(seen: &mut loadsched::Process, first: &Process, nodes: &[Node]) {
 /// How much these processes need their home, taken together.
 fn calls_of_all(state: &State, pids: &[i32]) -> HomeCalls {
     let calls = pids.iter().filter_map(|pid| Some(state.jobs.processes.get(pid)?.home_calls));
-    calls.reduce(HomeCalls::and).unwrap_or_default()
+    HomeCalls::of_family(calls)
 }
 
 /// Whether a process has run for long enough to show what it does, or a family has in all. At each look, all programs of a
