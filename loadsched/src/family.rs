@@ -21,6 +21,9 @@ const LONG_AMONG_SHORT_MS: u64 = 16_000;
 /// A child also runs for long if it has used so many times as much as its parent with all ended children. These may have been
 /// the helpers of a script that then executed the program.
 const OUTWEIGHS: u64 = 4;
+/// A child is also of another kind than those that have ended if it has used so many times as much as the longest of them, beyond
+/// [`LONG_MS`]. A script may have started short ones for an hour.
+const OUTLASTS: u64 = 8;
 
 /// Length of the children that a process starts, as those tell that have ended.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -50,6 +53,8 @@ pub struct Member {
     pub used_ms: u64,
     /// The kind of programs that it starts.
     pub starts: Starts,
+    /// The CPU time of the longest child that has ended, if somebody has watched them, ms.
+    pub longest_child_ms: Option<u64>,
     /// The process must not leave, neither by itself nor with others.
     pub must_stay: bool,
     /// Its last move was refused, of it alone or with its descendants. What has refused it may be in common with its
@@ -72,6 +77,7 @@ impl Member {
             Starts::Unknown => used_ms >= LONG_MS,
             Starts::ShortOnes => {
                 used_ms >= self.used_ms.saturating_mul(OUTWEIGHS).clamp(LONG_MS, LONG_AMONG_SHORT_MS)
+                    || self.longest_child_ms.is_some_and(|ms| used_ms.saturating_sub(LONG_MS) / OUTLASTS > ms)
             }
             Starts::LongOnes => true,
         }
@@ -263,6 +269,15 @@ mod tests {
             [Leads, Follows(10), Follows(10), Follows(10)],
             "until then it moves as a whole"
         );
+    }
+
+    #[test]
+    fn workers_that_outlast_all_earlier_programs_go_by_themselves() {
+        let after = |ms| {
+            let script = Member { starts: Starts::ShortOnes, longest_child_ms: Some(ms), ..old(10, 1, 2.0) };
+            of(&[script, old(11, 10, 1.0), old(12, 10, 1.0)])[0]
+        };
+        assert_eq!([100, 2000].map(after), [LetsGo, Leads]);
     }
 
     #[test]

@@ -343,6 +343,21 @@ pub fn usage(pid: i32) -> Option<Usage> {
     })
 }
 
+/// Whether a process reads so often from a pipe on this node that it would mostly wait if the writer were on another one.
+pub fn is_fed(pid: i32) -> bool {
+    /// CPU time from which on the reads of a program's start do not matter, ms.
+    const STARTED_MS: u64 = 200;
+    let reads_often = || {
+        // The kernel adds the reads of children that have ended.
+        let cpu_ms = usage(pid).filter(|it| it.children_ms == 0 && it.cpu_ms >= STARTED_MS)?.cpu_ms;
+        let io = std::fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
+        let reads: u64 = io.lines().find_map(|line| line.strip_prefix("syscr:"))?.trim().parse().ok()?;
+        Some(reads >= cpu_ms)
+    };
+    linux::proc::link(pid, "fd/0").is_ok_and(|input| input.starts_with(b"pipe:"))
+        && reads_often() == Some(true)
+}
+
 /// Index of the thread that has this TID in its own PID namespace.
 pub fn index_inside(tracee: &Tracee, tid: i32) -> Option<usize> {
     (0..tracee.thread_count())

@@ -235,6 +235,11 @@ impl Jobs {
         let gone =
             gone.filter_map(|one| Some((one.kept.pid, (one.clone(), self.jobs.get(&one.kept.job)?.clone()))));
         self.departed = gone.collect();
+        for (child, _) in self.departed.values() {
+            if let Some(parent) = self.processes.get_mut(&child.parent) {
+                parent.children.longest_ms = parent.children.longest_ms.max(child.whole_cpu_ms());
+            }
+        }
         self.processes.retain(|_, process| alive(process));
         let mut look = Vec::new();
         self.adopt_descendants(home, stats, &mut look);
@@ -248,7 +253,7 @@ impl Jobs {
             if process.comm != stat.comm {
                 process.comm.clone_from(&stat.comm);
                 look.push(stat.pid);
-                process.was_parent = false;
+                (process.was_parent, process.is_fed) = (false, false);
             }
             // While a process is away, `/proc` tells of its deputy. The shepherd tells of the guest.
             if process.node == home {

@@ -72,6 +72,8 @@ pub struct Reading {
     pub read_bytes: u64,
     /// Bytes written.
     pub written_bytes: u64,
+    /// The part of them that is bound for a disk, in whole pages.
+    pub stored_bytes: u64,
     /// The process has pipes or sockets from which it can read. Looked up only if it reads much.
     pub has_streams: bool,
     /// The sum of its positions in the files that it can read, bytes. Looked up only if it reads much.
@@ -180,6 +182,7 @@ fn parse_io(text: &str) -> Option<Reading> {
         writes: field("syscw:")?,
         read_bytes: field("rchar:")?,
         written_bytes: field("wchar:")?,
+        stored_bytes: field("write_bytes:").unwrap_or(0),
         ..Reading::default()
     })
 }

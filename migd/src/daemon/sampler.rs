@@ -259,6 +259,7 @@ fn sample(
             process.leads_terminal = stat.terminal != 0 && stat.session == stat.pid;
             let habit = habits.get(&stat.pid).copied().unwrap_or_default();
             process.terminal_ms = habit.typed_ms;
+            process.is_fed |= habit.is_fed;
             if process.node == daemon.config.name && process.moving.is_none() {
                 process.wants(seen.mean(stat.pid), now);
                 process.shown.see(seen.mean(stat.pid), elapsed);
@@ -321,6 +322,7 @@ fn offered(state: &mut State, offer: &Offer) {
 struct Habit {
     reading: Option<processes::Reading>,
     typed_ms: Option<u64>,
+    is_fed: bool,
 }
 
 fn habits(daemon: &Daemon, stats: &BTreeMap<i32, Stat>, uptime_ms: u64) -> HashMap<i32, Habit> {
@@ -334,7 +336,10 @@ fn habits(daemon: &Daemon, stats: &BTreeMap<i32, Stat>, uptime_ms: u64) -> HashM
     let known = known.into_iter().filter_map(|(pid, reads)| Some((stats.get(&pid)?, reads)));
     let of = |(stat, reads): (&Stat, Option<u64>)| {
         let typed_ms = processes::typed_ms(stat, stat.age_ms(daemon.units, uptime_ms));
-        (stat.pid, Habit { reading: reads.and_then(|reads| processes::reading(stat.pid, reads)), typed_ms })
+        let reading = reads.and_then(|reads| processes::reading(stat.pid, reads));
+        let is_fed =
+            reading.is_some_and(|it| Some(it.reads) != reads) && migration::preflight::is_fed(stat.pid);
+        (stat.pid, Habit { reading, typed_ms, is_fed })
     };
     known.map(of).collect()
 }

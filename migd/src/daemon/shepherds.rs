@@ -590,7 +590,9 @@ fn home_event(daemon: &Arc<Daemon>, pid: i32, event: HomeEvent) {
             rescue::note_restarted(&mut state, pid, &detail, stderr, &replaced)
         }
         HomeEvent::Used { cpu_ms } => state.jobs.used_away(pid, cpu_ms),
-        HomeEvent::Effort { requests, calls, bytes, runnable } => {
+        HomeEvent::Effort { requests, calls, bytes, runnable, fed } => {
+            let members = state.jobs.processes.values_mut().filter(|one| one.with == Some(pid));
+            members.for_each(|one| one.is_fed |= fed.contains(&one.kept.pid));
             if let Some(first) = state.jobs.processes.get_mut(&pid).filter(|first| first.moving.is_none()) {
                 first.effort.see(now, Counts { cpu_ms: first.away_ms, requests, calls, bytes }, runnable);
             }

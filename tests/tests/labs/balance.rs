@@ -239,6 +239,18 @@ fn a_script_leaves_a_rival_and_comes_home_while_it_works_on_files() {
     await_script_on(&lab, "node1");
 }
 
+#[test]
+fn a_pipeline_leaves_as_a_whole_after_its_script_has_copied_files() {
+    require_labs!();
+    let lab = Lab::up_with(2, &["--cpus-per-node", "0.2,0.5"]);
+    let script = "cp -a /usr/include/linux /srv; seq inf | sed s/1/2/ | awk '{ print $1 + 1 }' | md5sum";
+    fs::write(lab.srv("node1", "script"), script).expect("written");
+    let _script = lab.start("node1", "exec mosrun -J script sh /srv/script");
+    wait_for("the shell and its four programs to be away", || {
+        (lab.processes("node1").iter().filter(|one| one["node"] == "node2").count() == 5).then_some(())
+    });
+}
+
 /// A job that takes ten more MiB again and again, and then waits for a sign.
 const GROWS: &str = "$x = ''; for (1..25) { $x .= 'x' x 10485760; select undef, undef, undef, 0.3 } \
                      select undef, undef, undef, 0.05 until -e '/srv/go'; print length($x), qq(\n)";

@@ -61,11 +61,11 @@ impl Home {
                     home_bytes,
                 });
             }
-            ToHome::Effort { requests, runnable } => {
+            ToHome::Effort { requests, runnable, fed } => {
                 let traffic = &away.host.traffic;
                 let (calls, bytes) =
                     (traffic.calls.load(Ordering::Relaxed), traffic.bytes.load(Ordering::Relaxed));
-                self.control.send(&HomeEvent::Effort { requests, calls, bytes, runnable });
+                self.control.send(&HomeEvent::Effort { requests, calls, bytes, runnable, fed });
             }
             ToHome::Event(HouseEvent::Ended { pid, status }) => return self.guest_ended(pid, status),
             // The link itself tells when a host is gone.

@@ -125,7 +125,12 @@ impl Host {
             self.wiring.view.get().filter(|_| self.released && !all.is_empty() && version >= WITH_EFFORT)
         {
             let runnable = all.iter().map(|(.., usage)| usage.runnable).sum();
-            self.tell(&ToHome::Effort { requests: view.requests(), runnable });
+            let fed = all
+                .iter()
+                .filter(|(_, here, ..)| crate::preflight::is_fed(*here))
+                .map(|(pid, ..)| *pid)
+                .collect();
+            self.tell(&ToHome::Effort { requests: view.requests(), runnable, fed });
         }
         for (pid, .., Usage { cpu_ms, rss_bytes, common_bytes, state, runnable, .. }) in all {
             if common_bytes > 0 && version >= WITH_COMMON_PAGES {

@@ -250,6 +250,8 @@ pub enum HomeEvent {
         bytes: u64,
         /// Number of processes that want to run.
         runnable: u32,
+        /// The guests that read much from a pipe of another one.
+        fed: Vec<i32>,
     },
     /// The guests were lost, and the job runs at home from its last checkpoint on.
     Restarted {

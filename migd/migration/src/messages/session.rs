@@ -323,6 +323,8 @@ pub enum ToHome {
         requests: u64,
         /// Number of processes that want to run.
         runnable: u32,
+        /// The guests that read much from a pipe of another one, by their PIDs at home.
+        fed: Vec<i32>,
     },
 }
 

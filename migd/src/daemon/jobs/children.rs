@@ -12,6 +12,8 @@ const LEAST_MS: f64 = 50.0;
 pub struct Children {
     /// The sum at the last look, ms.
     pub total_ms: u64,
+    /// The most that one of them had used at the last look before its end, on any node, ms.
+    pub longest_ms: u64,
     /// CPU time of children that ended after a long life, and that the parent may still have to wait for, ms.
     owed_ms: u64,
     short_ms: f64,

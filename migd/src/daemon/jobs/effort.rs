@@ -36,6 +36,7 @@ pub struct Counts {
 #[derive(Debug, Clone, Copy, Default)]
 struct Phase {
     lasts_ms: f64,
+    real_ms: f64,
     cpu_ms: f64,
     requests: f64,
     calls: f64,
@@ -69,6 +70,7 @@ impl Effort {
         }
         self.phase = Phase {
             lasts_ms: self.phase.lasts_ms + seconds * 1000.0,
+            real_ms: self.phase.real_ms * KEEP + seconds * 1000.0,
             cpu_ms: self.phase.cpu_ms * KEEP + cpu_ms.max(TICK_MS),
             requests: self.phase.requests * KEEP + requests,
             calls: self.phase.calls * KEEP + calls,
@@ -89,8 +91,10 @@ impl Effort {
     /// Calls and bytes for each second of CPU time, if the subtree has worked on files for longer than it would need to go home
     /// and leave again. Requests count as parts of a call of `call_us`.
     pub fn needs(&self, call_us: f64, move_ms: u64) -> Option<(f64, u64)> {
-        let Phase { lasts_ms, cpu_ms, requests, calls, bytes } = self.phase;
-        let calls = calls + requests * REQUEST_US / call_us.max(REQUEST_US);
+        let Phase { lasts_ms, real_ms, cpu_ms, requests, calls, bytes } = self.phase;
+        let call_us = call_us.max(REQUEST_US);
+        // Nobody has waited for more calls than fit into the time: the others were writes that the host has answered early.
+        let calls = calls.min(real_ms * 1000.0 / call_us) + requests * REQUEST_US / call_us;
         (lasts_ms >= LASTS_MS.max(2.0 * move_ms as f64))
             .then(|| (calls * 1000.0 / cpu_ms, (bytes * 1000.0 / cpu_ms) as u64))
     }

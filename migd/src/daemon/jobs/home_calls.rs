@@ -17,6 +17,10 @@ const FAULT_US: f64 = 4.0;
 const COPIED_PER_US: f64 = 4000.0;
 /// CPU time of a read or a write beside the copying, µs.
 const TRANSFER_US: f64 = 0.5;
+/// CPU time of a read or a write of a pipe, which wakes the other end, µs.
+const PIPE_US: f64 = 10.0;
+/// The fewest processes of a family with a pipeline: a shell and two programs.
+const PIPELINE: usize = 3;
 /// CPU time of a call on a name, µs. With a smaller value, a walk through files would look as if it made
 /// more such calls.
 const NAME_US: f64 = 3.0;
@@ -56,6 +60,11 @@ struct Sums {
     bytes: f64,
     /// CPU time in the kernel that nothing explains, µs.
     unexplained_us: f64,
+    /// The part of the calls that are reads and writes.
+    transfers: f64,
+    /// The bytes that were read, and those that were written elsewhere than to a disk.
+    read: f64,
+    streamed: f64,
 }
 
 impl Sums {
@@ -66,6 +75,22 @@ impl Sums {
             calls: self.calls + other.calls * keep,
             bytes: self.bytes + other.bytes * keep,
             unexplained_us: self.unexplained_us + other.unexplained_us * keep,
+            transfers: self.transfers + other.transfers * keep,
+            read: self.read + other.read * keep,
+            streamed: self.streamed + other.streamed * keep,
+        }
+    }
+
+    /// Leaves out what a family seems to pass through its own pipes, which go along with it. The kernel counts for no single
+    /// descriptor, so that is what the family both streams and reads. If it is wrong, the host's counts bring the family home.
+    fn without_own_pipes(self) -> Sums {
+        let passed = self.streamed.min(self.read);
+        let transfers = self.transfers * 2.0 * passed / self.bytes.max(1.0);
+        Sums {
+            calls: (self.calls - transfers).max(0.0),
+            bytes: (self.bytes - 2.0 * passed).max(0.0),
+            unexplained_us: self.unexplained_us - transfers * PIPE_US,
+            ..self
         }
     }
 }
@@ -113,7 +138,9 @@ impl HomeCalls {
         // Reads that move no file's position forward are from pipes and sockets. Each of them needs home.
         let from_files = !is.has_streams || since(is.positions, was.positions) > read / 2.0;
         self.is_threaded = stat.threads > 1;
-        let calls = writes + if from_files { read / READ_AHEAD } else { reads } + starts as f64 * START;
+        let transfers = writes + if from_files { read / READ_AHEAD } else { reads };
+        let calls = transfers + starts as f64 * START;
+        let streamed = (written - since(is.stored_bytes, was.stored_bytes)).max(0.0);
         let unexplained_us = since(system_ms, before.system_ms) * 1000.0
             - since(faults, before.faults) * FAULT_US
             - (read + written) / COPIED_PER_US
@@ -124,6 +151,9 @@ impl HomeCalls {
             calls,
             bytes: read + written,
             unexplained_us,
+            transfers,
+            read,
+            streamed,
         });
     }
 
@@ -143,7 +173,7 @@ impl HomeCalls {
         }
         let cpu_us = cpu_ms.saturating_sub(before.cpu_ms) as f64 * 1000.0;
         let bytes = bytes.saturating_sub(before.reading.read_bytes) as f64;
-        self.add(Sums { cpu_us, calls: made, bytes, unexplained_us: 0.0 });
+        self.add(Sums { cpu_us, calls: made, bytes, ..Sums::default() });
     }
 
     /// The counts of both processes together.
@@ -159,9 +189,10 @@ impl HomeCalls {
 
     /// What a family does at present. A shell that has unpacked files keeps these counts while it waits for the next program, so
     /// those of the last looks are taken, if they have enough CPU time.
-    pub fn of_family(members: impl Iterator<Item = HomeCalls>) -> HomeCalls {
-        let all = members.reduce(HomeCalls::and).unwrap_or_default();
-        if all.lately.cpu_us >= LEAST_US { HomeCalls { sums: all.lately, ..all } } else { all }
+    pub fn of_family(members: &[HomeCalls]) -> HomeCalls {
+        let all = members.iter().copied().reduce(HomeCalls::and).unwrap_or_default();
+        let sums = if all.lately.cpu_us >= LEAST_US { all.lately } else { all.sums };
+        HomeCalls { sums: if members.len() >= PIPELINE { sums.without_own_pipes() } else { sums }, ..all }
     }
 
     /// Forgets all counts: the process runs on another node, where it is counted anew.
@@ -220,10 +251,34 @@ mod tests {
         let mut look = |second: u64| {
             shell.at_home(&unpacked, Reading::default(), 0);
             program.at_home(&Stat { cpu_ms: second * 500, ..Stat::default() }, Reading::default(), 0);
-            HomeCalls::of_family([shell, program].into_iter()).calls_per_cpu_sec()
+            HomeCalls::of_family(&[shell, program]).calls_per_cpu_sec()
         };
         let calls = [0, 1, 2, 3, 4].map(&mut look);
         assert!(calls[0] > 100_000.0 && calls[4] == 0.0, "{calls:?}");
+    }
+
+    #[test]
+    fn the_pipes_within_a_family_need_no_home() {
+        let stage = |reads: u64, writes: u64, stored: u64| {
+            let [read_bytes, written_bytes, stored_bytes] = [reads, writes, stored].map(|pages| pages * 4096);
+            let reading = Reading {
+                reads,
+                writes,
+                read_bytes,
+                written_bytes,
+                stored_bytes,
+                has_streams: true,
+                positions: 0,
+            };
+            let mut calls = HomeCalls::since_start();
+            calls.at_home(&Stat { cpu_ms: 500, system_ms: 80, ..Stat::default() }, reading, 0);
+            calls
+        };
+        let ending_in =
+            |last| HomeCalls::of_family(&[HomeCalls::default(), stage(0, 5000, 0), last]).calls_per_cpu_sec();
+        assert_eq!(ending_in(stage(5000, 0, 0)), 0.0);
+        assert_eq!(ending_in(stage(5000, 3000, 3000)), 3000.0, "it writes a file");
+        assert_eq!(ending_in(stage(5000, 3000, 0)), 3000.0, "it writes to a pipe of home's");
     }
 
     /// The calls for each second of CPU time, from counters as they were measured of real programs.

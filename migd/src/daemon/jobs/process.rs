@@ -73,6 +73,8 @@ pub struct Process {
     pub common_bytes: u64,
     /// While it is away: it shares writable memory with another process.
     pub is_joined: bool,
+    /// Its present program has read much from a pipe ([`migration::preflight::is_fed`]).
+    pub is_fed: bool,
     /// The age, ms.
     pub age_ms: u64,
     /// The parent at home.
@@ -187,6 +189,7 @@ impl Process {
             cpu_pct: 0.0,
             rss_bytes: stat.rss_bytes,
             is_joined: false,
+            is_fed: false,
             common_bytes: stat.common_bytes,
             age_ms: 0,
             parent: stat.parent,

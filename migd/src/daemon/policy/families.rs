@@ -1,11 +1,14 @@
 //! Tells which processes of the jobs move together, at home and away.
 
-use super::super::jobs::{Job, Process};
+use super::super::jobs::{Job, Jobs, Process};
 use super::super::spreading::places_batches;
 use super::super::state::State;
 use loadsched::family::{self, Member, Part, Starts};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
+
+/// The least demand of a reader that holds its pipeline together. The `tee` behind a build has less.
+const AT_WORK: f64 = 0.1;
 
 /// The processes of the jobs, as members of their families.
 pub struct Families {
@@ -22,7 +25,9 @@ impl Families {
         let above_checkpoints: Vec<i32> =
             jobs.checkpointed().iter().map(|pid| jobs.processes[pid].parent).collect();
         let joined = jobs.processes.values().filter(|one| one.is_joined && one.with.is_some());
-        let above_joined: Vec<i32> = joined.map(|one| one.parent).collect();
+        let fed = jobs.processes.values().filter(|one| one.is_fed && one.demand.value() >= AT_WORK);
+        let above_joined: Vec<i32> =
+            joined.chain(fed.filter(|one| is_in_pipeline(jobs, one))).map(|one| one.parent).collect();
         let runs = jobs.processes.values().filter(|one| places_batches(state) && jobs.is_in_batch(one));
         let runs: BTreeSet<i32> = runs.map(|one| one.kept.pid).collect();
         // Only at home can their ancestors start the next runs for all nodes.
@@ -41,6 +46,7 @@ impl Families {
                 demand: process.whole_demand(),
                 used_ms: process.whole_cpu_ms(),
                 starts: starts(process),
+                longest_child_ms: Some(process.children.longest_ms),
                 must_stay: must_stay(state, process, job)
                     || above_checkpoints.contains(&process.kept.pid)
                     || above_runs.contains(&process.kept.pid),
@@ -81,6 +87,11 @@ impl Families {
         let movers = family::movers(&family);
         (movers.len() as u32, movers.iter().map(|one| one.used_ms).min().unwrap_or(0))
     }
+}
+
+/// Whether a reader has a sibling that could feed it. Workers that their parent feeds are all readers, and have nothing in common.
+fn is_in_pipeline(jobs: &Jobs, reader: &Process) -> bool {
+    jobs.processes.values().any(|other| other.parent == reader.parent && !other.is_fed)
 }
 
 fn starts(process: &Process) -> Starts {

@@ -75,9 +75,9 @@ fn whole(
     let burden = state.jobs.burden(first.pid).unwrap_or_default();
     let (calls, bytes) = (home_calls.calls_per_cpu_sec(), home_calls.bytes_per_cpu_sec());
     let measured = Needs { calls, bytes, ..Needs::default() };
-    // Away from home, nobody counts the calls of each process of a family, and programs that live for a moment are seldom
-    // seen. The node's own figure has all that its guests want.
+    // Away from home, nobody counts the calls of each process of a family: it has its needs from home, and `heed_effort`.
     let needs = state.policy.needs.get(&first.pid).copied().unwrap_or(measured);
+    // Programs that live for a moment are seldom seen. The node's own figure has all that its guests want.
     let host = nodes.get(first.node).filter(|node| node.name != state.own.name);
     let of_host = |node: &NodeInfo| {
         if node.guests_in == 1 { node.guest_runnable } else { needs.demand.min(node.guest_runnable) }
@@ -109,7 +109,7 @@ fn heed_effort(seen: &mut loadsched::Process, first: &Process, nodes: &[Node]) {
 /// How much these processes need their home, taken together.
 fn calls_of_all(state: &State, pids: &[i32]) -> HomeCalls {
     let calls = pids.iter().filter_map(|pid| Some(state.jobs.processes.get(pid)?.home_calls));
-    HomeCalls::of_family(calls)
+    HomeCalls::of_family(&calls.collect::<Vec<_>>())
 }
 
 /// Whether a process has run for long enough to show what it does, or a family has in all. At each look, all programs of a
