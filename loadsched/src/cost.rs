@@ -187,7 +187,7 @@ impl Load {
 pub(crate) struct Back {
     /// Time until the return, ms.
     pub after_ms: f64,
-    /// Speed of a CPU on the present node.
+    /// Speed of all CPUs together that the process could use on the present node.
     pub speed: f64,
     /// Part of a standard CPU that the process gets on the present node.
     pub rate: f64,
@@ -396,11 +396,11 @@ impl<'a> Places<'a> {
             process.away_rate.filter(|_| guest).map_or(1.0, |rate| 1.0 / (amount(rate).max(1e-3) * together));
         let waits = files.max(seen);
         let mut own_ms =
-            (who.left_ms / place.speed).max((who.left_ms + others * both) / (cpus * place.speed)) * waits;
+            (per_thread / place.speed).max((who.left_ms + others * both) / (cpus * place.speed)) * waits;
         // The return counts only if the process gets at least half of its present share there: a process is not sent
         // away to wait.
         if let Some(back) = back.filter(|back| 2.0 >= back.rate * together * waits) {
-            let done_ms = back.after_ms / together / waits;
+            let done_ms = back.after_ms * who.demand.max(1.0) / together / waits;
             own_ms = own_ms.min(back.after_ms + (who.left_ms - done_ms).max(0.0) / back.speed);
         }
         // The time in which the node does all of its work, computed with this process and without it. The processes
@@ -469,7 +469,10 @@ impl<'a> Places<'a> {
         let place = self.get(node);
         let link = place.link.min(far.unwrap_or(f64::INFINITY));
         let calls = amount(process.home_calls_per_sec) * place.call_us / 1e6;
-        let files = calls + process.home_io_bytes_per_sec as f64 / link;
+        let transfer = process.home_io_bytes_per_sec as f64 / link;
+        // All threads share the one link.
+        let jam = transfer * amount(process.demand).min(place.cpus) - 1.0;
+        let files = (calls + transfer).max(jam);
         let peers = process.peers.iter().filter(|peer| peer.node != node);
         let talk = peers.map(|peer| peer.bytes_per_sec as f64 / link).sum::<f64>();
         (1.0 + if home.is_some() { files } else { 0.0 } + talk).min(1e3)
@@ -504,7 +507,7 @@ impl<'a> Places<'a> {
         let left = place.left_ms.map_or(who.left_ms * others, |left| (left - who.left_ms).max(0.0));
         Back {
             after_ms: left / (place.cpus * place.speed),
-            speed: place.speed / waits,
+            speed: place.speed * who.demand.clamp(1.0, place.cpus) / waits,
             rate: 1.0 / stretch(others + who.demand, place.cpus, place.speed) / waits,
         }
     }

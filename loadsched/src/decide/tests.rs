@@ -68,6 +68,22 @@ fn eight_jobs_spread_over_three_nodes_and_then_rest() {
 }
 
 #[test]
+fn a_parallel_job_goes_to_a_node_with_more_cpus_if_it_can_use_them() {
+    let ends_on = |demand: f64, cpus: f64, home_io_bytes_per_sec: u64| {
+        let cluster = Cluster {
+            nodes: vec![node("a", 4.0, demand), node("b", cpus, 0.0)],
+            processes: vec![Process { demand, cpu_ms: 30_000, home_io_bytes_per_sec, ..process(1) }],
+            home: Some(0),
+            ..Cluster::default()
+        };
+        settle(cluster, &Settings::default()).0.processes[0].node
+    };
+    assert_eq!([2.0, 4.0, 8.0, 64.0].map(|cpus| ends_on(16.0, cpus, 0)), [0, 0, 1, 1]);
+    assert_eq!(ends_on(4.0, 64.0, 0), 0);
+    assert_eq!(ends_on(16.0, 64.0, Settings::default().bytes_per_sec / 3), 0, "the link feeds three threads");
+}
+
+#[test]
 fn two_on_one_cpu_and_an_idle_node() {
     let cluster = Cluster {
         nodes: vec![node("a", 1.0, 2.0), node("b", 1.0, 0.0)],

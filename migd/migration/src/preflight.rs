@@ -321,6 +321,8 @@ pub struct Usage {
     pub state: char,
     /// Number of processes that want to run, counting those that are summed up here.
     pub runnable: u32,
+    /// Number of its own threads.
+    pub threads: u64,
 }
 
 /// Reads the [`Usage`] of a process from `/proc`.
@@ -340,7 +342,20 @@ pub fn usage(pid: i32) -> Option<Usage> {
         common_bytes: 0,
         state,
         runnable,
+        threads: stat.number(20)?,
     })
+}
+
+/// Counts the threads of a process that want to run, apart from its first one.
+pub fn further_runnable(pid: i32) -> u32 {
+    /// A look at each thread takes some 10 µs.
+    const MOST: usize = 1024;
+    let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let lines = tasks.skip(1).take(MOST).filter_map(|task| std::fs::read(task.path().join("stat")).ok());
+    // The state follows the name, which may contain anything.
+    lines
+        .filter(|line| line.rsplit(|byte| *byte == b')').next().is_some_and(|rest| rest.starts_with(b" R")))
+        .count() as u32
 }
 
 /// Whether a process reads so often from a pipe on this node that it would mostly wait if the writer were on another one.

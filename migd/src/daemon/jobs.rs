@@ -32,6 +32,9 @@ const RETREAT_STAY: Duration = Duration::from_secs(5);
 /// A guest that was away for longer than this was worth moving, and its next stay at home is the shortest again. Each
 /// retreat doubles this time as well.
 const WORTH_GOING: Duration = Duration::from_secs(20);
+/// So is a stay of so many times the cost of the move. That counts as [`LEAST_MOVE_MS`] at least, as files are new to each house.
+const PAYS: f64 = 20.0;
+const LEAST_MOVE_MS: f64 = 100.0;
 /// A guest that is back sooner than this has lost by going. Its first retreats may be for calls that it makes at its
 /// start. After [`OFTEN`] of them, processes like it stay at home.
 const IN_VAIN: Duration = Duration::from_secs(3);
@@ -560,7 +563,10 @@ impl Jobs {
         let Some(process) = self.processes.get_mut(&pid) else { return };
         process.returns.seen(uptime_ms);
         let was_away = process.moved_at.map_or(Duration::ZERO, |at| now.saturating_duration_since(at));
-        if was_away > WORTH_GOING * (1 << process.retreats.min(6)) {
+        let has_paid = |move_ms: f64| was_away.as_secs_f64() * 1000.0 > PAYS * move_ms.max(LEAST_MOVE_MS);
+        if was_away > WORTH_GOING * (1 << process.retreats.min(6))
+            || process.kept.last_move_ms.is_some_and(has_paid)
+        {
             // The move was worth it, and will be the next time.
             process.retreats = 0;
         } else if was_away < IN_VAIN && process.is_sent && process.retreats >= OFTEN {

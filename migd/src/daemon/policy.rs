@@ -205,7 +205,8 @@ pub fn why(state: &State, pid: i32) -> WhyReport {
     let Some(decision) = decisions.iter().find(|decision| decision.pid == pid) else { return nothing_yet() };
     let name = |index: usize| cluster.nodes.get(index).map(|node| node.name.clone());
     let process = cluster.processes.get(decision.process);
-    let placement = process.and_then(|process| loadsched::place(cluster, settings, process));
+    let placement =
+        process.and_then(|process| loadsched::place(&without(cluster, process), settings, process));
     let candidates = placement.into_iter().flat_map(|placement| placement.candidates);
     let candidates = candidates
         .filter_map(|one| Some(WhyCandidate { node: name(one.node)?, rate: one.rate, cost_ms: one.cost_ms }));
@@ -222,6 +223,20 @@ pub fn why(state: &State, pid: i32) -> WhyReport {
         candidates: candidates.collect(),
         age_ms: at.elapsed().as_millis() as u64,
     }
+}
+
+/// The cluster as it would be if a process left its node. Otherwise the process would be its own rival there.
+fn without(cluster: &Cluster, process: &loadsched::Process) -> Cluster {
+    let mut cluster = cluster.clone();
+    cluster.under_way.push(loadsched::UnderWay {
+        from: process.node,
+        to: usize::MAX,
+        demand: process.demand,
+        left_ms: process.left_ms() as u64,
+        mem_bytes: process.mem_bytes,
+        arrived_ms: None,
+    });
+    cluster
 }
 
 /// Decides for ever, and begins the moves.
@@ -350,7 +365,7 @@ fn learn(state: &mut State, nodes: &[NodeInfo]) {
             look_at_calls(policy, process, node, is_alone);
         }
         // Only a process with one thread that always wants to run is judged. How much others wanted is not known.
-        let wants_all = (0.95..=1.05).contains(&process.demand.value());
+        let wants_all = (0.95..=1.05).contains(&process.demand.value().max(process.effort.demand()));
         if been_there <= SETTLED || !wants_all {
             continue;
         }

@@ -4,7 +4,7 @@ use super::{Host, Wiring, lock};
 use crate::messages::session::{
     IdentityQuestion, OLDEST, Question, Reply, ToHome, WITH_COMMON_PAGES, WITH_EFFORT,
 };
-use crate::preflight::Usage;
+use crate::preflight::{Usage, further_runnable, is_fed};
 use crate::syscalls::affinity::Affinities;
 use crate::syscalls::{IS_TERMINAL, LockRequest, OwnAddresses, OwnLocks, SupervisorHooks};
 use checkpoint::deputy::{self, SigInfo};
@@ -124,12 +124,12 @@ impl Host {
         if let Some(view) =
             self.wiring.view.get().filter(|_| self.released && !all.is_empty() && version >= WITH_EFFORT)
         {
-            let runnable = all.iter().map(|(.., usage)| usage.runnable).sum();
-            let fed = all
+            let further = all
                 .iter()
-                .filter(|(_, here, ..)| crate::preflight::is_fed(*here))
-                .map(|(pid, ..)| *pid)
-                .collect();
+                .filter(|(.., usage)| usage.threads > 1)
+                .map(|(_, here, ..)| further_runnable(*here));
+            let runnable = all.iter().map(|(.., usage)| usage.runnable).chain(further).sum();
+            let fed = all.iter().filter(|(_, here, ..)| is_fed(*here)).map(|(pid, ..)| *pid).collect();
             self.tell(&ToHome::Effort { requests: view.requests(), runnable, fed });
         }
         for (pid, .., Usage { cpu_ms, rss_bytes, common_bytes, state, runnable, .. }) in all {

@@ -248,7 +248,7 @@ pub enum HomeEvent {
         calls: u64,
         /// The bytes of these calls.
         bytes: u64,
-        /// Number of processes that want to run.
+        /// Number of threads that want to run.
         runnable: u32,
         /// The guests that read much from a pipe of another one.
         fed: Vec<i32>,

@@ -321,7 +321,7 @@ pub enum ToHome {
     Effort {
         /// The kernel's requests for home's files so far, whoever has answered them.
         requests: u64,
-        /// Number of processes that want to run.
+        /// Number of threads that want to run.
         runnable: u32,
         /// The guests that read much from a pipe of another one, by their PIDs at home.
         fed: Vec<i32>,

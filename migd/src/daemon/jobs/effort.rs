@@ -54,7 +54,7 @@ pub struct Effort {
 }
 
 impl Effort {
-    /// Takes in a report of the host, with the number of processes that want to run.
+    /// Takes in a report of the host, with the number of threads that want to run.
     pub fn see(&mut self, now: Instant, counts: Counts, runnable: u32) {
         let last = self.last.replace((now, counts));
         let seconds = last.map_or(0.0, |(at, _)| now.saturating_duration_since(at).as_secs_f64());
@@ -78,7 +78,7 @@ impl Effort {
         };
     }
 
-    /// Number of processes that want to run, decayed.
+    /// Number of threads that want to run, decayed.
     pub fn demand(&self) -> f64 {
         self.demand.value()
     }

@@ -166,6 +166,16 @@ fn use_of_cpu_and_retreats() {
     jobs.retreated(10, "fork", now, 0);
     jobs.retreated(10, "fork", now, 0);
     assert_eq!(jobs.processes[&10].stay_until, Some(now + Duration::from_secs(10)));
+    let mut stay_after = |away_secs, cost_ms| {
+        jobs.arrived(10, "n1", None, now);
+        jobs.arrived(10, "n2", Some(Took { freeze_ms: 3.0, cost_ms }), now);
+        let back = now + Duration::from_secs(away_secs);
+        jobs.retreated(10, "connect", back, 0);
+        jobs.processes[&10].stay_until.map(|until| (until - back).as_secs())
+    };
+    assert_eq!(stay_after(4, 50.0), Some(5), "the stay away has paid");
+    assert_eq!(stay_after(1, 50.0), Some(10));
+    assert_eq!(stay_after(4, 900.0), Some(20));
 }
 
 #[test]

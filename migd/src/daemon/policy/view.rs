@@ -146,7 +146,7 @@ fn seen(
     let is_away = process.node != state.own.name;
     // A guest that waits for its home is seldom seen running, but it does run.
     let uses = if is_away { (process.cpu_pct / 100.0).min(1.0) } else { 0.0 };
-    let demand = process.whole_demand().max(uses);
+    let demand = process.whole_demand().max(uses).max(process.effort.demand());
     let lost = [state.policy.hopes.away_rate(process.kept.pid), process.like_away_rate];
     let is_parting = !is_away && state.policy.parting.contains(&process.kept.pid);
     let is_lstay = process.node == state.own.name && state.switches.lstay;
