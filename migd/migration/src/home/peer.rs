@@ -53,6 +53,22 @@ pub struct Traffic {
     pub calls: AtomicU64,
     /// Bytes in both directions.
     pub bytes: AtomicU64,
+    /// For calls and for bytes: the count that has been dealt out, and a guest's part of it.
+    dealt: Mutex<[(u64, u64); 2]>,
+}
+
+impl Traffic {
+    /// The calls and bytes of one among so many guests. The counts do not say who has asked, so each gets an equal part of what is
+    /// new. A part of the whole would leap whenever a guest ends.
+    pub fn of_one(&self, guests: usize) -> [u64; 2] {
+        let guests = guests.max(1) as u64;
+        let mut dealt = self.dealt.lock().unwrap_or_else(PoisonError::into_inner);
+        for ((all, each), count) in dealt.iter_mut().zip([&self.calls, &self.bytes]) {
+            let more = count.load(Ordering::Relaxed).saturating_sub(*all) / guests;
+            (*all, *each) = (*all + more * guests, *each + more);
+        }
+        dealt.map(|(_, each)| each)
+    }
 }
 
 /// How the host's daemon is reached.
@@ -443,4 +459,17 @@ fn parse_token(text: &str) -> Option<[u8; 16]> {
         *byte = u8::from_str_radix(&text[at..at + 2], 16).ok()?;
     }
     Some(token)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_guest_does_not_inherit_the_calls_of_those_that_end() {
+        let traffic = Traffic { calls: 1000.into(), bytes: 8000.into(), ..Traffic::default() };
+        assert_eq!([4, 1].map(|guests| traffic.of_one(guests)), [[250, 2000]; 2]);
+        traffic.calls.fetch_add(10, Ordering::Relaxed);
+        assert_eq!(traffic.of_one(2), [255, 2000]);
+    }
 }

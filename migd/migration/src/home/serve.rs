@@ -44,11 +44,7 @@ impl Home {
             }
             ToHome::Stat { pid, cpu_ms, rss_bytes, state, runnable } => {
                 let common_bytes = away.member(pid).map_or(0, |one| std::mem::take(&mut one.common_bytes));
-                // The counts do not say which guest of a subtree has asked, so each gets an equal part.
-                let count = away.members.len().max(1) as u64;
-                let traffic = &away.host.traffic;
-                let home_calls = traffic.calls.load(Ordering::Relaxed) / count;
-                let home_bytes = traffic.bytes.load(Ordering::Relaxed) / count;
+                let [home_calls, home_bytes] = away.host.traffic.of_one(away.members.len());
                 self.control.send(&HomeEvent::GuestStat {
                     pid,
                     cpu_ms,
