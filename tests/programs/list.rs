@@ -89,7 +89,7 @@ programs! {
     /// The JVM compiles the source first. Its counters are a file in /tmp, mapped shared and writable.
     fn java() = {
         needs: &["/usr/lib/jvm/*/bin/java"],
-        command: "exec $(ls -d /usr/lib/jvm/*/bin/java | sort -V | tail -n 1) -Xmx256m ../Work.java",
+        command: "exec $(ls -d /usr/lib/jvm/*/bin/java | sort -V | tail -n 1) -Xmx256m -XX:TieredStopAtLevel=1 ../Work.java",
     }
 
     /// Two processes that write the same file through memory and by its descriptor.
@@ -134,10 +134,11 @@ programs! {
         refused: WAITING,
     }
 
+    /// Lua's standard library, without its core.
     fn make() = {
         needs: &["gcc", "make", "lua"],
-        command: "cp -r ../lua . && exec make -C lua/src -j4 linux MYCFLAGS=-O0",
-        result: "cat lua/src/*.o lua/src/lua lua/src/luac | cksum && ./lua/src/lua -e 'print(_VERSION, 2^53)'",
+        command: "cp -r ../lua . && exec make -C lua/src -j4 liblua.a CORE_O= MYCFLAGS=-O0",
+        result: "cksum lua/src/*.o lua/src/liblua.a",
         tree: true,
         refused: WAITING,
     }

@@ -270,7 +270,7 @@ fn a_guest_that_holds_a_folder_ends_with_its_shepherd() {
     let lab = Lab::up_with(2, &["--cpus-per-node", "0"]);
     lab.sh("node1", "mosctl policy set balance=off").ok();
     lab.sh("node1", "mkdir /srv/names; touch /srv/names/there").ok();
-    let looks = "import os\nn = 0\nwhile True:\n    n += 1\n    os.path.exists('/srv/names/there')\n    os.path.exists(f'/srv/names/{n}')\n";
+    let looks = "import os, time\nn = 0\nwhile True:\n    n += 1\n    if n < 1000: time.sleep(0.01)\n    os.path.exists('/srv/names/there')\n    os.path.exists(f'/srv/names/{n}')\n";
     fs::write(lab.srv("node1", "looks.py"), looks).expect("written");
     let _job = lab.start("node1", "mosrun -J looks python3 /srv/looks.py");
     lab.await_job("node1", "looks");

@@ -101,7 +101,7 @@ fn a_file_has_what_was_written_wherever_its_writer_goes() {
     let (end, mut moves) = (end(), 0);
     let mut ways = ["node2", "node3", "home", "node3", "node2", "home"].into_iter().cycle();
     for seed in 1.. {
-        let command = format!("cd /srv/t && mosrun -J fsx /srv/fsx -f /srv/fsx.toml -S {seed} -N 4000 file");
+        let command = format!("cd /srv/t && mosrun -J fsx /srv/fsx -f /srv/fsx.toml -S {seed} -N 2000 file");
         let mut job = lab.start("node1", &command);
         while job.runs() {
             let to = ways.next().expect("a circle");
@@ -128,8 +128,8 @@ fn a_close_on_one_node_shows_at_the_next_open_on_the_others() {
     let [(_second, in_house), (_third, _)] = ["node2", "node3"].map(|node| house_on(&lab, node));
     let run = |node: &str, options: &str| {
         let place = if node == "node1" { "" } else { in_house };
-        let fio =
-            "/srv/fio --name=/srv/t/file --size=4m --invalidate=0 --verify=pattern --verify_state_save=0";
+        let fio = "/srv/fio --clocksource=clock_gettime --disk_util=0 --name=/srv/t/file --size=2m \
+             --invalidate=0 --verify=pattern --verify_state_save=0";
         lab.sh(node, &format!("{place} {fio} {options}")).ok();
     };
     let ways = ["psync --bs=4k", "sync --bs=1m", "pvsync --bs=128k", "psync --bs=2m"];

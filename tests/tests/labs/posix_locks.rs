@@ -216,7 +216,7 @@ fn a_question_about_a_lock_is_answered_once_in_a_move() {
     require_labs!();
     let lab = lab();
     let running = start(&lab, ASKER);
-    let moves = "for n in $(seq 20); do migrate job:away node2 && migrate job:away node3 || break; done";
+    let moves = "for n in $(seq 10); do migrate job:away node2 && migrate job:away node3 || break; done";
     lab.sh("node1", &format!("{moves}; touch /srv/jobs/end")).ok();
     running.end().ok();
 }

@@ -74,6 +74,8 @@ impl Site {
     }
 
     fn listed(&self, place: &str) -> Vec<Value> {
+        // Tests ask until the list pleases them, and each list of a bucket takes much CPU time.
+        std::thread::sleep(std::time::Duration::from_millis(500));
         serde_json::from_str(&self.sh("node2", &format!("mosctl checkpoints list {place} --json")).ok())
             .expect("JSON")
     }

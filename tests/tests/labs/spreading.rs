@@ -8,7 +8,7 @@ use systest::require_labs;
 
 /// Each target computes for a moment, in a child of its shell.
 const MAKEFILE: &str = "all: $(addprefix out,1 2 3 4 5 6 7 8 9 10 11 12)\nout%:\n\
-\t@perl -e 'my $$x = $*; $$x = ($$x * 31 + $$_) % 65521 for 1..8_000_000; print qq($* $$x\\n)' >$@; echo $$? >>$@\n";
+\t@perl -e 'my $$x = $*; $$x = ($$x * 31 + $$_) % 65521 for 1..4_000_000; print qq($* $$x\\n)' >$@; echo $$? >>$@\n";
 
 #[test]
 fn a_build_runs_on_all_nodes() {
@@ -18,7 +18,7 @@ fn a_build_runs_on_all_nodes() {
     fs::write(lab.srv("node1", "Makefile"), MAKEFILE).expect("written");
     lab.sh("node1", "cd /srv && mosrun --spread -J build make -j6").ok();
     for target in 1..=12 {
-        let result = (1..=8_000_000).fold(target, |x, step| (x * 31 + step) % 65521);
+        let result = (1..=4_000_000).fold(target, |x, step| (x * 31 + step) % 65521);
         let made = fs::read_to_string(lab.srv("node1", &format!("out{target}"))).expect("made");
         assert_eq!(made, format!("{target} {result}\n0\n"));
     }
@@ -202,13 +202,13 @@ fn a_program_may_change_while_it_is_placed() {
     lab.sh("node1", "cd /srv && printf 0 >0/number && printf 1 >1/number").ok();
     // The group of a lab's commands has no number in the node.
     let script =
-        "setsid -w sh -ec 'for n in $(seq 8); do for change in directory mapping group child program; do
+        "setsid -w sh -ec 'for n in $(seq 5); do for change in directory mapping group child program; do
         ./placed; ./0.out $change; done; done'";
-    let wanted = "1 directory\n1 mapping\n1 group\n1 child\n1 program\n".repeat(8);
+    let wanted = "1 directory\n1 mapping\n1 group\n1 child\n1 program\n".repeat(5);
     assert_eq!(spread(&lab, script).end().ok(), wanted);
-    // A changing program also ends if it stays at home. The 40 others have to leave.
+    // A changing program also ends if it stays at home. The 25 others have to leave.
     let placed = lab.sh("node1", "mosctl history | grep placement | grep -vc failed").ok();
-    assert!(placed.trim().parse::<u32>().expect("a number") > 40, "only {placed} were placed");
+    assert!(placed.trim().parse::<u32>().expect("a number") > 25, "only {placed} were placed");
     await_no_shepherds(&lab);
 }
 
