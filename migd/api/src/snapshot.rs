@@ -61,7 +61,7 @@ pub struct NodeInfo {
     /// Decayed number of the guests' runnable threads.
     pub guest_runnable: f64,
     /// CPU time that the processes running there have used so far, with the earlier programs of scripts and builds, ms.
-    /// They are expected to need as much again.
+    /// The policy expects these processes to need as much again.
     pub work_left_ms: f64,
     /// The largest CPU time that one process running there has used so far, ms. It is expected to need as much again.
     pub longest_left_ms: f64,

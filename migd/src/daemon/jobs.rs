@@ -32,8 +32,9 @@ const RETREAT_STAY: Duration = Duration::from_secs(5);
 /// A guest that was away for longer than this was worth moving, and its next stay at home is the shortest again. Each
 /// retreat doubles this time as well.
 const WORTH_GOING: Duration = Duration::from_secs(20);
-/// So is a stay of so many times the cost of the move. That counts as [`LEAST_MOVE_MS`] at least, as files are new to each house.
+/// A stay of so many times the cost of the move was worth it too.
 const PAYS: f64 = 20.0;
+/// The least cost of a move for that rule, as files are new to each house, ms.
 const LEAST_MOVE_MS: f64 = 100.0;
 /// A guest that is back sooner than this has lost by going. Its first retreats may be for calls that it makes at its
 /// start. After [`OFTEN`] of them, processes like it stay at home.

@@ -22,7 +22,7 @@ const TICK_MS: f64 = 10.0;
 /// The counters of a subtree on its host.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Counts {
-    /// Its CPU time, ms.
+    /// The CPU time of the subtree, ms.
     pub cpu_ms: u64,
     /// The requests of the host's kernel for home's files.
     pub requests: u64,

@@ -101,9 +101,9 @@ pub struct HomeCalls {
     /// The counters at the last look. Absent: the process has just arrived, and what was counted there before is not
     /// its own.
     before: Option<Totals>,
-    /// These fade as the process runs.
+    /// Counts that fade as the process runs.
     sums: Sums,
-    /// These fade with each look, also while the process waits.
+    /// Counts that fade with each look, also while the process waits.
     lately: Sums,
     is_threaded: bool,
     is_away: bool,
@@ -187,7 +187,7 @@ impl HomeCalls {
         }
     }
 
-    /// What a family does at present. A shell that has unpacked files keeps these counts while it waits for the next program, so
+    /// The present counts of a family. A shell that has unpacked files keeps these counts while it waits for the next program, so
     /// those of the last looks are taken, if they have enough CPU time.
     pub fn of_family(members: &[HomeCalls]) -> HomeCalls {
         let all = members.iter().copied().reduce(HomeCalls::and).unwrap_or_default();

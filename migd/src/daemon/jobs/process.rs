@@ -73,7 +73,7 @@ pub struct Process {
     pub common_bytes: u64,
     /// While it is away: it shares writable memory with another process.
     pub is_joined: bool,
-    /// Its present program has read much from a pipe ([`migration::preflight::is_fed`]).
+    /// The process' present program has read much from a pipe ([`migration::preflight::is_fed`]).
     pub is_fed: bool,
     /// The age, ms.
     pub age_ms: u64,

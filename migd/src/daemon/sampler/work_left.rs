@@ -13,14 +13,14 @@ const LEAST_MS: f64 = 1000.0;
 /// A process or a family with fewer runnable threads runs now and then, and needs no CPU of its own.
 const BUSY: f64 = 0.5;
 
-/// What the daemon knows of a process of a job. Times are ms of a standard CPU.
+/// The role and the past CPU time of a job's process. Times are ms of a standard CPU.
 #[derive(Clone, Copy)]
 pub enum Known {
-    /// It is at home here, and has used this time on all nodes, with its children that have ended.
+    /// The process is at home here, and has used this time on all nodes, with its children that have ended.
     AtHome(u64),
-    /// It is a guest, whose family had used this time before it came.
+    /// The process is a guest, whose family had used this time before it came.
     Guest(u64),
-    /// It works elsewhere, and runs here only for its calls.
+    /// The process works elsewhere, and runs here only for its calls.
     Deputy,
 }
 
