@@ -61,6 +61,7 @@ pub mod tap;
 pub mod task_events;
 pub mod terminal_ioctl;
 pub mod thread_kick;
+pub mod threads;
 pub mod time_namespace;
 pub mod timerfd;
 pub mod uring;

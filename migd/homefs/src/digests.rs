@@ -85,9 +85,8 @@ fn make_soon(folder: &'static Path, file: BorrowedFd<'_>) {
     let waiting = WAITING.get_or_init(|| {
         let (give, take) = sync_channel::<File>(BACKLOG);
         // Without the thread, home confirms each read.
-        let _ = std::thread::Builder::new()
-            .name("digests".into())
-            .spawn(move || take.iter().for_each(|file| _ = make(folder, &file)));
+        let _ =
+            linux::threads::spawn("digests", move || take.iter().for_each(|file| _ = make(folder, &file)));
         give
     });
     // A copy of the descriptor would share position and locks with the guest.

@@ -97,7 +97,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread::{self, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// Calls that may be asked about at the same time; further ones are held for a moment.
@@ -193,8 +193,7 @@ impl Supervisor {
         });
         let stop = Arc::new(EventFd::from_flags(EfdFlags::EFD_CLOEXEC)?);
         let (theirs, stopped) = (Arc::clone(&shared), Arc::clone(&stop));
-        let thread =
-            thread::Builder::new().name("supervisor".into()).spawn(move || run(&theirs, &stopped))?;
+        let thread = linux::threads::spawn("supervisor", move || run(&theirs, &stopped))?;
         Ok(Supervisor { shared, stop, thread: Some(thread) })
     }
 

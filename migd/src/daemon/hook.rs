@@ -27,7 +27,7 @@ pub fn start(daemon: &Daemon) -> anyhow::Result<()> {
     let mut events = daemon.lock().events.listen();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     // The program inherits the priority of its thread, which is not to be the daemon's raised one.
-    std::thread::Builder::new().name("hook".into()).spawn(move || {
+    linux::threads::spawn("hook", move || {
         migration::priority::step_back();
         loop {
             match events.blocking_recv() {

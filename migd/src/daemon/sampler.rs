@@ -40,7 +40,7 @@ pub fn start(daemon: &Arc<Daemon>) -> io::Result<()> {
     // The first sample takes most of a second. CPUs and memory are known before anybody can ask.
     let rss = processes::scan(daemon.units).unwrap_or_default().values().map(|stat| stat.rss_bytes).sum();
     offered(&mut daemon.lock(), &machine.offer(rss));
-    std::thread::Builder::new().name("sampler".into()).spawn(move || run(&weak, &machine))?;
+    linux::threads::spawn("sampler", move || run(&weak, &machine))?;
     Ok(())
 }
 
@@ -294,7 +294,7 @@ fn name_users(daemon: &Arc<Daemon>, uids: Vec<u32>) {
         return;
     }
     let shared = Arc::clone(daemon);
-    let started = std::thread::Builder::new().name("users".into()).spawn(move || {
+    let started = linux::threads::spawn("users", move || {
         let names = uids.into_iter().map(|uid| (uid, user_name(uid))).collect();
         shared.lock().jobs.name_users(names);
         shared.is_naming.store(false, Ordering::Release);

@@ -377,7 +377,7 @@ impl Leases {
                     }
                 }
             };
-            std::thread::Builder::new().name("home-leases".into()).spawn(follow).ok()?;
+            linux::threads::spawn("home-leases", follow).ok()?;
             Some(events)
         };
         self.events.get_or_init(make).as_ref()

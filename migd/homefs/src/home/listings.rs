@@ -423,7 +423,7 @@ pub(super) fn follow(shared: &Arc<Shared>, events: BorrowedFd<'_>) -> std::io::R
                 poll(&mut [PollFd::new(copy.as_fd(), PollFlags::POLLIN)], PollTimeout::from(LOOK_EVERY_MS));
         }
     };
-    std::thread::Builder::new().name("home-events".into()).spawn(follow).map(drop)
+    linux::threads::spawn("home-events", follow).map(drop)
 }
 
 /// The notice with all names in a folder; `E2BIG` if the list is longer than that.

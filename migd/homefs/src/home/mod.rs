@@ -249,9 +249,7 @@ impl HomeView {
             journal: journal::Keeper::default(),
         });
         let view = Arc::new(HomeView { shared: Arc::clone(&shared) });
-        std::thread::Builder::new()
-            .name("home-poll".into())
-            .spawn(move || poller.run(|handle| streams::notify(&shared, handle)))?;
+        linux::threads::spawn("home-poll", move || poller.run(|handle| streams::notify(&shared, handle)))?;
         Ok(view)
     }
 

@@ -146,7 +146,7 @@ impl Moves {
                     tracing::warn!(%error, "a guest may not notice that its directory has another name");
                 }
             };
-            if let Err(error) = std::thread::Builder::new().name("home-moves".into()).spawn(follow) {
+            if let Err(error) = linux::threads::spawn("home-moves", follow) {
                 tracing::warn!(%error, "a guest may not notice that its directory has another name");
             }
         }

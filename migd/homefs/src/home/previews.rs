@@ -62,7 +62,7 @@ fn look_for_readers(shared: &Shared, handle: &Arc<Handle>) -> Option<()> {
         let is_shared = (0..2).any(|_| proc::pids().into_iter().any(may_read));
         handle.upgrade()?.stream().map(|stream| stream.has_previews.store(!is_shared, Relaxed))
     };
-    std::thread::Builder::new().name("pipe-readers".into()).spawn(look).ok().map(drop)
+    linux::threads::spawn("pipe-readers", look).ok().map(drop)
 }
 
 /// Whether a process has a pipe open for reading. The mode of a link in `/proc/PID/fd` tells how its file is open (proc(5)).

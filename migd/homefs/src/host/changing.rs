@@ -13,7 +13,6 @@
 use std::io;
 use std::ops::Range;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::thread;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use foldhash::HashMap;
@@ -173,10 +172,6 @@ impl HostView {
             view.write(&answer)
         };
         self.attention.call_back();
-        thread::Builder::new()
-            .name("drop-pages".into())
-            .spawn(renew)
-            .map(drop)
-            .or_else(|_| self.write(&reply))
+        linux::threads::spawn("drop-pages", renew).map(drop).or_else(|_| self.write(&reply))
     }
 }

@@ -15,7 +15,7 @@ impl Chores {
         if self.0.get().is_none() {
             let (give, take) = channel::<Chore>();
             let work = move || take.into_iter().for_each(|chore| chore());
-            match std::thread::Builder::new().name("chores".into()).spawn(work) {
+            match linux::threads::spawn("chores", work) {
                 Ok(_) => _ = self.0.set(give),
                 Err(error) => tracing::warn!(%error, "files stay open at home, or are read from there"),
             }

@@ -60,7 +60,7 @@ impl Names {
                     let _ = home.send(&looked);
                 }
             };
-            if let Err(error) = std::thread::Builder::new().name("names".into()).spawn(look_at_all) {
+            if let Err(error) = linux::threads::spawn("names", look_at_all) {
                 tracing::warn!(%error, "a guest may not notice that its directory has another name");
             }
             give

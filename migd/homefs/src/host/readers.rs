@@ -24,7 +24,7 @@ impl HostView {
         let reader = self.weak.upgrade().ok_or(io::ErrorKind::NotConnected)?;
         self.attention.call_back();
         self.free_readers.fetch_add(1, Ordering::SeqCst);
-        let started = thread::Builder::new().name("fuse-read".into()).spawn(move || reader.run());
+        let started = linux::threads::spawn("fuse-read", move || reader.run());
         if started.is_err() {
             self.free_readers.fetch_sub(1, Ordering::SeqCst);
         }

@@ -263,8 +263,7 @@ impl Remembered {
             return false;
         };
         view.attention.call_back();
-        let started =
-            std::thread::Builder::new().name("ask-again".into()).spawn(move || view.remembered.run(&view));
+        let started = linux::threads::spawn("ask-again", move || view.remembered.run(&view));
         self.is_started.store(started.is_ok(), Ordering::Release);
         started.is_ok()
     }

@@ -10,7 +10,6 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, Once, PoisonError};
-use std::thread;
 
 use linux::{file_handle, statx};
 
@@ -138,6 +137,6 @@ impl HostView {
             true => Ok(()),
             false => view.write(&notice),
         };
-        thread::Builder::new().name("drop-pages".into()).spawn(drop_pages).map(drop)
+        linux::threads::spawn("drop-pages", drop_pages).map(drop)
     }
 }

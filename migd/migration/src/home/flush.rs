@@ -27,5 +27,5 @@ pub(super) fn begin(view: &HomeView, handle: Option<u64>, host: Host, id: u64) -
         host.answer(id, file.map_or(Ok(()), syncfs).map_or_else(Reply::refused, |()| Reply::number(0)));
         drop(counted);
     };
-    std::thread::Builder::new().name("flush".into()).spawn(flush).map(drop).map_err(|_| AT_HOME_ONLY)
+    linux::threads::spawn("flush", flush).map(drop).map_err(|_| AT_HOME_ONLY)
 }

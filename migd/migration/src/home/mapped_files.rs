@@ -123,7 +123,7 @@ impl Guard {
             wide_locks: home.wide_locks.clone(),
             early: Vec::new(),
         };
-        std::thread::Builder::new().name("mapped-files".into()).spawn(move || guard.run(&ended))?;
+        linux::threads::spawn("mapped-files", move || guard.run(&ended))?;
         Ok((ours, end))
     }
 

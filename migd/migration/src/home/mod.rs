@@ -311,7 +311,7 @@ pub fn main(args: HomeArgs) -> anyhow::Result<()> {
         None => (None, None),
     };
     // Each move needs the meaning of the flags of mappings, and learning it takes some milliseconds.
-    std::thread::Builder::new().name("flags".into()).spawn(vm_flags::prepare)?;
+    linux::threads::spawn("flags", vm_flags::prepare)?;
     homefs::keep_digests_in(crate::files::digests(&args.control));
     homefs::keep_trails_in(&crate::files::trails(&args.control));
     let inbox = Inbox::new()?;

@@ -308,7 +308,7 @@ impl Host {
             let told = TcpStream::connect_timeout(&address, CONNECT_LIMIT);
             let _ = told.and_then(|mut stream| stream.write_all(&preamble.to_bytes()));
         };
-        drop(std::thread::Builder::new().name("withdraw".into()).spawn(tell));
+        drop(linux::threads::spawn("withdraw", tell));
     }
 
     /// Makes the connections for the pages of a move. One is enough for pages that are sent on request.

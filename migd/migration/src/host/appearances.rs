@@ -81,7 +81,7 @@ impl Host {
             }
             drop(done);
         };
-        if std::thread::Builder::new().name("appearances".into()).spawn(tell).is_err() {
+        if linux::threads::spawn("appearances", tell).is_err() {
             self.appearances.clear();
         }
     }

@@ -23,7 +23,6 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex};
-use std::thread;
 use std::time::{Duration, Instant};
 
 /// How often the copies are compared with the descriptors of guests that run, for the sake of processes at home.
@@ -127,7 +126,7 @@ impl Handles {
             Some(thread) => thread,
             none => {
                 let ((ask, asked), open) = (channel(), Arc::clone(&self.open));
-                thread::Builder::new().name("handles".into()).spawn(move || answer_all(&asked, &open))?;
+                linux::threads::spawn("handles", move || answer_all(&asked, &open))?;
                 none.insert(ask)
             }
         };

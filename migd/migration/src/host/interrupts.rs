@@ -21,7 +21,7 @@ pub(super) fn repair_soon(tid: i32, reply: InterruptReply) {
         }
     };
     // Without a thread, nobody takes the reply, and the program sees `EINTR`.
-    let _ = std::thread::Builder::new().name("repair".into()).spawn(work);
+    let _ = linux::threads::spawn("repair", work);
     if let Err(unsent) = give.send(reply) {
         unsent.0.interrupted();
     }

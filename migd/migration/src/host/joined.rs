@@ -5,7 +5,7 @@ use crate::messages::session::{ToHome, WITH_COMMON_PAGES};
 use linux::proc;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::thread::{self, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::Instant;
 
 /// The pause after a look, in times of its duration.
@@ -43,7 +43,7 @@ impl Host {
             }
             (now, begun + begun.elapsed() * PAUSE)
         };
-        self.joined = thread::Builder::new().name("joined".into()).spawn(look).ok();
+        self.joined = linux::threads::spawn("joined", look).ok();
     }
 }
 

@@ -600,7 +600,7 @@ impl Host {
             // A thread disarms the pages bit by bit beside the guest. Without a thread, closing the
             // descriptor does it in one go.
             let disarm = move || live::disarm(pid, tracking);
-            if let Err(error) = std::thread::Builder::new().name("disarm".into()).spawn(disarm) {
+            if let Err(error) = linux::threads::spawn("disarm", disarm) {
                 tracing::debug!(%error, "tracking ends in one go");
             }
         }

@@ -15,7 +15,6 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::mpsc;
-use std::thread;
 use std::time::Duration;
 
 /// The field of `/proc/PID/stat` that grows whenever the process has waited for a child (`cminflt`).
@@ -60,7 +59,7 @@ impl Census {
     /// read until home has closed its files, so this gives up after [`CENSUS_LIMIT`].
     fn in_time(init: i32) -> Option<Census> {
         let (sender, taken) = mpsc::channel();
-        thread::Builder::new().name("census".into()).spawn(move || sender.send(Census::of(init))).ok()?;
+        linux::threads::spawn("census", move || sender.send(Census::of(init))).ok()?;
         taken.recv_timeout(CENSUS_LIMIT).ok()
     }
 

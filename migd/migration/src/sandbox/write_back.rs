@@ -25,5 +25,5 @@ pub fn start() -> io::Result<()> {
             }
         }
     };
-    thread::Builder::new().name("write-back".into()).spawn(run).map(drop)
+    linux::threads::spawn("write-back", run).map(drop)
 }

@@ -84,7 +84,7 @@ impl Push {
         let left = Arc::new(Left { state: Mutex::new(state), memory, over: AtomicBool::new(false) });
         let (socket, answering) = (lane.socket()?, Arc::clone(&left));
         let end = lane.socket()?;
-        std::thread::Builder::new().name("asked".into()).spawn(move || {
+        linux::threads::spawn("asked", move || {
             priority::hurry();
             let answered =
                 asking::answer(&mut lane, |pid, addr, pages| match answering.asked(pid, addr, pages) {
@@ -109,7 +109,7 @@ impl Push {
     pub fn send(&mut self, mut lanes: Outbound) -> io::Result<()> {
         let left = Arc::clone(&self.left);
         lanes.step_back();
-        std::thread::Builder::new().name("push".into()).spawn(move || {
+        linux::threads::spawn("push", move || {
             priority::step_back();
             if let Err(error) = left.send_all(&mut lanes)
                 && !left.is_over()

@@ -3,7 +3,6 @@
 use std::io;
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::thread;
 
 /// Most threads that wait for work.
 const MOST_IDLE: usize = 4;
@@ -17,7 +16,7 @@ fn idle() -> MutexGuard<'static, Vec<Sender<Work>>> {
 
 /// Does work in a thread that ends with it. The work may trace a guest.
 pub fn in_new_thread(work: impl FnOnce() + Send + 'static) -> io::Result<()> {
-    thread::Builder::new().name("supervisor-ask".into()).spawn(work).map(drop)
+    linux::threads::spawn("supervisor-ask", work).map(drop)
 }
 
 /// Does work that leaves its thread as it was.

@@ -182,7 +182,7 @@ impl OwnLocks {
             return;
         }
         let locks = Arc::clone(self);
-        let started = thread::Builder::new().name("locks".into()).spawn(move || {
+        let started = linux::threads::spawn("locks", move || {
             while locks.is_still_watched() {
                 thread::sleep(LOOK_EVERY);
                 if !hooks.is_freezing() && !locks.ended().is_empty() {

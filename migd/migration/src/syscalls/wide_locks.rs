@@ -122,7 +122,7 @@ impl OwnLocks {
             while !locks.narrow(|wide| wide.keeper.id() == keeper) {}
         };
         // Without a keeper, the lock covers no call, and the caller narrows it.
-        let (keeper, recalls) = match thread::Builder::new().name("wide-lock".into()).spawn(keep) {
+        let (keeper, recalls) = match linux::threads::spawn("wide-lock", keep) {
             Ok(keeper) => (keeper.thread().clone(), Some(recalls)),
             Err(_) => (thread::current(), None),
         };

@@ -74,7 +74,7 @@ impl Arrivals {
     /// Starts reading.
     pub fn start(reader: ImageReader) -> io::Result<Arrivals> {
         let (give, take) = sync_channel(WAITING);
-        std::thread::Builder::new().name("rounds".into()).spawn(move || read(reader, &give))?;
+        linux::threads::spawn("rounds", move || read(reader, &give))?;
         Ok(Arrivals(take))
     }
 

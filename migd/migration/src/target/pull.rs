@@ -73,7 +73,7 @@ impl Late {
         inbound.open(pid, round, Place::Running(Arc::clone(&missing)));
         let (asking, figures, told) = (Arc::clone(asking), Arc::clone(&self.figures), Arc::clone(&self.told));
         let (attended, late_bytes) = (Arc::clone(&missing), inbound.late_bytes());
-        std::thread::Builder::new().name("missing".into()).spawn(move || {
+        linux::threads::spawn("missing", move || {
             priority::hurry();
             let served = serve(pid, &missing, &asking, &figures);
             let asked_bytes = asking.lock().unwrap_or_else(PoisonError::into_inner).wire_bytes();

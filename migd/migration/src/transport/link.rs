@@ -265,7 +265,7 @@ fn start(
     let mending = Arc::new(mending?);
     let incoming = Incoming::new(Arc::clone(&out), tls, Arc::clone(&mending));
     let writer = Arc::clone(&out);
-    std::thread::Builder::new().name("link-out".into()).spawn(move || writer.run())?;
+    linux::threads::spawn("link-out", move || writer.run())?;
     let link = Link(Some(Arc::new(End { out: Arc::clone(&out), mending, version })));
     Readers::start(incoming, sink, out)?;
     Ok(link)

@@ -206,7 +206,7 @@ impl Pulse {
         let beat = move || {
             while ended.recv_timeout(ALIVE_EVERY) == Err(RecvTimeoutError::Timeout) && self.beat().is_ok() {}
         };
-        if let Err(error) = std::thread::Builder::new().name("pulse".into()).spawn(beat) {
+        if let Err(error) = linux::threads::spawn("pulse", beat) {
             tracing::warn!(%error, "the other node may take a long silence for the end");
         }
         Beating(end)

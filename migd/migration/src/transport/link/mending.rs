@@ -92,7 +92,7 @@ impl Mending {
             return;
         }
         let mending = Arc::clone(self);
-        if let Err(error) = std::thread::Builder::new().name("mend".into()).spawn(move || mending.dial_on()) {
+        if let Err(error) = linux::threads::spawn("mend", move || mending.dial_on()) {
             tracing::warn!(%error, "no thread dials for a link that is cut");
             self.is_dialling.store(false, Ordering::SeqCst);
         }

@@ -35,7 +35,7 @@ impl Readers {
 
     fn add_thread(self: &Arc<Self>) -> io::Result<()> {
         let readers = Arc::clone(self);
-        std::thread::Builder::new().name("link".into()).spawn(move || readers.run()).map(drop)
+        linux::threads::spawn("link", move || readers.run()).map(drop)
     }
 
     fn run(self: &Arc<Self>) {

@@ -67,7 +67,7 @@ impl Lanes {
         fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
         let lanes = Arc::<Lanes>::default();
         let all = Arc::clone(&lanes);
-        std::thread::Builder::new().name("lanes".into()).spawn(move || {
+        linux::threads::spawn("lanes", move || {
             for socket in listener.incoming() {
                 let taken = socket.and_then(|socket| receive_files(&socket, 1));
                 let connection = match taken.map(|mut files| files.pop()) {
@@ -83,7 +83,7 @@ impl Lanes {
                         tracing::debug!(%error, "a lane is not taken");
                     }
                 };
-                let started = std::thread::Builder::new().name("lane".into()).spawn(welcome);
+                let started = linux::threads::spawn("lane", welcome);
                 if let Err(error) = started {
                     tracing::warn!(%error, "a lane has no thread");
                 }

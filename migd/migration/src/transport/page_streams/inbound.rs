@@ -204,7 +204,7 @@ impl Inbound {
             state.sockets.push(socket);
         }
         let inbound = Arc::clone(self);
-        std::thread::Builder::new().name("lane-in".into()).spawn(move || {
+        linux::threads::spawn("lane-in", move || {
             if let Err(error) = inbound.receive(lane) {
                 tracing::debug!(%error, "a lane has ended");
                 inbound.end(&error.to_string());

@@ -132,7 +132,7 @@ impl Outbound {
         let outbound = Outbound { shared, pages, round: 1, sockets, sent };
         for (number, lane) in lanes.into_iter().enumerate() {
             let shared = Arc::clone(&outbound.shared);
-            std::thread::Builder::new().name("lane-out".into()).spawn(move || {
+            linux::threads::spawn("lane-out", move || {
                 if let Err(error) = send(&shared, number, lane) {
                     shared.fail(&error);
                 }

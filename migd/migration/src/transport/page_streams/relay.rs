@@ -17,7 +17,7 @@ impl Relay {
     pub fn add_asking(&mut self, mut asks: TlsStream, answers: TlsStream) -> io::Result<()> {
         let sockets = [asks.socket()?, answers.socket()?];
         let ends = [asks.socket()?, answers.socket()?];
-        std::thread::Builder::new().name("asked-relay".into()).spawn(move || {
+        linux::threads::spawn("asked-relay", move || {
             priority::hurry();
             let ended = asking::hand_on(&mut asks, answers);
             tracing::debug!(?ended, "nothing more is asked for");
@@ -33,7 +33,7 @@ impl Relay {
     pub fn add(&mut self, mut from: TlsStream, mut to: TlsStream) -> io::Result<()> {
         let sockets = [from.socket()?, to.socket()?];
         let ends = [from.socket()?, to.socket()?];
-        std::thread::Builder::new().name("lane-relay".into()).spawn(move || {
+        linux::threads::spawn("lane-relay", move || {
             let mut bytes = vec![0; PIECE];
             let ended = loop {
                 match from.read(&mut bytes) {
