@@ -45,6 +45,7 @@ pub mod rlimit;
 pub mod rw_flags;
 pub mod sched;
 pub mod seccomp;
+pub mod semaphore;
 pub mod shared_memory;
 pub mod signalfd;
 pub mod sigpipe;

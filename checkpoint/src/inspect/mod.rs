@@ -22,6 +22,7 @@ mod plain_files;
 pub mod proc_files;
 pub mod process_settings;
 pub mod relations;
+pub mod semaphores;
 pub mod shared_epolls;
 pub mod shares;
 pub mod sockets;
@@ -39,6 +40,7 @@ use family::Family;
 use linux::bpf::threads;
 use linux::proc::status::Status;
 use linux::{proc, vm_flags};
+use std::borrow::Cow;
 use std::fmt;
 use std::io;
 
@@ -273,13 +275,19 @@ fn inspect_prepared(
     tree::threads(pid, &status, seen, rules, &mut blockers);
     timers::blockers(face, family, &mut blockers);
     mappings::blockers(&vmas, rules, &mut blockers);
-    objects::blockers(face, family, &vmas, rules, &mut blockers);
+    // A move can leave semaphores at home. It asks `shared_outside` about those that go along.
+    let may_stay = |vma: &Vma| rules == Rules::Homed && semaphores::file_of(vma).is_some();
+    let carried: Cow<'_, [Vma]> = match vmas.iter().any(may_stay) {
+        true => vmas.iter().filter(|vma| !may_stay(vma)).cloned().collect(),
+        false => Cow::Borrowed(&vmas),
+    };
+    objects::blockers(face, family, &carried, rules, &mut blockers);
     file_blockers(&files, rules, &mut blockers);
     blockers.extend(urings::blockers(&files, &vmas));
     locks::blockers(&files, rules, &mut blockers);
     nameless::blockers(face, family, &files, rules, &mut blockers);
     if rules == Rules::Homed {
-        mapped_files::blockers(face, family, &vmas, &mut blockers);
+        mapped_files::blockers(face, family, &carried, &mut blockers);
         blockers.extend(proc_files::blockers(&files, pid));
         blockers.extend(urings::lack_of_room(face, &files));
     }

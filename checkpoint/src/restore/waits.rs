@@ -31,6 +31,7 @@ pub fn go_on(tracee: &mut Tracee, i: usize, thread: &ThreadImage) -> Result<Regs
     let result = tracee.interrupted_call(i, regs.orig_rax() as i64, args)?;
     if result == EFAULT {
         // The kernel could not write the rest of a sleep's time. Without an interruption, it would not have tried.
+        // Or the thread waits for a semaphore that has stayed at home.
         restart::restart_by_number(&mut regs);
     } else if result != regs.rax() as i64 {
         // The call has ended meanwhile: its time was over, or what it waited for is there.

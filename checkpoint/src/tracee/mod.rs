@@ -54,7 +54,7 @@ pub use new_threads::NewThread;
 pub use offspring::Offspring;
 pub use one_thread::{Stopping, set_supervision};
 pub use pause::Pause;
-pub use seizing::Seizing;
+pub use seizing::{Seizing, Yielding};
 pub use stops::is_continued;
 pub use tasks::let_late_go;
 pub use vdso::mark_copy as mark_copy_of_vdso;
@@ -253,10 +253,17 @@ impl Tracee {
             }
             let deadline = Instant::now() + patience;
             let mut asked = Vec::with_capacity(fresh.len());
-            let seizing = Seizing::begin();
+            let (seizing, mut done) = (Seizing::begin(), 0);
+            let mut interrupt = |asked: &[i32]| {
+                for &tid in &asked[std::mem::replace(&mut done, asked.len())..] {
+                    ptrace::interrupt(tid).map_err(|e| TraceeError::kernel("PTRACE_INTERRUPT", tid, e))?;
+                    interrupted(tid);
+                }
+                Ok(())
+            };
             // No thread is woken before all are seized: a woken thread and the seizing of the next one share a lock.
             for tid in fresh {
-                match tasks::seize(pid, tid)? {
+                match tasks::seize(pid, tid, &seizing, &mut || interrupt(&asked))? {
                     Seized::Yes => {}
                     Seized::Gone => continue,
                     Seized::Ended => {
@@ -269,10 +276,7 @@ impl Tracee {
                 seized.insert(tid);
                 asked.push(tid);
             }
-            for &tid in &asked {
-                ptrace::interrupt(tid).map_err(|e| TraceeError::kernel("PTRACE_INTERRUPT", tid, e))?;
-                interrupted(tid);
-            }
+            interrupt(&asked)?;
             drop(seizing);
             if seized.len() > MAX_THREADS {
                 return Err(TraceeError::Unfit { pid, what: "it has too many threads" });

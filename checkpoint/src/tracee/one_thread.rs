@@ -35,7 +35,7 @@ impl Tracee {
     fn hold_one_with(pid: i32, tid: i32, interrupted: &mut dyn FnMut(i32)) -> Result<Tracee, TraceeError> {
         let mut tracee = Tracee::of(pid, tasks::open_mem(pid)?);
         let seizing = Seizing::begin();
-        match tasks::seize(pid, tid)? {
+        match tasks::seize(pid, tid, &seizing, &mut || Ok(()))? {
             Seized::Yes => {}
             Seized::Gone | Seized::Ended => return Err(TraceeError::Died { tid }),
         }

@@ -100,6 +100,16 @@ pub fn restart_by_number(regs: &mut Regs) {
     regs.set_rax(ERESTARTNOHAND as u64);
 }
 
+/// Makes the kernel repeat a call, unless a handler without `SA_RESTART` runs first.
+pub fn restart_as_actions_say(regs: &mut Regs) {
+    regs.set_rax(ERESTARTSYS as u64);
+}
+
+/// Makes the kernel repeat a call, whatever signal comes.
+pub fn restart_always(regs: &mut Regs) {
+    regs.set_rax(ERESTARTNOINTR as u64);
+}
+
 /// Whether the kernel keeps nothing of this call when a stop interrupts it.
 pub fn is_forgotten(nr: i64) -> bool {
     BARE_EINTR_WAITS.contains(&nr)
@@ -125,6 +135,8 @@ pub fn hide_interrupt(regs: &mut Regs) -> bool {
         // The kernel has no restart block of this sleep yet.
         EFAULT if [libc::SYS_nanosleep, libc::SYS_clock_nanosleep].contains(&nr) => ERESTARTNOHAND,
         EFAULT if nr == libc::SYS_restart_syscall => ERESTART_RESTARTBLOCK,
+        // A guest has no page of a semaphore that has stayed at home.
+        EFAULT if nr == libc::SYS_futex => ERESTARTNOINTR,
         ENOMEM if PathCall::knows(nr) || BARE_EINTR_TRANSFERS.contains(&nr) => ERESTARTNOINTR,
         _ => return false,
     };

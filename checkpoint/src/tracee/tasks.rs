@@ -1,7 +1,7 @@
 //! Stopping, reading and letting go of single tasks.
 
 use super::naps::Naps;
-use super::{ALL_SIGNALS, ThreadState, TraceeError, restart};
+use super::{ALL_SIGNALS, Seizing, ThreadState, TraceeError, restart};
 use crate::image::RseqImage;
 use linux::bpf::threads;
 use linux::ptrace::{self, Regs, Stop};
@@ -77,8 +77,14 @@ pub enum Seized {
 }
 
 /// Seizes a thread of a process, even one that a failed freeze has left traced by this very thread. If another thread
-/// of this program traces it, the call waits: such tracing lasts only for a system call.
-pub fn seize(pid: i32, tid: i32) -> Result<Seized, TraceeError> {
+/// of this program traces it, the call asks for it and waits. The thread may need others to stop first, so
+/// `interrupt_others` is called before.
+pub fn seize(
+    pid: i32,
+    tid: i32,
+    seizing: &Seizing,
+    interrupt_others: &mut dyn FnMut() -> Result<(), TraceeError>,
+) -> Result<Seized, TraceeError> {
     /// Most refusals of a thread that nobody traces. Either it was let go just now, or tracing is not allowed.
     const MOST_REFUSALS: usize = 40;
     LATE.with_borrow_mut(|late| late.remove(&tid));
@@ -86,12 +92,18 @@ pub fn seize(pid: i32, tid: i32) -> Result<Seized, TraceeError> {
     let mut refusals = 0;
     loop {
         match seize_now(pid, tid) {
-            Err(TraceeError::Traced { tracer, .. }) if is_ours(tracer) && Instant::now() < deadline => {}
+            Err(TraceeError::Traced { tracer, .. }) if is_ours(tracer) && Instant::now() < deadline => {
+                interrupt_others()?;
+                seizing.wait_for(Some(tid));
+            }
             // The tracer has let go just now. If it was a thread of ours, it may have ended already.
             Err(TraceeError::Traced { tracer, .. })
                 if tracer_of(tid).ok() != Some(tracer) && Instant::now() < deadline => {}
             Err(TraceeError::Kernel { errno: Errno::EPERM, .. }) if refusals < MOST_REFUSALS => refusals += 1,
-            result => return result,
+            result => {
+                seizing.wait_for(None);
+                return result;
+            }
         }
         std::thread::sleep(Duration::from_micros(50));
     }
@@ -420,7 +432,7 @@ mod tests {
         while linux::proc::call_of(pid).is_none_or(|(number, _)| number != call) {
             std::thread::sleep(Duration::from_millis(1));
         }
-        assert!(matches!(seize(pid, pid), Ok(Seized::Yes)));
+        assert!(matches!(seize(pid, pid, &Seizing::begin(), &mut || Ok(())), Ok(Seized::Yes)));
         (child, pid)
     }
 

@@ -113,6 +113,7 @@ impl Vdso {
                 ptrace::set_regs(tid, &regs).map_err(at("setting registers"))?;
                 break;
             }
+            let seizing = super::Seizing::begin();
             ptrace::cont(tid, 0).map_err(at("PTRACE_CONT"))?;
             if !has_run {
                 run_for = if run_for < LONGEST { run_for * 2 } else { SHORTEST };
@@ -120,6 +121,7 @@ impl Vdso {
             // The thread may need this very CPU.
             std::thread::sleep(run_for);
             ptrace::interrupt(tid).map_err(at("PTRACE_INTERRUPT"))?;
+            drop(seizing);
             match tasks::wait_for_stop(tid, deadline)? {
                 Some(None) => {}
                 other => return Ok(other),

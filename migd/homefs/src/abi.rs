@@ -158,6 +158,8 @@ pub mod op {
     pub const PICKED: u32 = 0x4d51_0000;
     /// Private to migd: guests have read so many bytes (u64) of the preview of the handle `nodeid`. There is no answer.
     pub const TAKEN: u32 = 0x4d52_0000;
+    /// Private to migd: an access to the semaphore `nodeid` (`semaphore.rs`).
+    pub const SEMAPHORE: u32 = 0x4d53_0000;
     /// Private to migd: a thread of a guest works in the directory `nodeid`, or in one that is not home's (0). The
     /// header's `pid` is the thread's number at home. There is no answer.
     pub const DIRECTORY: u32 = 0x4d47_0000;

@@ -44,6 +44,7 @@ pub mod home;
 mod home_stat;
 pub mod host;
 mod same_file;
+mod semaphore;
 
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -57,6 +58,7 @@ pub use home::{
 pub use host::{Hold, HostHooks, HostView, InterruptReply, device_of};
 pub use linux::fuse_device::handle_of;
 pub use same_file::{is_another_directory, is_another_file};
+pub use semaphore::{WITH_SEMAPHORES, semaphore_at};
 
 /// Raises this process' limit of open descriptors to the hard limit, since the views hold a descriptor for each file
 /// that they know. Returns the limit.

@@ -153,14 +153,15 @@ fn who_needs_its_home_stays_on_a_busy_one_and_who_computes_leaves() {
     assert!(moved.iter().all(|job| **job == "loop" || **job == "script"), "{history}");
 }
 
-/// A pool whose workers share a semaphore with their parent. They run for long enough to be worth a node each.
-const POOL: &str = "import multiprocessing, time
+/// A pool whose workers share memory with their parent. They run for long enough to be worth a node each.
+const POOL: &str = "import mmap, multiprocessing, time
+common = mmap.mmap(-1, 8192)
 def work(n):
     while time.process_time() < 4: sum(range(9999))
 if __name__ == '__main__': multiprocessing.Pool(2).map(work, range(2))";
 
 #[test]
-fn a_pool_moves_as_a_whole_and_does_not_come_home_to_part() {
+fn a_pool_with_common_memory_moves_as_a_whole_and_does_not_come_home_to_part() {
     require_labs!();
     let lab = Lab::up_with(3, &["--cpus-per-node", "0.3,0.5,0.5"]);
     fs::write(lab.srv("node1", "pool.py"), POOL).expect("written");

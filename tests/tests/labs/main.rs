@@ -68,6 +68,7 @@ mod sandboxes;
 mod scheduling;
 mod seen_at_home;
 mod segments;
+mod semaphores;
 mod settings;
 mod shared_memory;
 mod shelves;

@@ -137,7 +137,7 @@ pub(super) fn put_stat(out: &mut Reply, found: &Found) {
 }
 
 /// Writes `struct fuse_statx` (the layout of `struct statx`).
-fn put_statx(out: &mut Reply, found: &Found, stream: bool) {
+pub(super) fn put_statx(out: &mut Reply, found: &Found, stream: bool) {
     let st = &found.st;
     let mode = if stream { libc::S_IFREG | u32::from(st.stx_mode & 0o7777) } else { u32::from(st.stx_mode) };
     out.u32(st.stx_mask & (libc::STATX_BASIC_STATS | libc::STATX_BTIME));

@@ -10,7 +10,7 @@ use nix::errno::Errno;
 use super::leases::Ticket;
 use super::thread::{Thread, Wait};
 use super::{Brings, Call, Connection, Done, Shared, attributes, directories, files, names, places, streams};
-use super::{early_opens, foresight, journal, new_files, sockets, trails, tree_walk};
+use super::{early_opens, foresight, journal, new_files, semaphores, sockets, trails, tree_walk};
 use crate::abi::{Answer, IN_HEADER, InHeader, Reader, SAME, bare_reply, op};
 use crate::foresight::{Part, Wish};
 
@@ -227,7 +227,10 @@ pub(super) fn finish(
 /// Whether the answer can tell a guest of a change that somebody has made at home. Requests during which the guest's
 /// kernel holds a directory are not among them: nobody can look up another name in that directory meanwhile.
 fn tells_of_home(opcode: u32) -> bool {
-    matches!(opcode, op::LOOKUP | op::GETATTR | op::OPEN | op::READ | op::READDIR | op::ACCESS)
+    matches!(
+        opcode,
+        op::LOOKUP | op::GETATTR | op::OPEN | op::READ | op::READDIR | op::ACCESS | op::SEMAPHORE
+    )
 }
 
 fn forget_wait(shared: &Shared, connection: &Connection, header: &InHeader) {
@@ -261,6 +264,9 @@ fn run(call: &mut Call<'_>, body: Body) -> Answer<Done> {
 
 fn dispatch(call: &mut Call<'_>, body: Body) -> Answer<Done> {
     let r = body.reader();
+    if let Some(handle) = crate::semaphore::handle_of_node(call.header.nodeid) {
+        return semaphores::answer(call, handle, r);
+    }
     match call.header.opcode {
         _ if sockets::is_made_up(call.header.nodeid) => sockets::answer(call),
         op::OPEN => return files::open(call, body),

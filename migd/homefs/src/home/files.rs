@@ -403,7 +403,7 @@ pub(super) fn handle_of_inode(shared: &Shared, inode: u64) -> Option<Arc<Handle>
 fn flags_of(kind: &Kind, found: &Found, flags: OFlag) -> u32 {
     match kind {
         Kind::Stream(_) => STREAM_FLAGS,
-        Kind::Directory(_) => 0,
+        Kind::Directory(_) | Kind::Semaphore(_) => 0,
         Kind::Regular(position) => {
             let direct = matches!(position, Position::Shared(_)) || !found.device.cached;
             (if direct { fopen::DIRECT_IO } else { 0 }) | noflush(flags, Some(found.device))
@@ -433,6 +433,7 @@ pub(super) fn read(call: &mut Call<'_>, body: Request) -> Answer<Done> {
             );
         }
         Kind::Directory(_) => return Err(Errno::EISDIR),
+        Kind::Semaphore(_) => return Err(Errno::EBADF),
         Kind::Regular(position) => {
             // Files of the kernel's own judge each read.
             if handle.open_flags & fopen::DIRECT_IO != 0 {

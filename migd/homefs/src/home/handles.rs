@@ -62,6 +62,8 @@ pub enum Kind {
     Directory(Mutex<Option<i64>>),
     /// A stream.
     Stream(Stream),
+    /// A POSIX semaphore that guests have mapped.
+    Semaphore(linux::semaphore::Semaphore),
 }
 
 /// A stream's state.
@@ -208,6 +210,11 @@ impl Handles {
             .filter_map(|entry| entry.handle.stream())
             .filter(|it| it.pipe == Some(pipe))
             .count()
+    }
+
+    /// Whether there is such a handle.
+    pub fn any(&self, is_it: fn(&Handle) -> bool) -> bool {
+        self.lock().handles.values().any(|entry| is_it(&entry.handle))
     }
 
     /// The handles of regular files.

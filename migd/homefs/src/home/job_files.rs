@@ -77,6 +77,7 @@ impl HomeView {
             Kind::Regular(at) => HandleKind::Regular { shared_position: matches!(at, Position::Shared(_)) },
             Kind::Directory(_) => HandleKind::Directory,
             Kind::Stream(_) => HandleKind::Stream,
+            Kind::Semaphore(_) => return None,
         })
     }
 

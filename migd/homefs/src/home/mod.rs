@@ -10,6 +10,7 @@
 //! | `new_files` | files that are made as they are opened |
 //! | `early_opens` | files and folders that a guest takes for open already |
 //! | `mapped`, `sockets` | files that guests write through memory, and files of their sockets |
+//! | `semaphores` | POSIX semaphores that guests share with others |
 //! | `paths`, `places`, `moved` | paths of files and directories that guests hold, and their renames |
 //! | `nodes`, `fd_cache`, `handles`, `devices` | the tables |
 //! | `unchanged` | whether a host's cached pages of a file are still valid |
@@ -57,6 +58,7 @@ mod pipe_room;
 mod places;
 mod poller;
 mod previews;
+mod semaphores;
 mod sockets;
 mod streams;
 mod terminal;
@@ -453,7 +455,7 @@ impl Shared {
         let handle = Reader(body).u64().and_then(|handle| self.handles.get(handle));
         handle.is_ok_and(|handle| match &handle.kind {
             Kind::Regular(_) => handle.open_flags & fopen::NOFLUSH != 0,
-            Kind::Directory(_) => true,
+            Kind::Directory(_) | Kind::Semaphore(_) => true,
             Kind::Stream(_) => false,
         })
     }

@@ -192,7 +192,10 @@ pub(super) fn named_handle(shared: &Shared, name: &[u8]) -> Answer<Arc<Handle>> 
     let handle = match text.strip_prefix(BY_INODE) {
         Some(inode) => files::handle_of_inode(shared, number(inode).ok_or(Errno::ENOENT)?),
         None => {
-            let text = text.strip_prefix(FOR_MAPPING).unwrap_or(text);
+            let text = text
+                .strip_prefix(FOR_MAPPING)
+                .or(text.strip_prefix(crate::semaphore::PREFIX))
+                .unwrap_or(text);
             shared.handles.get(number(text).ok_or(Errno::ENOENT)?).ok()
         }
     };
@@ -232,6 +235,7 @@ fn lookup_handle(call: &mut Call<'_>, name: &[u8]) -> Answer<()> {
             set_intent(call, Intent { node, handle: handle.id, maps: is_for_mapping(name) });
             put_entry(&mut call.thread.reply, node, &found);
         }
+        Kind::Semaphore(_) => super::semaphores::put_entry(call, &handle)?,
         Kind::Directory(_) | Kind::Stream(_) => {
             let node = enter_handle(call, &handle, &found)?;
             let stream = handle.is_stream();

@@ -38,9 +38,9 @@ const SPLIT_FROM: usize = MAX_WRITE as usize - 4096;
 /// them.
 const SAFE_WRITE: usize = 4096;
 
-/// Whether requests of this kind can be on a stream and wait.
+/// Whether requests of this kind can wait for long.
 pub(super) fn opcode_may_wait(opcode: u32) -> bool {
-    matches!(opcode, op::READ | op::WRITE | op::OPEN)
+    matches!(opcode, op::READ | op::WRITE | op::OPEN | op::SEMAPHORE)
 }
 
 /// Whether this request can be interrupted.
@@ -50,6 +50,7 @@ pub(super) fn may_wait(shared: &Shared, header: &InHeader, body: &[u8]) -> bool 
             let handle = Reader(body).u64().and_then(|id| shared.handles.get(id));
             handle.is_ok_and(|h| h.is_stream())
         }
+        op::SEMAPHORE => true,
         op::OPEN => shared.nodes.get(header.nodeid).is_ok_and(|n| n.is_stream()),
         _ => false,
     }
@@ -134,7 +135,10 @@ fn open_controlling(call: &mut Call<'_>, flags: OFlag) -> Answer<OwnedFd> {
 }
 
 /// Continues a request on a thread that may wait.
-fn go_on(call: &Call<'_>, work: impl FnOnce(&mut Call<'_>) -> Answer<()> + Send + 'static) -> Answer<Done> {
+pub(super) fn go_on(
+    call: &Call<'_>,
+    work: impl FnOnce(&mut Call<'_>) -> Answer<()> + Send + 'static,
+) -> Answer<Done> {
     let (shared, connection) = (Arc::clone(call.shared), Arc::clone(call.connection));
     let (header, wait) = (call.header, call.wait.clone());
     let work: Work = Box::new(move |thread: &mut Thread| {

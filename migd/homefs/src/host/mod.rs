@@ -45,6 +45,7 @@ mod replies;
 mod requests;
 mod retreat;
 mod seat;
+mod semaphores;
 mod stale_pages;
 mod stat;
 mod tree_walk;
@@ -210,6 +211,8 @@ struct Request {
     own: Option<Own>,
     /// The stat(2) that the request comes from, if any.
     stat: Option<Arc<Stat>>,
+    /// The asker, for an access to a semaphore.
+    awaited: Option<Arc<semaphores::Awaited>>,
     /// The question, if home's answer may be used again.
     question: Option<Question>,
     /// The names that the request asks for, makes or removes, with their folders; both names of a rename.
@@ -526,6 +529,9 @@ impl HostView {
 
     /// Answers a request that cannot be passed on to home.
     fn refuse(&self, unique: u64, request: &Request) {
+        if let Some(awaited) = &request.awaited {
+            return awaited.answer(-libc::ENOTCONN, &[]);
+        }
         let answer = abi::bare_reply(unique, -libc::ENOTCONN);
         let answer = match &request.stat {
             Some(stat) => stat.answered(answer.to_vec(), None),

@@ -161,6 +161,10 @@ impl HostView {
         if is_new && request.opcode != op::RELEASE && !is_no_news {
             self.fresh.hear();
         }
+        if let Some(awaited) = &request.awaited {
+            awaited.answer(header.error, body);
+            return Ok(());
+        }
         if request.opcode == op::READ
             && let Some(own) = self.previews.answered(request.handle, header.unique, body)
         {
@@ -464,7 +468,10 @@ impl HostView {
 
 /// Whether the kernel may hold a folder for a request of this kind.
 fn is_about_names(opcode: u32) -> bool {
-    !matches!(opcode, op::READ | op::WRITE | op::OPEN | op::GETATTR | op::GETATTR_AHEAD | op::RELEASE)
+    !matches!(
+        opcode,
+        op::READ | op::WRITE | op::OPEN | op::GETATTR | op::GETATTR_AHEAD | op::RELEASE | op::SEMAPHORE
+    )
 }
 
 /// A whole reply with this body.

@@ -41,7 +41,9 @@ impl HostView {
             self.lists().close(header.nodeid, Reader(body).u64().unwrap_or(0));
         }
         let is_of_stream = || self.table().streams.contains_key(&Reader(body).u64().unwrap_or(0));
+        let is_semaphore = crate::semaphore::handle_of_node(header.nodeid).is_some();
         let sent = match header.opcode {
+            op::READ if is_semaphore => self.use_semaphore(&header),
             op::READDIR | op::READDIRPLUS => self.list(&header, body),
             op::INIT => {
                 self.remembered.set_minor(Reader(body.get(4..).unwrap_or_default()).u32().unwrap_or(0));
@@ -68,7 +70,7 @@ impl HostView {
             }
             op::POLL if !is_of_stream() => self.poll_regular(&header),
             op::POLL => self.poll_stream(&header, frame),
-            op::FSYNC if self.spares_disk.load(Ordering::Acquire) => {
+            op::FSYNC if is_semaphore || self.spares_disk.load(Ordering::Acquire) => {
                 self.write(&abi::bare_reply(header.unique, 0))
             }
             op::READ | op::WRITE if self.passes_mapping(&header, body) => self.repeat_at_home(&header),
@@ -366,6 +368,7 @@ impl HostView {
             list: None,
             own,
             stat: stat_of,
+            awaited: None,
             question: question_of,
             names,
             sent: false,

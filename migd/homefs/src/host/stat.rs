@@ -104,7 +104,7 @@ impl Stat {
         tracer_of(tid).is_none_or(|tracer| {
             // The tracer of a killed process waits for the ends of all threads, and these for their answers.
             self.is_interrupted()
-                && if tracer == 0 { !goes_on(tid) } else { !Seizing::is_under_way(tracer as i32) }
+                && if tracer == 0 { !goes_on(tid) } else { !Seizing::is_under_way(tracer as i32, tid) }
         })
     }
 
@@ -146,7 +146,12 @@ pub fn tracer_of(tid: i32) -> Option<u64> {
 
 /// Whether a thread of this process is the tracer.
 fn is_traced_here(tid: i32) -> bool {
-    tracer_of(tid).is_some_and(|tracer| std::path::Path::new(&format!("/proc/self/task/{tracer}")).exists())
+    tracer_of(tid).is_some_and(|tracer| is_own_thread(tracer as i32))
+}
+
+/// Whether a thread belongs to this process.
+pub fn is_own_thread(tid: i32) -> bool {
+    std::path::Path::new(&format!("/proc/self/task/{tid}")).exists()
 }
 
 /// Makes a thread that waits for an answer stop at the end of its call. `false`: the thread cannot be traced.

@@ -210,7 +210,7 @@ fn carry_mapped(
         let Backing::File(file) = &mut vma.backing else { continue };
         let segment = inspect::objects::segment_of(file);
         let writes = writes || segment.is_some() && file.may_write;
-        if !file.deleted && !writes {
+        if !file.deleted && !writes || homefs::semaphore_at(&file.path).is_some() {
             continue;
         }
         let key = (file.dev, file.ino, writes);

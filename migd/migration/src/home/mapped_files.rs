@@ -77,7 +77,8 @@ impl Home {
                 })
         };
         // The guard comes first, so that nobody gets in after the look.
-        view.maps(handle)
+        !linux::semaphore::is_served(file.as_fd())
+            && view.maps(handle)
             && self.guard_mapped(view, file.as_fd()).is_ok()
             && (view.is_only_open(handle) || is_unused())
     }

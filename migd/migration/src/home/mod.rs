@@ -45,6 +45,7 @@ mod refork;
 mod retained_memory;
 mod run;
 mod segments;
+mod semaphores;
 mod serve;
 mod sockets;
 mod stops;

@@ -133,7 +133,7 @@ impl Home {
     /// Does what follows from a look that has found no blocker.
     fn clear_way(&self, host: &Host, shareable: Shareable) -> Result<Cleared, MoveError> {
         self.announce_sockets(host)?;
-        Ok(self.clear_outsiders(shareable).unwrap_or_default())
+        self.clear_outsiders(shareable, host.link.version())
     }
 
     /// Connects to the host, and tells it who comes.
@@ -563,6 +563,7 @@ impl SourceNode for FromHome<'_> {
         if !blockers.is_empty() {
             return Err(MoveError::Blocked(blockers));
         }
+        self.home.leave_semaphores(&self.cleared.semaphores, images)?;
         self.shareable =
             Shareable::of(images.iter().map(|image| (image.pid, &image.mm.vmas[..], &image.files)));
         self.home.note_queues(images);

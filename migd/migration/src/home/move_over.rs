@@ -99,7 +99,15 @@ impl Home {
             let images = away.members.iter().map(|member| &member.image);
             let blockers = crate::preflight::blockers_for_version(images, &self.users, target.link.version());
             let fits = if blockers.is_empty() {
-                self.check_queues(target.link.version()).and_then(|()| self.announce_sockets(&target))
+                self.check_queues(target.link.version())
+                    .and_then(|()| {
+                        if view.has_semaphores() {
+                            self.check_semaphores(target.link.version())
+                        } else {
+                            Ok(())
+                        }
+                    })
+                    .and_then(|()| self.announce_sockets(&target))
             } else {
                 Err(MoveError::Blocked(blockers))
             };

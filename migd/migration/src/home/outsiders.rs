@@ -9,7 +9,7 @@ use crate::preflight;
 use checkpoint::image::{Backing, FilesImage, Vma};
 use checkpoint::inspect::mapped_files::named_and_written;
 use checkpoint::inspect::objects::{segment_of, writes_to_deleted};
-use checkpoint::inspect::{self, family::Family, tree};
+use checkpoint::inspect::{self, family::Family, semaphores, tree};
 use nix::fcntl::{OFlag, open};
 use nix::sys::stat::{Mode, fstat};
 use std::collections::BTreeSet;
@@ -33,10 +33,13 @@ pub(super) struct Cleared {
     pids: BTreeSet<i32>,
     /// The number of writers that had come to guarded files by then.
     writers: u64,
+    /// The semaphores that others have too. They stay at home, so they are not among `keys`.
+    pub semaphores: Vec<Key>,
 }
 
 fn key_of(vma: &Vma) -> Option<Key> {
     match &vma.backing {
+        Backing::File(file) if homefs::semaphore_at(&file.path).is_some() => None,
         Backing::File(file)
             if vma.shared && file.may_write
                 || file.path.starts_with(b"/memfd:")
@@ -75,6 +78,22 @@ impl Shareable {
         self.keys.is_empty()
     }
 
+    /// Takes out the semaphores that others use too.
+    fn take_common_semaphores(&mut self, root: i32) -> Vec<Key> {
+        let mappings = || self.holders.iter().flat_map(|(pid, vmas, _)| vmas.iter().map(|vma| (*pid, vma)));
+        if mappings().all(|(_, vma)| semaphores::file_of(vma).is_none()) {
+            return Vec::new();
+        }
+        let common = semaphores::common(&Family::of_tree(tree::descendants(root)), &mut mappings());
+        for (_, vmas, _) in &mut self.holders {
+            vmas.retain(|vma| {
+                semaphores::file_of(vma).is_none_or(|file| !common.contains(&(file.dev, file.ino)))
+            });
+        }
+        common.iter().for_each(|key| _ = self.keys.remove(key));
+        common
+    }
+
     fn blockers(&self, family: &Family) -> impl Iterator<Item = (i32, inspect::Blocker)> {
         self.holders.iter().flat_map(|(pid, vmas, files)| {
             inspect::shared_outside(*pid, family, vmas, files).into_iter().map(|blocker| (*pid, blocker))
@@ -83,8 +102,21 @@ impl Shareable {
 }
 
 impl Home {
-    /// Looks at all other processes, while the subtree runs. `None`: that spares the freeze nothing.
-    pub(super) fn clear_outsiders(&self, shareable: Shareable) -> Option<Cleared> {
+    /// Looks at all other processes, while the subtree runs. The target speaks this version of the protocol.
+    pub(super) fn clear_outsiders(
+        &self,
+        mut shareable: Shareable,
+        version: u32,
+    ) -> Result<Cleared, MoveError> {
+        let semaphores = shareable.take_common_semaphores(self.args.pid);
+        if !semaphores.is_empty() {
+            self.check_semaphores(version)?;
+        }
+        Ok(Cleared { semaphores, ..self.find_cleared(shareable).unwrap_or_default() })
+    }
+
+    /// The processes that have nothing of `shareable`. `None`: the look spares the freeze nothing.
+    fn find_cleared(&self, shareable: Shareable) -> Option<Cleared> {
         let view = self.view.as_ref().filter(|_| !shareable.is_empty())?;
         for (pid, vmas, _) in &shareable.holders {
             for vma in vmas.iter().filter(|vma| named_and_written(vma).is_some() || writes_to_deleted(vma)) {
@@ -98,7 +130,7 @@ impl Home {
         let (writers, family) = (self.mapped_files.writers(), Family::of(tree::descendants(self.args.pid)));
         let pids = family.outsiders().collect();
         let is_clear = shareable.blockers(&family).next().is_none();
-        is_clear.then_some(Cleared { keys: shareable.keys, pids, writers })
+        is_clear.then_some(Cleared { keys: shareable.keys, pids, writers, semaphores: Vec::new() })
     }
 
     /// Refuses the move of frozen processes that share something with others. Their mapped files must be guarded by now.

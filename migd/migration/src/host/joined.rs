@@ -17,7 +17,8 @@ pub(super) type Look = JoinHandle<(BTreeSet<i32>, Instant)>;
 impl Host {
     /// Looks at the processes on another thread: their mappings are locked while they wait for some answers of home's.
     pub(super) fn tell_joined(&mut self) {
-        if self.wiring.link.get().is_none_or(|link| link.version() < WITH_COMMON_PAGES) {
+        let version = self.wiring.link.get().map_or(0, |link| link.version());
+        if version < WITH_COMMON_PAGES {
             return;
         }
         let guests: Vec<(i32, i32)> = self.guests.iter().map(|guest| (guest.inside, guest.pid)).collect();
@@ -36,6 +37,7 @@ impl Host {
             }
             let now = joined(
                 all.into_iter().filter_map(|(inside, pid)| Some((inside, proc::read(pid, "maps").ok()?))),
+                version >= homefs::WITH_SEMAPHORES,
             );
             if now != told {
                 // A lost link is reported by the link itself.
@@ -48,19 +50,27 @@ impl Host {
 }
 
 /// The processes that write to the same shared mapping as another one, by the texts of their `/proc/PID/maps`.
-fn joined(all: impl Iterator<Item = (i32, Vec<u8>)>) -> BTreeSet<i32> {
+fn joined(all: impl Iterator<Item = (i32, Vec<u8>)>, semaphores_may_stay: bool) -> BTreeSet<i32> {
     let mut writers: BTreeMap<Vec<u8>, BTreeSet<i32>> = BTreeMap::new();
     for (pid, maps) in all {
         for line in maps.split(|&byte| byte == b'\n') {
             let mut words = line.split(|&byte| byte == b' ');
             if let (Some([_, b'w', _, b's']), Some(device), Some(inode)) =
                 (words.nth(1), words.nth(1), words.next())
+                && !(semaphores_may_stay && may_be_semaphore(line))
             {
                 writers.entry([device, inode].join(&b' ')).or_default().insert(pid);
             }
         }
     }
     writers.into_values().filter(|pids| pids.len() > 1).flatten().collect()
+}
+
+/// Whether a line of `maps` may show a POSIX semaphore. One that has a name at home is known here only by a handle.
+fn may_be_semaphore(line: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(line);
+    (text.contains("/dev/shm/sem.") || text.contains(" /.migd-"))
+        && proc::maps::parse(line).iter().any(|vma| vma.end - vma.start == 1 << linux::mapping::PAGE_SHIFT)
 }
 
 #[cfg(test)]
@@ -81,6 +91,6 @@ mod tests {
         let maps = all.map(|(pid, rights, inode)| {
             (pid, format!("1000-2000 {rights} 0000 00:01 {inode}   /x\n").into_bytes())
         });
-        assert_eq!(joined(maps.into_iter()), [1, 2].into());
+        assert_eq!(joined(maps.into_iter(), true), [1, 2].into());
     }
 }

@@ -272,7 +272,9 @@ impl Host {
         for vma in &mut image.mm.vmas {
             let writes = named_and_written(vma).is_some();
             let Backing::File(file) = &mut vma.backing else { continue };
-            if file.dev == at_home && (writes || file.deleted) {
+            if homefs::semaphore_at(&file.path).is_some() {
+                file.deleted = false;
+            } else if file.dev == at_home && (writes || file.deleted) {
                 file.path = homefs::inode_path(&token, file.ino).into_os_string().into_vec();
                 file.deleted = false;
             }

@@ -27,7 +27,7 @@ use std::collections::BTreeSet;
 
 /// Version of these messages. Two shepherds speak the newest that both know ([`crate::transport::link::Link::version`]).
 /// So a new version adds messages at the ends of the lists, and changes none.
-pub const VERSION: u32 = 46;
+pub const VERSION: u32 = 47;
 /// The first version that has [`ToHome::Effort`].
 pub const WITH_EFFORT: u32 = 46;
 /// The first version in which an empty answer to a request for late pages tells that their process was killed at the source.

@@ -167,6 +167,9 @@ impl Pins {
         stands: &Stands,
         Shelf { owner, folder, streams, .. }: &Shelf,
     ) -> io::Result<Pins> {
+        if view.has_semaphores() {
+            return Err(io::Error::other("it shares a POSIX semaphore with another process"));
+        }
         let (open, mapped, files) = Default::default();
         let mut pins = Pins { open, mapped, files, owner: owner.clone() };
         for &handle in &stands.handles {

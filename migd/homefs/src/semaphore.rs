@@ -1,0 +1,99 @@
+//! What both sides know of POSIX semaphores that stay at home (`docs/internals/semaphores.md`).
+
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+
+use nix::errno::Errno;
+
+use crate::abi::{Answer, Reader};
+
+/// The first version of the shepherds' protocol that has such semaphores.
+pub const WITH_SEMAPHORES: u32 = 47;
+/// Prefix of a name in the directory of handles: the number of a semaphore's handle follows.
+pub const PREFIX: &str = "sem.";
+/// The upper bits of a semaphore's node. The others are its handle.
+const NODE: u64 = 1 << 61 | 1 << 48;
+
+/// The node under which hosts map the semaphore with this handle. The file's own node would have pages.
+pub fn node_of(handle: u64) -> u64 {
+    NODE | handle
+}
+
+/// The handle of the semaphore that has this node.
+pub fn handle_of_node(node: u64) -> Option<u64> {
+    Some(node ^ NODE).filter(|handle| handle >> 48 == 0)
+}
+
+/// The handle of the semaphore that has this name in the directory of handles.
+pub fn handle_named(name: &[u8]) -> Option<u64> {
+    std::str::from_utf8(name).ok()?.strip_prefix(PREFIX)?.parse().ok()
+}
+
+/// The handle of the semaphore that a guest has mapped by this path.
+pub fn semaphore_at(path: &[u8]) -> Option<u64> {
+    let path = path.strip_suffix(b" (deleted)").unwrap_or(path);
+    handle_named(path.strip_prefix(b"/.migd-")?.splitn(2, |&byte| byte == b'/').nth(1)?)
+}
+
+/// Something that a guest does with some bytes of a semaphore.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Action {
+    Load,
+    Add(u64),
+    /// Stores the second value if the bytes have the first one.
+    Exchange(u64, u64),
+    /// Sleeps if the bytes have this value.
+    Wait(u32),
+    /// Wakes so many sleepers.
+    Wake(u32),
+}
+
+/// The body of an [`op::SEMAPHORE`](crate::abi::op::SEMAPHORE). Its answer is the bytes' old value, or futex(2)'s result (u64).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Access {
+    pub offset: u64,
+    /// 4 or 8 bytes.
+    pub width: u64,
+    pub action: Action,
+}
+
+impl Access {
+    pub fn to_bytes(self) -> Vec<u8> {
+        let (code, first, second) = match self.action {
+            Action::Load => (0, 0, 0),
+            Action::Add(more) => (1, more, 0),
+            Action::Exchange(old, new) => (2, old, new),
+            Action::Wait(value) => (3, value.into(), 0),
+            Action::Wake(count) => (4, count.into(), 0),
+        };
+        [self.offset, self.width, code, first, second].map(u64::to_le_bytes).concat()
+    }
+
+    pub fn read(mut r: Reader<'_>) -> Answer<Access> {
+        let (offset, width) = (r.u64()?, r.u64()?);
+        let action = match (r.u64()?, r.u64()?, r.u64()?) {
+            _ if !matches!(width, 4 | 8) || offset % width != 0 => return Err(Errno::EINVAL),
+            (0, ..) => Action::Load,
+            (1, more, _) => Action::Add(more),
+            (2, old, new) => Action::Exchange(old, new),
+            (3, value, _) => Action::Wait(value as u32),
+            (4, count, _) => Action::Wake(count as u32),
+            _ => return Err(Errno::EINVAL),
+        };
+        Ok(Access { offset, width, action })
+    }
+
+    /// Makes the access to the word that contains its bytes, and returns their old value.
+    pub fn apply(self, word: &AtomicU64) -> u64 {
+        let (shift, mask) = (self.offset % 8 * 8, u64::MAX >> (64 - 8 * self.width));
+        let change = |whole: u64| {
+            let new = match (self.action, whole >> shift & mask) {
+                (Action::Add(more), old) => old.wrapping_add(more),
+                (Action::Exchange(expected, new), old) if old == expected & mask => new,
+                _ => return None,
+            };
+            Some(whole & !(mask << shift) | (new & mask) << shift)
+        };
+        let (Ok(whole) | Err(whole)) = word.fetch_update(SeqCst, SeqCst, change);
+        whole >> shift & mask
+    }
+}

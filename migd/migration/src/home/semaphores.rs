@@ -1,0 +1,49 @@
+//! Leaves POSIX semaphores at home that a subtree shares with others (`docs/internals/semaphores.md`).
+
+use super::{Home, MoveError};
+use api::Blocker;
+use checkpoint::image::{Backing, ProcessImage};
+use checkpoint::inspect::semaphores::{file_of, open};
+use std::os::unix::ffi::OsStringExt;
+
+impl Home {
+    /// Checks that the job could use such semaphores on a host with this version of the protocol.
+    pub(super) fn check_semaphores(&self, version: u32) -> Result<(), MoveError> {
+        let why = if version < homefs::WITH_SEMAPHORES {
+            "the older migd of that node cannot serve"
+        } else if self.checkpoints.are_planned() {
+            "a job with checkpoints cannot use away"
+        } else {
+            return Ok(());
+        };
+        let what = format!("it shares a POSIX semaphore with another process, which {why}");
+        Err(MoveError::Blocked(vec![Blocker { kind: "mapping".into(), what }]))
+    }
+
+    /// Makes the images name the semaphores with these device and inode numbers by handles.
+    pub(super) fn leave_semaphores(
+        &self,
+        staying: &[(u64, u64)],
+        images: &mut [ProcessImage],
+    ) -> Result<(), MoveError> {
+        let Some(view) = self.view.as_ref().filter(|_| !staying.is_empty()) else { return Ok(()) };
+        let mut paths = vec![Vec::new(); staying.len()];
+        for image in images {
+            for vma in &mut image.mm.vmas {
+                let place =
+                    file_of(vma).and_then(|file| staying.iter().position(|&it| it == (file.dev, file.ino)));
+                let Some(path) = place.map(|place| &mut paths[place]) else { continue };
+                if path.is_empty() {
+                    let added = open(image.pid, vma).and_then(|file| view.add_semaphore(file.into()));
+                    let added =
+                        added.map_err(|error| MoveError::while_("keeping a semaphore at home", error))?;
+                    *path = added.into_os_string().into_vec();
+                }
+                if let Backing::File(file) = &mut vma.backing {
+                    (file.path, file.deleted) = (path.clone(), false);
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,97 @@
+//! Processes that leave home without others with which they share POSIX semaphores.
+
+use crate::steps::{await_step, go_on, lab, start};
+use std::fs;
+use systest::lab::{Lab, Running, wait_for};
+use systest::require_labs;
+
+/// The PIDs of so many children, which have written them to a file.
+fn children(lab: &Lab, count: usize) -> Vec<i64> {
+    wait_for("the children", || {
+        let pids = fs::read_to_string(lab.srv("node1", "jobs/pids")).ok()?;
+        let pids: Vec<i64> = pids.lines().filter_map(|pid| pid.parse().ok()).collect();
+        (pids.len() == count && pids.iter().all(|&pid| node_of(lab, pid).is_some())).then_some(pids)
+    })
+}
+
+fn node_of(lab: &Lab, pid: i64) -> Option<String> {
+    Some(lab.processes("node1").iter().find(|process| process["pid"] == pid)?["node"].as_str()?.into())
+}
+
+fn start_in_c(lab: &Lab, mode: &str) -> Running {
+    fs::write(lab.srv("node1", "jobs/job.c"), include_str!("../../programs/semaphores.c")).expect("written");
+    lab.sh("node1", "cd /srv/jobs && cc -mno-red-zone -pthread job.c -o job").ok();
+    start(lab, &format!("os.execl('job', 'job', '{mode}')"))
+}
+
+#[test]
+fn each_function_and_instruction_acts_as_at_home() {
+    require_labs!();
+    let lab = lab();
+    let running = start_in_c(&lab, "calls");
+    let child = children(&lab, 1)[0];
+    lab.sh("node1", &format!("migrate {child} node2 && touch /srv/jobs/on")).ok();
+    await_step(&lab, "stores");
+    assert_eq!(node_of(&lab, child).as_deref(), Some("node2"));
+    go_on(&lab, "stores");
+    await_step(&lab, "waits");
+    wait_for("the way home", || node_of(&lab, child).filter(|node| node == "node1"));
+    lab.sh("node1", &format!("migrate {child} node3")).ok();
+    go_on(&lab, "waits");
+    assert_eq!(running.end().ok(), "x");
+}
+
+#[test]
+fn a_semaphore_guards_a_file_for_three_nodes_through_moves_and_signals() {
+    require_labs!();
+    let lab = lab();
+    let running = start_in_c(&lab, "count");
+    let children = children(&lab, 3);
+    let rounds = std::env::var("SEMAPHORE_ROUNDS").map_or(1, |rounds| rounds.parse().expect("a number"));
+    let ways = ["node2", "node3 --stop", "home", "node3 --post-copy", "home --post-copy"];
+    for way in ways.repeat(rounds).into_iter().chain(["node2"]) {
+        children.iter().for_each(|child| _ = lab.sh("node1", &format!("migrate {child} {way}")).ok());
+    }
+    assert!(children.iter().all(|&child| node_of(&lab, child).as_deref() == Some("node2")));
+    lab.sh("node1", "touch /srv/jobs/on").ok();
+    running.end().ok();
+}
+
+/// The pool is made away. Two tasks wait for each other, so no worker can do all of them.
+const POOL: &str = r#"
+import multiprocessing
+def begin(semaphores):
+    global meeting; meeting = semaphores
+    with open("pids", "a") as pids: print(os.getpid(), file=pids, flush=True)
+def work(n):
+    meeting[n % 2].release(); meeting[1 - n % 2].acquire()
+    return n * n
+if __name__ == "__main__":
+    wait("0")
+    context = multiprocessing.get_context(METHOD)
+    with context.Pool(2, begin, [[context.Semaphore(0), context.Semaphore(0)]]) as pool:
+        for step in "12": wait(step); print(sum(pool.map(work, range(10), 1)))
+"#;
+
+#[test]
+fn workers_of_a_pool_part_and_move_together_again() {
+    require_labs!();
+    let lab = lab();
+    for method in ["fork", "spawn"] {
+        let running = start(&lab, &POOL.replace("METHOD", &format!("{method:?}")));
+        crate::steps::tour(&lab, &["node2"]);
+        await_step(&lab, "1");
+        let [one, other] = children(&lab, 2)[..] else { unreachable!() };
+        lab.migrate("away", "home");
+        lab.sh("node1", &format!("migrate {one} node2 && migrate {other} node3")).ok();
+        go_on(&lab, "1");
+        await_step(&lab, "2");
+        assert_eq!([one, other].map(|pid| node_of(&lab, pid).unwrap_or_default()), ["node2", "node3"]);
+        lab.sh("node1", &format!("migrate {one} home && migrate {other} home")).ok();
+        lab.migrate("away", "node3");
+        go_on(&lab, "2");
+        assert_eq!(running.end().ok(), "285\n285\n");
+        lab.sh("node1", "rm /srv/jobs/*").ok();
+        wait_for("the job's end", || lab.job("node1", "away").is_none().then_some(()));
+    }
+}
