@@ -494,13 +494,10 @@ impl Jobs {
         let first = self.processes.get(&pid)?;
         let members = self.moves_with(pid);
         let members = || members.iter().filter_map(|pid| self.processes.get(pid));
-        // At home, the family's demand has that of programs in it that nobody has looked at yet.
-        let demand = match first.with {
-            Some(_) => {
-                members().map(|process| process.demand.value()).sum::<f64>().max(first.effort.demand())
-            }
-            None => first.whole_demand(),
-        };
+        // The average of the whole family has programs that nobody has looked at. The members' own ones show new workers at once,
+        // as the node's load does.
+        let whole = if first.with.is_some() { first.effort.demand() } else { first.whole_demand() };
+        let demand = members().map(|process| process.demand.value()).sum::<f64>().max(whole);
         let cpu_ms = members().map(Process::whole_cpu_ms).fold(0, u64::saturating_add);
         // A worker that leaves its parent takes the common pages along.
         let is_parting = |one: &Process| one.with.is_none() && one.kept.pid == pid;

@@ -25,9 +25,10 @@ pub fn view(state: &State, nodes: &[NodeInfo]) -> Cluster {
         let alone = seen(state, nodes, process, job, &families, now_ms);
         let mut seen = match families.part(process.kept.pid) {
             Part::Leads => whole(state, nodes, &families, alone),
-            // The policy adds up the threads that have left home, and the family's first process has all of them.
-            Part::Follows(_) if process.with.is_some() => loadsched::Process { demand: 0.0, ..alone },
-            _ => alone,
+            // The policy adds up the threads on each node, so none may count twice.
+            Part::Follows(_) => loadsched::Process { demand: 0.0, ..alone },
+            Part::LetsGo => loadsched::Process { demand: process.demand.value(), ..alone },
+            Part::Alone => alone,
         };
         heed_effort(&mut seen, process, &seen_nodes);
         Some(seen)
