@@ -70,7 +70,7 @@ fn sockets() {
         "import socket, os; s = socket.socket(socket.AF_UNIX); s.bind('\\0migckpt-test-%d' % os.getpid())",
     );
     refused("import socket; s = socket.socket(16, socket.SOCK_RAW, 0); s.bind((0, 0))", "a netlink socket");
-    // A pair goes along, and what was one. An end that somebody else has does not.
+    // A pair goes along, and what was one. Of those whose other end somebody else has, only a stream can stay at home.
     for pair in ["a, b = socket.socketpair()", "a, b = socket.socketpair(); b.close()"] {
         goes_along(&format!("import socket; {pair}"));
     }
@@ -78,7 +78,10 @@ fn sockets() {
                       p = subprocess.Popen(['sleep', '60'], stdin=b); atexit.register(p.kill); b.close()\n\
                       libc.prctl(1, 15, 0, 0, 0)";
     let found = refusals(with_other, Rules::Homed);
-    assert!(found.iter().any(|text| text.contains("Unix stream socket")), "{found:?}");
+    assert!(found.iter().all(|text| !text.contains("Unix")), "{found:?}");
+    let found =
+        refusals(&with_other.replace("socketpair()", "socketpair(type=socket.SOCK_SEQPACKET)"), Rules::Homed);
+    assert!(found.iter().any(|text| text.contains("Unix")), "{found:?}");
 }
 
 #[test]

@@ -193,7 +193,7 @@ pub fn explain(pid: i32, to: &str) -> Result<Look, InventoryError> {
 /// Whether the processes have sockets that stay at home.
 pub(crate) fn keeps_sockets(found: &Found) -> bool {
     let tables: Vec<_> = found.iter().map(|(pid, inventory)| (*pid, &inventory.files)).collect();
-    !staying::among(&tables).is_empty()
+    !staying::among(&tables, true).is_empty()
 }
 
 /// Predicted time of a move of so much memory, ms. The freeze is a part of it.

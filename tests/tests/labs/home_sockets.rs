@@ -1,6 +1,6 @@
-//! Tests jobs with Unix sockets that stay at home: standard streams, and clients of a system log.
+//! Tests jobs with Unix sockets that stay at home: streams to other processes, and clients of a system log.
 
-use crate::steps::{WAIT, await_step, expect_at, go_on, lab, tour};
+use crate::steps::{WAIT, await_step, children, expect_at, go_on, lab, node_of, start, tour};
 use std::fs;
 use systest::lab::{Lab, Running};
 use systest::require_labs;
@@ -41,7 +41,7 @@ subprocess.run(["node", "-p", "'child'"] if shutil.which("node") else ["echo", "
 wait("1")
 with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as client:
     client.send(b"own"); print(server.accept()[0].recv(9).decode(), facts() == wanted)
-wait("peeks"); stream = socket.socket(fileno=0); print(stream.recv(6, socket.MSG_PEEK).decode()); wait("home")
+wait("peeks"); stream = socket.socket(fileno=0); print(stream.recv(6, socket.MSG_PEEK | socket.MSG_WAITALL).decode()); wait("home")
 stream.shutdown(socket.SHUT_WR); assert sys.stdin.read() == "second "
 try: os.write(1, b"late")
 except BrokenPipeError: wait("end")
@@ -99,4 +99,41 @@ fn a_service_with_checkpoints_stays_at_home() {
     assert!(refused.status == 4 && refused.stderr.contains("checkpoints"), "{refused:?}");
     go_on(&lab, "0");
     running.end().ok();
+}
+
+/// A worker has both ends of its stream, and answers numbered messages by each pair of calls. Its last message has a descriptor.
+const WORKER: &str = r#"
+import ctypes, itertools, struct
+ours, theirs = socket.socketpair()
+def in_parts():
+    parts = [ctypes.create_string_buffer(n) for n in (1, 99)]
+    vector = ctypes.create_string_buffer(b"".join(struct.pack("2Q", ctypes.addressof(one), len(one)) for one in parts))
+    header = ctypes.create_string_buffer(struct.pack("7Q", 0, 0, ctypes.addressof(vector), 2, ctypes.addressof(parts[1]), 99, 7))
+    got = ctypes.CDLL(None).recvmsg(theirs.fileno(), header, 0)
+    assert (got, header[40:56]) == (theirs.sendmsg([one.value for one in parts]), bytes(16))
+if os.fork() == 0:
+    print(os.getpid(), file=open("pids", "w"), flush=True)
+    for echo in itertools.cycle([in_parts, lambda: theirs.send(theirs.recv(1 << 20)), lambda: os.write(theirs.fileno(), os.read(theirs.fileno(), 99))]):
+        if theirs.recv(1, socket.MSG_PEEK) == b"!": break
+        echo()
+    os.write(socket.recv_fds(theirs, 1, 1)[1][0], b"passed"); os._exit(0)
+for count in itertools.count():
+    ours.send(b"%d" % count); assert ours.recv(99) == b"%d" % count
+    if os.path.exists("talks.on"): break
+    time.sleep(0.002)
+socket.send_fds(ours, [b"!"], [1]); sys.exit(os.wait()[1] != 0)
+"#;
+
+#[test]
+fn a_worker_leaves_its_parent_and_gets_each_message_once() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, WORKER);
+    let worker = children(&lab, 1)[0];
+    for node in ["node2", "node3", "node1", "node3"].repeat(2) {
+        lab.sh("node1", &format!("migrate {worker} {node} && sleep 0.2")).ok();
+        assert_eq!(node_of(&lab, worker).as_deref(), Some(node));
+    }
+    go_on(&lab, "talks");
+    assert_eq!(running.end().ok(), "passed");
 }

@@ -1,22 +1,9 @@
 //! Processes that leave home without others with which they share POSIX semaphores.
 
-use crate::steps::{await_step, go_on, lab, start};
+use crate::steps::{await_step, children, go_on, lab, node_of, start, tour};
 use std::fs;
 use systest::lab::{Lab, Running, wait_for};
 use systest::require_labs;
-
-/// The PIDs of so many children, which have written them to a file.
-fn children(lab: &Lab, count: usize) -> Vec<i64> {
-    wait_for("the children", || {
-        let pids = fs::read_to_string(lab.srv("node1", "jobs/pids")).ok()?;
-        let pids: Vec<i64> = pids.lines().filter_map(|pid| pid.parse().ok()).collect();
-        (pids.len() == count && pids.iter().all(|&pid| node_of(lab, pid).is_some())).then_some(pids)
-    })
-}
-
-fn node_of(lab: &Lab, pid: i64) -> Option<String> {
-    Some(lab.processes("node1").iter().find(|process| process["pid"] == pid)?["node"].as_str()?.into())
-}
 
 fn start_in_c(lab: &Lab, mode: &str) -> Running {
     fs::write(lab.srv("node1", "jobs/job.c"), include_str!("../../programs/semaphores.c")).expect("written");
@@ -79,7 +66,7 @@ fn workers_of_a_pool_part_and_move_together_again() {
     let lab = lab();
     for method in ["fork", "spawn"] {
         let running = start(&lab, &POOL.replace("METHOD", &format!("{method:?}")));
-        crate::steps::tour(&lab, &["node2"]);
+        tour(&lab, &["node2"]);
         await_step(&lab, "1");
         let [one, other] = children(&lab, 2)[..] else { unreachable!() };
         lab.migrate("away", "home");

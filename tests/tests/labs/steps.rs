@@ -56,3 +56,16 @@ pub fn tour(lab: &Lab, nodes: &[&str]) {
         at = to.split(' ').next().unwrap_or(to);
     }
 }
+
+/// The PIDs of so many children, which have written them to the file `pids`.
+pub fn children(lab: &Lab, count: usize) -> Vec<i64> {
+    wait_for("the children", || {
+        let pids = fs::read_to_string(lab.srv("node1", "jobs/pids")).ok()?;
+        let pids: Vec<i64> = pids.lines().filter_map(|pid| pid.parse().ok()).collect();
+        (pids.len() == count && pids.iter().all(|&pid| node_of(lab, pid).is_some())).then_some(pids)
+    })
+}
+
+pub fn node_of(lab: &Lab, pid: i64) -> Option<String> {
+    Some(lab.processes("node1").iter().find(|process| process["pid"] == pid)?["node"].as_str()?.into())
+}

@@ -10,10 +10,13 @@ use api::Blocker;
 use checkpoint::image::{FileKind, ProcessImage};
 use checkpoint::inspect::sockets::staying;
 use homefs::HomeView;
-use linux::socket;
+use linux::{socket, socket_message};
 use nix::errno::Errno;
-use std::os::fd::BorrowedFd;
+use nix::sys::socket::{MsgFlags, recv};
+use std::os::fd::{AsRawFd, BorrowedFd};
 
+/// Most bytes that a guest receives in one call. A stream with the usual buffer holds fewer.
+const MOST_RECEIVED: usize = 256 << 10;
 /// Options that are plain values, and that a question does not change.
 const OPTIONS: [i32; 7] = [
     libc::SO_TYPE,
@@ -48,8 +51,10 @@ impl Home {
 
     /// Has the sockets of frozen processes that stay be treated like pipes to others.
     pub(super) fn leave_sockets(&self, images: &mut [ProcessImage]) -> Result<(), MoveError> {
-        let staying =
-            staying::among(&images.iter().map(|image| (image.pid, &image.files)).collect::<Vec<_>>());
+        let staying = staying::among(
+            &images.iter().map(|image| (image.pid, &image.files)).collect::<Vec<_>>(),
+            self.keeps_sockets,
+        );
         if !staying.is_empty() && !self.keeps_sockets {
             return Err(blocked("which it has made during the move"));
         }
@@ -92,7 +97,45 @@ pub(super) fn answer(view: &HomeView, file: BorrowedFd<'_>, request: SocketReque
         SocketRequest::Send { owner, person, bytes } if kind == libc::SOCK_DGRAM => {
             return view.send(file, &bytes, owner, person).map(|sent| Reply::number(sent as i64));
         }
+        SocketRequest::Send { owner, person, bytes } if is_sent_whole(file, bytes.len()) => {
+            return match view.send(file, &bytes, owner, person) {
+                // The signal that goes with this error is left to the kernel.
+                Err(Errno::EPIPE) => Err(AT_HOME_ONLY),
+                sent => sent.map(|sent| Reply::number(sent as i64)),
+            };
+        }
+        SocketRequest::Receive { most, peeks } if kind == libc::SOCK_STREAM => {
+            receive(file, most as usize, peeks)?
+        }
         _ => return Err(AT_HOME_ONLY),
     };
     Ok(Reply { result: 0, bytes })
+}
+
+/// Whether a stream takes all of so many bytes or none, as they fit into one buffer (`unix_stream_sendmsg`, net/unix/af_unix.c).
+fn is_sent_whole(file: BorrowedFd<'_>, length: usize) -> bool {
+    length <= 32 << 10
+        && socket::number(file, libc::SOL_SOCKET, libc::SO_SNDBUF)
+            .is_ok_and(|room| length as i32 <= room / 2 - 64)
+}
+
+/// The next bytes of a stream, unless descriptors or credentials come with them.
+fn receive(file: BorrowedFd<'_>, most: usize, peeks: bool) -> Result<Vec<u8>, Errno> {
+    // A look would move the program's own offset for looks.
+    if socket::number(file, libc::SOL_SOCKET, libc::SO_PEEK_OFF)? >= 0 {
+        return Err(AT_HOME_ONLY);
+    }
+    let mut next = socket_message::peek(file, most.min(MOST_RECEIVED + 1), 0)?;
+    // A program that gets less than its room may take the stream for empty.
+    if next.data.len() > MOST_RECEIVED {
+        return Err(AT_HOME_ONLY);
+    }
+    if !next.descriptors.is_empty() || next.credentials.is_some() || !next.other.is_empty() {
+        return Err(AT_HOME_ONLY);
+    }
+    if !peeks && !next.data.is_empty() {
+        let got = recv(file.as_raw_fd(), &mut next.data, MsgFlags::MSG_DONTWAIT)?;
+        next.data.truncate(got);
+    }
+    Ok(next.data)
 }

@@ -609,6 +609,7 @@ impl Question {
     /// The first version of the protocol that has the question.
     pub fn first_version(&self) -> u32 {
         match self {
+            Question::Socket { request: SocketRequest::Receive { .. }, .. } => 47,
             Question::MakesPolledUring(_) => 37,
             Question::Widen { .. } | Question::Narrow { .. } => 32,
             Question::Queue { .. } => WITH_QUEUES,
@@ -638,7 +639,10 @@ impl Question {
                 | Question::Address(AddressRequest::Release(_))
                 | Question::Errand { .. }
                 | Question::Queue { .. }
-                | Question::Socket { request: SocketRequest::Send { .. }, .. }
+                | Question::Socket {
+                    request: SocketRequest::Send { .. } | SocketRequest::Receive { .. },
+                    ..
+                }
         )
     }
 }
