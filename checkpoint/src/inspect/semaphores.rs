@@ -23,9 +23,9 @@ pub fn open(pid: i32, vma: &Vma) -> io::Result<File> {
 }
 
 /// The semaphores among these mappings that processes outside of the family use too, by device and inode number.
-pub fn common(family: &Family, mappings: &mut dyn Iterator<Item = (i32, &Vma)>) -> Vec<(u64, u64)> {
+pub fn common(family: &Family, mappings: &[(i32, &Vma)]) -> Vec<(u64, u64)> {
     let mut all: Vec<((u64, u64), File, bool)> = Vec::new();
-    for (pid, vma) in mappings {
+    for &(pid, vma) in mappings {
         if let Some(key) = file_of(vma).map(|file| (file.dev, file.ino))
             && all.iter().all(|(known, ..)| *known != key)
             && let Ok(file) = open(pid, vma)

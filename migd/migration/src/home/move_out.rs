@@ -563,9 +563,11 @@ impl SourceNode for FromHome<'_> {
         if !blockers.is_empty() {
             return Err(MoveError::Blocked(blockers));
         }
-        self.home.leave_semaphores(&self.cleared.semaphores, images)?;
+
         self.shareable =
             Shareable::of(images.iter().map(|image| (image.pid, &image.mm.vmas[..], &image.files)));
+        let semaphores = self.shareable.take_common_semaphores(self.home.args.pid, self.cleared);
+        self.home.leave_semaphores(&semaphores, images, self.version)?;
         self.home.note_queues(images);
         self.home.check_queues(self.version)?;
         super::carry::choose_pipes(images);

@@ -34,12 +34,11 @@ pub(super) struct Cleared {
     /// The number of writers that had come to guarded files by then.
     writers: u64,
     /// The semaphores that others have too. They stay at home, so they are not among `keys`.
-    pub semaphores: Vec<Key>,
+    semaphores: Vec<Key>,
 }
 
 fn key_of(vma: &Vma) -> Option<Key> {
     match &vma.backing {
-        Backing::File(file) if homefs::semaphore_at(&file.path).is_some() => None,
         Backing::File(file)
             if vma.shared && file.may_write
                 || file.path.starts_with(b"/memfd:")
@@ -78,13 +77,17 @@ impl Shareable {
         self.keys.is_empty()
     }
 
-    /// Takes out the semaphores that others use too.
-    fn take_common_semaphores(&mut self, root: i32) -> Vec<Key> {
-        let mappings = || self.holders.iter().flat_map(|(pid, vmas, _)| vmas.iter().map(|vma| (*pid, vma)));
-        if mappings().all(|(_, vma)| semaphores::file_of(vma).is_none()) {
-            return Vec::new();
+    /// Takes out the semaphores that others use too. Only those need a look that are new since `cleared`.
+    pub(super) fn take_common_semaphores(&mut self, root: i32, cleared: &Cleared) -> Vec<Key> {
+        let is_new = |key| !cleared.keys.contains(&key) && !cleared.semaphores.contains(&key);
+        let all = self.holders.iter().flat_map(|(pid, vmas, _)| vmas.iter().map(|vma| (*pid, vma)));
+        let new: Vec<_> = all
+            .filter(|(_, vma)| semaphores::file_of(vma).is_some_and(|file| is_new((file.dev, file.ino))))
+            .collect();
+        let mut common = cleared.semaphores.clone();
+        if !new.is_empty() {
+            common.extend(semaphores::common(&Family::of_tree(tree::descendants(root)), &new));
         }
-        let common = semaphores::common(&Family::of_tree(tree::descendants(root)), &mut mappings());
         for (_, vmas, _) in &mut self.holders {
             vmas.retain(|vma| {
                 semaphores::file_of(vma).is_none_or(|file| !common.contains(&(file.dev, file.ino)))
@@ -108,7 +111,7 @@ impl Home {
         mut shareable: Shareable,
         version: u32,
     ) -> Result<Cleared, MoveError> {
-        let semaphores = shareable.take_common_semaphores(self.args.pid);
+        let semaphores = shareable.take_common_semaphores(self.args.pid, &Cleared::default());
         if !semaphores.is_empty() {
             self.check_semaphores(version)?;
         }

@@ -25,8 +25,10 @@ impl Home {
         &self,
         staying: &[(u64, u64)],
         images: &mut [ProcessImage],
+        version: u32,
     ) -> Result<(), MoveError> {
         let Some(view) = self.view.as_ref().filter(|_| !staying.is_empty()) else { return Ok(()) };
+        self.check_semaphores(version)?;
         let mut paths = vec![Vec::new(); staying.len()];
         for image in images {
             for vma in &mut image.mm.vmas {
