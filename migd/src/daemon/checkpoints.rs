@@ -159,7 +159,13 @@ pub async fn take(
     };
     let owner = owner_of(caller, folder);
     let pids = daemon.find_processes(caller, what)?;
-    let tops = daemon.lock().jobs.tops(&pids);
+    let tops = {
+        let jobs = &daemon.lock().jobs;
+        let mut tops = jobs.tops(&pids);
+        let scattered: Vec<i32> = tops.iter().flat_map(|&top| jobs.scattered(top)).collect();
+        tops.retain(|top| !scattered.contains(top));
+        tops
+    };
     let mut checkpoints = Vec::new();
     for pid in tops {
         moves::settled(daemon, pid, moves::MOVE_LIMIT).await;
@@ -193,7 +199,8 @@ pub async fn take_all(daemon: &Arc<Daemon>) {
     }
 }
 
-/// Takes a checkpoint by the shepherd `root`. No process near `pid` moves meanwhile.
+/// Takes a checkpoint by the shepherd `root`. Descendants that are away by themselves come home for it, and no other process near
+/// `pid` moves meanwhile.
 async fn take_one(daemon: Arc<Daemon>, pid: i32, root: i32, shelf: Shelf) -> Outcome {
     let id = {
         let state = &mut *daemon.lock();
@@ -206,6 +213,13 @@ async fn take_one(daemon: Arc<Daemon>, pid: i32, root: i32, shelf: Shelf) -> Out
         }
         state.next_migration - 1
     };
+    let (to, cause, manner) = (daemon.config.name.clone(), moves::Cause::User, Default::default());
+    moves::gather(
+        &daemon,
+        id,
+        &moves::Wish { pid, to, cause, dry_run: false, manner, limit: moves::MOVE_LIMIT },
+    )
+    .await;
     moves::be_let_go(&daemon, root).await;
     let mut outcome = None;
     // A shepherd that has just brought the process home ends before it reads the order.

@@ -324,7 +324,7 @@ pub fn unix_ms() -> u64 {
 }
 
 /// Brings home the descendants that are on other nodes by themselves, because a subtree moves whole.
-async fn gather(daemon: &Arc<Daemon>, id: u64, wish: &Wish) {
+pub async fn gather(daemon: &Arc<Daemon>, id: u64, wish: &Wish) {
     let scattered = {
         let state = daemon.lock();
         let at_home = state.jobs.processes.get(&wish.pid).is_some_and(|p| p.node == daemon.config.name);

@@ -61,7 +61,7 @@ if __name__ == "__main__":
 "#;
 
 #[test]
-fn workers_of_a_pool_part_and_move_together_again() {
+fn workers_of_a_pool_part_and_meet_again_for_a_checkpoint() {
     require_labs!();
     let lab = lab();
     for method in ["fork", "spawn"] {
@@ -74,7 +74,8 @@ fn workers_of_a_pool_part_and_move_together_again() {
         go_on(&lab, "1");
         await_step(&lab, "2");
         assert_eq!([one, other].map(|pid| node_of(&lab, pid).unwrap_or_default()), ["node2", "node3"]);
-        lab.sh("node1", &format!("migrate {one} home && migrate {other} home")).ok();
+        lab.sh("node1", "mosctl checkpoint job:away --to /srv/saved").ok();
+        assert_eq!([one, other].map(|pid| node_of(&lab, pid).unwrap_or_default()), ["node1", "node1"]);
         lab.migrate("away", "node3");
         go_on(&lab, "2");
         assert_eq!(running.end().ok(), "285\n285\n");

@@ -45,6 +45,12 @@ pub const FEATURES: &[Feature] = &[
         "while the job is away, a process that opens the file for writing waits until the job is home",
     ),
     (
+        "POSIX semaphores (sem_open) that others have too",
+        Instead("treated like any other mapped file"),
+        Yes("tests/tests/labs/semaphores.rs", "each_function_and_instruction_acts_as_at_home"),
+        "migrate: they stay at home; not with `-A`",
+    ),
+    (
         "memfd: seals, modes, holes, descriptors and mappings",
         Yes(OBJECTS, "memfds"),
         Yes(MOVED_MEMORY, "memory_shared_by_a_users_subtree_stays_one"),

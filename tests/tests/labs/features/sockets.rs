@@ -37,6 +37,12 @@ pub const FEATURES: &[Feature] = &[
         "migrate: they stay open at home; not with `-A`",
     ),
     (
+        "other Unix streams to other processes",
+        Refused("checkpoint/src/inspect/sockets/mod.rs", "connected to {}"),
+        Yes(HOME_SOCKETS, "a_worker_leaves_its_parent_and_gets_each_message_once"),
+        "migrate: they stay open at home; not with `-A`, or with a time-out",
+    ),
+    (
         "other Unix sockets to other processes",
         Refused("checkpoint/src/inspect/sockets/mod.rs", "connected to {}"),
         Refused(DESCRIBE, "Unix {kind} socket"),
