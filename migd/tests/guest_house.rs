@@ -1,6 +1,8 @@
 //! Moves a process of this machine into a house over the home file system, all within one test process: the whole chain
 //! but for the connection. Needs root and `/dev/fuse`; without them the test says so and is skipped.
 
+#[path = "homefs/support.rs"]
+#[allow(dead_code)]
 mod homefs_support;
 
 use checkpoint::dump::{self, DumpError};

@@ -114,5 +114,5 @@ fn every_test_file_is_in_a_manifest() {
             }
         }
     }
-    assert!(count > 25, "{count} tests were found");
+    assert!(count > 15, "{count} tests were found");
 }

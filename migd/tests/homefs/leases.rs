@@ -1,7 +1,5 @@
 //! Answers that a host uses again. Whatever changes at home must be seen behind the next word of home's.
 
-mod homefs_support;
-
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::fd::{AsFd, AsRawFd};
@@ -9,8 +7,8 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use crate::support::{Join, LOOKED_UP, Mounted, SENT, mounted, native, text};
 use homefs::abi::op;
-use homefs_support::{Join, LOOKED_UP, Mounted, SENT, mounted, native, text};
 use nix::unistd::{AccessFlags, access};
 
 /// A change at home, in a folder of its own.
@@ -291,9 +289,9 @@ fn results(m: &Mounted) {
     }
 }
 
-// One test, as all parts count in the same place what home is asked.
 #[test]
 fn changes_at_home_are_seen_behind_its_next_word() {
+    in_own_process!();
     mounted(Join::Tcp, test);
     mounted(Join::Tcp, inputs_beside_outputs);
     mounted(Join::Tcp, a_file_with_three_names);

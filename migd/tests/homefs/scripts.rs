@@ -1,15 +1,13 @@
 //! Scripts that open their own files again and again, and programs that go through a folder by a pattern or change it as they
 //! go. They wait for home seldom, and get the results and errors that they would get there.
 
-mod homefs_support;
-
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use crate::support::{Join, Mounted, SENT, dice, mounted, native, tells_at_once, text};
 use homefs::abi::op;
-use homefs_support::{Join, Mounted, SENT, dice, mounted, native, tells_at_once, text};
 
 const AS_USER: &str = "setpriv --reuid 1234 --regid 1234 --clear-groups";
 const SEEN: &str = "find . -printf '%p %y %m %U %n\\n' -type f -exec cksum {} + | sort";
@@ -207,9 +205,9 @@ fn facts_of_the_machine_take_one_wait(m: &Mounted) {
     read(&format!("/proc/{}/mounts", std::process::id()));
 }
 
-/// One test, as the requests of all mounts are counted together.
 #[test]
 fn scripts() {
+    in_own_process!();
     for test in [
         own_files_are_opened_without_waiting,
         opens_are_refused_as_at_home,

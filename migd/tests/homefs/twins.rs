@@ -1,8 +1,6 @@
 //! Files that the host has as well are not sent. Where the two differ, the guest sees home's.
 
-mod homefs_support;
-
-use homefs_support::{BYTES_TO_HOST, Join, Mounted, mounted};
+use crate::support::{BYTES_TO_HOST, Join, Mounted, mounted};
 use nix::mount::{MsFlags, mount};
 use std::fs::{self, Permissions};
 use std::os::fd::AsRawFd;
@@ -40,6 +38,7 @@ fn read(m: &Mounted, file: &Path, expected: &[u8]) -> u64 {
 
 #[test]
 fn what_the_host_has_is_not_sent() {
+    in_own_process!();
     mounted(Join::Memory, |m| {
         let (file, secret, other) =
             (m.scratch.join("file"), m.scratch.join("secret"), m.scratch.join("other"));

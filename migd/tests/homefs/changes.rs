@@ -1,15 +1,13 @@
 //! Guests that change the rights, owners or times of many files: they seldom wait, and get the results and errors that they
 //! would get at home.
 
-mod homefs_support;
-
 use std::fs::{self, File, Permissions};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::PathBuf;
 
+use crate::support::{Join, Mounted, SENT, mounted, native, text};
 use homefs::abi::op;
-use homefs_support::{Join, Mounted, SENT, mounted, native, text};
 
 /// Ten folders of 100 files. Some of them refuse what their neighbours take.
 const TREE: &str = "for n in $(seq 10); do mkdir $n; (cd $n; touch $(seq 100)); done; chown -R 1234:1234 .
@@ -81,9 +79,9 @@ fn a_late_refusal_is_told(m: &Mounted) {
     assert_eq!(seen.mode() & 0o777, 0o644);
 }
 
-/// One test, as the requests of all mounts are counted together.
 #[test]
 fn many_changes() {
+    in_own_process!();
     for test in [results_and_errors_are_those_of_home, a_late_refusal_is_told] {
         mounted(Join::Tcp, test);
     }

@@ -1,8 +1,6 @@
 //! Files that programs write through memory and by descriptors, while others open them.
 
-mod homefs_support;
-
-use homefs_support::{Join, mounted, text};
+use crate::support::{Join, mounted, text};
 use std::fs::{self, File};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -12,12 +10,13 @@ use std::time::Duration;
 /// page would stay.
 #[test]
 fn written_in_turns_while_others_open_it() {
+    in_own_process!();
     if linux::kernel::version() < (6, 7) {
         return skips::skip_this("before Linux 6.7 a guest goes home to map such a file");
     }
     for join in [Join::Memory, Join::SlowWrites] {
         mounted(join, |m| {
-            fs::write(m.scratch.join("script"), include_str!("../../tests/programs/mapped.py"))
+            fs::write(m.scratch.join("script"), include_str!("../../../tests/programs/mapped.py"))
                 .expect("written");
             let at_home = File::create_new(m.scratch.join("mapped")).expect("created");
             m.home.add_mapped(at_home.into()).expect("handed over");

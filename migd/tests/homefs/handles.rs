@@ -1,8 +1,6 @@
 //! Open files of the deputy used from a host: regular files, directories, and the way from host to
 //! host and home.
 
-mod homefs_support;
-
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::fd::{AsFd, OwnedFd};
@@ -11,8 +9,8 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use crate::support::{Join, Mounted, TOKEN, mounted, second};
 use homefs::{HandleKind, handle_of, inode_path};
-use homefs_support::{Join, Mounted, TOKEN, mounted, second};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 
 const REGULAR: HandleKind = HandleKind::Regular { shared_position: false };
@@ -39,6 +37,7 @@ fn read_write() -> OpenOptions {
 
 #[test]
 fn a_file_is_the_same_by_its_handle_and_by_its_path() {
+    in_own_process!();
     with_dir(|m, dir| {
         let path = dir.join("f");
         fs::write(&path, "0123456789").expect("write");
@@ -68,6 +67,7 @@ fn a_file_is_the_same_by_its_handle_and_by_its_path() {
 
 #[test]
 fn an_unlinked_file_lives_on() {
+    in_own_process!();
     with_dir(|m, dir| {
         let path = dir.join("f");
         fs::write(&path, "gone").expect("write");
@@ -83,6 +83,7 @@ fn an_unlinked_file_lives_on() {
 
 #[test]
 fn a_shared_position_is_shared() {
+    in_own_process!();
     with_dir(|m, dir| {
         // { away; home; away; } > out
         let path = dir.join("out");
@@ -124,6 +125,7 @@ fn a_shared_position_is_shared() {
 
 #[test]
 fn appends_are_appends() {
+    in_own_process!();
     with_dir(|m, dir| {
         let path = dir.join("log");
         let mut at_home = OpenOptions::new().append(true).create(true).open(&path).expect("open");
@@ -161,6 +163,7 @@ fn appends_are_appends() {
 
 #[test]
 fn shared_mappings_reach_home_even_beside_an_append() {
+    in_own_process!();
     with_dir(|m, dir| {
         let path = m.path(dir.join("mapped"));
         let script = "import mmap,os,sys\n\
@@ -187,6 +190,7 @@ fn shared_mappings_reach_home_even_beside_an_append() {
 
 #[test]
 fn a_mapped_file_is_found_by_its_inode() {
+    in_own_process!();
     with_dir(|m, dir| {
         let path = dir.join("mapped");
         fs::write(&path, "mapped").expect("write");
@@ -215,6 +219,7 @@ fn a_mapped_file_is_found_by_its_inode() {
 
 #[test]
 fn pages_behind_the_end_are_dropped() {
+    in_own_process!();
     with_dir(|m, dir| {
         fs::write(dir.join("cut"), vec![b'.'; 12288]).expect("write");
         let script = "import mmap,os,sys\n\
@@ -233,6 +238,7 @@ fn pages_behind_the_end_are_dropped() {
 
 #[test]
 fn a_directory_keeps_its_place() {
+    in_own_process!();
     with_dir(|m, dir| {
         for n in 0..50 {
             fs::write(dir.join(format!("file{n}")), "x").expect("write");
@@ -255,6 +261,7 @@ fn a_directory_keeps_its_place() {
 
 #[test]
 fn the_table_of_handles_ends_with_the_opens() {
+    in_own_process!();
     with_dir(|m, dir| {
         let path = dir.join("f");
         fs::write(&path, "0123456789").expect("write");
@@ -277,6 +284,7 @@ fn the_table_of_handles_ends_with_the_opens() {
 
 #[test]
 fn from_host_to_host_with_the_same_files() {
+    in_own_process!();
     with_dir(|m, dir| {
         let path = dir.join("f");
         fs::write(&path, "0123456789").expect("write");
@@ -305,6 +313,7 @@ fn from_host_to_host_with_the_same_files() {
 
 #[test]
 fn a_user_has_his_rights_and_no_more() {
+    in_own_process!();
     with_dir(|m, dir| {
         let secret = dir.join("secret");
         fs::write(&secret, "s").expect("write");
@@ -360,6 +369,7 @@ fn a_user_has_his_rights_and_no_more() {
 
 #[test]
 fn more_nodes_than_descriptors() {
+    in_own_process!();
     with_dir(|m, dir| {
         let make = |name: &str| -> String {
             let script = format!(

@@ -1,11 +1,9 @@
 //! Real programs with the home file system as their root, compared with the same programs at home.
 
-mod homefs_support;
-
 use std::fs;
 use std::path::Path;
 
-use homefs_support::{Join, Mounted, mounted, native, text};
+use crate::support::{Join, Mounted, mounted, native, text};
 
 /// Runs `script` natively in one directory and through the mount in another; output and resulting
 /// files must be the same.
@@ -44,6 +42,7 @@ fn as_root_of_programs(test: fn(&Mounted, &Path)) {
 
 #[test]
 fn whole_trees_over_tcp() {
+    in_own_process!();
     as_root_of_programs(|m, dir| {
         same(
             m,
@@ -56,6 +55,7 @@ fn whole_trees_over_tcp() {
 
 #[test]
 fn copies_side_by_side_over_tcp() {
+    in_own_process!();
     as_root_of_programs(|m, dir| {
         same(
             m,
@@ -68,6 +68,7 @@ fn copies_side_by_side_over_tcp() {
 
 #[test]
 fn large_files_and_random_changes_over_tcp() {
+    in_own_process!();
     as_root_of_programs(|m, dir| {
         same(
             m,
@@ -75,7 +76,7 @@ fn large_files_and_random_changes_over_tcp() {
             "big",
             "head -c 50000000 /dev/zero | openssl enc -aes-128-ctr -pass pass:x -nosalt 2>/dev/null > a; dd if=a of=b bs=123457 2>/dev/null; cmp a b && dd if=a of=c oflag=append conv=notrunc bs=1M count=3 2>/dev/null; dd if=a of=c oflag=append conv=notrunc bs=1M count=3 2>/dev/null; md5sum a b c",
         );
-        let changes = include_str!("../../tests/programs/files.py");
+        let changes = include_str!("../../../tests/programs/files.py");
         fs::write(dir.join("files.py"), changes).expect("written");
         same(m, dir, "changes", "python3 ../files.py changed 1500 && rm -r changed");
         same(
@@ -89,6 +90,7 @@ fn large_files_and_random_changes_over_tcp() {
 
 #[test]
 fn real_programs_over_tcp() {
+    in_own_process!();
     as_root_of_programs(|m, dir| {
         same(
             m,

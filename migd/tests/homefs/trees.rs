@@ -1,14 +1,12 @@
 //! Programs that walk through trees of small folders, copy them, or pick files out of them. They wait for home seldom, and see
 //! what they would see there.
 
-mod homefs_support;
-
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
+use crate::support::{Join, Mounted, SENT, dice, mounted, native, tells_at_once, text};
 use homefs::abi::op;
-use homefs_support::{Join, Mounted, SENT, dice, mounted, native, tells_at_once, text};
 
 const FOLDERS: usize = 1 + 5 + 25 + 125;
 const FILES: usize = 4 * FOLDERS;
@@ -258,7 +256,7 @@ fn a_second_start_follows_the_trail_of_the_first(m: &Mounted) {
     homefs::keep_trails_in(&trails);
     let start = |script: &str| {
         let mut asked = 0;
-        homefs_support::second(m, |host| asked = compare(host, &top, &format!("{script} 2>&1; true")));
+        crate::support::second(m, |host| asked = compare(host, &top, &format!("{script} 2>&1; true")));
         asked
     };
     let script = "stat -c %s d{0..4}/d{0..4}/d{0..2}/{missing,f1.h}";
@@ -282,10 +280,10 @@ fn a_second_start_follows_the_trail_of_the_first(m: &Mounted) {
     start(script);
 }
 
-/// One test, as the requests of all mounts are counted together.
 #[test]
 fn trees() {
-    homefs_support::mounted_with(
+    in_own_process!();
+    crate::support::mounted_with(
         Join::Tcp,
         std::sync::Arc::new(Building),
         the_libraries_of_a_new_guest_come_at_once,

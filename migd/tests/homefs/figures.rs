@@ -1,7 +1,5 @@
 //! Costs of the home file system beside the same calls at home. Not run by default:
-//! `cargo test --release -p migd --test homefs_figures -- --ignored --nocapture`.
-
-mod homefs_support;
+//! `cargo test --release -p migd --test homefs figures:: -- --test-threads 1 --ignored --nocapture`.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -10,8 +8,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use crate::support::{Join, Mounted, SENT, mounted};
 use homefs::HandleKind;
-use homefs_support::{Join, Mounted, SENT, mounted};
 
 fn each(n: u32, mut call: impl FnMut()) -> Duration {
     let started = Instant::now();

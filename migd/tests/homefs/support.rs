@@ -6,7 +6,6 @@
 //! The tests are root, and this machine's own tree is served to them. So it is served from a mount namespace in which
 //! everything but the test's scratch directory is read-only: no mistake of a test or of the code under test can change
 //! the machine. Directories to mount on are only ever removed with rmdir, which cannot reach into a mount.
-#![allow(dead_code)]
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -55,9 +54,9 @@ fn writes(frame: &[u8]) -> bool {
         && body.get(20).is_some_and(|flags| u32::from(*flags) & abi::WRITE_CACHE == 0)
 }
 
-/// Number of names that hosts have asked home for, in all tests.
+/// Number of names that hosts have asked home for.
 pub static LOOKED_UP: AtomicU64 = AtomicU64::new(0);
-/// Number of all requests that hosts have sent, in all tests, by their opcodes.
+/// Number of all requests that hosts have sent, by their opcodes.
 pub static SENT: Mutex<BTreeMap<u32, u64>> = Mutex::new(BTreeMap::new());
 
 fn count(frame: &[u8]) {
@@ -93,7 +92,7 @@ impl Wire for ToHome {
 #[derive(Default)]
 struct ToHost(OnceLock<Weak<HostView>>);
 
-/// The bytes that home has sent by direct calls, in all tests.
+/// The bytes that home has sent by direct calls.
 pub static BYTES_TO_HOST: AtomicU64 = AtomicU64::new(0);
 
 impl Wire for ToHost {

@@ -1,7 +1,5 @@
 //! Frames that no kernel would send: neither side may panic, hang, or touch what it was not told to.
 
-mod homefs_support;
-
 use std::io::{BufRead, BufReader};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
@@ -10,10 +8,10 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use crate::support::{Join, TOKEN, mounted, unavailable};
 use homefs::abi::{self, OutHeader, op};
 use homefs::host::NoHooks;
 use homefs::{HandleKind, HomeView, HostView, Wire};
-use homefs_support::{Join, TOKEN, mounted, unavailable};
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
 use proptest::prelude::*;
@@ -80,6 +78,7 @@ fn alive(home: &HomeView, connection: u64, answers: &Receiver<Vec<u8>>) {
 
 #[test]
 fn home_survives_anything() {
+    in_own_process!();
     if let Some(why) = unavailable() {
         return skips::skip_this(why);
     }
@@ -144,6 +143,7 @@ fn opened_twice(dir: &Path, name: &str) -> [u32; 2] {
 /// The host keeps its pages of a program from one open to the next, but not those of a file that is being written.
 #[test]
 fn pages_of_what_nobody_writes_are_kept() {
+    in_own_process!();
     use std::os::unix::fs::{MetadataExt, PermissionsExt};
     const KEEP_CACHE: u32 = 1 << 1;
     if let Some(why) = unavailable() {
@@ -177,6 +177,7 @@ fn pages_of_what_nobody_writes_are_kept() {
 
 #[test]
 fn names_cannot_leave_the_tree() {
+    in_own_process!();
     if let Some(why) = unavailable() {
         return skips::skip_this(why);
     }
@@ -200,6 +201,7 @@ fn names_cannot_leave_the_tree() {
 
 #[test]
 fn the_host_survives_anything() {
+    in_own_process!();
     no_panics();
     mounted(Join::Memory, |m| {
         let mut runner = proptest::test_runner::TestRunner::new(ProptestConfig {
@@ -277,6 +279,7 @@ impl Wire for Liar {
 
 #[test]
 fn a_lying_home_harms_nobody() {
+    in_own_process!();
     if let Some(why) = unavailable() {
         return skips::skip_this(why);
     }
@@ -333,6 +336,7 @@ fn ask_ourselves(at: &Path) {
 
 #[test]
 fn a_killed_server_ends_whatever_it_asks() {
+    in_own_process!();
     /// The environment variable that names the mount point for the program that is to be killed, which is this one.
     const SERVER: &str = "ASKS_ITSELF";
     if let Some(at) = std::env::var_os(SERVER) {
@@ -343,7 +347,9 @@ fn a_killed_server_ends_whatever_it_asks() {
     }
     let at = tempfile::tempdir().expect("temporary directory");
     let mut command = Command::new(std::env::current_exe().expect("this program"));
-    command.args(["--exact", "a_killed_server_ends_whatever_it_asks", "--nocapture"]).env(SERVER, at.path());
+    command
+        .args(["--exact", "frames::a_killed_server_ends_whatever_it_asks", "--nocapture"])
+        .env(SERVER, at.path());
     command.stdout(Stdio::piped());
     let mut server = command.spawn().expect("it starts");
     let said = BufReader::new(server.stdout.take().expect("piped"));

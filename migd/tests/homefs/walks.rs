@@ -1,16 +1,14 @@
 //! Guests that walk through folders: home is asked seldom, and what has come unasked is never out of date, never more than
 //! the user may see, and given back.
 
-mod homefs_support;
-
 use std::fs::{self, File, Permissions};
 use std::io::IsTerminal;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use crate::support::{Join, Mounted, SENT, mounted, tells_at_once};
 use homefs::abi::op;
-use homefs_support::{Join, Mounted, SENT, mounted, tells_at_once};
 use linux::in_person::Person;
 use nix::mount::{MsFlags, mount};
 
@@ -194,9 +192,9 @@ fn copies_with_one_hash_are_read_without_home(m: &Mounted) {
     }
 }
 
-/// One test, as the requests of all mounts are counted together.
 #[test]
 fn walks() {
+    in_own_process!();
     mounted(Join::Memory, |m| {
         a_walk_asks_seldom(m);
         a_second_walk_asks_seldom_too(m);

@@ -1,8 +1,6 @@
 //! Files that a guest makes one after the other: home is asked little, and whoever looks at home finds them as they have to
 //! be.
 
-mod homefs_support;
-
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
 use std::os::fd::AsFd;
@@ -10,8 +8,8 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, fchown, symlink};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use crate::support::{Join, Mounted, SENT, dice, mounted, native, tells_at_once, text};
 use homefs::abi::{self, op};
-use homefs_support::{Join, Mounted, SENT, dice, mounted, native, tells_at_once, text};
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use nix::sys::statfs::{EXT4_SUPER_MAGIC, statfs};
 
@@ -540,9 +538,9 @@ fn kind(path: &Path) -> Option<(bool, u64, Vec<u8>)> {
     Some((found.is_dir(), size, fs::read(path).unwrap_or_default()))
 }
 
-// One test, as all parts count in the same place what home is asked.
 #[test]
 fn new_files_are_right_here_and_at_home() {
+    in_own_process!();
     for test in [
         files_are_unpacked_without_asking,
         an_archive_is_unpacked_over_its_files,

@@ -1,8 +1,6 @@
 //! Directories that the deputy has open, as a guest finds them: each at its own place, with home's
 //! directories around it.
 
-mod homefs_support;
-
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::os::fd::AsFd;
@@ -10,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
+use crate::support::{Join, Mounted, mounted, text};
 use homefs::HandleKind;
-use homefs_support::{Join, Mounted, mounted, text};
 use linux::dirents;
 use nix::fcntl::{OFlag, openat};
 use nix::sys::stat::Mode;
@@ -67,6 +65,7 @@ fn is_as_at_home(m: &Mounted, directory: &Path, levels: usize) {
 
 #[test]
 fn a_directory_has_its_place() {
+    in_own_process!();
     mounted(Join::Memory, |m| {
         use std::os::unix::ffi::OsStringExt;
         let strange = std::ffi::OsString::from_vec(b"\xff\nnew line\\".to_vec());
@@ -83,6 +82,7 @@ fn a_directory_has_its_place() {
 
 #[test]
 fn a_way_longer_than_any_path_is_gone_in_parts() {
+    in_own_process!();
     mounted(Join::Memory, |m| {
         // The directories are made step by step, as no call takes such a path.
         let make = "import os, sys
@@ -154,6 +154,7 @@ impl Drop for Shell {
 
 #[test]
 fn what_is_renamed_or_removed_at_home_is_so_for_the_guest() {
+    in_own_process!();
     mounted(Join::Tcp, |m| {
         m.host.follow_names(m.at.clone());
         let here = |name: &str| m.scratch.join(name);
@@ -196,6 +197,7 @@ fn read(directory: impl AsFd, reads: usize) -> Vec<String> {
 
 #[test]
 fn a_directory_is_read_from_where_it_was() {
+    in_own_process!();
     mounted(Join::Memory, |m| {
         for number in 0..1500 {
             fs::write(m.scratch.join(format!("stays{number}")), "").expect("written");
@@ -225,6 +227,7 @@ fn a_directory_is_read_from_where_it_was() {
 /// A freeze seizes all threads before it interrupts the first. A stat(2) in between must not get away with the mount's number.
 #[test]
 fn a_stat_at_the_beginning_of_a_freeze_tells_the_device_of_home() {
+    in_own_process!();
     use linux::ptrace;
     use std::io::{BufRead, BufReader, Write};
     use std::process::{Command, Stdio};
@@ -234,7 +237,7 @@ fn a_stat_at_the_beginning_of_a_freeze_tells_the_device_of_home() {
             homefs::Hold::Yes
         }
     }
-    homefs_support::mounted_with(Join::Memory, std::sync::Arc::new(Holds), |m| {
+    crate::support::mounted_with(Join::Memory, std::sync::Arc::new(Holds), |m| {
         let mut perl = Command::new("perl");
         perl.args(["-le", "$| = 1; print +(stat $ARGV[0])[0] while <STDIN>"]).arg(m.path(&m.scratch));
         let mut perl = perl.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("perl");

@@ -1,7 +1,5 @@
 //! Pipes, FIFOs and terminals of home, used from a host.
 
-mod homefs_support;
-
 use std::fs::{File, OpenOptions};
 use std::io::{ErrorKind, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
@@ -11,8 +9,8 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::support::{Join, Mounted, mounted};
 use homefs::{HandleKind, handle_of};
-use homefs_support::{Join, Mounted, mounted};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
@@ -54,6 +52,7 @@ fn both(test: fn(&Mounted)) {
 
 #[test]
 fn a_pipe_is_read_as_asked_and_ends() {
+    in_own_process!();
     both(|m| {
         let (r, w) = pipe();
         let (keep, mut w) = (r.try_clone().expect("dup"), File::from(w));
@@ -79,6 +78,7 @@ fn a_pipe_is_read_as_asked_and_ends() {
 
 #[test]
 fn the_last_close_away_is_the_end_at_home() {
+    in_own_process!();
     both(|m| {
         let (r, w) = pipe();
         let file = writer(m, w);
@@ -94,6 +94,7 @@ fn the_last_close_away_is_the_end_at_home() {
 
 #[test]
 fn a_full_pipe_blocks_or_says_so() {
+    in_own_process!();
     both(|m| {
         let (r, w) = pipe();
         let mut r = File::from(r);
@@ -123,6 +124,7 @@ fn a_full_pipe_blocks_or_says_so() {
 
 #[test]
 fn small_writes_fill_a_pipe_as_at_home() {
+    in_own_process!();
     both(|m| {
         for size in [1, 100, 2049, 4096] {
             let fill = |mut file: File| {
@@ -137,6 +139,7 @@ fn small_writes_fill_a_pipe_as_at_home() {
 
 #[test]
 fn writes_keep_their_order_in_a_pipe_that_others_fill() {
+    in_own_process!();
     both(|m| {
         let (r, w) = pipe();
         let mut file = writer(m, w.try_clone().expect("dup"));
@@ -165,6 +168,7 @@ fn writes_keep_their_order_in_a_pipe_that_others_fill() {
 
 #[test]
 fn who_has_heard_of_the_readers_end_cannot_write() {
+    in_own_process!();
     both(|m| {
         for _ in 0..100 {
             let ((r, w), (news, tell)) = (pipe(), pipe());
@@ -184,6 +188,7 @@ fn who_has_heard_of_the_readers_end_cannot_write() {
 
 #[test]
 fn nonblocking_reads_do_not_wait() {
+    in_own_process!();
     both(|m| {
         let (r, w) = pipe();
         let mut file = reader(m, r.try_clone().expect("dup"));
@@ -209,6 +214,7 @@ fn nonblocking_reads_do_not_wait() {
 
 #[test]
 fn writing_to_nobody_kills_as_at_home() {
+    in_own_process!();
     both(|m| {
         let (r, w) = pipe();
         let file = writer(m, w);
@@ -222,6 +228,7 @@ fn writing_to_nobody_kills_as_at_home() {
 
 #[test]
 fn signals_end_a_wait() {
+    in_own_process!();
     both(|m| {
         for signal in ["TERM", "KILL"] {
             let (r, _w) = pipe();
@@ -240,6 +247,7 @@ fn signals_end_a_wait() {
 /// The kernel says once that a signal is pending, perhaps to another reader than the one that has the request.
 #[test]
 fn a_signal_is_heard_before_the_request_is_on_its_way() {
+    in_own_process!();
     mounted(Join::LateReads, |m| {
         let (r, w) = pipe();
         let file = reader(m, r);
@@ -263,6 +271,7 @@ fn a_signal_is_heard_before_the_request_is_on_its_way() {
 
 #[test]
 fn nothing_is_lost_by_an_interruption() {
+    in_own_process!();
     both(|m| {
         let (r, w) = pipe();
         let file = reader(m, r);
@@ -301,6 +310,7 @@ fn nothing_is_lost_by_an_interruption() {
 
 #[test]
 fn poll_and_epoll_wake() {
+    in_own_process!();
     both(|m| {
         let (r, w) = pipe();
         let mut w = File::from(w);
@@ -341,6 +351,7 @@ fn poll_and_epoll_wake() {
 
 #[test]
 fn select_finds_room_to_write() {
+    in_own_process!();
     both(|m| {
         let (r, w) = pipe();
         let mut file = writer(m, w);
@@ -363,17 +374,17 @@ fn select_finds_room_to_write() {
 
 #[test]
 fn fifos_of_the_tree_meet_programs_at_home() {
+    in_own_process!();
     both(|m| {
         let fifo = m.scratch.join("fifo");
         nix::unistd::mkfifo(&fifo, Mode::from_bits_truncate(0o600)).expect("mkfifo");
-        let at_home = fifo.clone();
+        let (at_home, started) = (fifo.clone(), Instant::now());
         let other = thread::spawn(move || {
             thread::sleep(SOON);
             let mut w = File::create(at_home).expect("open at home");
             w.write_all(b"from home").expect("room");
         });
         let mut got = String::new();
-        let started = Instant::now();
         let mut file = File::open(m.path(&fifo)).expect("opens");
         assert!(started.elapsed() >= SOON, "waits for the other end");
         file.read_to_string(&mut got).expect("read");
@@ -392,6 +403,7 @@ fn fifos_of_the_tree_meet_programs_at_home() {
 
 #[test]
 fn many_threads_wait_at_once() {
+    in_own_process!();
     both(|m| {
         let pipes: Vec<_> = (0..64).map(|_| pipe()).collect();
         let mut ends = Vec::new();
@@ -418,6 +430,7 @@ fn many_threads_wait_at_once() {
 
 #[test]
 fn terminals() {
+    in_own_process!();
     both(|m| {
         let pty = nix::pty::openpty(None, None).expect("pty");
         let mut master = File::from(pty.master);
@@ -448,6 +461,7 @@ fn terminals() {
 
 #[test]
 fn devices_of_the_tree() {
+    in_own_process!();
     both(|m| {
         let mut zero = File::open(m.path("/dev/zero")).expect("/dev/zero");
         let mut buffer = [1; 100];
@@ -461,6 +475,7 @@ fn devices_of_the_tree() {
 
 #[test]
 fn a_host_that_is_gone_leaves_the_data() {
+    in_own_process!();
     both(|m| {
         let (r, w) = pipe();
         let handle = m.home.add_handle(r, HandleKind::Stream).expect("handed over");
@@ -472,7 +487,7 @@ fn a_host_that_is_gone_leaves_the_data() {
         thread::sleep(SOON);
         let mut w = File::from(w);
         w.write_all(b"for the next host").expect("room");
-        homefs_support::second(m, |b| {
+        crate::support::second(m, |b| {
             let mut on_b = File::open(b.path(m.home.handle_path(handle))).expect("open");
             drop(hold);
             drop(w);

@@ -1,7 +1,5 @@
 //! A background job's terminal reads stop its group at home.
 
-mod homefs_support;
-
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
@@ -9,8 +7,8 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
+use crate::support::{Join, mounted};
 use homefs::HandleKind;
-use homefs_support::{Join, mounted};
 
 /// A session on a terminal of its own: `bash -m` in the foreground, and a job in the background that
 /// stands for a deputy. The job's first line of output is its process id.
@@ -35,6 +33,7 @@ const SESSION: &str = "import os,sys,time,fcntl,termios,signal\n\
 
 #[test]
 fn a_background_read_stops_the_job_at_home() {
+    in_own_process!();
     mounted(Join::Memory, |m| {
         let pty = nix::pty::openpty(None, None).expect("pty");
         let mut master = File::from(pty.master);
