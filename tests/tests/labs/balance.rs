@@ -172,6 +172,18 @@ fn a_pool_with_common_memory_moves_as_a_whole_and_does_not_come_home_to_part() {
     assert!(history.matches("failed: it shares").count() <= 2, "each worker is asked about once: {history}");
 }
 
+#[test]
+fn the_workers_of_a_pool_get_a_node_each() {
+    require_labs!();
+    let lab = Lab::up_with(3, &["--cpus-per-node", "0.3"]);
+    let pool = "import multiprocessing; multiprocessing.Pool(3).map(sum, [range(9_000_000)] * 9999, 1)";
+    let _pool = lab.start("node1", &format!("sleep 2; exec mosrun python3 -c '{pool}'"));
+    wait_for("workers on both other nodes", || {
+        let all = lab.processes("node1");
+        ["node2", "node3"].iter().all(|node| all.iter().any(|one| one["node"] == *node)).then_some(())
+    });
+}
+
 /// Short programs, three at a time, that begin and end together.
 const BUILD: &str = "seq 100000 > /srv/list; \
                      exec xargs -a /srv/list -n1 -P3 perl -e '$x = ($x * 31 + 7) % 65521 for 1..2_000_000'";

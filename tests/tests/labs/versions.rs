@@ -8,6 +8,17 @@ use crate::{memory_files, pools, steps};
 use systest::lab::Lab;
 use systest::{require_labs, worker};
 
+/// Three nodes, of which node2 has the older build.
+fn lab_with_older_host() -> Lab {
+    let older = std::env::var("OLDER_MIGD").expect("OLDER_MIGD names an older build of migd");
+    let lab = steps::lab();
+    std::fs::copy(older, lab.srv("node2", "older")).expect("copied");
+    lab.sh("node2", "mount --bind /srv/older /run/mos/bin/migd").ok();
+    lab.verb("restart", &["--daemon", "node2"]).ok();
+    lab.await_up("node1", 3);
+    lab
+}
+
 #[test]
 #[ignore = "needs an older migd in OLDER_MIGD"]
 fn jobs_move_between_two_versions_and_outlive_an_upgrade() {
@@ -51,18 +62,32 @@ fn jobs_move_between_two_versions_and_outlive_an_upgrade() {
 #[ignore = "needs an older migd in OLDER_MIGD"]
 fn pools_and_memfds_pass_through_an_older_host() {
     require_labs!();
-    let older = std::env::var("OLDER_MIGD").expect("OLDER_MIGD names an older build of migd");
     let pool =
         format!("{}\none = worker()\nfor step in range(4): work(step); ask(one)\nend([one])", pools::POOL);
     for program in [&pool, memory_files::WRITER] {
-        let lab = steps::lab();
-        std::fs::copy(&older, lab.srv("node2", "older")).expect("copied");
-        lab.sh("node2", "mount --bind /srv/older /run/mos/bin/migd").ok();
-        lab.verb("restart", &["--daemon", "node2"]).ok();
-        lab.await_up("node1", 3);
+        let lab = lab_with_older_host();
         let running = steps::start(&lab, program);
         steps::tour(&lab, &["node3", "node2", "node1", "node2"]);
         steps::go_on(&lab, "closed");
         running.end().ok();
     }
+}
+
+#[test]
+#[ignore = "needs a migd of a protocol before 47 in OLDER_MIGD"]
+fn a_worker_with_a_semaphore_is_kept_from_an_older_host() {
+    require_labs!();
+    let lab = lab_with_older_host();
+    let running = steps::start(
+        &lab,
+        "import multiprocessing; pool = multiprocessing.Pool(1)
+print(pool.apply(os.getpid), file=open('pids', 'w'), flush=True); wait('0'); print(pool.apply(abs, [-7]))",
+    );
+    let worker = steps::children(&lab, 1)[0];
+    for from in ["home", "node3"] {
+        let refused = lab.sh("node1", &format!("migrate {worker} {from} && migrate {worker} node2"));
+        assert!(refused.status == 4 && refused.stderr.contains("older migd"), "{refused:?}");
+    }
+    steps::go_on(&lab, "0");
+    assert_eq!(running.end().ok(), "7\n");
 }

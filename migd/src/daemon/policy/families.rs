@@ -9,6 +9,10 @@ use std::time::Instant;
 
 /// The least demand of a reader that holds its pipeline together. The `tee` behind a build has less.
 const AT_WORK: f64 = 0.1;
+/// The age and the CPU time from which a child counts as a worker, ms.
+const WORKER: (u64, u64) = (3000, 250);
+/// A worker has also used so many times as much as the longest sibling that has ended.
+const OUTLASTS: u64 = 4;
 
 /// The processes of the jobs, as members of their families.
 pub struct Families {
@@ -37,6 +41,7 @@ impl Families {
                 pid = one.parent;
             }
         }
+        let crowds = parents_of_crowds(jobs);
         let member = |process: &Process| {
             let job = jobs.jobs.get(&process.kept.job)?;
             let member = Member {
@@ -45,7 +50,7 @@ impl Families {
                 with: process.with.or((process.node != state.own.name).then_some(process.kept.pid)),
                 demand: process.whole_demand(),
                 used_ms: process.whole_cpu_ms(),
-                starts: starts(process),
+                starts: if crowds.contains(&process.kept.pid) { Starts::LongOnes } else { starts(process) },
                 longest_child_ms: Some(process.children.longest_ms),
                 must_stay: must_stay(state, process, job)
                     || above_checkpoints.contains(&process.kept.pid)
@@ -94,6 +99,22 @@ fn is_in_pipeline(jobs: &Jobs, reader: &Process) -> bool {
     jobs.processes.values().any(|other| other.parent == reader.parent && !other.is_fed)
 }
 
+/// The parents at home that have several workers. A pool that is sized for the cluster would take long to give each of them
+/// the CPU time that otherwise shows a long run.
+fn parents_of_crowds(jobs: &Jobs) -> BTreeSet<i32> {
+    let is_worker = |one: &&Process| {
+        let parent = jobs.processes.get(&one.parent).filter(|parent| parent.with.is_none());
+        one.age_ms >= WORKER.0
+            && one.whole_demand() > 0.5
+            && parent.is_some_and(|it| one.whole_cpu_ms() >= WORKER.1.max(OUTLASTS * it.children.longest_ms))
+    };
+    let (mut seen, mut several) = (BTreeSet::new(), BTreeSet::new());
+    several.extend(
+        jobs.processes.values().filter(is_worker).map(|one| one.parent).filter(|&pid| !seen.insert(pid)),
+    );
+    several
+}
+
 fn starts(process: &Process) -> Starts {
     match (process.children.are_short(), process.children.are_long()) {
         (true, _) => Starts::ShortOnes,
@@ -108,4 +129,35 @@ fn must_stay(state: &State, process: &Process, job: &Job) -> bool {
     let spreads =
         job.spec.spread && (process.is_being_spread() || !state.jobs.processes.contains_key(&process.parent));
     process.kept.locked || job.spec.home || spreads || process.leads_terminal
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::daemon::processes::Stat;
+
+    /// Whether process 10 has a crowd. Its two busy children have used 0.3 s in 4 s, apart from `change`.
+    fn has_crowd(change: fn(&mut Process)) -> bool {
+        let mut jobs = Jobs::default();
+        jobs.register("n1", &Stat { pid: 10, ..Stat::default() }, 0, Default::default());
+        let stat = |(pid, parent)| (pid, Stat { pid, parent, state: 'R', ..Stat::default() });
+        jobs.scanned("n1", &[(10, 1), (11, 10), (12, 10)].map(stat).into(), Instant::now());
+        for process in jobs.processes.values_mut() {
+            process.demand.see(1.0, 60.0);
+            (process.total_cpu_ms, process.age_ms) = (300, 4000);
+            change(process);
+        }
+        parents_of_crowds(&jobs).contains(&10)
+    }
+
+    #[test]
+    fn children_that_have_waited_long_for_a_cpu_count_as_workers() {
+        assert!(has_crowd(|_| ()));
+        assert!(
+            !has_crowd(|one| one.age_ms = if one.kept.pid == 11 { 900 } else { 4000 }),
+            "only one is old"
+        );
+        assert!(!has_crowd(|one| one.children.longest_ms = 200), "their like have ended");
+        assert!(!has_crowd(|one| one.with = Some(10)), "they would have to come home to part");
+    }
 }
