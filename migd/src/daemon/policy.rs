@@ -144,21 +144,34 @@ impl Policy {
     }
 }
 
-/// The node on which this process would be best. Its own node is among the candidates if it may be there.
-pub fn best(state: &State, pid: i32) -> Option<String> {
+/// A move is not worth a smaller gain.
+const CHEAPER: f64 = 0.9;
+
+/// The threads that a move by hand takes along. In the balancer's view they may count for relatives.
+fn demand_of_move(state: &State, process: &loadsched::Process) -> f64 {
+    state.jobs.burden(process.pid).map_or(0.0, |burden| burden.demand).max(process.demand)
+}
+
+/// The node on which this process would be best. Its own node is among the candidates if it may be there. `has_run`: the load
+/// of that node shows the process.
+pub fn best(state: &State, pid: i32, has_run: bool) -> Option<String> {
     let nodes = state.nodes();
     let cluster = view::view(state, &nodes);
     let process = cluster.processes.iter().find(|process| process.pid == pid)?;
+    let process = &loadsched::Process { demand: demand_of_move(state, process), ..process.clone() };
+    let cluster = if has_run { without(&cluster, process) } else { cluster };
     let placement = loadsched::place(&cluster, &state.policy.measured(), process)?;
     let may = |node: usize| process.allowed.is_empty() || process.allowed.contains(&node);
-    let best = placement.candidates.iter().find(|candidate| may(candidate.node))?;
+    let mut allowed = placement.candidates.iter().filter(|candidate| may(candidate.node));
+    let here = allowed.clone().find(|one| has_run && one.node == process.node);
+    let best = allowed.next()?;
+    // A slower node looks as cheap, as its cost counts on a return.
+    let best = here.filter(|here| best.cost_ms >= CHEAPER * here.cost_ms).unwrap_or(best);
     nodes.get(best.node).map(|node| node.name.clone())
 }
 
 /// The node to which a new program of a job that is spread is to go, by the figures as `correct` leaves them. `None`: it stays.
 pub fn best_for_program(state: &State, pid: i32, correct: impl FnOnce(&mut Cluster)) -> Option<String> {
-    /// A move is not worth a smaller gain.
-    const CHEAPER: f64 = 0.9;
     let mut cluster = view::view(state, &state.nodes());
     correct(&mut cluster);
     let process = cluster.processes.iter().find(|process| process.pid == pid)?;
@@ -182,7 +195,7 @@ pub fn wanted(state: &State, pid: i32) -> Option<String> {
     for process in &mut cluster.processes {
         (process.held, process.settled) = (None, None);
         (process.resident_ms, process.terminal_ms) = (None, None);
-        process.demand = process.demand.max(1.0);
+        process.demand = demand_of_move(state, process).max(1.0);
     }
     let settings = Settings { min_age_ms: 0, gain_factor: 0.0, ..state.policy.measured() };
     match loadsched::decide(&cluster, &settings).pop()?.action {

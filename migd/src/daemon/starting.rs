@@ -133,9 +133,11 @@ fn start_of(state: &State, pid: i32) -> Option<String> {
     let spec = &state.jobs.jobs.get(&process.kept.job)?.spec;
     match spec.start_on.as_deref() {
         // The process starts here, but may only run on other nodes.
-        None if !spec.any_of.is_empty() && !state.names(spec, &state.own.name) => policy::best(state, pid),
+        None if !spec.any_of.is_empty() && !state.names(spec, &state.own.name) => {
+            policy::best(state, pid, false)
+        }
         None => None,
-        Some("best") => policy::best(state, pid),
+        Some("best") => policy::best(state, pid, false),
         Some(node) => match state.destination(node) {
             Ok(Destination::Node(name)) => Some(name),
             _ => None,

@@ -302,7 +302,7 @@ async fn migrate(
 fn node_for(daemon: &Daemon, pid: i32, destination: &Destination) -> Option<String> {
     match destination {
         Destination::Node(name) => Some(name.clone()),
-        Destination::Best => policy::best(&daemon.lock(), pid),
+        Destination::Best => policy::best(&daemon.lock(), pid, true),
         Destination::Balance => policy::wanted(&daemon.lock(), pid),
     }
 }

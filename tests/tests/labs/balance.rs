@@ -287,3 +287,16 @@ fn who_fills_its_node_leaves_before_it_is_full() {
     assert!(same["differences"].as_array().is_some_and(Vec::is_empty), "{same}");
     assert!(same["moves_before"].as_u64() > Some(0), "{same}");
 }
+
+#[test]
+fn a_process_is_not_its_own_rival_for_the_best_node() {
+    require_labs!();
+    let lab = Lab::up_with(2, &["--cpus-per-node", "0.4,0.22"]);
+    lab.sh("node1", "mosctl policy set balance=off").ok();
+    let _job = lab.start("node1", "exec mosrun -J loop perl -e '1 while 1'");
+    lab.await_job("node1", "loop");
+    lab.sh("node1", "sleep 4; migrate job:loop best").ok();
+    assert_eq!(lab.job("node1", "loop").expect("it runs")["node"], "node1");
+    lab.sh("node1", "migrate job:loop node2 && sleep 2 && migrate job:loop best").ok();
+    assert_eq!(lab.job("node1", "loop").expect("it runs")["node"], "node1");
+}
