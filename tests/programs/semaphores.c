@@ -101,6 +101,12 @@ static void calls(void) {
         assert((is_killed ? kill(child, SIGKILL) : sem_post(tally)) == 0);
         assert(wait(&status) == child && status == is_killed * SIGKILL);
     }
+    // Signals come faster than home can answer.
+    if (fork() == 0) exit(usleep(100000) || sem_post(tally));
+    on_alarm(nothing, SA_RESTART, 100, 100);
+    assert(sem_wait(tally) == 0);
+    ualarm(0, 0);
+    assert(wait(&status) > 0 && status == 0);
     // Only home can make the next two accesses.
     close(creat("stores", 0666));
     await("stores.on");

@@ -14,11 +14,12 @@ pub fn file_of(vma: &Vma) -> Option<&MappedFile> {
     (vma.shared && file.may_write && is_first_page && file.path.starts_with(b"/dev/shm/sem.")).then_some(file)
 }
 
-/// Opens the file of a mapping for reading and writing.
-pub fn open(pid: i32, vma: &Vma) -> io::Result<File> {
+/// Opens the file of a mapping. A process that runs may have mapped any other file there since, so only a frozen one's is to be
+/// opened for writing.
+pub fn open(pid: i32, vma: &Vma, writes: bool) -> io::Result<File> {
     File::options()
         .read(true)
-        .write(true)
+        .write(writes)
         .open(format!("/proc/{pid}/map_files/{:x}-{:x}", vma.start, vma.end))
 }
 
@@ -28,7 +29,7 @@ pub fn common(family: &Family, mappings: &[(i32, &Vma)]) -> Vec<(u64, u64)> {
     for &(pid, vma) in mappings {
         if let Some(key) = file_of(vma).map(|file| (file.dev, file.ino))
             && all.iter().all(|(known, ..)| *known != key)
-            && let Ok(file) = open(pid, vma)
+            && let Ok(file) = open(pid, vma, false)
             && semaphore::has_its_size(file.as_fd())
         {
             let was_served = semaphore::is_served(file.as_fd());

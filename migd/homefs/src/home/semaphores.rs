@@ -97,11 +97,16 @@ pub(super) fn answer(call: &mut Call<'_>, id: u64, body: Reader<'_>) -> Answer<D
     Ok(Done::Reply)
 }
 
+/// Whether the bytes for which a guest waits have another value by now.
+fn is_free(handle: &Handle, access: Access, value: u32) -> Answer<bool> {
+    Ok(access.apply(semaphore_of(handle)?.word(access.offset)?) != u64::from(value))
+}
+
 /// Sleeps in a guest's place, in one queue with the processes at home.
 fn wait(call: &mut Call<'_>, handle: Arc<Handle>, access: Access, value: u32) -> Answer<()> {
     loop {
         if call.wait.as_ref().is_some_and(|wait| wait.is_cancelled()) {
-            return Err(Errno::EINTR);
+            return Err(if is_free(&handle, access, value)? { Errno::EAGAIN } else { Errno::EINTR });
         }
         match semaphore_of(&handle)?.wait(access.offset, value) {
             Err(Errno::EINTR) => {}
@@ -111,9 +116,7 @@ fn wait(call: &mut Call<'_>, handle: Arc<Handle>, access: Access, value: u32) ->
     // The guest may have given up its wait just now. Then the wake-up belongs to the next sleeper.
     let pass_on = move || {
         std::thread::sleep(TAKEN_WITHIN);
-        let semaphore = semaphore_of(&handle)?;
-        let is_free = access.apply(semaphore.word(access.offset)?) != u64::from(value);
-        if is_free { semaphore.wake(access.offset, 1) } else { Ok(0) }
+        if is_free(&handle, access, value)? { semaphore_of(&handle)?.wake(access.offset, 1) } else { Ok(0) }
     };
     if let Err(work) = call.shared.waiters.run(Box::new(move |_| _ = pass_on())) {
         work(call.thread);

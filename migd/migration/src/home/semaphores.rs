@@ -36,7 +36,7 @@ impl Home {
                     file_of(vma).and_then(|file| staying.iter().position(|&it| it == (file.dev, file.ino)));
                 let Some(path) = place.map(|place| &mut paths[place]) else { continue };
                 if path.is_empty() {
-                    let added = open(image.pid, vma).and_then(|file| view.add_semaphore(file.into()));
+                    let added = open(image.pid, vma, true).and_then(|file| view.add_semaphore(file.into()));
                     let added =
                         added.map_err(|error| MoveError::while_("keeping a semaphore at home", error))?;
                     *path = added.into_os_string().into_vec();

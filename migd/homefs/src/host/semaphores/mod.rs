@@ -147,6 +147,14 @@ impl HostView {
                         .wire
                         .send(&frame(InHeader::word(op::INTERRUPT, 0, 0), &read.unique.to_le_bytes()));
                 }
+                // Signals may come faster than answers. A thread that only repeated its call would never get on.
+                if restart::is_interrupted(regs)
+                    && stop.is_ok()
+                    && !Seizing::awaits(read.pid as i32)
+                    && matches!(woken.answer.wait(), Ok(_) | Err(Errno::EAGAIN))
+                {
+                    regs.set_rax(0);
+                }
                 stop
             }
             _ => Err(Errno::ENOSYS),
