@@ -275,7 +275,7 @@ fn inspect_prepared(
     tree::threads(pid, &status, seen, rules, &mut blockers);
     timers::blockers(face, family, &mut blockers);
     mappings::blockers(&vmas, rules, &mut blockers);
-    // A move can leave semaphores at home. It asks `shared_outside` about those that go along.
+    // A move can leave semaphores at home, and asks `shared_outside` about those that go along.
     let may_stay = |vma: &Vma| rules == Rules::Homed && semaphores::file_of(vma).is_some();
     let carried: Cow<'_, [Vma]> = match vmas.iter().any(may_stay) {
         true => vmas.iter().filter(|vma| !may_stay(vma)).cloned().collect(),

@@ -1,4 +1,4 @@
-//! What both sides know of POSIX semaphores that stay at home (`docs/internals/semaphores.md`).
+//! Names, nodes and requests of POSIX semaphores that stay at home (`docs/internals/semaphores.md`).
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
@@ -34,7 +34,7 @@ pub fn semaphore_at(path: &[u8]) -> Option<u64> {
     handle_named(path.strip_prefix(b"/.migd-")?.splitn(2, |&byte| byte == b'/').nth(1)?)
 }
 
-/// Something that a guest does with some bytes of a semaphore.
+/// An operation of a guest on some bytes of a semaphore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
     Load,

@@ -33,7 +33,7 @@ pub(super) struct Cleared {
     pids: BTreeSet<i32>,
     /// The number of writers that had come to guarded files by then.
     writers: u64,
-    /// The semaphores that others have too. They stay at home, so they are not among `keys`.
+    /// The semaphores that others have too, which stay at home and are not among `keys`.
     semaphores: Vec<Key>,
 }
 

@@ -53,7 +53,7 @@ fn node_at(tid: i32, address: u64) -> Option<u64> {
 }
 
 impl HostView {
-    /// Refuses the READ of a semaphore's page, and does what the thread has wanted the page for.
+    /// Refuses the READ of a semaphore's page, and has home make the access that caused the READ.
     pub(super) fn use_semaphore(&self, read: &InHeader) -> io::Result<()> {
         // The thread may ask for the page once more before it stops.
         self.attention.call_back();
