@@ -153,7 +153,7 @@ async fn serve_peer(daemon: &Arc<Daemon>, stream: PeerStream) -> io::Result<()> 
         match message.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?? {
             PeerMessage::Gossip(packet) => {
                 // A full queue loses a packet, as a network would.
-                let _ = daemon.membership.try_send(membership::Input::Packet(packet));
+                let _ = daemon.membership.try_send(membership::Input::Packet { from: name.clone(), packet });
             }
             PeerMessage::Load(bytes) => daemon.news_heard(&name, &bytes),
             PeerMessage::Ask { id, question } => {

@@ -12,7 +12,7 @@ use rand::rngs::StdRng;
 use serde::{Deserialize, Serialize};
 use setup::config::{MEMBERS_FILE, parse_address};
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, HashMap};
+use std::collections::{BinaryHeap, HashMap, HashSet};
 use std::fs;
 use std::net::SocketAddr;
 use std::num::{NonZeroU32, NonZeroUsize};
@@ -32,6 +32,9 @@ const SEED_SOON: Duration = Duration::from_millis(300);
 /// The age at which we decide a suspicion ourselves. The node that raised it has got a new identity since, and `foca`
 /// forgets all timers then.
 const UNDECIDED: Duration = Duration::from_secs(6);
+/// How long a member is only a suspect after a third node has surprised us with its end. A node that was cut off for some seconds
+/// declares all others down, and each of them has to object.
+const RUMOUR: Duration = Duration::from_secs(2);
 /// How often the protocol's view is looked at, at most. Something happens each second as long as there are other nodes.
 const LOOK_EVERY: Duration = Duration::from_millis(400);
 /// The most timers that may wait. `foca` has a handful for each member.
@@ -79,8 +82,8 @@ impl foca::Identity for Identity {
 /// A message to the membership task.
 #[derive(Debug)]
 pub enum Input {
-    /// A packet from a peer.
-    Packet(Vec<u8>),
+    /// A packet from the peer with this name.
+    Packet { from: String, packet: Vec<u8> },
     /// This node leaves the cluster. Answered when the others have been told.
     Leave(oneshot::Sender<()>),
     /// The saved members are to be read again: `mosctl cluster forget` may have removed one.
@@ -140,6 +143,8 @@ struct Driver {
     is_healing: bool,
     /// The members under suspicion, and since when.
     suspects: Vec<(foca::Member<Identity>, Instant)>,
+    /// The members that are down by a rumour, and since when.
+    rumours: Vec<(Identity, Instant)>,
     /// `foca`'s timer for telling changes, five times a second. It is kept here while there are none.
     resting: Option<Timer<Identity>>,
     published: Vec<Member>,
@@ -162,6 +167,7 @@ pub async fn run(daemon: Arc<Daemon>, mut inputs: mpsc::Receiver<Input>) {
         saved,
         is_healing: false,
         suspects: Vec::new(),
+        rumours: Vec::new(),
         resting: None,
         published: Vec::new(),
         looked: Instant::now(),
@@ -181,7 +187,7 @@ pub async fn run(daemon: Arc<Daemon>, mut inputs: mpsc::Receiver<Input>) {
         };
         tokio::select! {
             input = inputs.recv() => match input {
-                Some(Input::Packet(bytes)) => driver.packet(&bytes),
+                Some(Input::Packet { from, packet }) => driver.packet(&from, &packet),
                 Some(Input::Leave(done)) => {
                     let result = driver.foca.leave_cluster(&mut driver.runtime);
                     driver.settle(result);
@@ -216,9 +222,15 @@ pub async fn run(daemon: Arc<Daemon>, mut inputs: mpsc::Receiver<Input>) {
 }
 
 impl Driver {
-    fn packet(&mut self, bytes: &[u8]) {
+    fn packet(&mut self, from: &str, bytes: &[u8]) {
         let result = self.foca.handle_data(bytes, &mut self.runtime);
-        self.settle(result);
+        self.settle_word_of(Some(from), result);
+    }
+
+    /// Whether the word of `teller` that a member is down comes as a surprise. A node that leaves tells so itself.
+    fn is_rumour(&self, teller: &str, member: &Identity) -> bool {
+        let mut suspects = self.suspects.iter().filter(|(_, since)| since.elapsed() >= RUMOUR);
+        teller != member.name && !suspects.any(|(suspect, _)| suspect.id() == member)
     }
 
     fn timers_due(&mut self) {
@@ -239,6 +251,11 @@ impl Driver {
 
     /// Carries out what `foca` wants: packets, timers and notifications.
     fn settle(&mut self, result: Result<(), foca::Error>) {
+        self.settle_word_of(None, result);
+    }
+
+    /// Like [`Driver::settle`]. `teller`: the node whose packet is the cause.
+    fn settle_word_of(&mut self, teller: Option<&str>, result: Result<(), foca::Error>) {
         if let Err(error) = result {
             tracing::debug!(%error, "membership");
         }
@@ -257,15 +274,15 @@ impl Driver {
         let (mut changed, mut renewed) = (false, None);
         while let Some(notification) = self.runtime.to_notify() {
             match notification {
-                OwnedNotification::MemberUp(id) => {
-                    self.is_healing = true;
-                    tracing::info!(node = id.name, address = %id.address, "up")
-                }
+                OwnedNotification::MemberUp(_) => self.is_healing = true,
                 OwnedNotification::MemberDown(id) => {
-                    tracing::warn!(node = id.name, address = %id.address, "down");
+                    if teller.is_some_and(|teller| self.is_rumour(teller, &id)) {
+                        self.rumours.push((id, now));
+                    }
                 }
                 OwnedNotification::Rename(_, id) => {
-                    if self.may_say(id.address) {
+                    let was_gone = self.rumours.iter().all(|(old, _)| old.address != id.address);
+                    if was_gone && self.may_say(id.address) {
                         tracing::info!(node = id.name, address = %id.address, "came back");
                     }
                 }
@@ -342,12 +359,19 @@ impl Driver {
         let own = self.foca.identity().address;
         let others =
             || self.foca.iter_membership_state().filter(|m| m.id().address != own && !m.id().name.is_empty());
+        self.rumours.retain(|(_, since)| since.elapsed() < RUMOUR);
+        let state =
+            |member: &foca::Member<Identity>| match self.rumours.iter().any(|(id, _)| id == member.id()) {
+                true => State::Suspect,
+                false => member.state(),
+            };
         let known = self.published.iter().map(|member| (&member.identity, member.state));
-        if others().map(|member| (member.id(), member.state())).eq(known) {
+        if others().map(|member| (member.id(), state(member))).eq(known) {
             return;
         }
         let members: Vec<Member> =
-            others().map(|m| Member { identity: m.id().clone(), state: m.state() }).collect();
+            others().map(|m| Member { identity: m.id().clone(), state: state(m) }).collect();
+        log_changes(&self.published, &members);
         self.published.clone_from(&members);
         let up: Vec<Identity> =
             members.iter().filter(|m| m.state != State::Down).map(|m| m.identity.clone()).collect();
@@ -403,6 +427,18 @@ impl Driver {
             let stranger = Identity { address, bump: 0, name: String::new() };
             let result = self.foca.announce(stranger, &mut self.runtime);
             self.settle(result);
+        }
+    }
+}
+
+fn log_changes(before: &[Member], now: &[Member]) {
+    let was_up: HashSet<SocketAddr> =
+        before.iter().filter(|one| one.state != State::Down).map(|one| one.identity.address).collect();
+    for Member { identity: Identity { name, address, .. }, state } in now {
+        match (was_up.contains(address), *state != State::Down) {
+            (false, true) => tracing::info!(node = name, %address, "up"),
+            (true, false) => tracing::warn!(node = name, %address, "down"),
+            _ => {}
         }
     }
 }

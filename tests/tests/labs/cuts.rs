@@ -285,3 +285,25 @@ fn a_guest_that_holds_a_folder_ends_with_its_shepherd() {
     });
     lab.sh("node1", "pkill -CONT -f '[s]hepherd home'").ok();
 }
+
+#[test]
+fn a_node_that_was_cut_off_does_not_take_others_down() {
+    require_labs!();
+    let lab = Lab::up(4);
+    let downs = |node| -> Vec<String> {
+        lab.verb("logs", &[node])
+            .ok()
+            .lines()
+            .filter(|line| line.contains(": down node="))
+            .map(Into::into)
+            .collect()
+    };
+    lab.verb("partition", &["node2"]).ok();
+    // Its verdicts are due just after the link is back.
+    std::thread::sleep(std::time::Duration::from_secs(5));
+    lab.verb("heal", &[]).ok();
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    lab.await_up("node2", 4);
+    let all = ["node1", "node3", "node4"].map(downs).concat();
+    assert!(all.iter().all(|line| line.contains("node2")), "{all:?}");
+}
