@@ -5,23 +5,43 @@
 
 /// After this time all homes have heard of the node's new load, ms.
 const TOLD_MS: u64 = 2500;
+/// How long a home may go on with its moves although another one waits, ms.
+const TURN_MS: u64 = 1500;
+/// How long the next turn is kept for a home that was refused, ms. It asks again within that time.
+const CLAIM_MS: u64 = 4500;
 
 /// The gate of one node for moves that a balancer wants. Moves by hand, homecomings and evictions need not ask.
 #[derive(Debug, Clone, Default)]
 pub struct Gate {
-    last: Option<(u64, u64)>,
+    turn: Option<Turn>,
+    /// The home that comes next, and the time of its last question. Otherwise a home whose jobs take turns could keep all others out.
+    next: Option<(u64, u64)>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Turn {
+    home: u64,
+    first_ms: u64,
+    last_ms: u64,
 }
 
 impl Gate {
     /// Asks whether a guest of this home (any number that stands for it) may come or go at this moment. If it may, the
     /// other homes have to wait. `now_ms`: a clock that never goes back.
     pub fn ask(&mut self, home: u64, now_ms: u64) -> bool {
-        let free =
-            self.last.is_none_or(|(last, at_ms)| last == home || now_ms.saturating_sub(at_ms) >= TOLD_MS);
-        if free {
-            self.last = Some((home, now_ms));
+        let since = |at_ms: u64| now_ms.saturating_sub(at_ms);
+        let is_next = self.next.is_none_or(|(next, at_ms)| next == home || since(at_ms) >= CLAIM_MS);
+        let turn = self.turn.filter(|turn| since(turn.last_ms) < TOLD_MS);
+        let may =
+            turn.map_or(is_next, |turn| turn.home == home && (is_next || since(turn.first_ms) < TURN_MS));
+        if may {
+            self.turn =
+                Some(Turn { home, first_ms: turn.map_or(now_ms, |turn| turn.first_ms), last_ms: now_ms });
         }
-        free
+        if is_next {
+            self.next = (!may).then_some((home, now_ms));
+        }
+        may
     }
 }
 
@@ -35,5 +55,22 @@ mod tests {
         assert!(gate.ask(1, 0) && gate.ask(1, 100));
         assert!(!gate.ask(2, 2000), "the others have not heard yet");
         assert!(gate.ask(2, 2700) && !gate.ask(1, 2800));
+    }
+
+    #[test]
+    fn a_home_that_never_rests_lets_another_one_in() {
+        let mut gate = Gate::default();
+        let passes = |second: &u64| {
+            gate.ask(1, second * 1000);
+            second % 4 == 1 && gate.ask(2, second * 1000 + 100)
+        };
+        assert_eq!((0..60).find(passes), Some(5));
+    }
+
+    #[test]
+    fn a_home_that_does_not_ask_again_loses_its_turn() {
+        let mut gate = Gate::default();
+        assert!(gate.ask(1, 0) && !gate.ask(2, 100) && gate.ask(1, 1000));
+        assert!(!gate.ask(1, 4000) && gate.ask(1, 5000));
     }
 }
