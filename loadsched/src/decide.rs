@@ -107,9 +107,13 @@ fn balance(cluster: &Cluster, settings: &Settings, places: &mut Places, index: u
         }
     }
     let drained = cluster.nodes[process.node].draining;
-    let in_vain = !drained && process.resident_ms.is_some_and(|ms| ms < process.stay_ms);
+    let is_misplaced = process.home.or(cluster.home) == Some(process.node)
+        && !process.allowed.is_empty()
+        && !process.allowed.contains(&process.node);
+    let must_go = drained || is_misplaced;
+    let in_vain = !must_go && process.resident_ms.is_some_and(|ms| ms < process.stay_ms);
     let patient = Reason::Resident { wanted_ms: process.stay_ms, took_ms: process.last_move_ms };
-    if process.wish.is_none() && !drained && places.has_the_best(process) {
+    if process.wish.is_none() && !must_go && places.has_the_best(process) {
         decision.reason = if in_vain { patient } else { Reason::Best };
         return decision;
     }
@@ -125,6 +129,8 @@ fn balance(cluster: &Cluster, settings: &Settings, places: &mut Places, index: u
     };
     decision.reason = if drained {
         Reason::Drained
+    } else if is_misplaced {
+        Reason::Misplaced
     } else if away::is_slower(cluster, places, process, &here, &there) {
         Reason::SlowerAway
     } else if there.cost_ms >= here.cost_ms {
@@ -142,7 +148,7 @@ fn balance(cluster: &Cluster, settings: &Settings, places: &mut Places, index: u
     } else {
         Reason::Cheaper
     };
-    let moves = matches!(decision.reason, Reason::Drained | Reason::ToItsFiles | Reason::Cheaper);
+    let moves = must_go || matches!(decision.reason, Reason::ToItsFiles | Reason::Cheaper);
     if in_vain && !(moves && is_sure(places, &who, &here, &there)) {
         decision.reason = patient;
     } else if moves {

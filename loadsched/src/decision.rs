@@ -65,6 +65,8 @@ pub enum Reason {
     Memory,
     /// The process' node is being emptied.
     Drained,
+    /// The process has come to a home that is not among its nodes.
+    Misplaced,
     /// One process too many shares the CPUs of a node. The process moves from there to a node whose processes share
     /// theirs from then on, so that all get the same in the long run.
     PassedOn,
@@ -266,6 +268,7 @@ impl Decision {
             Reason::ToItsFiles => format!("it mostly reads and writes files of {there}, and is drawn there"),
             Reason::Memory => format!("{here} is short of memory; {there} has room"),
             Reason::Drained => format!("{here} is being emptied; {there} has room"),
+            Reason::Misplaced => format!("{here} is not among the nodes of its job (`-j`); {there} has room"),
         }
     }
 }

@@ -166,7 +166,14 @@ pub fn movers(family: &[Member]) -> Vec<Member> {
     let parent = |child: &Member| together.iter().find(|other| other.pid == child.parent);
     let is_long = |one: &Member| parent(one).is_none_or(|parent| parent.is_long(one.used_ms));
     let goes = |one: &&Member| matches!(parts[&one.pid], Part::Alone | Part::Leads) && one.demand >= LITTLE;
-    together.iter().filter(goes).filter(|one| is_long(one)).copied().collect()
+    let with_followers = |one: &Member| {
+        let followers = together.iter().filter(|other| parts[&other.pid] == Part::Follows(one.pid));
+        Member {
+            used_ms: followers.map(|other| other.used_ms).fold(one.used_ms, u64::saturating_add),
+            ..*one
+        }
+    };
+    together.iter().filter(goes).map(with_followers).filter(is_long).collect()
 }
 
 /// A process or a family that could move by itself.
@@ -174,6 +181,8 @@ pub fn movers(family: &[Member]) -> Vec<Member> {
 struct Work {
     demand: f64,
     used_ms: u64,
+    /// Its parent starts long ones. The script above that parent has no say, whatever else it has started.
+    is_long: bool,
 }
 
 /// The work of a process and its descendants, as far as it can move.
@@ -186,7 +195,8 @@ struct Branch {
 
 fn part(member: &Member, below: Vec<Branch>) -> (Part, Branch) {
     let used_ms = below.iter().flat_map(|branch| &branch.works).map(|work| work.used_ms).sum::<u64>();
-    let whole = Work { demand: member.demand, used_ms: member.used_ms.saturating_add(used_ms) };
+    let whole =
+        Work { demand: member.demand, used_ms: member.used_ms.saturating_add(used_ms), is_long: false };
     let own = |is_tied: bool| Branch { works: vec![whole], is_tied };
     let is_tied = member.must_stay || member.with.is_some();
     if below.is_empty() {
@@ -194,8 +204,9 @@ fn part(member: &Member, below: Vec<Branch>) -> (Part, Branch) {
     }
     let is_tied = is_tied || below.iter().any(|branch| branch.is_tied);
     let works = below.into_iter().flat_map(|branch| branch.works);
+    let works = works.map(|work| Work { is_long: work.is_long || member.starts == Starts::LongOnes, ..work });
     let works: Vec<Work> = works.filter(|work| work.demand >= LITTLE).collect();
-    let alone = works.iter().filter(|work| member.is_long(work.used_ms));
+    let alone = works.iter().filter(|work| work.is_long || member.is_long(work.used_ms));
     let (count, theirs) = alone.fold((0, 0.0), |(count, sum), work| (count + 1, sum + work.demand));
     let rest = (member.demand - theirs).max(0.0);
     let is_one = count == 0 || count == 1 && rest < LITTLE || rest >= theirs;
@@ -287,6 +298,29 @@ mod tests {
             of(&[parent, old(11, 10, 1.0), old(12, 10, 1.0)])[0]
         };
         assert_eq!([300, 3000].map(with_parent), [LetsGo, Leads]);
+    }
+
+    #[test]
+    fn a_script_around_a_pool_does_not_keep_it_together() {
+        let script = Member { starts: Starts::ShortOnes, ..old(9, 1, 2.0) };
+        let pool = Member { starts: Starts::LongOnes, ..member(10, 9, 2.0) };
+        assert_eq!(
+            of(&[script, pool, member(11, 10, 1.0), member(12, 10, 1.0)]),
+            [LetsGo, LetsGo, Alone, Alone]
+        );
+    }
+
+    #[test]
+    fn workers_behind_shells_of_their_own_part_too() {
+        let family = [
+            member(10, 1, 2.0),
+            member(11, 10, 1.0),
+            member(12, 10, 1.0),
+            old(13, 11, 1.0),
+            old(14, 12, 1.0),
+        ];
+        let found: Vec<_> = movers(&family).iter().map(|one| (one.pid, one.used_ms)).collect();
+        assert_eq!(found, [(11, 5000), (12, 5000)]);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use crate::cost::{Load, Places};
 use crate::decision::{Action, Decision, Numbers, Reason};
 use crate::sane::amount;
-use crate::{Cluster, Settings};
+use crate::{Cluster, Process, Settings};
 
 /// Falling memory is projected so far ahead, s, because a move takes its time.
 const AHEAD_SECS: f64 = 5.0;
@@ -49,9 +49,9 @@ fn relieve(
     };
     let mut fitting: Vec<usize> = order.iter().filter(movable).copied().collect();
     fitting.sort_by_key(|index| {
-        let bytes = cluster.processes[*index].mem_bytes;
+        let Process { mem_bytes: bytes, is_divisible, .. } = cluster.processes[*index];
         let clears = bytes as f64 >= deficit;
-        (!clears, if clears { bytes } else { u64::MAX - bytes })
+        (is_divisible, !clears, if clears { bytes } else { u64::MAX - bytes })
     });
     fitting.into_iter().find_map(|index| {
         let process = &cluster.processes[index];

@@ -165,6 +165,9 @@ pub struct Process {
     pub movers: u32,
     /// CPU time that each of them has used at least, ms.
     pub mover_ms: u64,
+    /// The process stands for a family whose members may leave by themselves if memory is short. They go first: the whole
+    /// family would take its growth along.
+    pub is_divisible: bool,
     /// The owner says that the process computes: it counts as wanting a CPU, whatever it does at the moment.
     pub cpu_bound: bool,
     /// The owner says that the process mostly does I/O: once at home, it stays there.

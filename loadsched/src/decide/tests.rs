@@ -182,6 +182,26 @@ fn memory_goes_before_load() {
 }
 
 #[test]
+fn a_member_leaves_for_memory_before_its_whole_family() {
+    let mut cluster = two(1.0, 0.0);
+    cluster.nodes[0].mem_available_bytes = 100 << 20;
+    cluster.processes = vec![
+        Process { mem_bytes: 150 << 20, is_divisible: true, ..process(1) },
+        Process { mem_bytes: 50 << 20, settled: Some("it follows".into()), ..process(2) },
+    ];
+    let decision = decide(&cluster, &Settings::default())[0];
+    assert_eq!((decision.pid, decision.reason), (2, Reason::Memory));
+}
+
+#[test]
+fn a_process_leaves_an_idle_home_that_is_not_among_its_nodes() {
+    let mut cluster = Cluster { home: Some(0), ..two(1.0, 2.0) };
+    assert_eq!(first(&cluster).0, Action::Stay);
+    cluster.processes[0].allowed = vec![1];
+    assert_eq!(first(&cluster).0, Action::Move(1));
+}
+
+#[test]
 fn who_is_settled_leaves_for_memory_only() {
     let mut cluster = two(4.0, 0.0);
     cluster.processes[0].settled = Some("the balancer is off".into());

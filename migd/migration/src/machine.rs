@@ -101,16 +101,18 @@ impl Machine {
 
     /// The resources that are offered at this moment. `own_rss` are bytes that this node's processes use,
     /// which count against a share of memory that was told rather than found.
-    pub fn offer(&self, own_rss: u64) -> Offer {
+    /// `retained`: bytes in use that count as available.
+    pub fn offer(&self, own_rss: u64, retained: u64) -> Offer {
         let memory = Memory::parse(&fs::read_to_string("/proc/meminfo").unwrap_or_default());
         let (mut total, mut available) = (memory.total, memory.available);
         for (_, limit, used) in self.memory_limits() {
             total = total.min(limit);
             available = available.min(limit.saturating_sub(used));
         }
+        available = available.saturating_add(retained).min(total);
         if let Some(told) = self.told_mem {
             total = told;
-            available = available.min(told.saturating_sub(own_rss));
+            available = available.min(told.saturating_sub(own_rss.saturating_sub(retained)));
         }
         Offer {
             cpus: self.cpus(),
@@ -415,7 +417,7 @@ mod tests {
             machine.memory_limits().map(|(_, limit, used)| (limit, used)).collect::<Vec<_>>(),
             [(1 << 30, 200_000_000)]
         );
-        let all = machine.offer(0);
+        let all = machine.offer(0, 0);
         assert!(all.mem_total_bytes <= 1 << 30 && all.mem_available_bytes > 0);
         write("memory.limit_in_bytes", "5000\n");
         write("memory.usage_in_bytes", "4000\n");
@@ -429,9 +431,9 @@ mod tests {
 
     #[test]
     fn this_machine_offers_something() {
-        let offer = Machine::find(None, None).offer(0);
+        let offer = Machine::find(None, None).offer(0, 0);
         assert!(offer.cpus > 0.0 && offer.mem_total_bytes > 0 && offer.mem_available_bytes > 0, "{offer:?}");
-        let share = Machine::find(Some(0.5), Some(64 << 20)).offer(16 << 20);
+        let share = Machine::find(Some(0.5), Some(64 << 20)).offer(16 << 20, 0);
         assert_eq!((share.cpus, share.mem_total_bytes, share.mem_available_bytes), (0.5, 64 << 20, 48 << 20));
         assert!((1000..=1_000_000).contains(&measure()));
     }

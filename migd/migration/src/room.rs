@@ -19,7 +19,7 @@ impl Room {
     /// Whether there is room at this moment.
     pub fn is_there(&mut self) -> bool {
         self.looked = Some(Instant::now());
-        let offer = self.machine.get_or_insert_with(|| Machine::find(None, None)).offer(0);
+        let offer = self.machine.get_or_insert_with(|| Machine::find(None, None)).offer(0, 0);
         offer.mem_available_bytes > offer.mem_total_bytes / LEFT
     }
 

@@ -111,6 +111,13 @@ fn features_of(cpuinfo: &str) -> Vec<String> {
     found
 }
 
+impl State {
+    /// The memory that is retained for guests that have gone home, bytes.
+    pub fn kept_bytes(&self) -> u64 {
+        self.kept.values().map(|kept| kept.bytes).fold(0, u64::saturating_add)
+    }
+}
+
 /// Answers another daemon that wants to send a guest.
 pub fn answer(daemon: &Daemon, from: &str, guest: Coming) -> Answer {
     let Coming { token, home, pid, bytes, worked_ms, cpu, is_named, by_balancer } = guest;
@@ -150,17 +157,12 @@ pub fn answer(daemon: &Daemon, from: &str, guest: Coming) -> Answer {
     let free = state.own.mem_available_bytes.saturating_sub(coming).saturating_sub(keep);
     // Before the first look at `/proc`, the node's memory is not known. It will be when the next guest asks.
     if state.own.mem_total_bytes > 0 && bytes > free {
-        // Memory retained for guests that have gone home is given back if a new guest needs it.
-        let kept = state.kept.values().map(|kept| kept.bytes).fold(0, u64::saturating_add);
-        let is_enough = bytes <= free.saturating_add(kept);
-        if is_enough {
-            state.kept.drain().for_each(|(_, kept)| kept.give_back());
-        }
-        let mib = |bytes: u64| bytes >> 20;
-        if !is_enough {
-            let why = format!("it needs {} MiB and {} MiB are free there", mib(bytes), mib(free));
-            return refused(LIMITED, why);
-        }
+        let why = format!("it needs {} MiB and {} MiB are free there", bytes >> 20, free >> 20);
+        return refused(LIMITED, why);
+    }
+    // Memory retained for guests that have gone home counts as free, and is given back if a new guest needs it.
+    if bytes > free.saturating_sub(state.kept_bytes()) {
+        state.kept.drain().for_each(|(_, kept)| kept.give_back());
     }
     if by_balancer && !is_first(&mut state, from) {
         return refused("policy", SOMEBODY_FIRST.into());

@@ -241,7 +241,7 @@ impl Jobs {
         self.departed = gone.collect();
         for (child, _) in self.departed.values() {
             if let Some(parent) = self.processes.get_mut(&child.parent) {
-                parent.children.longest_ms = parent.children.longest_ms.max(child.whole_cpu_ms());
+                parent.children.departed(child.whole_cpu_ms(), parent.age_ms);
             }
         }
         self.processes.retain(|_, process| alive(process));
@@ -491,8 +491,12 @@ impl Jobs {
 
     /// The load that a move of `pid` takes from one node to another.
     pub fn burden(&self, pid: i32) -> Option<Burden> {
+        self.burden_of(pid, &self.moves_with(pid))
+    }
+
+    /// Like [`Jobs::burden`], for a caller that knows the `members` that move.
+    pub fn burden_of(&self, pid: i32, members: &[i32]) -> Option<Burden> {
         let first = self.processes.get(&pid)?;
-        let members = self.moves_with(pid);
         let members = || members.iter().filter_map(|pid| self.processes.get(pid));
         // The average of the whole family has programs that nobody has looked at. The members' own ones show new workers at once,
         // as the node's load does.
@@ -507,10 +511,9 @@ impl Jobs {
         Some(Burden { demand, cpu_ms, rss_bytes, apart_bytes })
     }
 
-    /// Whether the processes that move with `pid` have run for long enough to show what they do. The busiest of them
+    /// Whether processes that move together have run for long enough to show what they do. The busiest of them
     /// speaks for all: a parent that only waits for its workers uses no CPU time.
-    pub fn show_what_they_do(&self, pid: i32) -> bool {
-        let members = self.moves_with(pid);
+    pub fn show_what_they_do(&self, members: &[i32]) -> bool {
         let members = members.iter().filter_map(|pid| self.processes.get(pid));
         let busiest = members.max_by(|one, other| one.cpu_pct.total_cmp(&other.cpu_pct));
         busiest.is_some_and(|process| process.home_calls.is_known())
@@ -537,13 +540,12 @@ impl Jobs {
 
     /// A process and its descendants that belong to jobs.
     pub fn family(&self, pid: i32) -> Vec<i32> {
-        let mut family = vec![pid];
-        let mut at = 0;
-        while at < family.len() {
-            let children = self.processes.values().filter(|p| p.parent == family[at]).map(|p| p.kept.pid);
-            let fresh: Vec<i32> = children.filter(|child| !family.contains(child)).collect();
-            family.extend(fresh);
-            at += 1;
+        let (mut family, mut parents) = (vec![pid], vec![pid]);
+        while !parents.is_empty() {
+            // A circle of parents, which only a changing `/proc` can show, leads back to the first process.
+            let is_child = |one: &&Process| one.kept.pid != pid && parents.binary_search(&one.parent).is_ok();
+            parents = self.processes.values().filter(is_child).map(|one| one.kept.pid).collect();
+            family.extend(&parents);
         }
         family
     }

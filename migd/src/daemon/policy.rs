@@ -31,8 +31,10 @@ pub use view::seen_nodes;
 
 /// How often the balancer decides if nothing happens.
 const EVERY: Duration = Duration::from_secs(1);
-/// The least pause between two decisions, whatever happens.
+/// The least pause between two decisions.
 const PAUSE: Duration = Duration::from_millis(300);
+/// That pause while processes wait for their turn to leave, and how many times as long as a decision it is at least.
+const PAUSE_IN_CROWD: (Duration, u32) = (Duration::from_millis(30), 10);
 /// How often the balancer looks while there are no jobs, in case it has missed that one has come.
 const EVERY_IDLE: Duration = Duration::from_secs(10);
 /// How long a move counts as load under way: until the averages surely show it.
@@ -124,10 +126,21 @@ impl Policy {
         set.chain(self.experience.slowest_rate()).fold(f64::MAX, f64::min)
     }
 
+    /// Whether the last decisions have left a process for later, as others were leaving its node.
+    fn has_crowd(&self) -> bool {
+        let mut decisions = self.last.iter().flat_map(|(_, record)| &record.decisions);
+        decisions.any(|decision| matches!(decision.reason, Reason::Crowd(_)))
+    }
+
     /// The settings, with the measured cost of moves.
     fn measured(&self) -> Settings {
         let fixed = self.settings.move_fixed_ms.max(self.freeze_ms as u64);
         Settings { move_fixed_ms: fixed, ..self.settings.clone() }
+    }
+
+    /// The settings for a choice that is made only once. A node must not be passed over because others are on their way to it.
+    fn for_placing(&self) -> Settings {
+        Settings { max_arrivals: u64::MAX, ..self.measured() }
     }
 
     /// Records that a move was committed.
@@ -156,11 +169,14 @@ fn demand_of_move(state: &State, process: &loadsched::Process) -> f64 {
 /// of that node shows the process.
 pub fn best(state: &State, pid: i32, has_run: bool) -> Option<String> {
     let nodes = state.nodes();
-    let cluster = view::view(state, &nodes);
+    let cluster = view::view(state, &nodes, (!has_run).then_some(state.jobs.processes.get(&pid)?.kept.job));
     let process = cluster.processes.iter().find(|process| process.pid == pid)?;
     let process = &loadsched::Process { demand: demand_of_move(state, process), ..process.clone() };
-    let cluster = if has_run { without(&cluster, process) } else { cluster };
-    let placement = loadsched::place(&cluster, &state.policy.measured(), process)?;
+    let mut cluster = if has_run { without(&cluster, process) } else { cluster };
+    if let Some(series) = state.series.as_ref().filter(|_| !has_run) {
+        series.correct(&mut cluster);
+    }
+    let placement = loadsched::place(&cluster, &state.policy.for_placing(), process)?;
     let may = |node: usize| process.allowed.is_empty() || process.allowed.contains(&node);
     let mut allowed = placement.candidates.iter().filter(|candidate| may(candidate.node));
     let here = allowed.clone().find(|one| has_run && one.node == process.node);
@@ -172,14 +188,12 @@ pub fn best(state: &State, pid: i32, has_run: bool) -> Option<String> {
 
 /// The node to which a new program of a job that is spread is to go, by the figures as `correct` leaves them. `None`: it stays.
 pub fn best_for_program(state: &State, pid: i32, correct: impl FnOnce(&mut Cluster)) -> Option<String> {
-    let mut cluster = view::view(state, &state.nodes());
+    let mut cluster = view::view(state, &state.nodes(), Some(state.jobs.processes.get(&pid)?.kept.job));
     correct(&mut cluster);
     let process = cluster.processes.iter().find(|process| process.pid == pid)?;
     let grown = state.jobs.grows_to(state.jobs.processes.get(&pid)?).unwrap_or(0);
     let process = &loadsched::Process { mem_bytes: process.mem_bytes.max(grown), ..process.clone() };
-    // A build starts many programs at once, and each is small.
-    let settings = Settings { max_arrivals: u64::MAX, ..state.policy.measured() };
-    let mut candidates = loadsched::place(&cluster, &settings, process)?.candidates;
+    let mut candidates = loadsched::place(&cluster, &state.policy.for_placing(), process)?.candidates;
     candidates.retain(|one| process.allowed.is_empty() || process.allowed.contains(&one.node));
     let (best, here) = (candidates.first()?, candidates.iter().find(|one| one.node == process.node));
     // The cost of another node counts on a return when home gets room, for which most programs are too short.
@@ -190,7 +204,7 @@ pub fn best_for_program(state: &State, pid: i32, correct: impl FnOnce(&mut Clust
 /// The node where the balancer wants a process, whatever its age, residency or lock. `None`: the one where it is.
 pub fn wanted(state: &State, pid: i32) -> Option<String> {
     let nodes = state.nodes();
-    let mut cluster = view::view(state, &nodes);
+    let mut cluster = view::view(state, &nodes, None);
     cluster.processes.retain(|process| process.pid == pid);
     for process in &mut cluster.processes {
         (process.held, process.settled) = (None, None);
@@ -260,7 +274,12 @@ pub async fn run(daemon: Arc<Daemon>) {
         let patience = if is_idle { EVERY_IDLE } else { EVERY };
         let _ = tokio::time::timeout(patience, daemon.policy_now.notified()).await;
         load_gossip::ask_hosts(&daemon).await;
+        let begun = Instant::now();
         let (errands, record) = tick(&daemon);
+        let pause = match daemon.lock().policy.has_crowd() {
+            true => (begun.elapsed() * PAUSE_IN_CROWD.1).clamp(PAUSE_IN_CROWD.0, PAUSE),
+            false => PAUSE,
+        };
         super::spreading::begin(&daemon);
         for errand in errands {
             tracing::info!(errand.pid, errand.to, errand.reason, "the balancer moves");
@@ -269,7 +288,7 @@ pub async fn run(daemon: Arc<Daemon>) {
         if let Some(record) = record {
             log.add(&record.in_part());
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(pause).await;
     }
 }
 
@@ -332,7 +351,7 @@ fn tick(daemon: &Daemon) -> (Vec<Errand>, Option<Record>) {
     let nodes = state.nodes();
     state.policy.experience.round_trips = daemon.peers.round_trips();
     learn(&mut state, &nodes);
-    let cluster = view::view(&state, &nodes);
+    let cluster = view::view(&state, &nodes, None);
     let settings = state.policy.measured();
     let decisions = loadsched::decide(&cluster, &settings);
     let moves = decisions.iter().filter_map(|decision| match decision.action {

@@ -4,6 +4,7 @@
 //! An idle node costs next to nothing: as long as nothing runs and there are neither jobs nor guests, the kernel's
 //! own count of running tasks is enough.
 
+mod memory;
 mod work_left;
 
 use self::work_left::{Known, Look, WorkLeft};
@@ -38,8 +39,8 @@ pub fn start(daemon: &Arc<Daemon>) -> io::Result<()> {
     let weak = Arc::downgrade(daemon);
     let machine = Machine::find(daemon.config.cpus, daemon.config.mem_bytes);
     // The first sample takes most of a second. CPUs and memory are known before anybody can ask.
-    let rss = processes::scan(daemon.units).unwrap_or_default().values().map(|stat| stat.rss_bytes).sum();
-    offered(&mut daemon.lock(), &machine.offer(rss));
+    let offer = memory::offer(daemon, &machine, &processes::scan(daemon.units).unwrap_or_default());
+    offered(&mut daemon.lock(), &offer);
     linux::threads::spawn("sampler", move || run(&weak, &machine))?;
     Ok(())
 }
@@ -203,13 +204,14 @@ fn sample(
 ) {
     let now = Instant::now();
     let elapsed = now.saturating_duration_since(before.at).as_secs_f64().max(0.001);
+    // The first sample is the whole of the node's average, and so must be the whole of each process' part in it.
+    let weighs = if before.available.is_some() { elapsed } else { f64::INFINITY };
     let cpu_ms: HashMap<(i32, u64), u64> =
         stats.values().map(|stat| ((stat.pid, stat.start_time), stat.cpu_ms)).collect();
     let used_ms: u64 =
         cpu_ms.iter().map(|(id, ms)| ms.saturating_sub(before.cpu_ms.get(id).copied().unwrap_or(*ms))).sum();
     (before.at, before.cpu_ms) = (now, cpu_ms);
-    let rss: u64 = stats.values().map(|stat| stat.rss_bytes - stat.common_bytes).sum();
-    let offer = machine.offer(rss);
+    let offer = memory::offer(daemon, machine, stats);
     let fallen = before.available.replace(offer.mem_available_bytes);
     let fallen = fallen.map_or(0.0, |bytes| bytes as f64 - offer.mem_available_bytes as f64);
     before.falls.see(fallen / elapsed, elapsed);
@@ -262,7 +264,7 @@ fn sample(
             process.is_fed |= habit.is_fed;
             if process.node == daemon.config.name && process.moving.is_none() {
                 process.wants(seen.mean(stat.pid), now);
-                process.shown.see(seen.mean(stat.pid), elapsed);
+                process.shown.see(seen.mean(stat.pid), weighs);
                 process.family_demand.see(families.get(&stat.pid).copied().unwrap_or(0.0), elapsed);
                 process.looked_at_children(stat, elapsed);
                 if let Some(reading) = habit.reading {
@@ -271,6 +273,7 @@ fn sample(
                 }
             }
         }
+        super::spreading::series::count(&mut state);
         for guest in state.guests.values_mut() {
             guest.sampled(stats);
         }

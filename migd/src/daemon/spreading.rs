@@ -9,6 +9,7 @@ mod census;
 mod glances;
 mod programs;
 mod runs;
+pub mod series;
 pub mod vacancies;
 
 use self::census::{Census, Counts};
@@ -126,8 +127,7 @@ impl Spreader {
                 .collect()
         };
         for pid in crowding {
-            let manner = Manner { keep_ms: 0, ..Manner::default() };
-            if begin_move(daemon, pid, daemon.config.name.clone(), manner) {
+            if begin_move(daemon, pid, daemon.config.name.clone(), Manner::default()) {
                 self.programs.take_back(pid);
                 keep_from_balancer(&mut daemon.lock(), pid, PARENT_SETTLES);
             }
@@ -152,8 +152,7 @@ fn count(programs: &Programs, state: &State) -> Counts {
     let (mut counts, parents) = (Counts::new(), parents_of_batches(state));
     for (pid, placed) in programs.placed() {
         let Some(process) = state.jobs.processes.get(&pid) else { continue };
-        let flight = process.moving.and_then(|id| state.migrations.get(&id));
-        let node = flight.map_or(&process.node, |flight| &flight.info.to);
+        let node = node_of(state, process);
         let is_script = |process: &Process| parents.contains(&process.parent);
         // A script stands for its programs, most of which end between two looks.
         if state.jobs.line_of(process).skip(1).any(is_script) {
@@ -163,6 +162,12 @@ fn count(programs: &Programs, state: &State) -> Counts {
             if placed.elapsed() < UNMEASURED || is_script(process) { 1.0 } else { process.demand.value() };
     }
     counts
+}
+
+/// The node where a process is, or where it goes.
+pub fn node_of<'a>(state: &'a State, process: &'a Process) -> &'a String {
+    let flight = process.moving.and_then(|id| state.migrations.get(&id));
+    flight.map_or(&process.node, |flight| &flight.info.to)
 }
 
 /// The processes whose children are placed with all that they start.
@@ -282,7 +287,7 @@ fn place(
     let Some(to) = to else { return false };
     let stop = stat.rss_bytes < LARGE && is_small(&daemon.lock(), stat.pid);
     // A program that cannot be moved now is looked at again.
-    begin_move(daemon, stat.pid, to, Manner { stop, keep_ms: 0, ..Manner::default() })
+    begin_move(daemon, stat.pid, to, Manner { stop, ..Manner::default() })
 }
 
 /// Has the balancer leave a process and its ancestors where they are, for a time.

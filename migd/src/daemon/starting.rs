@@ -1,14 +1,15 @@
 //! Makes the process of `mosrun` a job, and places it as soon as its program runs.
 
 use super::moves::{self, Cause, Wish};
-use super::names::{Caller, Destination, error};
+use super::names::{Caller, Destination, error, means};
+use super::spreading::series;
 use super::state::State;
 use super::{Daemon, checkpoints, load_gossip, policy, processes, spreading};
 use api::move_options::Manner;
 use api::{ApiError, ErrorKind, JobSpec, MAX_PLACES, Response, is_job_name, shortened_command};
 use checkpoint::inspect::tree;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 /// How long a program runs after its exec before it is placed, so that the loader does its work at home, where that
 /// costs least.
@@ -103,22 +104,31 @@ pub fn program_runs(daemon: &Arc<Daemon>, pid: i32) {
             true => left_behind(&daemon, job).await,
         };
         for pid in pids {
-            let to = start_of(&daemon.lock(), pid);
-            let Some(to) = to else { continue };
-            let wish = Wish {
-                pid,
-                to,
-                cause: Cause::Placement,
-                dry_run: false,
-                manner: Manner::default(),
-                limit: moves::MOVE_LIMIT,
-            };
-            if let Ok((_, moving)) = moves::begin(&daemon, wish) {
+            if let Some(moving) = place(&daemon, pid) {
                 let _ = moving.await;
             }
         }
         daemon.policy_now.notify_one();
     });
+}
+
+/// Gives a new process its node. Returns its move, if it leaves.
+fn place(daemon: &Arc<Daemon>, pid: i32) -> Option<moves::Moving> {
+    // The next job has to find this one counted.
+    static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
+    let _turn = ONE_AT_A_TIME.lock();
+    let to = {
+        let mut state = daemon.lock();
+        series::count(&mut state);
+        let to = start_of(&state, pid);
+        state.jobs.processes.get_mut(&pid)?.wants(1.0, Instant::now());
+        to
+    };
+    let (cause, manner) = (Cause::Placement, Manner::default());
+    let wish = to.map(|to| Wish { pid, to, cause, dry_run: false, manner, limit: moves::MOVE_LIMIT });
+    let begun = wish.and_then(|wish| moves::begin(daemon, wish).ok());
+    series::add(&mut daemon.lock(), pid);
+    begun.map(|(_, moving)| moving)
 }
 
 /// Whether the user has said on which nodes the job is to start or run.
@@ -132,6 +142,10 @@ fn start_of(state: &State, pid: i32) -> Option<String> {
     let process = state.jobs.processes.get(&pid)?;
     let spec = &state.jobs.jobs.get(&process.kept.job)?.spec;
     match spec.start_on.as_deref() {
+        // Only from home can its programs go to several nodes.
+        None if spec.spread && state.nodes().iter().filter(|node| means(&spec.any_of, node)).count() > 1 => {
+            None
+        }
         // The process starts here, but may only run on other nodes.
         None if !spec.any_of.is_empty() && !state.names(spec, &state.own.name) => {
             policy::best(state, pid, false)

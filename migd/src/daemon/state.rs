@@ -97,6 +97,8 @@ pub struct State {
     /// The other members, as the membership protocol sees them.
     pub members: Vec<Member>,
     down_since: HashMap<SocketAddr, Instant>,
+    /// The jobs that were placed of late, if there are any.
+    pub series: Option<super::spreading::series::Series>,
     /// The load of the other nodes, as gossip has told it.
     pub gossip: Gossip,
     /// The figures of nodes that were asked for them, and when they came.
@@ -162,6 +164,7 @@ impl State {
             checkpoints: HashMap::new(),
             members: Vec::new(),
             down_since: HashMap::new(),
+            series: None,
             gossip: Gossip::new(address, birth / 1000),
             asked: HashMap::new(),
             refreshed: None,

@@ -52,6 +52,7 @@ mod open_files;
 mod owners;
 mod package;
 mod page;
+mod places;
 mod pools;
 mod posix_locks;
 mod precopy;

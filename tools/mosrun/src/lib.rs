@@ -75,7 +75,7 @@ pub struct Args {
     /// The job's name; its processes answer to job:NAME
     #[arg(short = 'J', long, value_name = "NAME", value_parser = job_name)]
     job: Option<String>,
-    /// Place each program of the job on the best node as it starts, as for `make -j12`
+    /// Place each program of the job on the best node as it starts, as for `make -j12`. Parents and short programs run here, even with -j
     #[arg(long, conflicts_with_all = ["home", "lock"])]
     spread: bool,
     /// Longest freeze the balancer may cause, such as 500ms

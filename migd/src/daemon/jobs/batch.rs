@@ -19,6 +19,8 @@ const STAYED_MS: u64 = 3000;
 const PATIENCE: Duration = Duration::from_secs(5);
 /// How long a program is kept out after one of its runs could not leave by itself. Its family may be able to.
 const BARRED: Duration = Duration::from_secs(60);
+/// The most ends that are judged at one look. Each is compared with all other processes.
+const MOST_JUDGED: usize = 64;
 
 /// The circumstances of a look.
 #[derive(Debug, Clone, Copy)]
@@ -87,7 +89,7 @@ impl Jobs {
     pub fn find_batches(&mut self, terms: Terms, now: Instant) {
         let ended = self.departed.values().map(|(process, _)| process);
         // Ages are those of the look before this one.
-        for run in ended.filter(|run| run.age_ms + LOOK_MS >= terms.min_age_ms) {
+        for run in ended.filter(|run| run.age_ms + LOOK_MS >= terms.min_age_ms).take(MOST_JUDGED) {
             let named = self.shows_program(run, terms).map(|bytes| (Kind::Named(run.comm.clone()), bytes));
             if let Some((kind, bytes)) =
                 named.or_else(|| Some((Kind::ChildrenOf(run.parent), self.shows_children(run, terms)?)))

@@ -14,6 +14,8 @@ pub struct Children {
     pub total_ms: u64,
     /// The most that one of them had used at the last look before its end, on any node, ms.
     pub longest_ms: u64,
+    /// The parent's age when a child that had computed was last seen to end, ms.
+    pub last_end_ms: u64,
     /// CPU time of children that ended after a long life, and that the parent may still have to wait for, ms.
     owed_ms: u64,
     short_ms: f64,
@@ -27,6 +29,14 @@ impl Children {
             self.owed_ms = self.owed_ms.saturating_add(used_ms);
             self.age(used_ms);
             self.long_ms += used_ms as f64;
+        }
+    }
+
+    /// Records the end of a child on any node.
+    pub(super) fn departed(&mut self, used_ms: u64, parent_age_ms: u64) {
+        self.longest_ms = self.longest_ms.max(used_ms);
+        if used_ms as f64 >= LEAST_MS {
+            self.last_end_ms = parent_age_ms;
         }
     }
 

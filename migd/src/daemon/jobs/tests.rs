@@ -243,11 +243,11 @@ fn a_parent_that_only_waits_is_known_by_its_workers() {
     jobs.register("n1", &stat(10, 1, 5), 1000, JobSpec::default());
     let all = table(&[stat(10, 1, 5), stat(11, 10, 6), stat(12, 10, 7)]);
     jobs.scanned("n1", &all, now);
-    assert!(!jobs.show_what_they_do(10), "none of them has run yet");
+    assert!(!jobs.show_what_they_do(&jobs.moves_with(10)), "none of them has run yet");
     let worker = jobs.processes.get_mut(&12).expect("is there");
     worker.cpu_pct = 90.0;
     worker.home_calls = HomeCalls::since_start();
     worker.home_calls.at_home(&Stat { cpu_ms: 2_000, ..stat(12, 10, 7) }, Reading::default(), 0);
-    assert!(jobs.show_what_they_do(10));
-    assert!(!jobs.show_what_they_do(11), "another worker speaks for itself");
+    assert!(jobs.show_what_they_do(&jobs.moves_with(10)));
+    assert!(!jobs.show_what_they_do(&jobs.moves_with(11)), "another worker speaks for itself");
 }

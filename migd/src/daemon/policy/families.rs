@@ -4,14 +4,21 @@ use super::super::jobs::{Job, Jobs, Process};
 use super::super::spreading::places_batches;
 use super::super::state::State;
 use loadsched::family::{self, Member, Part, Starts};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::Range;
 use std::time::Instant;
 
 /// The least demand of a reader that holds its pipeline together. The `tee` behind a build has less.
 const AT_WORK: f64 = 0.1;
 /// The age and the CPU time from which a child counts as a worker, ms.
-const WORKER: (u64, u64) = (3000, 250);
-/// A worker has also used so many times as much as the longest sibling that has ended.
+const WORKER: (u64, u64) = (3000, 60);
+/// That age away from home, where a family has to come home to part, ms.
+const WORKER_AWAY_MS: u64 = 6000;
+/// The part of a family's memory that is worth a move of its own. With more, the rest may as well go along.
+const SHARE: Range<f64> = 1.0 / 256.0..0.75;
+/// The least memory of such a part, bytes. Its shepherd takes some at home.
+const LEAST_SHARE: u64 = 16 << 20;
+/// While siblings keep ending, a worker has also used so many times as much as the longest of them.
 const OUTLASTS: u64 = 4;
 
 /// The processes of the jobs, as members of their families.
@@ -20,6 +27,33 @@ pub struct Families {
     parts: BTreeMap<i32, Part>,
     /// The runs of batches.
     runs: BTreeSet<i32>,
+    /// The followers that may leave a home that is short of memory.
+    shares: BTreeSet<i32>,
+    /// The first process of each family and its followers, by the first one.
+    groups: HashMap<i32, Vec<i32>>,
+}
+
+/// The sums of a process and of its descendants that would move with it.
+#[derive(Default)]
+struct Branch {
+    cpu_ms: u64,
+    bytes: u64,
+    demand: f64,
+}
+
+type Branches = HashMap<i32, Branch>;
+
+fn branches(jobs: &Jobs) -> Branches {
+    let mut all = Branches::new();
+    for process in jobs.processes.values() {
+        for above in jobs.line_of(process).take_while(|above| above.with == process.with) {
+            let branch = all.entry(above.kept.pid).or_default();
+            branch.cpu_ms += process.whole_cpu_ms();
+            branch.bytes += process.own_bytes();
+            branch.demand += process.demand.value();
+        }
+    }
+    all
 }
 
 impl Families {
@@ -41,14 +75,15 @@ impl Families {
                 pid = one.parent;
             }
         }
-        let crowds = parents_of_crowds(jobs);
+        let branches = branches(jobs);
+        let crowds = parents_of_crowds(jobs, &branches);
         let member = |process: &Process| {
             let job = jobs.jobs.get(&process.kept.job)?;
             let member = Member {
                 pid: process.kept.pid,
                 parent: process.parent,
                 with: process.with.or((process.node != state.own.name).then_some(process.kept.pid)),
-                demand: process.whole_demand(),
+                demand: process.whole_demand().max(branches[&process.kept.pid].demand),
                 used_ms: process.whole_cpu_ms(),
                 starts: if crowds.contains(&process.kept.pid) { Starts::LongOnes } else { starts(process) },
                 longest_child_ms: Some(process.children.longest_ms),
@@ -64,7 +99,36 @@ impl Families {
         };
         let members: BTreeMap<i32, Member> = jobs.processes.values().filter_map(member).collect();
         let parts = family::parts(&members.values().copied().collect::<Vec<_>>());
-        Families { members, parts, runs }
+        let share = |one: &Process| {
+            let &Part::Follows(leader) = parts.get(&one.kept.pid)? else { return None };
+            let bytes = branches[&one.kept.pid].bytes;
+            let share = bytes as f64 / branches[&leader].bytes as f64;
+            let is_free = one.with.is_none() && jobs.jobs[&one.kept.job].spec.checkpoints.is_none();
+            (is_free && bytes >= LEAST_SHARE && SHARE.contains(&share)).then_some(one.kept.pid)
+        };
+        let shares = jobs.processes.values().filter_map(share).collect();
+        let mut groups: HashMap<i32, Vec<i32>> = HashMap::new();
+        for (&pid, part) in &parts {
+            if let &Part::Follows(leader) = part {
+                groups.entry(leader).or_insert_with(|| vec![leader]).push(pid);
+            }
+        }
+        Families { members, parts, runs, shares, groups }
+    }
+
+    /// A process and its followers; empty if it has none.
+    pub fn led_by(&self, pid: i32) -> &[i32] {
+        self.groups.get(&pid).map_or(&[], Vec::as_slice)
+    }
+
+    /// Whether a process that moves with its family may leave by itself if home is short of memory.
+    pub fn may_break_away(&self, pid: i32) -> bool {
+        self.shares.contains(&pid)
+    }
+
+    /// Whether a process leads a family with such members.
+    pub fn is_divisible(&self, pid: i32) -> bool {
+        self.led_by(pid).iter().any(|&member| self.may_break_away(member))
     }
 
     /// The part of a process in the moves of its family.
@@ -99,14 +163,19 @@ fn is_in_pipeline(jobs: &Jobs, reader: &Process) -> bool {
     jobs.processes.values().any(|other| other.parent == reader.parent && !other.is_fed)
 }
 
-/// The parents at home that have several workers. A pool that is sized for the cluster would take long to give each of them
+/// The parents that have several workers. A pool that is sized for the cluster would take long to give each of them
 /// the CPU time that otherwise shows a long run.
-fn parents_of_crowds(jobs: &Jobs) -> BTreeSet<i32> {
+fn parents_of_crowds(jobs: &Jobs, branches: &Branches) -> BTreeSet<i32> {
     let is_worker = |one: &&Process| {
-        let parent = jobs.processes.get(&one.parent).filter(|parent| parent.with.is_none());
-        one.age_ms >= WORKER.0
-            && one.whole_demand() > 0.5
-            && parent.is_some_and(|it| one.whole_cpu_ms() >= WORKER.1.max(OUTLASTS * it.children.longest_ms))
+        let (Some(parent), branch) = (jobs.processes.get(&one.parent), &branches[&one.kept.pid]) else {
+            return false;
+        };
+        let least_ms = if parent.with.is_some() { WORKER_AWAY_MS } else { WORKER.0 };
+        let is_quiet = parent.age_ms >= parent.children.last_end_ms + least_ms;
+        one.age_ms >= least_ms
+            && one.whole_demand().max(branch.demand) > 0.5
+            && branch.cpu_ms >= WORKER.1
+            && (is_quiet || branch.cpu_ms >= OUTLASTS * parent.children.longest_ms)
     };
     let (mut seen, mut several) = (BTreeSet::new(), BTreeSet::new());
     several.extend(
@@ -147,7 +216,7 @@ mod tests {
             (process.total_cpu_ms, process.age_ms) = (300, 4000);
             change(process);
         }
-        parents_of_crowds(&jobs).contains(&10)
+        parents_of_crowds(&jobs, &branches(&jobs)).contains(&10)
     }
 
     #[test]
@@ -157,7 +226,12 @@ mod tests {
             !has_crowd(|one| one.age_ms = if one.kept.pid == 11 { 900 } else { 4000 }),
             "only one is old"
         );
-        assert!(!has_crowd(|one| one.children.longest_ms = 200), "their like have ended");
+        assert!(
+            !has_crowd(|one| (one.children.longest_ms, one.children.last_end_ms) = (200, 2000)),
+            "their like have just ended"
+        );
+        assert!(has_crowd(|one| one.children.longest_ms = 5000), "that was an earlier step of the script");
         assert!(!has_crowd(|one| one.with = Some(10)), "they would have to come home to part");
+        assert!(has_crowd(|one| (one.with, one.age_ms) = (Some(10), 7000)));
     }
 }

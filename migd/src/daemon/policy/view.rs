@@ -4,6 +4,7 @@ use super::super::figures;
 use super::super::jobs::{HomeCalls, Job, Process};
 use super::super::names::means;
 use super::super::processes;
+use super::super::spreading::node_of;
 use super::super::state::State;
 use super::Needs;
 use super::families::Families;
@@ -12,21 +13,23 @@ use api::NodeInfo;
 use loadsched::family::Part;
 use loadsched::{Cluster, Node};
 use migration::preflight;
+use std::collections::HashMap;
 use std::time::Instant;
 
-/// Builds the policy's input. `nodes` are [`State::nodes`], and all indices are theirs.
-pub fn view(state: &State, nodes: &[NodeInfo]) -> Cluster {
+/// Builds the policy's input. `nodes` are [`State::nodes`], and all indices are theirs. `new`: a job that has no place yet.
+pub fn view(state: &State, nodes: &[NodeInfo], new: Option<u64>) -> Cluster {
     let own = &state.own.name;
     let now_ms = processes::uptime_ms();
     let families = Families::of(state);
-    let seen_nodes = seen_nodes(state, nodes);
+    let mut seen_nodes = seen_nodes(state, nodes);
+    reserve(state, &mut seen_nodes, new);
     let processes = state.jobs.processes.values().filter_map(|process| {
         let job = state.jobs.jobs.get(&process.kept.job)?;
         let alone = seen(state, nodes, process, job, &families, now_ms);
         let mut seen = match families.part(process.kept.pid) {
             Part::Leads => whole(state, nodes, &families, alone),
-            // The policy adds up the threads on each node, so none may count twice.
-            Part::Follows(_) => loadsched::Process { demand: 0.0, ..alone },
+
+            Part::Follows(leader) => follower(state, &families, leader, alone),
             Part::LetsGo => loadsched::Process { demand: process.demand.value(), ..alone },
             Part::Alone => alone,
         };
@@ -64,6 +67,24 @@ pub fn seen_nodes(state: &State, nodes: &[NodeInfo]) -> Vec<Node> {
     nodes.iter().map(seen).collect()
 }
 
+/// Counts the memory that a job has declared (`mosrun -m`) and does not use yet, if all of the job is on one node.
+fn reserve(state: &State, nodes: &mut [Node], new: Option<u64>) {
+    let mut unused: HashMap<u64, (&String, u64)> = HashMap::new();
+    for process in state.jobs.processes.values().filter(|one| Some(one.kept.job) != new) {
+        let Some(declared) = state.jobs.jobs.get(&process.kept.job).and_then(|job| job.spec.mem_bytes) else {
+            continue;
+        };
+        let place = node_of(state, process);
+        let (node, bytes) = unused.entry(process.kept.job).or_insert((place, declared));
+        *bytes = if *node == place { bytes.saturating_sub(process.own_bytes()) } else { 0 };
+    }
+    for (name, bytes) in unused.into_values() {
+        if let Some(node) = nodes.iter_mut().find(|node| node.name == *name) {
+            node.mem_available_bytes = node.mem_available_bytes.saturating_sub(bytes);
+        }
+    }
+}
+
 /// Makes the first process of a family stand for all that move with it.
 fn whole(
     state: &State,
@@ -71,9 +92,9 @@ fn whole(
     families: &Families,
     first: loadsched::Process,
 ) -> loadsched::Process {
-    let members = state.jobs.moves_with(first.pid);
-    let home_calls = calls_of_all(state, &members);
-    let burden = state.jobs.burden(first.pid).unwrap_or_default();
+    let members = families.led_by(first.pid);
+    let home_calls = calls_of_all(state, members);
+    let burden = state.jobs.burden_of(first.pid, members).unwrap_or_default();
     let (calls, bytes) = (home_calls.calls_per_cpu_sec(), home_calls.bytes_per_cpu_sec());
     let measured = Needs { calls, bytes, ..Needs::default() };
     // Away from home, nobody counts the calls of each process of a family: it has its needs from home, and `heed_effort`.
@@ -84,10 +105,11 @@ fn whole(
         if node.guests_in == 1 { node.guest_runnable } else { needs.demand.min(node.guest_runnable) }
     };
     let demand = burden.demand.max(host.map_or(0.0, of_host));
-    let (movers, mover_ms) = families.movers(&members);
+    let (movers, mover_ms) = families.movers(members);
     loadsched::Process {
         movers,
         mover_ms,
+        is_divisible: families.is_divisible(first.pid),
         demand: if first.cpu_bound { demand.max(1.0) } else { demand },
         mem_bytes: burden.rss_bytes.max(first.mem_bytes),
         cpu_ms: burden.cpu_ms,
@@ -96,6 +118,29 @@ fn whole(
         expected_cpu_ms: None,
         ..first
     }
+}
+
+fn follows(leader: i32) -> String {
+    format!("it moves together with process {leader}")
+}
+
+/// Leaves the moves of a process to the first one of its family, unless memory is short.
+fn follower(
+    state: &State,
+    families: &Families,
+    leader: i32,
+    mut seen: loadsched::Process,
+) -> loadsched::Process {
+    // The policy adds up the threads on each node, so none may count twice.
+    seen.demand = 0.0;
+    let why = follows(leader);
+    if families.may_break_away(seen.pid) {
+        seen.mem_bytes = state.jobs.burden(seen.pid).unwrap_or_default().rss_bytes;
+        seen.settled = Some(why);
+    } else {
+        seen.held.get_or_insert(why);
+    }
+    seen
 }
 
 /// Raises the needs of a process or family that the balancer has sent away, if it has turned to work on files since.
@@ -115,12 +160,10 @@ fn calls_of_all(state: &State, pids: &[i32]) -> HomeCalls {
 
 /// Whether a process has run for long enough to show what it does, or a family has in all. At each look, all programs of a
 /// build may have just begun.
-fn is_known(state: &State, process: &Process, part: Part) -> bool {
-    let leads = part == Part::Leads;
-    let pid = process.kept.pid;
+fn is_known(state: &State, process: &Process, family: &[i32]) -> bool {
     process.home_calls.is_known()
-        || leads && state.jobs.show_what_they_do(pid)
-        || leads && calls_of_all(state, &state.jobs.moves_with(pid)).is_known()
+        || state.jobs.show_what_they_do(family)
+        || calls_of_all(state, family).is_known()
 }
 
 fn seen(
@@ -181,7 +224,7 @@ fn seen(
             Some("it, or a program that it has started, has just been placed".to_string())
         } else if is_away || is_parting || job.spec.cpu_bound {
             None
-        } else if !is_known(state, process, part) {
+        } else if !is_known(state, process, families.led_by(process.kept.pid)) {
             Some("it has had too little CPU time to show what it does".to_string())
         } else {
             (part == Part::Alone && families.may_end_soon(process.kept.pid))
@@ -214,15 +257,14 @@ fn held(state: &State, process: &Process, job: &Job, part: Part) -> Option<Strin
         );
     }
     match part {
-        Part::Follows(leader) => return Some(format!("it moves together with process {leader}")),
         Part::LetsGo if state.policy.refusals.is_group(process.kept.pid) => {
             return Some("its child processes are elsewhere, and it only moves together with them".into());
         }
         Part::LetsGo => return Some("its child processes move by themselves, and it waits for them".into()),
-        Part::Alone | Part::Leads => {}
+        Part::Alone | Part::Leads | Part::Follows(_) => {}
     }
     if let Some(why) = state.policy.refusals.why(&super::kin(process), Instant::now()) {
-        return Some(why);
+        return Some(if let Part::Follows(leader) = part { follows(leader) } else { why });
     }
     let limit = job.spec.max_downtime_ms?;
     // The freeze that a process of this size is expected to have, or the usual one of late, if that is longer.

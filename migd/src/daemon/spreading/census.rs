@@ -16,16 +16,25 @@ const BLUR: f64 = 0.25;
 /// Runnable threads of placed programs, by the names of their nodes.
 pub type Counts = BTreeMap<String, f64>;
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct Count {
     now: f64,
     passing: f64,
-    /// The oldest comes first.
-    averages: VecDeque<(Instant, Average)>,
+    /// The average at each change, and the count from then on. The oldest comes first.
+    averages: VecDeque<(Instant, Average, f64)>,
+}
+
+impl Count {
+    fn average_before(&self, now: Instant, age: Duration) -> Option<f64> {
+        let last = self.averages.iter().rfind(|(at, ..)| now - *at >= age);
+        let &(at, mut average, count) = last.or(self.averages.front())?;
+        average.see(count, (now - at).saturating_sub(age).as_secs_f64());
+        Some(average.value())
+    }
 }
 
 /// The counts, by the names of the nodes.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub struct Census(BTreeMap<String, Count>);
 
 impl Census {
@@ -37,12 +46,13 @@ impl Census {
         }
         counts.keys().for_each(|node| _ = self.0.entry(node.clone()).or_default());
         for (node, count) in &mut self.0 {
-            let (last, mut average) = count.averages.back().copied().unwrap_or((now, Average::default()));
+            let (last, mut average, _) =
+                count.averages.back().copied().unwrap_or((now, Average::default(), 0.0));
             average.see(count.now + count.passing, (now - last).as_secs_f64());
             count.now = counts.get(node).copied().unwrap_or(0.0);
             count.passing = passing.get(node).copied().unwrap_or(0.0);
-            count.averages.push_back((now, average));
-            count.averages.drain(..count.averages.partition_point(|(at, _)| *at + REMEMBERED < now));
+            count.averages.push_back((now, average, count.now + count.passing));
+            count.averages.drain(..count.averages.partition_point(|(at, ..)| *at + REMEMBERED < now));
         }
     }
 
@@ -50,10 +60,9 @@ impl Census {
     pub fn correct(&self, cluster: &mut Cluster, now: Instant) {
         for (index, node) in cluster.nodes.iter_mut().enumerate() {
             let count = self.0.get(&node.name);
-            let is_reported = |(at, _): &&(Instant, Average)| (now - *at).as_millis() >= node.age_ms.into();
             let reported = count
-                .and_then(|count| count.averages.iter().rfind(is_reported).or(count.averages.front()))
-                .map_or(0.0, |it| it.1.value());
+                .and_then(|count| count.average_before(now, Duration::from_millis(node.age_ms)))
+                .unwrap_or(0.0);
             let corrected =
                 |all: f64| (all - reported - BLUR).max(0.0) + count.map_or(0.0, |count| count.now);
             node.runnable = corrected(node.runnable);

@@ -1,0 +1,40 @@
+//! Counts the memory that this node's processes use, and the part of it that is only retained for a second move.
+
+use super::super::Daemon;
+use super::super::processes::Stat;
+use linux::kcmp::{self, Shared};
+use linux::proc::status::Status;
+use migration::machine::{Machine, Offer};
+use std::collections::BTreeMap;
+
+/// The memory below which a process is not worth a closer look, bytes.
+const LEAST: u64 = 8 << 20;
+
+/// What the node offers. Retained memory counts as available, as it is given back when memory gets short. Otherwise a move would
+/// seem to free nothing, and a full node would send all its processes away.
+pub fn offer(daemon: &Daemon, machine: &Machine, stats: &BTreeMap<i32, Stat>) -> Offer {
+    let (deputies, of_guests): (Vec<&Stat>, u64) = {
+        let state = daemon.lock();
+        let away = state.jobs.processes.values().filter(|process| process.node != state.own.name);
+        (away.filter_map(|process| stats.get(&process.kept.pid)).collect(), state.kept_bytes())
+    };
+    let retained = deputies.into_iter().filter_map(retained_by).sum::<u64>() + of_guests;
+    let counted =
+        stats.values().filter(|stat| daemon.config.mem_bytes.is_some() && !holds_for_other(stat, stats));
+    machine.offer(counted.map(|stat| stat.rss_bytes - stat.common_bytes).sum(), retained)
+}
+
+fn retained_by(deputy: &Stat) -> Option<u64> {
+    (deputy.rss_bytes >= LEAST).then_some(())?;
+    Some((Status::read(deputy.pid).ok()?.decimal("RssAnon")? << 10).saturating_sub(deputy.common_bytes))
+}
+
+/// Whether a task stands still with the very memory of another one, as the holder of a guest's memory does.
+fn holds_for_other(task: &Stat, stats: &BTreeMap<i32, Stat>) -> bool {
+    // If both stand still, one of them has to count.
+    let counts = |other: &&Stat| other.state != 't' || other.pid < task.pid;
+    let mut siblings = stats.values().filter(|other| other.parent == task.parent).filter(counts);
+    task.state == 't'
+        && task.rss_bytes >= LEAST
+        && siblings.any(|other| kcmp::shared(task.pid, other.pid, Shared::Memory) == Ok(true))
+}
