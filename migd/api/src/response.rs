@@ -28,6 +28,9 @@ pub enum Response {
         /// The daemon has understood that the job wants checkpoints. An older one does not.
         #[serde(default)]
         has_checkpoints: bool,
+        /// The reason why the job cannot start where it was asked to, with advice.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        warning: Option<String>,
     },
     /// Answers [`Request::Checkpoint`].
     Checkpointed {

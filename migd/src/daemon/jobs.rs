@@ -8,6 +8,7 @@ pub mod children;
 mod cpu_time;
 pub mod effort;
 mod home_calls;
+mod pins;
 mod process;
 
 use super::processes::Stat;
@@ -340,7 +341,7 @@ impl Jobs {
         // A process that is away gets no new children at home. A child that is seen for the first time went
         // away with it.
         let (away, node) = (parent.with, parent.node.clone());
-        // A lock is the job's own wish (`-L`, `-h`); a pin of the parent alone is not inherited.
+        // A pin of the whole job is inherited, and one of the parent alone is not.
         let asked = self.jobs.get(&job).is_some_and(|job| job.spec.locked || job.spec.home);
         self.add(home, stat, uid, job, locked && asked, stat.comm.clone());
         if let Some(process) = self.processes.get_mut(&stat.pid).filter(|_| away.is_some()) {
@@ -576,14 +577,6 @@ impl Jobs {
         process.retreats += 1;
         process.stay_until = Some(now + stay);
         process.cantmove = Some(format!("came home for {reason}: stays for {} s", stay.as_secs()));
-    }
-
-    /// Pins a process, or lets it move again.
-    pub fn set_locked(&mut self, pid: i32, locked: bool) {
-        if let Some(process) = self.processes.get_mut(&pid) {
-            process.kept.locked = locked;
-            self.changed = true;
-        }
     }
 
     /// Whether anything has changed since the last save.

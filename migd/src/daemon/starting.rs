@@ -6,7 +6,7 @@ use super::spreading::series;
 use super::state::State;
 use super::{Daemon, checkpoints, load_gossip, policy, processes, spreading};
 use api::move_options::Manner;
-use api::{ApiError, ErrorKind, JobSpec, MAX_PLACES, Response, is_job_name, shortened_command};
+use api::{ApiError, ErrorKind, JobSpec, MAX_PLACES, NodeInfo, Response, is_job_name, shortened_command};
 use checkpoint::inspect::tree;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -63,6 +63,10 @@ pub async fn register(daemon: &Arc<Daemon>, caller: Caller, spec: JobSpec) -> Re
         }
     }
     let spec = placed.map_err(|error| ApiError { what: what.into(), why: error.to_string(), ..error })?;
+    if closed_nodes(&daemon.lock(), &spec).is_some() {
+        // The node may have opened a moment ago.
+        load_gossip::refresh(daemon).await;
+    }
     let is_nameless = !daemon.lock().jobs.has_name(caller.uid);
     if is_nameless
         && let Ok(Some(name)) = tokio::time::timeout(NAME_LIMIT, daemon.relays.name(caller.uid)).await
@@ -71,6 +75,8 @@ pub async fn register(daemon: &Arc<Daemon>, caller: Caller, spec: JobSpec) -> Re
     }
     let (is_spread, has_checkpoints) = (spec.spread, owner.is_some());
     let mut state = daemon.lock();
+    let warning = closed_nodes(&state, &spec)
+        .map(|names| format!("the job starts here, as {names} takes no guests; see `mosctl nodes`"));
     let number = daemon.register(&mut state, &stat, caller.uid, spec);
     state.jobs.jobs.entry(number).and_modify(|job| job.owner = owner);
     if let Some(process) = state.jobs.processes.get_mut(&caller.pid) {
@@ -81,7 +87,20 @@ pub async fn register(daemon: &Arc<Daemon>, caller: Caller, spec: JobSpec) -> Re
     if is_spread {
         spreading::begin(daemon);
     }
-    Ok(Response::Registered { job: number, has_checkpoints })
+    Ok(Response::Registered { job: number, has_checkpoints, warning })
+}
+
+/// The user's words for the nodes on which a job is to start, if none of them takes guests.
+fn closed_nodes(state: &State, spec: &JobSpec) -> Option<String> {
+    let names = match spec.start_on.as_deref().map(|node| state.destination(node)) {
+        Some(Ok(Destination::Node(name))) => vec![name],
+        _ => spec.any_of.clone(),
+    };
+    let is_open = |node: &NodeInfo| {
+        node.name == state.own.name || !(node.blocked || node.draining || node.state == "down")
+    };
+    (!names.is_empty() && !state.nodes().iter().any(|node| means(&names, node) && is_open(node)))
+        .then(|| names.join(","))
 }
 
 /// Places a job whose program runs: the registered process has closed its connection.

@@ -285,9 +285,12 @@ async fn migrate(
             _ => Ok(Response::Done),
         };
     }
-    let mut reports = Vec::new();
+    let mut reports: Vec<MigrationInfo> = Vec::new();
     for (pid, id, ends) in moving {
         match finish(daemon, id, ends, Some((answers, request.progress)), limit).await {
+            // The move of an ancestor has taken the process along.
+            Ok(report)
+                if reports.iter().any(|earlier| (earlier.pid, &earlier.to) == (report.pid, &report.to)) => {}
             Ok(report) => reports.push(report),
             Err(error) => failed.add(pid, error),
         }
@@ -397,35 +400,37 @@ async fn pin(daemon: &Arc<Daemon>, caller: Caller, what: &str, node: Option<&str
         Some(node) => Some(daemon.lock().destination(node)?),
     };
     let tops = daemon.lock().jobs.tops(&pids);
-    for pid in pids {
-        // The process is pinned first, so that the balancer does not take it away in between.
-        daemon.lock().jobs.set_locked(pid, true);
-        daemon.save_now.notify_one();
-        if !tops.contains(&pid) {
-            continue;
-        }
+    // The pin comes first, so that the balancer does not take a process away in between.
+    let changed = daemon.lock().jobs.set_pins(&pids, is_job(what), true);
+    daemon.save_now.notify_one();
+    let (mut failed, mut has_moved) = (Failed::default(), false);
+    for pid in tops {
         let Some(to) = to.as_ref().and_then(|to| node_for(daemon, pid, to)) else { continue };
-        let wish = Wish {
-            pid,
-            to,
-            cause: Cause::User,
-            dry_run: false,
-            manner: Manner::default(),
-            limit: moves::MOVE_LIMIT,
-        };
-        moves::settled(daemon, pid, moves::MOVE_LIMIT).await;
-        let moved = match moves::begin(daemon, wish) {
-            Ok((id, ends)) => finish(daemon, id, ends, None, moves::MOVE_LIMIT).await,
-            Err(error) => Err(error),
-        };
-        if let Err(error) = moved {
-            daemon.lock().jobs.set_locked(pid, false);
-            save_jobs(daemon).await;
-            return Err(error);
+        let (manner, limit) = (Manner::default(), moves::MOVE_LIMIT);
+        moves::settled(daemon, pid, limit).await;
+        let moved =
+            match moves::begin(daemon, Wish { pid, to, cause: Cause::User, dry_run: false, manner, limit }) {
+                Ok((id, ends)) => finish(daemon, id, ends, None, limit).await,
+                Err(error) => Err(error),
+            };
+        match moved {
+            Ok(_) => has_moved = true,
+            Err(error) => failed.add(pid, error),
+        }
+        if failed.first.is_some() {
+            break;
         }
     }
+    let failure = failed.first.or(failed.end.filter(|_| !has_moved));
+    if failure.is_some() {
+        daemon.lock().jobs.take_pins_back(&pids, &changed);
+    }
     save_jobs(daemon).await;
-    Ok(Response::Done)
+    failure.map_or(Ok(Response::Done), Err)
+}
+
+fn is_job(what: &str) -> bool {
+    what.starts_with("job:")
 }
 
 /// Saves the jobs at once, so that a confirmed pin outlives a daemon that is killed.
@@ -437,9 +442,8 @@ async fn save_jobs(daemon: &Arc<Daemon>) {
 }
 
 async fn unpin(daemon: &Arc<Daemon>, caller: Caller, what: &str) -> Answered {
-    for pid in daemon.find_processes(caller, what)? {
-        daemon.lock().jobs.set_locked(pid, false);
-    }
+    let pids = daemon.find_processes(caller, what)?;
+    daemon.lock().jobs.set_pins(&pids, is_job(what), false);
     save_jobs(daemon).await;
     daemon.policy_now.notify_one();
     Ok(Response::Done)

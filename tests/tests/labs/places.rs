@@ -103,3 +103,25 @@ fn a_job_keeps_to_the_nodes_of_its_list() {
     lab.sh("node2", "mosctl expel && mosctl noblock").ok();
     await_nodes(&lab, "perl loop.pl two", &["node2"]);
 }
+
+#[test]
+fn a_pin_of_a_job_holds_for_its_next_programs_and_a_refused_one_for_none() {
+    require_labs!();
+    let lab = Lab::up(2);
+    lab.sh("node2", "mosctl block").ok();
+    wait_for("the news", || lab.sh("node1", "mosctl nodes").ok().contains("block").then_some(()));
+    let warned = lab.sh("node1", "mosrun -r 2 true 2>&1").ok();
+    assert!(warned.contains("node2 takes no guests"), "{warned}");
+    let _job = lab.start("node1", "mosrun -J steps sh -c 'sleep 901; sleep 902; sleep 903; true'");
+    let pins_with = |program: &str| {
+        await_nodes(&lab, program, &["node1"]);
+        lab.processes("node1").iter().filter(|one| one["locked"] == true).count()
+    };
+    assert_eq!(pins_with("sleep 901"), 0);
+    assert_ne!(lab.sh("node1", "mosctl pin job:steps node2").status, 0);
+    assert_eq!(pins_with("sleep 901"), 0);
+    lab.sh("node1", "mosctl pin job:steps && pkill -xf 'sleep 901'").ok();
+    assert_eq!(pins_with("sleep 902"), 2);
+    lab.sh("node1", "mosctl unpin job:steps && pkill -xf 'sleep 902'").ok();
+    assert_eq!(pins_with("sleep 903"), 0);
+}

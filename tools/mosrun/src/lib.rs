@@ -179,6 +179,10 @@ fn register(args: &Args) -> Result<Client, ApiError> {
                 ("the daemon is of a version without checkpoints", "restart it: `systemctl restart migd`");
             Err(output::error(ErrorKind::Failed, "the job was not taken in", why, next))
         }
+        Response::Registered { warning: Some(text), .. } => {
+            warn(&text);
+            Ok(client)
+        }
         _ => Ok(client),
     }
 }
