@@ -286,6 +286,9 @@ impl<'a> Places<'a> {
         if averaged {
             place.steady = (place.steady + sign * demand * (steady - fast)).max(0.0);
         }
+        if guest && told > 0.0 && (sign > 0.0 || secs.is_some()) {
+            place.guests = place.guests.saturating_add_signed(sign as i64);
+        }
         let under_way = u64::from(secs.is_none());
         if sign > 0.0 { place.arriving += under_way } else { place.leaving += under_way }
     }
@@ -560,7 +563,12 @@ impl<'a> Places<'a> {
         let at_home = process.home.or(cluster.home) == Some(index);
         let place = self.get(index);
         let named = process.allowed.contains(&index) || process.allowed.is_empty() && !place.reserved;
-        if index == process.node || !named || !place.reachable || place.draining {
+        if index == process.node
+            || !named
+            || !place.reachable
+            || place.draining
+            || process.avoided.contains(&index)
+        {
             return false;
         }
         let has = |class| cluster.nodes[index].classes.contains(class);

@@ -180,6 +180,8 @@ pub struct Process {
     pub settled: Option<String>,
     /// Nodes that the process may use; empty: all.
     pub allowed: Vec<usize>,
+    /// Nodes to which the process is not sent at present.
+    pub avoided: Vec<usize>,
     /// Classes of nodes that the process may use; empty: all.
     pub classes: Vec<String>,
     /// The node that the owner would prefer, if that costs little.

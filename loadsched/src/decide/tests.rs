@@ -202,6 +202,16 @@ fn a_process_leaves_an_idle_home_that_is_not_among_its_nodes() {
 }
 
 #[test]
+fn a_guest_on_its_way_counts_for_the_limit() {
+    let mut cluster = two(8.0, 0.0);
+    cluster.under_way.push(UnderWay { from: 0, to: 1, demand: 1.0, ..UnderWay::default() });
+    for (most, wanted) in [(2, Action::Move(1)), (1, Action::Stay)] {
+        cluster.nodes[1].max_guests = Some(most);
+        assert_eq!(first(&cluster).0, wanted);
+    }
+}
+
+#[test]
 fn who_is_settled_leaves_for_memory_only() {
     let mut cluster = two(4.0, 0.0);
     cluster.processes[0].settled = Some("the balancer is off".into());

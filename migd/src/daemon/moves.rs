@@ -15,17 +15,19 @@
 //!
 //! A move is a task of its own: a client that hangs up changes nothing.
 
+mod report;
+
+use self::report::with_figures;
 use super::names::error;
 use super::protocol::{Answer, Coming, Question};
 use super::shepherds::HomeShepherd;
 use super::state::InFlight;
 use super::{Daemon, admission, shepherds, spreading};
 use api::move_options::Manner;
-use api::{ApiError, Blocker, ErrorKind, FreezeInfo, MigrationInfo, PostCopyInfo, RoundInfo};
+use api::{ApiError, Blocker, ErrorKind, MigrationInfo};
 use checkpoint::inspect::tree;
 use migration::home::record;
-use migration::messages::control::{HomeOrder, MoveFigures, PulledFigures, TargetNode};
-use migration::messages::session::RoundFigures;
+use migration::messages::control::{HomeOrder, MoveFigures, TargetNode};
 use migration::preflight::{self, Look};
 use migration::transport::page_streams;
 use std::io;
@@ -237,6 +239,7 @@ async fn carry_out(daemon: &Arc<Daemon>, id: u64, root: i32, wish: Wish) -> Resu
         *info = with_figures(info.clone(), figures);
         info.phase = "done".into();
         state.policy.froze(info.freeze_ms);
+        state.policy.failing.succeeded(&info.to, info.uid);
         let other = if info.to == daemon.config.name { &info.from } else { &info.to };
         state.policy.experience.moved(other, info.bytes, info.total_ms);
     }
@@ -244,6 +247,9 @@ async fn carry_out(daemon: &Arc<Daemon>, id: u64, root: i32, wish: Wish) -> Resu
         info.phase = "failed".into();
         info.error = Some(error.why.clone());
         tracing::info!(id, pid = wish.pid, to = wish.to, why = error.why, "not moved");
+        if matches!(wish.cause, Cause::Balancer | Cause::Placement) && info.to != daemon.config.name {
+            state.policy.failing.failed(&info.to, info.uid, error, flight.started.elapsed(), Instant::now());
+        }
     }
     let is_in_batch = state.jobs.processes.get(&wish.pid).is_some_and(|one| state.jobs.is_in_batch(one));
     for process in state.jobs.processes.values_mut().filter(|process| process.moving == Some(id)) {
@@ -266,52 +272,6 @@ async fn carry_out(daemon: &Arc<Daemon>, id: u64, root: i32, wish: Wish) -> Resu
     }
     daemon.policy_now.notify_one();
     result.map(|_| info)
-}
-
-fn with_figures(info: MigrationInfo, figures: &MoveFigures) -> MigrationInfo {
-    MigrationInfo {
-        bytes: figures.bytes,
-        wire_bytes: figures.wire_bytes + figures.post_copy.map_or(0, |late| late.wire_bytes),
-        pages: figures.pages,
-        rounds: figures.rounds,
-        freeze_ms: ms(figures.freeze_us),
-        round_list: figures.round_list.iter().map(round_info).collect(),
-        freeze: split(figures),
-        post_copy: figures.post_copy.as_ref().map(|figures| Box::new(post_copy(figures))),
-        ..info
-    }
-}
-
-fn post_copy(figures: &PulledFigures) -> PostCopyInfo {
-    PostCopyInfo {
-        pages: figures.pages,
-        faults: figures.faults,
-        fault_ms: ms(figures.waited_us) / figures.faults.max(1) as f64,
-        worst_fault_ms: ms(figures.worst_us),
-        ms: ms(figures.took_us),
-    }
-}
-
-fn ms(us: u64) -> f64 {
-    us as f64 / 1000.0
-}
-
-fn round_info(round: &RoundFigures) -> RoundInfo {
-    RoundInfo { pages: round.pages, wire_bytes: round.wire_bytes, ms: ms(round.us) }
-}
-
-/// The parts of the freeze time.
-fn split(figures: &MoveFigures) -> FreezeInfo {
-    // In the last round, the process was frozen. Without any round, all memory is sent with the state.
-    let pages_us = figures.round_list.last().map_or(0, |round| round.us);
-    let known = figures.stop_us + pages_us + figures.state_us + figures.commit_us;
-    FreezeInfo {
-        stop_ms: ms(figures.stop_us),
-        pages_ms: ms(pages_us),
-        state_ms: ms(figures.state_us),
-        restore_ms: ms(figures.freeze_us.saturating_sub(known)),
-        commit_ms: ms(figures.commit_us),
-    }
 }
 
 fn millis(duration: Duration) -> f64 {

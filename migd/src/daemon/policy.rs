@@ -6,6 +6,7 @@
 
 mod decision_changes;
 mod experience;
+mod failing;
 mod families;
 mod refusals;
 mod under_way;
@@ -70,6 +71,8 @@ pub struct Policy {
     hopes: Hopes,
     /// The blockers and refusals that stand in the way of moves.
     pub refusals: Refusals,
+    /// The nodes to which moves keep failing.
+    pub failing: failing::Failing,
     /// The time at which the balancer last looked at what the processes get.
     learnt: Option<Instant>,
     /// The last decisions with all that they were based on, and their time.
@@ -240,6 +243,10 @@ pub fn why(state: &State, pid: i32) -> WhyReport {
     let mut reason = decision.explain(cluster);
     for (node, why) in state.policy.refusals.nodes() {
         reason.push_str(&format!("; {node} can take none from here: {why}"));
+    }
+    let owner = state.jobs.processes.get(&pid).map(|process| process.kept.uid);
+    for (node, why) in owner.into_iter().flat_map(|uid| state.policy.failing.avoided(uid, Instant::now())) {
+        reason.push_str(&format!("; moves to {node} keep failing ({why}), see its log"));
     }
     WhyReport {
         pid,

@@ -368,6 +368,7 @@ impl Daemon {
         state.members = members.iter().filter(|member| newest(member)).cloned().collect();
         let after = names(&state.members);
         state.events.members_changed(&before, &after);
+        state.policy.failing.keep_nodes(|name| after.contains(name));
         for (name, addresses) in state.doubled_names() {
             if !doubled.contains_key(&name) {
                 tracing::error!(name, ?addresses, "{DOUBLED}");

@@ -125,3 +125,21 @@ fn a_pin_of_a_job_holds_for_its_next_programs_and_a_refused_one_for_none() {
     lab.sh("node1", "mosctl unpin job:steps && pkill -xf 'sleep 902'").ok();
     assert_eq!(pins_with("sleep 903"), 0);
 }
+
+#[test]
+fn a_node_on_which_moves_fail_is_avoided() {
+    require_labs!();
+    let lab = Lab::up_with(3, &["--cpus-per-node", "0.1,2,0.3"]);
+    // The daemon goes on, but its shepherds lack descriptors for a house.
+    lab.sh("node2", "prlimit --pid $(pgrep -ox migd) --nofile=28:28").ok();
+    wait_for("a job on the second best node", || {
+        let history = lab.sh("node1", "mosrun -j 2-3 sleep 1; mosctl history --json").ok();
+        let moves: Vec<Value> = serde_json::from_str(&history).expect("a list");
+        let has = |to, phase| moves.iter().any(|one| one["to"] == to && one["phase"] == phase);
+        (has("node2", "failed") && has("node3", "done")).then_some(())
+    });
+    let _job = lab.start("node1", "mosrun -J nap sleep 900");
+    wait_for("the reason", || {
+        lab.sh("node1", "mosctl why job:nap").stdout.contains("moves to node2 keep failing").then_some(())
+    });
+}

@@ -193,6 +193,7 @@ fn seen(
     let demand = process.whole_demand().max(uses).max(process.effort.demand());
     let lost = [state.policy.hopes.away_rate(process.kept.pid), process.like_away_rate];
     let is_parting = !is_away && state.policy.parting.contains(&process.kept.pid);
+    let failing = state.policy.failing.avoided(process.kept.uid, Instant::now());
     let is_lstay = process.node == state.own.name && state.switches.lstay;
     loadsched::Process {
         pid: process.kept.pid,
@@ -231,6 +232,7 @@ fn seen(
                 .then(|| "it may end soon, as a child process that has just begun".to_string())
         },
         allowed,
+        avoided: failing.filter_map(|(name, _)| nodes.iter().position(|node| node.name == name)).collect(),
         ..loadsched::Process::default()
     }
 }

@@ -65,9 +65,14 @@ impl Census {
                 .unwrap_or(0.0);
             let corrected =
                 |all: f64| (all - reported - BLUR).max(0.0) + count.map_or(0.0, |count| count.now);
+            let owners = node.runnable - node.guest_runnable;
             node.runnable = corrected(node.runnable);
             if cluster.home != Some(index) {
                 node.guest_runnable = corrected(node.guest_runnable);
+                // A guest that yields would get nothing of the blur.
+                if node.guests_yield {
+                    node.runnable = owners.max(0.0) + node.guest_runnable;
+                }
             }
             (node.steady_runnable, node.work_left_ms, node.longest_left_ms) = (None, None, None);
         }
@@ -89,6 +94,16 @@ mod tests {
         let mut cluster = Cluster { nodes: vec![home], ..Cluster::default() };
         census.correct(&mut cluster, now);
         assert_eq!(cluster.nodes[0].runnable.round(), 1.0);
+    }
+
+    #[test]
+    fn the_owner_counts_in_full_where_guests_yield() {
+        let mut cluster = Cluster {
+            nodes: vec![Node { runnable: 1.0, guests_yield: true, ..Node::default() }],
+            ..Cluster::default()
+        };
+        Census::default().correct(&mut cluster, Instant::now());
+        assert_eq!(cluster.nodes[0].runnable, 1.0);
     }
 
     #[test]
