@@ -13,7 +13,6 @@ use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
-use std::thread;
 
 /// Most threads that wait for a question. Starting one takes longer than most questions.
 const MOST_IDLE: usize = 4;
@@ -77,7 +76,7 @@ fn idle() -> MutexGuard<'static, Vec<SyncSender<Question>>> {
 
 fn start() -> Option<SyncSender<Question>> {
     let (ask, asked) = sync_channel(1);
-    thread::Builder::new().name("question".into()).spawn(move || answer_all(asked)).ok().map(|_| ask)
+    crate::threads::spawn("question", move || answer_all(asked)).ok().map(|_| ask)
 }
 
 fn answer_all(questions: Receiver<Question>) {
@@ -95,6 +94,7 @@ fn answer_all(questions: Receiver<Question>) {
 mod tests {
     use super::*;
     use std::fs;
+    use std::thread;
 
     #[test]
     fn nothing_of_ours_is_open_there() {

@@ -22,9 +22,5 @@ pub fn change_from_outside(
         }
         change(Epoll(copy_of(epoll.0, epoll.1)?), file)
     };
-    std::thread::scope(|scope| {
-        let thread =
-            std::thread::Builder::new().spawn_scoped(scope, in_empty_table).map_err(|_| Errno::EAGAIN)?;
-        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    })
+    crate::threads::aside("epoll", in_empty_table).map_err(|_| Errno::EAGAIN)?
 }

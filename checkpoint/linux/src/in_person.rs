@@ -11,10 +11,10 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::thread;
 
 use super::rights::{set_effective_capabilities, set_thread_groups};
 use super::statx::statx;
+use super::threads::aside;
 
 /// A user, with the primary group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,20 +28,14 @@ pub struct Person {
 impl Person {
     /// Runs `work` as this user, with the supplementary groups of the calling thread, and without any capability.
     pub fn act<T: Send>(self, work: impl FnOnce() -> T + Send) -> io::Result<T> {
-        thread::scope(|scope| {
-            let acting = move || self.become_him().map(|()| work());
-            let acting = thread::Builder::new().name("in-person".into()).spawn_scoped(scope, acting)?;
-            acting.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        })
+        aside("in-person", move || self.become_him().map(|()| work()))?
     }
 
     /// Like [`Person::act`], with these supplementary groups.
     pub fn act_in<T: Send>(self, groups: &[u32], work: impl FnOnce() -> T + Send) -> io::Result<T> {
-        thread::scope(|scope| {
-            let acting = move || set_thread_groups(groups).and_then(|()| self.become_him()).map(|()| work());
-            let acting = thread::Builder::new().name("in-person".into()).spawn_scoped(scope, acting)?;
-            acting.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        })
+        aside("in-person", move || {
+            set_thread_groups(groups).and_then(|()| self.become_him()).map(|()| work())
+        })?
     }
 
     /// Becomes this user for good, in this thread alone. glibc's functions would change all threads (nptl(7)).

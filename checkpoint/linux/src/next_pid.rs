@@ -61,7 +61,7 @@ pub fn unchosen_sharing(fork: impl FnOnce() -> Result<Side, Errno>) -> Result<Si
 
 /// Starts a thread that lives long, by way of [`unchosen`].
 pub fn thread(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
-    unchosen(|| std::thread::Builder::new().name(name.into()).spawn(work)).map(drop)
+    unchosen(|| crate::threads::spawn(name, work)).map(drop)
 }
 
 fn lock(how: FlockArg) -> Option<Flock<File>> {

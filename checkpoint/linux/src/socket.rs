@@ -242,10 +242,7 @@ pub fn bind_within(
         fchdir(directory)?;
         bind(socket, name)
     };
-    std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().spawn_scoped(scope, inside).map_err(|_| Errno::EAGAIN)?;
-        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    })
+    crate::threads::aside("bind", inside).map_err(|_| Errno::EAGAIN)?
 }
 
 /// The file to which a Unix socket is bound (`O_PATH`), whatever has become of its name. Needs CAP_NET_ADMIN.

@@ -52,7 +52,7 @@ impl Occupiers {
 
 fn start(cpu: usize) -> Option<Sender<Order>> {
     let (sender, orders) = mpsc::channel();
-    std::thread::Builder::new().name("standstill".into()).spawn(move || occupy(cpu, orders)).ok()?;
+    crate::threads::spawn("standstill", move || occupy(cpu, orders)).ok()?;
     Some(sender)
 }
 

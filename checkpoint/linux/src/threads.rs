@@ -18,3 +18,18 @@ fn spawn_boxed<T: Send + 'static>(
 ) -> io::Result<JoinHandle<T>> {
     Builder::new().name(name.into()).spawn(work)
 }
+
+/// Does `work` in a new thread and waits for it, so that changes of ids, namespaces or descriptors end with that thread.
+pub fn aside<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -> io::Result<T> {
+    let mut result = None;
+    aside_boxed(name, Box::new(|| result = Some(work())))?;
+    Ok(result.expect("the work is done"))
+}
+
+#[inline(never)]
+fn aside_boxed(name: &str, work: Box<dyn FnOnce() + Send + '_>) -> io::Result<()> {
+    std::thread::scope(|scope| {
+        let thread = Builder::new().name(name.into()).spawn_scoped(scope, work)?;
+        thread.join().map_err(|panic| std::panic::resume_unwind(panic))
+    })
+}

@@ -58,8 +58,8 @@ impl CommonPages {
             && measured.next.is_none_or(|next| Instant::now() >= next)
         {
             let result = Arc::clone(&self.0);
-            let thread = std::thread::Builder::new().name("common-pages".into());
-            measured.is_under_way = thread.spawn(move || measure(wanted, &result)).is_ok();
+            measured.is_under_way =
+                linux::threads::spawn("common-pages", move || measure(wanted, &result)).is_ok();
         }
         common
     }

@@ -48,13 +48,11 @@ pub fn read(
     images.iter_mut().zip(maps).for_each(|(image, mm)| image.mm = mm);
     // The kernel tells only of the sockets of the caller's network.
     let network = File::open(format!("/proc/{}/ns/net", proc::face(first))).map_err(failed)?;
-    let InFlight { files, copies, backlog, .. } = std::thread::scope(|scope| {
-        let look = || {
-            setns(&network, CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into()))?;
-            super::read(pids, &mut read, Others::Refuse, Rules::Homed, waiting)
-        };
-        scope.spawn(look).join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    })?;
+    let InFlight { files, copies, backlog, .. } = linux::threads::aside("sockets", || {
+        setns(&network, CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into()))?;
+        super::read(pids, &mut read, Others::Refuse, Rules::Homed, waiting)
+    })
+    .map_err(failed)??;
     let mut flight = match passed {
         Passed::Refused => InFlight::default(),
         Passed::Carried => InFlight { files, copies, ..InFlight::default() },

@@ -5,9 +5,9 @@
 
 use foldhash::{HashMap, HashSet};
 use std::collections::VecDeque;
+use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-use std::{io, thread};
 
 use linux::apart;
 use linux::stat_board::{Board, Notice};
@@ -119,10 +119,7 @@ impl AsksHome {
             let _asks = AsksHome::begin();
             question()
         };
-        thread::scope(|scope| {
-            let asked = thread::Builder::new().name("question".into()).spawn_scoped(scope, ask)?;
-            Ok(asked.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
-        })
+        linux::threads::aside("question", ask)
     }
 
     fn begin() -> AsksHome {

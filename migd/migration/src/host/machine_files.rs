@@ -13,8 +13,8 @@ use linux::{apart, file_identity};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
 use std::fs::{self, File};
+use std::io;
 use std::path::{Component, Path, PathBuf};
-use std::{io, thread};
 
 /// Entries of `/dev` that every house has.
 const DEVICES: &str = "fd full null ptmx random shm stderr stdin stdout tty urandom zero";
@@ -114,10 +114,7 @@ impl Wiring {
             setns(house, CloneFlags::CLONE_NEWNS)?;
             self.provide(inside, call)
         };
-        let is_provided = thread::scope(|scope| {
-            let deciding = thread::Builder::new().name("machine-files".into()).spawn_scoped(scope, decide)?;
-            deciding.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        });
+        let is_provided = linux::threads::aside("machine-files", decide).unwrap_or_else(Err);
         let path = call.path.display();
         let is_provided =
             is_provided.inspect_err(|error| tracing::debug!(%error, %path, "not served by home"));

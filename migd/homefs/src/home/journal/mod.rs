@@ -206,9 +206,6 @@ impl HomeView {
             })
         };
         // The thread changes its ids.
-        std::thread::scope(|scope| {
-            let thread = std::thread::Builder::new().name("undo".into()).spawn_scoped(scope, work)?;
-            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        })
+        linux::threads::aside("undo", work)?
     }
 }
