@@ -181,7 +181,7 @@ pub fn movers(family: &[Member]) -> Vec<Member> {
 struct Work {
     demand: f64,
     used_ms: u64,
-    /// Its parent starts long ones. The script above that parent has no say, whatever else it has started.
+    /// The parent of this work starts long programs. The script above that parent has no say, whatever else it has started.
     is_long: bool,
 }
 

@@ -161,7 +161,7 @@ fn start_of(state: &State, pid: i32) -> Option<String> {
     let process = state.jobs.processes.get(&pid)?;
     let spec = &state.jobs.jobs.get(&process.kept.job)?.spec;
     match spec.start_on.as_deref() {
-        // Only from home can its programs go to several nodes.
+        // Only from home can the job's programs go to several nodes.
         None if spec.spread && state.nodes().iter().filter(|node| means(&spec.any_of, node)).count() > 1 => {
             None
         }

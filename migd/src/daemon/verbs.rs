@@ -429,6 +429,7 @@ async fn pin(daemon: &Arc<Daemon>, caller: Caller, what: &str, node: Option<&str
     failure.map_or(Ok(Response::Done), Err)
 }
 
+/// Whether a user has named a whole job.
 fn is_job(what: &str) -> bool {
     what.starts_with("job:")
 }

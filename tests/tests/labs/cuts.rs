@@ -299,7 +299,7 @@ fn a_node_that_was_cut_off_does_not_take_others_down() {
             .collect()
     };
     lab.verb("partition", &["node2"]).ok();
-    // Its verdicts are due just after the link is back.
+    // The verdicts of node2 are due just after the link is back.
     std::thread::sleep(std::time::Duration::from_secs(4));
     lab.verb("heal", &[]).ok();
     std::thread::sleep(std::time::Duration::from_secs(3));
