@@ -28,7 +28,6 @@ pub fn view(state: &State, nodes: &[NodeInfo], new: Option<u64>) -> Cluster {
         let alone = seen(state, nodes, process, job, &families, now_ms);
         let mut seen = match families.part(process.kept.pid) {
             Part::Leads => whole(state, nodes, &families, alone),
-
             Part::Follows(leader) => follower(state, &families, leader, alone),
             Part::LetsGo => loadsched::Process { demand: process.demand.value(), ..alone },
             Part::Alone => alone,
