@@ -34,7 +34,7 @@ pub use view::seen_nodes;
 const EVERY: Duration = Duration::from_secs(1);
 /// The least pause between two decisions.
 const PAUSE: Duration = Duration::from_millis(300);
-/// That pause while processes wait for their turn to leave, and how many times as long as a decision it is at least.
+/// The least pause while processes wait for their turn to leave, and how many times as long as a decision it is at least.
 const PAUSE_IN_CROWD: (Duration, u32) = (Duration::from_millis(30), 10);
 /// How often the balancer looks while there are no jobs, in case it has missed that one has come.
 const EVERY_IDLE: Duration = Duration::from_secs(10);

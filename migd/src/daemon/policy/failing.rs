@@ -23,7 +23,7 @@ struct Row {
     why: String,
 }
 
-/// See the module.
+/// The rows of failures of all users and nodes.
 #[derive(Debug, Default)]
 pub struct Failing(Vec<Row>);
 
@@ -51,7 +51,7 @@ impl Failing {
         }
     }
 
-    /// Ends the row.
+    /// Ends a user's row of failures on a node.
     pub fn succeeded(&mut self, node: &str, uid: u32) {
         self.0.retain(|row| row.node != node || row.uid != uid);
     }

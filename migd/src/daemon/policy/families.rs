@@ -12,7 +12,7 @@ use std::time::Instant;
 const AT_WORK: f64 = 0.1;
 /// The age and the CPU time from which a child counts as a worker, ms.
 const WORKER: (u64, u64) = (3000, 60);
-/// That age away from home, where a family has to come home to part, ms.
+/// A worker's least age away from home, where a family has to come home to part, ms.
 const WORKER_AWAY_MS: u64 = 6000;
 /// The part of a family's memory that is worth a move of its own. With more, the rest may as well go along.
 const SHARE: Range<f64> = 1.0 / 256.0..0.75;

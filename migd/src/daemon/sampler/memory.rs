@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 /// The memory below which a process is not worth a closer look, bytes.
 const LEAST: u64 = 8 << 20;
 
-/// What the node offers. Retained memory counts as available, as it is given back when memory gets short. Otherwise a move would
+/// The node's CPUs and memory. Retained memory counts as available, as it is given back when memory gets short. Otherwise a move would
 /// seem to free nothing, and a full node would send all its processes away.
 pub fn offer(daemon: &Daemon, machine: &Machine, stats: &BTreeMap<i32, Stat>) -> Offer {
     let (deputies, of_guests): (Vec<&Stat>, u64) = {
