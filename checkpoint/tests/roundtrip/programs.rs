@@ -31,6 +31,19 @@ pub fn same_output_with(
     if !can_run(name) {
         return;
     }
+    // On a quick machine, the program may end after too few moves. It then runs again.
+    let mut moves = 0;
+    for _ in 0..20 {
+        moves += compare_once(options, program, arguments, lines);
+        if moves >= least_moves {
+            return;
+        }
+    }
+    panic!("{name} was moved {moves} times only");
+}
+
+/// Compares an undisturbed run with a moved one. Returns the number of moves.
+fn compare_once(options: &[&str], program: &str, arguments: &[&str], lines: u32) -> u32 {
     let case = Case::new();
     input(&case.path("input"), lines);
     let plain = Command::new(program)
@@ -77,11 +90,12 @@ pub fn same_output_with(
         "{status}: {}",
         String::from_utf8_lossy(&fs::read(case.path("errors")).unwrap_or_default())
     );
-    assert!(moves >= least_moves, "it was moved {moves} times only");
+
     let moved = fs::read(case.path("out")).expect("the output");
     assert!(
         moved == plain.stdout,
         "the output differs after {moves} moves; its end: {}",
         String::from_utf8_lossy(&moved[moved.len().saturating_sub(600)..])
     );
+    moves
 }

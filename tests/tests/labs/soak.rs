@@ -64,6 +64,10 @@ const PROGRAMS: [(&str, &str); 22] = [
 
 /// Moves in one round, after which a job counts as hung. A round has some dozens.
 const HUNG_AFTER: u32 = 1500;
+/// The soak goes on until it has made so many moves. On a quick machine, a round ends after a few.
+const LEAST_MOVES: u32 = 10;
+/// The soak fails if it has too few moves after so many further rounds.
+const SPARE_ROUNDS: u64 = 20;
 const NODES: [&str; 3] = ["node1", "node2", "node3"];
 /// Prints what the daemon holds, to be compared between a short run and a long one.
 const DAEMON: &str = "cd /proc/$(pgrep -ox migd); echo $(ls fd | wc -l) descriptors, $(grep RssAnon status)";
@@ -145,7 +149,13 @@ fn programs_that_never_rest_stay_what_they_are() {
     let before = NODES.map(|node| traces(&lab, node));
     let end = Instant::now() + Duration::from_secs(60 * number("SOAK_MINUTES", 0));
     let mut all_moves = 0;
-    for round in (0..).take_while(|&round| round < rounds || Instant::now() < end) {
+    for round in 0.. {
+        if round >= rounds && Instant::now() >= end {
+            if all_moves >= LEAST_MOVES {
+                break;
+            }
+            assert!(round < rounds + SPARE_ROUNDS, "only {all_moves} moves in {round} rounds");
+        }
         let mut running: Vec<_> = programs
             .iter()
             .map(|(name, command)| (*name, lab.start("node1", &as_job(name, command))))
@@ -184,7 +194,7 @@ fn programs_that_never_rest_stay_what_they_are() {
         }
         all_moves += moves;
     }
-    assert!(all_moves > 5, "only {all_moves} moves");
+
     let restarts = lab.sh("node1", "mosctl history").ok().matches("restarted").count();
     eprintln!("{all_moves} moves and {restarts} restarts in all");
     for (node, before) in NODES.into_iter().zip(before) {
