@@ -51,6 +51,12 @@ pub(crate) struct Place {
     longest_ms: f64,
     pub mem_total: f64,
     pub mem_free: f64,
+    /// Memory of the processes that are on their way here. The node's own figure may lack a part of it too.
+    pub mem_coming: f64,
+    /// The fall of free memory that the growth of no process explains, bytes a second.
+    pub mem_falls: f64,
+    /// Memory by which this home's processes are expected to grow here.
+    pub mem_growth: f64,
     pub link: f64,
     /// Time that a guest waits for a call that its home makes, µs.
     call_us: f64,
@@ -92,6 +98,9 @@ impl Place {
             longest_ms: amount(node.longest_left_ms.unwrap_or(0.0)),
             mem_total: node.mem_total_bytes.max(1) as f64,
             mem_free: node.mem_available_bytes.min(node.mem_total_bytes) as f64,
+            mem_coming: 0.0,
+            mem_falls: node.mem_falls_bytes_per_sec as f64,
+            mem_growth: 0.0,
             link: node.link_bytes_per_sec.unwrap_or(settings.bytes_per_sec).max(1) as f64,
             call_us: node.call_us.or(node.rtt_us.map(|us| us + CALL_US)).map_or(UNKNOWN_CALL_US, f64::from),
             guests: u64::from(node.guests),
@@ -213,6 +222,8 @@ pub(crate) struct Places<'a> {
     untried: f64,
     /// Threads of this home's processes that are away from home.
     out: f64,
+    /// A process fits on a node only if their expected growth does too.
+    pub heeds_growth: bool,
     /// Buffer of [`Places::worth_a_look`].
     found: Vec<usize>,
 }
@@ -232,6 +243,7 @@ impl<'a> Places<'a> {
             ln_base: settings.cost_base.ln(),
             untried: 1.0,
             out: cluster.processes.iter().map(|process| out(cluster, process)).sum(),
+            heeds_growth: false,
             found: Vec::with_capacity(MAX_COMPARED + 4),
         };
         let first = (cluster.dice % count.max(1) as u64) as usize;
@@ -288,6 +300,9 @@ impl<'a> Places<'a> {
         }
         if guest && told > 0.0 && (sign > 0.0 || secs.is_some()) {
             place.guests = place.guests.saturating_add_signed(sign as i64);
+        }
+        if sign > 0.0 && secs.is_none() {
+            place.mem_coming += who.bytes;
         }
         let under_way = u64::from(secs.is_none());
         if sign > 0.0 { place.arriving += under_way } else { place.leaving += under_way }
@@ -561,6 +576,8 @@ impl<'a> Places<'a> {
     pub fn fits(&mut self, process: &Process, who: &Load, index: usize) -> bool {
         let (settings, cluster) = (self.settings, self.cluster);
         let at_home = process.home.or(cluster.home) == Some(index);
+        let growth =
+            if self.heeds_growth { self.lasting_growth(process) + self.get(index).growth() } else { 0.0 };
         let place = self.get(index);
         let named = process.allowed.contains(&index) || process.allowed.is_empty() && !place.reserved;
         if index == process.node
@@ -575,7 +592,7 @@ impl<'a> Places<'a> {
         if !process.classes.is_empty() && !process.classes.iter().any(has) {
             return false;
         }
-        let room = place.mem_free - who.bytes > place.mem_total * settings.reserve_pct / 100.0;
+        let room = place.mem_free - who.bytes - growth > place.mem_total * settings.reserve_pct / 100.0;
         let as_guest = place.open
             && place.guests < place.max_guests
             && place.guest_mem + who.bytes <= place.max_guest_mem;

@@ -1,6 +1,6 @@
 //! Decides which processes move, and where to.
 
-use crate::apart::apart;
+use crate::apart::{apart, had_better_part};
 use crate::away;
 use crate::cost::{Load, Places};
 use crate::decision::{Action, Candidate, Decision, Numbers, Reason};
@@ -143,6 +143,8 @@ fn balance(cluster: &Cluster, settings: &Settings, places: &mut Places, index: u
         Reason::ComesBack
     } else if !lasts(settings, hysteresis, places, process, &who, there.node) {
         Reason::TooSoon
+    } else if had_better_part(places, process, &here, &there) {
+        Reason::MayPart
     } else if cluster.home == Some(there.node) && who.demand < settings.min_demand {
         Reason::ToItsFiles
     } else {

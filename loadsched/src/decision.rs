@@ -78,6 +78,10 @@ pub enum Reason {
     SlowerAway,
     /// The process would have to come home to start its next program before the moves have paid.
     ComesBack,
+    /// The family would crowd the other node too, and its members may soon leave by themselves.
+    MayPart,
+    /// The family's host is short of memory, and no node has enough for all of it. It comes home to part.
+    PartsForMemory,
 }
 
 /// The numbers that went into a decision. A number that was not needed is absent.
@@ -266,6 +270,12 @@ impl Decision {
                 number(n.rate_there) * 100.0
             ),
             Reason::ToItsFiles => format!("it mostly reads and writes files of {there}, and is drawn there"),
+            Reason::MayPart => {
+                format!("its family would crowd {there} too; its members may soon leave by themselves")
+            }
+            Reason::PartsForMemory => format!(
+                "{here} is short of memory, and no node has enough for the whole family; it parts on {there}"
+            ),
             Reason::Memory => format!("{here} is short of memory; {there} has room"),
             Reason::Drained => format!("{here} is being emptied; {there} has room"),
             Reason::Misplaced => format!("{here} is not among the nodes of its job (`-j`); {there} has room"),

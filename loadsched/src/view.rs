@@ -165,6 +165,14 @@ pub struct Process {
     pub movers: u32,
     /// CPU time that each of them has used at least, ms.
     pub mover_ms: u64,
+    /// These members end within seconds, and each one that follows would need a move of its own.
+    pub has_batch: bool,
+    /// The process stands for a family at home whose members have just begun to run side by side. They may soon move by themselves.
+    pub may_part: bool,
+    /// The growth of the process' memory, bytes a second.
+    pub grows_bytes_per_sec: u64,
+    /// The time for which that growth has lasted, ms.
+    pub has_grown_ms: u64,
     /// The process stands for a family whose members may leave by themselves if memory is short. They go first: the whole
     /// family would take its growth along.
     pub is_divisible: bool,

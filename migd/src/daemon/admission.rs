@@ -148,13 +148,14 @@ pub fn answer(daemon: &Daemon, from: &str, guest: Coming) -> Answer {
     let coming: u64 = state.announced.values().map(|a| a.bytes).fold(0, u64::saturating_add);
     let present = Present {
         guests: (state.guests.len() + state.announced.len()) as u32,
-        bytes: state.guests.values().map(|guest| guest.rss_bytes()).fold(coming, u64::saturating_add),
+        bytes: state.guests.values().map(|guest| guest.claimed_bytes()).fold(coming, u64::saturating_add),
     };
     if let Some(why) = state.limits.refuse(present, bytes, is_named) {
         return refused(LIMITED, why);
     }
     let keep = (state.own.mem_total_bytes as f64 * KEEP_FREE) as u64;
-    let free = state.own.mem_available_bytes.saturating_sub(coming).saturating_sub(keep);
+    let awaited = state.guests.values().map(|guest| guest.awaited_bytes).fold(coming, u64::saturating_add);
+    let free = state.own.mem_available_bytes.saturating_sub(awaited).saturating_sub(keep);
     // Before the first look at `/proc`, the node's memory is not known. It will be when the next guest asks.
     if state.own.mem_total_bytes > 0 && bytes > free {
         let why = format!("it needs {} MiB and {} MiB are free there", bytes >> 20, free >> 20);

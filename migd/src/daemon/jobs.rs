@@ -7,6 +7,7 @@ pub mod batch;
 pub mod children;
 mod cpu_time;
 pub mod effort;
+mod growth;
 mod home_calls;
 mod pins;
 mod process;

@@ -643,7 +643,7 @@ pub fn session_arrived(daemon: &Arc<Daemon>, token: [u8; 16], stream: TcpStream)
     let announced = announced.ok_or(io::Error::other("a session that nobody has announced"))?;
     let stream = stream.into_std()?;
     stream.set_nonblocking(false)?;
-    shepherds::start_host(daemon, &hex(&token), &stream, (announced.pid, announced.home))
+    shepherds::start_host(daemon, &hex(&token), &stream, announced)
 }
 
 /// Hands a further connection of a session to its shepherd, which asks for certificates as well.

@@ -319,7 +319,7 @@ struct Errand {
 
 impl Errand {
     fn of(state: &State, cluster: &Cluster, to: &NodeInfo, decision: &Decision) -> Errand {
-        let is_parting = matches!(decision.reason, Reason::Parts(_));
+        let is_parting = matches!(decision.reason, Reason::Parts(_) | Reason::PartsForMemory);
         // Their way home promises nothing, but the next move does.
         let gain = if is_parting { 0.0 } else { decision.numbers.gain() };
         let members = state.jobs.moves_with(decision.pid);

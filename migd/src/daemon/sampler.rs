@@ -214,7 +214,6 @@ fn sample(
     let offer = memory::offer(daemon, machine, stats);
     let fallen = before.available.replace(offer.mem_available_bytes);
     let fallen = fallen.map_or(0.0, |bytes| bytes as f64 - offer.mem_available_bytes as f64);
-    before.falls.see(fallen / elapsed, elapsed);
 
     let uptime_ms = processes::uptime_ms();
     let habits = habits(daemon, stats, uptime_ms);
@@ -226,6 +225,8 @@ fn sample(
         // An idle node is measured seldom.
         let thread_ms = elapsed.min(EVERY.as_secs_f64()) * 1000.0 * (offer.cpus / runnable.max(1.0)).min(1.0);
         before.work_left.see(&Look { stats, seen, known, arrived, speed, thread_ms });
+        let arrived = memory::take_arrivals(&mut state, fallen as u64, Duration::from_secs_f64(elapsed));
+        before.falls.see((fallen - arrived as f64) / elapsed, elapsed);
         before.runnable.see(runnable, elapsed);
         before.steady_runnable.see(runnable, elapsed);
         before.guest_runnable.see(of_guests, elapsed);
@@ -265,7 +266,7 @@ fn sample(
             if process.node == daemon.config.name && process.moving.is_none() {
                 process.wants(seen.mean(stat.pid), now);
                 process.shown.see(seen.mean(stat.pid), weighs);
-                process.family_demand.see(families.get(&stat.pid).copied().unwrap_or(0.0), elapsed);
+                process.family_wants(families.get(&stat.pid).copied().unwrap_or(0.0), elapsed);
                 process.looked_at_children(stat, elapsed);
                 if let Some(reading) = habit.reading {
                     let starts = news.starts.get(&stat.pid).copied().unwrap_or(0);

@@ -3,16 +3,20 @@
 //! A shepherd listens on a socket in the runtime directory, `home-PID.sock` or `host-TOKEN.sock`, and the daemon
 //! connects to it. A shepherd outlives the daemon. The daemon learns of a shepherd's end by the end of the connection.
 
+mod guest;
+
+pub use self::guest::Guest;
 use super::Daemon;
+use super::admission::Announced;
 use super::checkpoints;
 use super::guest_priority;
 use super::jobs::Took;
 use super::jobs::effort::Counts;
 use super::moves;
-use super::processes::Stat;
+
 use super::rescue;
 use super::state::{InFlight, State};
-use api::{JobSpec, MAX_LINE, ProcessInfo};
+use api::{JobSpec, MAX_LINE};
 use linux::fd::pidfd_open;
 use migration::fork_server::ForkServer;
 use migration::home::notice::FileId;
@@ -28,7 +32,6 @@ use nix::unistd::Pid;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use setup::config::Config;
-use std::collections::BTreeMap;
 use std::ffi::CString;
 use std::fs;
 use std::io;
@@ -74,27 +77,6 @@ impl KeptMemory {
     }
 }
 
-/// A host shepherd and its guest.
-#[derive(Debug)]
-pub struct Guest {
-    /// The guest's PID at home, and the home's name.
-    pub at_home: Option<(i32, String)>,
-    pid: Option<i32>,
-    uid: u32,
-    user: String,
-    state: String,
-    command: String,
-    cpu_pct: f64,
-    rss_bytes: u64,
-    /// The part of its memory that its parent has too.
-    common_bytes: u64,
-    cpu_ms: Option<(Instant, u64)>,
-    /// The time at which the guest's session arrived.
-    pub since: Instant,
-    /// The other processes of the guest's subtree.
-    others: Vec<Guest>,
-}
-
 /// The folder of the control sockets.
 pub fn folder(config: &Config) -> PathBuf {
     config.run_dir.join("shepherds")
@@ -128,104 +110,6 @@ impl HomeShepherd {
     /// Whether both stand for the same connection.
     pub fn is(&self, other: &HomeShepherd) -> bool {
         self.orders.same_channel(&other.orders)
-    }
-}
-
-impl Guest {
-    fn new() -> Guest {
-        Guest {
-            at_home: None,
-            pid: None,
-            uid: 0,
-            user: String::new(),
-            state: "arriving".into(),
-            command: String::new(),
-            cpu_pct: 0.0,
-            rss_bytes: 0,
-            common_bytes: 0,
-            cpu_ms: None,
-            since: Instant::now(),
-            others: Vec::new(),
-        }
-    }
-
-    /// Takes in the other processes of the subtree, by their PIDs at home and here.
-    fn know_others(&mut self, others: Vec<(i32, i32)>) {
-        let home = self.at_home.as_ref().map(|(_, home)| home.clone()).unwrap_or_default();
-        let (uid, user) = (self.uid, self.user.clone());
-        let mut known = std::mem::take(&mut self.others);
-        self.others = others
-            .into_iter()
-            .map(|(at_home, pid)| match known.iter().position(|guest| guest.pid == Some(pid)) {
-                Some(at) => known.swap_remove(at),
-                None => Guest {
-                    at_home: Some((at_home, home.clone())),
-                    pid: Some(pid),
-                    uid,
-                    user: user.clone(),
-                    state: "running".into(),
-                    command: super::processes::command_line(pid),
-                    ..Guest::new()
-                },
-            })
-            .collect();
-    }
-
-    /// The processes of the subtree: the PID of each here, and its PID at home with the home's name.
-    pub fn processes(&self) -> impl Iterator<Item = (i32, Option<&(i32, String)>)> {
-        let all = std::iter::once(self).chain(&self.others);
-        all.filter_map(|guest| Some((guest.pid?, guest.at_home.as_ref())))
-    }
-
-    /// Resident memory of the whole subtree, bytes.
-    pub fn rss_bytes(&self) -> u64 {
-        self.others.iter().map(|other| other.rss_bytes - other.common_bytes).sum::<u64>() + self.rss_bytes
-    }
-
-    /// Number of the subtree's threads that want to run, as far as its use of the CPU shows.
-    pub fn demand(&self) -> f64 {
-        let used = self.others.iter().map(|other| other.cpu_pct).sum::<f64>() + self.cpu_pct;
-        if used < 5.0 { 0.0 } else { (used / 100.0).ceil() }
-    }
-
-    /// Takes in what `/proc` on this node says of the subtree.
-    pub fn sampled(&mut self, stats: &BTreeMap<i32, Stat>) {
-        for other in &mut self.others {
-            other.sampled(stats);
-        }
-        let Some(stat) = self.pid.and_then(|pid| stats.get(&pid)) else { return };
-        (self.rss_bytes, self.common_bytes) = (stat.rss_bytes, stat.common_bytes);
-        let now = Instant::now();
-        if let Some((at, before)) = self.cpu_ms {
-            let elapsed = now.saturating_duration_since(at).as_secs_f64().max(0.001);
-            self.cpu_pct = (self.cpu_pct + stat.cpu_ms.saturating_sub(before) as f64 / elapsed / 10.0) / 2.0;
-        }
-        self.cpu_ms = Some((now, stat.cpu_ms));
-    }
-
-    /// Describes the subtree for lists, with one entry for each process.
-    pub fn infos(&self, here: &str) -> Vec<ProcessInfo> {
-        // If only the other processes have a PID, the first one has ended, and its children go on.
-        let gone = self.pid.is_none() && !self.others.is_empty();
-        let own = (!gone).then(|| self.info(here)).flatten();
-        own.into_iter().chain(self.others.iter().filter_map(|other| other.info(here))).collect()
-    }
-
-    /// Describes this process alone; `None`: it is not known yet which one it is.
-    fn info(&self, here: &str) -> Option<ProcessInfo> {
-        let (pid, home) = self.at_home.clone()?;
-        Some(ProcessInfo {
-            pid,
-            user: self.user.clone(),
-            uid: self.uid,
-            home,
-            node: here.to_string(),
-            state: self.state.clone(),
-            cpu_pct: (self.cpu_pct * 10.0).round() / 10.0,
-            rss_bytes: self.rss_bytes,
-            command: self.command.clone(),
-            ..ProcessInfo::default()
-        })
     }
 }
 
@@ -366,13 +250,14 @@ pub fn start_host(
     daemon: &Arc<Daemon>,
     token: &str,
     session: &TcpStream,
-    who: (i32, String),
+    announced: Announced,
 ) -> io::Result<()> {
     let path = host_socket(&daemon.config, token);
     let (cache, bytes) = (daemon.config.state_dir.join("files"), daemon.config.file_cache_bytes.to_string());
     let more = ["--cache", &cache.to_string_lossy(), "--cache-bytes", &bytes];
     let process = start("host", &daemon.config, &more, &path, Some(session))?;
-    let guest = Guest { at_home: Some(who), ..Guest::new() };
+    let mut guest = Guest::with_bytes(announced.bytes);
+    guest.at_home = Some((announced.pid, announced.home));
     daemon.lock().guests.insert(token.to_string(), guest);
     let (daemon, token) = (Arc::clone(daemon), token.to_string());
     tokio::spawn(async move {
@@ -413,7 +298,7 @@ pub fn find_again(daemon: &Arc<Daemon>) {
                 daemon.remember(pid);
                 attach_home(&daemon, pid, stream);
             } else if let Some(token) = name.strip_prefix("host-") {
-                daemon.lock().guests.insert(token.to_string(), Guest::new());
+                daemon.lock().guests.insert(token.to_string(), Guest::with_bytes(0));
                 serve_host(&daemon, token.to_string(), stream).await;
             }
         });
@@ -624,8 +509,9 @@ async fn serve_host(daemon: &Arc<Daemon>, token: String, stream: UnixStream) {
                 let user = tokio::task::spawn_blocking(move || super::sampler::user_name(uid)).await;
                 let mut daemons = daemon.lock();
                 // A guest that has left may have come back.
-                daemons.kept.remove(&token);
-                let guest = daemons.guests.entry(token.clone()).or_insert_with(Guest::new);
+                let retained = daemons.kept.remove(&token).map_or(0, |kept| kept.bytes);
+                let guest =
+                    daemons.guests.entry(token.clone()).or_insert_with(|| Guest::with_bytes(retained));
                 guest.at_home = Some((home_pid, home));
                 guest.pid = pid;
                 guest.know_others(others);

@@ -32,7 +32,7 @@ pub struct Counts {
     pub bytes: u64,
 }
 
-/// Work on files without a break: its length, and its decayed counts.
+/// A time on the host: its length, and its decayed counts.
 #[derive(Debug, Clone, Copy, Default)]
 struct Phase {
     lasts_ms: f64,
@@ -43,12 +43,36 @@ struct Phase {
     bytes: f64,
 }
 
+impl Phase {
+    fn add(&mut self, new: Phase) {
+        *self = Phase {
+            lasts_ms: self.lasts_ms + new.lasts_ms,
+            real_ms: self.real_ms * KEEP + new.real_ms,
+            cpu_ms: self.cpu_ms * KEEP + new.cpu_ms,
+            requests: self.requests * KEEP + new.requests,
+            calls: self.calls * KEEP + new.calls,
+            bytes: self.bytes * KEEP + new.bytes,
+        };
+    }
+
+    fn needs(self, call_us: f64) -> (f64, u64) {
+        let Phase { real_ms, cpu_ms, requests, calls, bytes, .. } = self;
+        let call_us = call_us.max(REQUEST_US);
+        // Nobody has waited for more calls than fit into the time: the others were writes that the host has answered early.
+        let calls = calls.min(real_ms * 1000.0 / call_us) + requests * REQUEST_US / call_us;
+        (calls * 1000.0 / cpu_ms, (bytes * 1000.0 / cpu_ms) as u64)
+    }
+}
+
 /// See the module.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Effort {
     last: Option<(Instant, Counts)>,
+    /// The present work on files, since its last break.
     phase: Phase,
-    /// CPU time outside of such phases, ms.
+    /// All the time on this host.
+    stay: Phase,
+    /// CPU time outside of work on files, ms.
     computed_ms: f64,
     demand: Average,
 }
@@ -64,18 +88,13 @@ impl Effort {
         let (cpu_ms, requests) = (since(|it| it.cpu_ms), since(|it| it.requests));
         let (calls, bytes) = (since(|it| it.calls), since(|it| it.bytes));
         let lost_ms = loadsched::waits_for(calls, bytes as u64) * 1000.0 + requests * REQUEST_US / 1000.0;
-        if lost_ms <= ON_FILES * cpu_ms.max(TICK_MS) {
-            (self.phase, self.computed_ms) = (Phase::default(), self.computed_ms + cpu_ms);
-            return;
+        let real_ms = seconds * 1000.0;
+        let new = Phase { lasts_ms: real_ms, real_ms, cpu_ms: cpu_ms.max(TICK_MS), requests, calls, bytes };
+        self.stay.add(new);
+        match lost_ms > ON_FILES * new.cpu_ms {
+            true => self.phase.add(new),
+            false => (self.phase, self.computed_ms) = (Phase::default(), self.computed_ms + cpu_ms),
         }
-        self.phase = Phase {
-            lasts_ms: self.phase.lasts_ms + seconds * 1000.0,
-            real_ms: self.phase.real_ms * KEEP + seconds * 1000.0,
-            cpu_ms: self.phase.cpu_ms * KEEP + cpu_ms.max(TICK_MS),
-            requests: self.phase.requests * KEEP + requests,
-            calls: self.phase.calls * KEEP + calls,
-            bytes: self.phase.bytes * KEEP + bytes,
-        };
     }
 
     /// Number of threads that want to run, decayed.
@@ -91,12 +110,12 @@ impl Effort {
     /// Calls and bytes for each second of CPU time, if the subtree has worked on files for longer than it would need to go home
     /// and leave again. Requests count as parts of a call of `call_us`.
     pub fn needs(&self, call_us: f64, move_ms: u64) -> Option<(f64, u64)> {
-        let Phase { lasts_ms, real_ms, cpu_ms, requests, calls, bytes } = self.phase;
-        let call_us = call_us.max(REQUEST_US);
-        // Nobody has waited for more calls than fit into the time: the others were writes that the host has answered early.
-        let calls = calls.min(real_ms * 1000.0 / call_us) + requests * REQUEST_US / call_us;
-        (lasts_ms >= LASTS_MS.max(2.0 * move_ms as f64))
-            .then(|| (calls * 1000.0 / cpu_ms, (bytes * 1000.0 / cpu_ms) as u64))
+        (self.phase.lasts_ms >= LASTS_MS.max(2.0 * move_ms as f64)).then(|| self.phase.needs(call_us))
+    }
+
+    /// The same figures for the last seconds, whatever the subtree has done in them. `None`: the host has told nothing yet.
+    pub fn needs_of_late(&self, call_us: f64) -> Option<(f64, u64)> {
+        (self.stay.lasts_ms > 0.0).then(|| self.stay.needs(call_us))
     }
 }
 
@@ -134,6 +153,12 @@ mod tests {
         assert_eq!(calls(&[READS_AGAIN; 3], 50), Some(10_000.0), "the host answers all of it");
         assert_eq!(calls(&[COMPILES, MAKES_FOLDERS, MAKES_FOLDERS].repeat(5), 50), None, "it has breaks");
         assert_eq!(calls(&[MAKES_FOLDERS; 9], 5000), None, "a large job waits for longer");
+    }
+
+    #[test]
+    fn a_host_also_tells_of_small_needs() {
+        let calls = |seconds| after(seconds).needs_of_late(200.0).map(|(calls, _)| calls.round());
+        assert_eq!((calls(&[]), calls(&[COMPILES; 2])), (None, Some(368.0)));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use super::super::processes::Stat;
 use super::children::Children;
 use super::effort::Effort;
+use super::growth::Growth;
 use super::home_calls::HomeCalls;
 use loadsched::{Average, Habits, Returns};
 use migration::messages::session::RoundFigures;
@@ -133,6 +134,10 @@ pub struct Process {
     /// Number of threads of the process and of its descendants at home that want to run, decayed. Programs that end
     /// before anybody has looked at them count too.
     pub family_demand: Average,
+    /// The time for which several of these threads have wanted to run, ms.
+    pub wide_ms: u64,
+    /// The growth of the process' memory.
+    pub growth: Growth,
     /// The share of a standard CPU that processes like this one got away from home, if they had more at home.
     pub like_away_rate: Option<f64>,
     /// The balancer has sent the process to its present node.
@@ -219,6 +224,8 @@ impl Process {
             was_parent: false,
             children_pct: 0.0,
             family_demand: Average::default(),
+            wide_ms: 0,
+            growth: Growth::default(),
             like_away_rate: None,
             is_sent: false,
             away_ms: 0,
@@ -300,6 +307,15 @@ impl Process {
         self.demand_seen = Some(now);
     }
 
+    /// Records how many threads of the process and of its descendants at home want to run.
+    pub fn family_wants(&mut self, threads: f64, elapsed_secs: f64) {
+        self.family_demand.see(threads, elapsed_secs);
+        let is_wide = self.family_demand.value() > 1.5;
+        // An idle node is measured seldom.
+        self.wide_ms =
+            if is_wide { self.wide_ms + super::LOOK_MS.min((elapsed_secs * 1000.0) as u64) } else { 0 };
+    }
+
     /// Begins all counts anew, because the process runs on another node.
     pub(super) fn recount(&mut self) {
         self.sampled = None;
@@ -308,7 +324,7 @@ impl Process {
         (self.family_demand, self.children_pct) = (Average::default(), 0.0);
     }
 
-    /// Takes in the CPU time that the process has used so far on its present node.
+    /// Takes in the CPU time that the process has used so far on its present node, and its memory.
     pub fn used(&mut self, cpu_ms: u64, now: Instant) {
         if let Some((at, before)) = self.sampled {
             let elapsed = now.saturating_duration_since(at).as_secs_f64() * 1000.0;
@@ -321,6 +337,9 @@ impl Process {
             // The new value counts half each second: that is smooth, but quick to show a change. Before the first look
             // there was no value.
             self.cpu_pct = if self.cpu_pct > 0.0 { (self.cpu_pct + pct) / 2.0 } else { pct };
+            self.growth.see(self.rss_bytes, Some(elapsed));
+        } else {
+            self.growth.see(self.rss_bytes, None);
         }
         self.cpu_ms = cpu_ms;
         self.sampled = Some((now, cpu_ms));

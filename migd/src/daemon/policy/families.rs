@@ -103,7 +103,8 @@ impl Families {
             let &Part::Follows(leader) = parts.get(&one.kept.pid)? else { return None };
             let bytes = branches[&one.kept.pid].bytes;
             let share = bytes as f64 / branches[&leader].bytes as f64;
-            let is_free = one.with.is_none() && jobs.jobs[&one.kept.job].spec.checkpoints.is_none();
+            let can_part = one.with.is_none() || !members[&leader].must_join && !one.is_joined;
+            let is_free = can_part && jobs.jobs[&one.kept.job].spec.checkpoints.is_none();
             (is_free && bytes >= LEAST_SHARE && SHARE.contains(&share)).then_some(one.kept.pid)
         };
         let shares = jobs.processes.values().filter_map(share).collect();
@@ -123,12 +124,17 @@ impl Families {
 
     /// Whether a process that moves with its family may leave by itself if home is short of memory.
     pub fn may_break_away(&self, pid: i32) -> bool {
-        self.shares.contains(&pid)
+        self.shares.contains(&pid) && self.members[&pid].with.is_none()
     }
 
-    /// Whether a process leads a family with such members.
+    /// Whether a process leads a family with such members, or with ones that would be such at home.
     pub fn is_divisible(&self, pid: i32) -> bool {
-        self.led_by(pid).iter().any(|&member| self.may_break_away(member))
+        self.led_by(pid).iter().any(|member| self.shares.contains(member))
+    }
+
+    /// Whether runs of a batch are among these processes.
+    pub fn has_batch(&self, pids: &[i32]) -> bool {
+        pids.iter().any(|pid| self.runs.contains(pid))
     }
 
     /// The part of a process in the moves of its family.

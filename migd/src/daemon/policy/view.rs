@@ -16,6 +16,11 @@ use migration::preflight;
 use std::collections::HashMap;
 use std::time::Instant;
 
+/// The time by which a host has sent its first counts, ms. Hosts before protocol 46 send none.
+const FIRST_COUNTS_MS: u64 = 3000;
+/// The time in which children that run side by side turn out to be workers or a batch, ms.
+const PARTS_WITHIN_MS: u64 = 5500;
+
 /// Builds the policy's input. `nodes` are [`State::nodes`], and all indices are theirs. `new`: a job that has no place yet.
 pub fn view(state: &State, nodes: &[NodeInfo], new: Option<u64>) -> Cluster {
     let own = &state.own.name;
@@ -105,9 +110,18 @@ fn whole(
     };
     let demand = burden.demand.max(host.map_or(0.0, of_host));
     let (movers, mover_ms) = families.movers(members);
+    let growths = || members.iter().filter_map(|pid| Some(state.jobs.processes.get(pid)?.growth));
     loadsched::Process {
         movers,
         mover_ms,
+        has_batch: families.has_batch(members),
+        may_part: host.is_none()
+            && state.jobs.processes[&first.pid].wide_ms < PARTS_WITHIN_MS
+            && members.len() > 2,
+        grows_bytes_per_sec: growths().map(|growth| growth.bytes_per_sec()).sum(),
+        has_grown_ms: growths()
+            .max_by_key(|growth| growth.bytes_per_sec())
+            .map_or(0, |growth| growth.lasts_ms),
         is_divisible: families.is_divisible(first.pid),
         demand: if first.cpu_bound { demand.max(1.0) } else { demand },
         mem_bytes: burden.rss_bytes.max(first.mem_bytes),
@@ -130,8 +144,8 @@ fn follower(
     leader: i32,
     mut seen: loadsched::Process,
 ) -> loadsched::Process {
-    // The policy adds up the threads on each node, so none may count twice.
-    seen.demand = 0.0;
+    // The policy adds up the threads and the lasting growth on each node, so none may count twice.
+    (seen.demand, seen.has_grown_ms) = (0.0, 0);
     let why = follows(leader);
     if families.may_break_away(seen.pid) {
         seen.mem_bytes = state.jobs.burden(seen.pid).unwrap_or_default().rss_bytes;
@@ -142,12 +156,21 @@ fn follower(
     seen
 }
 
-/// Raises the needs of a process or family that the balancer has sent away, if it has turned to work on files since.
+/// Corrects the needs of a process or family that the balancer has sent away by its host's counts. Home's estimate may have been
+/// wrong, and the job may have turned to other work since.
 fn heed_effort(seen: &mut loadsched::Process, first: &Process, nodes: &[Node]) {
-    let call_us = nodes.get(seen.node).and_then(|node| node.call_us).filter(|_| seen.is_sent);
-    if let Some((calls, bytes)) = call_us.and_then(|us| first.effort.needs(us.into(), seen.last_move_ms)) {
+    let Some(call_us) = nodes.get(seen.node).and_then(|node| node.call_us).filter(|_| seen.is_sent) else {
+        return;
+    };
+    if let Some((calls, bytes)) = first.effort.needs(call_us.into(), seen.last_move_ms) {
         seen.home_calls_per_sec = seen.home_calls_per_sec.max(calls);
         seen.home_io_bytes_per_sec = seen.home_io_bytes_per_sec.max(bytes);
+    } else if let Some((calls, bytes)) = first.effort.needs_of_late(call_us.into()) {
+        seen.home_calls_per_sec = seen.home_calls_per_sec.min(calls);
+        seen.home_io_bytes_per_sec = seen.home_io_bytes_per_sec.min(bytes);
+    } else {
+        // The estimate with which it has left is no reason to cut its least stay short.
+        seen.is_sent = seen.resident_ms.is_none_or(|ms| ms > FIRST_COUNTS_MS);
     }
 }
 
@@ -199,6 +222,8 @@ fn seen(
         node: nodes.iter().position(|node| node.name == process.node).unwrap_or(usize::MAX),
         demand: if job.spec.cpu_bound { demand.max(1.0) } else { demand },
         mem_bytes: process.rss_bytes.max(job.spec.mem_bytes.unwrap_or(0)),
+        grows_bytes_per_sec: process.growth.bytes_per_sec(),
+        has_grown_ms: process.growth.lasts_ms,
         dirty_bytes_per_sec: process.dirty_bytes_per_sec,
         cpu_ms: process.whole_cpu_ms(),
         expected_cpu_ms: process.expected_cpu_ms,

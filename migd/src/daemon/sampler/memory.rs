@@ -2,10 +2,12 @@
 
 use super::super::Daemon;
 use super::super::processes::Stat;
+use super::super::state::State;
 use linux::kcmp::{self, Shared};
 use linux::proc::status::Status;
 use migration::machine::{Machine, Offer};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// The memory below which a process is not worth a closer look, bytes.
 const LEAST: u64 = 8 << 20;
@@ -22,6 +24,25 @@ pub fn offer(daemon: &Daemon, machine: &Machine, stats: &BTreeMap<i32, Stat>) ->
     let counted =
         stats.values().filter(|stat| daemon.config.mem_bytes.is_some() && !holds_for_other(stat, stats));
     machine.offer(counted.map(|stat| stat.rss_bytes - stat.common_bytes).sum(), retained)
+}
+
+/// Returns the part of the memory that was taken in the last `time` by processes that move here, bytes. It is no growth: a
+/// node that expected it to go on would send each large guest away again.
+pub fn take_arrivals(state: &mut State, taken: u64, time: Duration) -> u64 {
+    let mut rest = taken;
+    for guest in state.guests.values_mut() {
+        let part = guest.awaited_bytes.min(rest);
+        (guest.awaited_bytes, rest) = (guest.awaited_bytes - part, rest - part);
+    }
+    let own = &state.own.name;
+    let coming = state.migrations.values().filter(|flight| flight.info.to == *own);
+    let coming = coming.filter_map(|flight| Some(state.jobs.burden(flight.info.pid)?.rss_bytes));
+    let back = state
+        .jobs
+        .processes
+        .values()
+        .filter(|one| one.node == *own && one.moved_at.is_some_and(|at| at.elapsed() < time));
+    taken - coming.chain(back.map(|one| one.rss_bytes)).fold(rest, u64::saturating_sub)
 }
 
 fn retained_by(deputy: &Stat) -> Option<u64> {
