@@ -10,6 +10,7 @@
 use crate::average::{not_seen_after, not_steady_after};
 use crate::decision::Candidate;
 use crate::sane::{amount, implausible, part};
+use crate::view::LEAST_LEFT_MS;
 use crate::{Cluster, Node, Process, Settings, UnderWay};
 
 /// Limit of nodes that are considered in one call. With more nodes, the dice choose which ones.
@@ -288,7 +289,8 @@ impl<'a> Places<'a> {
         let told = if secs.is_some_and(|secs| secs > 0.0) { 0.0 } else { 1.0 };
         let who = Load {
             demand: demand * fast,
-            left_ms: moving.left_ms as f64 * told,
+            // A process that has just begun is not about to end.
+            left_ms: (moving.left_ms as f64).max(LEAST_LEFT_MS * demand.min(1.0)) * told,
             bytes: moving.mem_bytes as f64 * told,
         };
         let guest = self.cluster.home != Some(node);

@@ -197,7 +197,7 @@ pub struct Process {
 }
 
 /// Every process is expected to need at least so much more CPU time, ms.
-const LEAST_LEFT_MS: f64 = 1000.0;
+pub(crate) const LEAST_LEFT_MS: f64 = 1000.0;
 /// A known length is not exact: a process counts as having at least this part of its used CPU time still to go.
 const NEVER_NEARER: f64 = 0.03;
 

@@ -161,6 +161,19 @@ fn what_is_under_way_counts_already() {
 }
 
 #[test]
+fn processes_that_have_left_at_their_start_are_rivals_on_their_node() {
+    let mut cluster = two(2.0, 0.0);
+    (cluster.nodes[0].work_left_ms, cluster.nodes[1].work_left_ms) = (Some(2000.0), Some(0.0));
+    cluster.processes[0].cpu_ms = 100;
+    cluster.under_way =
+        vec![
+            UnderWay { from: usize::MAX, to: 1, demand: 1.0, arrived_ms: Some(100), ..UnderWay::default() };
+            2
+        ];
+    assert_eq!(first(&cluster).0, Action::Stay);
+}
+
+#[test]
 fn memory_goes_before_load() {
     let mut full = node("full", 4.0, 0.0);
     full.mem_available_bytes = 100 << 20;

@@ -104,11 +104,7 @@ impl Machine {
     /// `retained`: bytes in use that count as available.
     pub fn offer(&self, own_rss: u64, retained: u64) -> Offer {
         let memory = Memory::parse(&fs::read_to_string("/proc/meminfo").unwrap_or_default());
-        let (mut total, mut available) = (memory.total, memory.available);
-        for (_, limit, used) in self.memory_limits() {
-            total = total.min(limit);
-            available = available.min(limit.saturating_sub(used));
-        }
+        let (mut total, mut available) = self.within_limits(&memory);
         available = available.saturating_add(retained).min(total);
         if let Some(told) = self.told_mem {
             total = told;
@@ -124,6 +120,17 @@ impl Machine {
             psi_memory_pct: pressure("memory"),
             psi_io_pct: pressure("io"),
         }
+    }
+
+    /// The total and the available memory, bytes.
+    pub(crate) fn memory(&self) -> (u64, u64) {
+        self.within_limits(&Memory::parse(&fs::read_to_string("/proc/meminfo").unwrap_or_default()))
+    }
+
+    fn within_limits(&self, memory: &Memory) -> (u64, u64) {
+        self.memory_limits().fold((memory.total, memory.available), |(total, available), (_, limit, used)| {
+            (total.min(limit), available.min(limit.saturating_sub(used)))
+        })
     }
 
     fn cpus(&self) -> f64 {

@@ -1,30 +1,64 @@
 //! Checks whether this node has memory to spare for what a process may need again.
+//!
+//! The kernel cannot take retained memory back. It would kill the largest process instead, which may be a job's deputy. So the
+//! less memory is free, the more often it is looked at.
 
 use crate::machine::Machine;
 use std::time::{Duration, Instant};
 
-/// How often the memory of the node is looked at.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// A node retains nothing when less than an eighth of its memory is available.
-const LEFT: u64 = 8;
+/// The least and the longest pause between two looks.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(15), Duration::from_secs(1));
+/// A node retains nothing when less than a quarter of its memory is available.
+const LEFT: u64 = 4;
+/// The rate at which programs on several CPUs may take memory, bytes a second.
+const FASTEST: f64 = 8e9;
+/// Less retained memory than a hundredth of the node's is not worth frequent looks.
+const MATTERS: u64 = 100;
 
 /// Decides whether a node has room for retained memory.
 #[derive(Default)]
 pub struct Room {
+    /// The process to whose control groups the memory is charged; `None`: this one.
+    payer: Option<i32>,
     machine: Option<Machine>,
-    looked: Option<Instant>,
+    next: Option<Instant>,
 }
 
 impl Room {
-    /// Whether there is room at this moment.
-    pub fn is_there(&mut self) -> bool {
-        self.looked = Some(Instant::now());
-        let offer = self.machine.get_or_insert_with(|| Machine::find(None, None)).offer(0, 0);
-        offer.mem_available_bytes > offer.mem_total_bytes / LEFT
+    /// The room within the limits of another process.
+    pub fn of(pid: i32) -> Room {
+        Room { payer: Some(pid), ..Room::default() }
     }
 
-    /// Whether there is no room any more. For loops: it looks only now and then.
-    pub fn is_gone(&mut self) -> bool {
-        self.looked.is_none_or(|looked| looked.elapsed() >= LOOK_EVERY) && !self.is_there()
+    /// Whether there is room at this moment.
+    pub fn is_there(&mut self) -> bool {
+        self.next = None;
+        let (total, available) = self.look();
+        available > total / LEFT
+    }
+
+    /// Whether there is no room any more. For loops: it looks only now and then. `retained` tells the memory at stake, bytes.
+    pub fn is_gone(&mut self, retained: impl FnOnce() -> u64) -> bool {
+        if self.next.is_some_and(|next| Instant::now() < next) {
+            return false;
+        }
+        let (total, available) = self.look();
+        let pause = Duration::from_secs_f64(available.saturating_sub(total / LEFT) as f64 / FASTEST);
+        let is_urgent = pause < PAUSES.1 && retained() > total / MATTERS;
+        self.next = Some(Instant::now() + if is_urgent { pause.max(PAUSES.0) } else { PAUSES.1 });
+        available <= total / LEFT
+    }
+
+    /// The end of a loop's wait for `rest`, or the time of the next look if that comes first.
+    pub fn wake_within(&self, rest: Duration) -> Instant {
+        let now = Instant::now();
+        // Nobody wants a look that is long overdue, as nothing is retained any more.
+        self.next
+            .filter(|next| *next + PAUSES.0 > now)
+            .map_or(now + rest, |next| next.max(now + PAUSES.0).min(now + rest))
+    }
+
+    fn look(&mut self) -> (u64, u64) {
+        self.machine.get_or_insert_with(|| Machine::of(self.payer)).memory()
     }
 }

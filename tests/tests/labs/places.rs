@@ -29,15 +29,14 @@ fn await_nodes(lab: &Lab, command: &str, wanted: &[&str]) {
 #[test]
 fn a_pool_between_shells_spreads_soon_after_an_earlier_step() {
     require_labs!();
-    // The test's own questions are rivals at home. For an equal node, the family would leave as a whole.
-    let lab = Lab::up_with(3, &["--cpus-per-node", "0.3,0.14,0.14"]);
+    let lab = Lab::up_with(3, &["--cpus-per-node", "0.25"]);
     fs::write(lab.srv("node1", "work.pl"), WORKER).expect("written");
     let script = "perl -e '$x += $_ for 1..5_000_000; sleep 2'\nfor n in 1 2 3 4 5 6; do timeout 900 perl work.pl & done; wait";
     fs::write(lab.srv("node1", "pool.sh"), script).expect("written");
     let job = lab.start("node1", "cd /srv && mosrun sh -c 'sh pool.sh; echo done'");
-    wait_for("workers at home and away", || {
+    wait_for("workers on all nodes", || {
         let nodes = nodes_of(&lab, "perl work.pl");
-        (nodes.len() == 6 && nodes[0] != nodes[5]).then_some(())
+        (nodes.len() == 6 && ALL.iter().all(|node| nodes.iter().any(|it| it == node))).then_some(())
     });
     lab.sh("node1", "touch /srv/enough").ok();
     assert_eq!(job.end().ok(), "done\n");

@@ -140,3 +140,61 @@ for _ in range(5): assert os.wait()[1] == 0
     go_on(&lab, "apart");
     running.end().ok();
 }
+
+#[test]
+fn retained_memory_gives_way_to_a_program_that_grows_quickly() {
+    require_labs!();
+    let lab = lab();
+    let running = start(
+        &lab,
+        "wait('0'); memory = b'x' * (200 << 20); wait('1'); assert memory.count(b'x') == 200 << 20",
+    );
+    await_step(&lab, "0");
+    let Some(limit) = Limit::of(lab.init("node1"), 400 << 20) else { return skips::skip_this(NO_GROUPS) };
+    limit.add_tree(running.pid());
+    go_on(&lab, "0");
+    await_step(&lab, "1");
+    lab.migrate("away", "node2");
+    let grows = "sleep 1 until -e q(/srv/grow); for (1 .. 300) { push @all, q(x) x 1e6; select undef, undef, undef, 0.002 }";
+    let other = lab.start("node1", &format!("touch /srv/begun; exec perl -e '{grows}'"));
+    wait_for("the other program", || lab.srv("node1", "begun").exists().then_some(()));
+    limit.add_tree(other.pid());
+    lab.sh("node1", "touch /srv/grow").ok();
+    other.end().ok();
+    go_on(&lab, "1");
+    running.end().ok();
+}
+
+#[test]
+fn an_arrival_does_not_count_as_growth() {
+    require_labs!();
+    let lab = Lab::up_with(3, &["--cpus-per-node", "0", "--mem-per-node", "2G,520M,2G"]);
+    lab.sh("node1", "mosctl policy set min_residency_ms=0 && mkdir -m 777 /srv/jobs").ok();
+    let running = start(&lab, "memory = b'x' * (200 << 20); wait('large')");
+    await_step(&lab, "large");
+    let sleep = |seconds| std::thread::sleep(std::time::Duration::from_secs(seconds));
+    // Home measures the job once a second, and so does the host.
+    sleep(2);
+    lab.migrate("away", "node2");
+    sleep(4);
+    expect_at(&lab, "large", "node2");
+    go_on(&lab, "large");
+    running.end().ok();
+}
+
+#[test]
+fn a_guest_keeps_its_room_while_it_arrives() {
+    require_labs!();
+    let lab = Lab::up_with(3, &["--cpus-per-node", "0", "--mem-per-node", "2G,2G,200M"]);
+    let job = "mosctl policy set migration_bandwidth=1000000 && mosrun -J large python3 -c 'import os, time; memory = os.urandom(110 << 20); time.sleep(900)'";
+    let _jobs = ["node1", "node2"].map(|home| lab.start(home, job));
+    for home in ["node1", "node2"] {
+        wait_for("a large job", || {
+            lab.job(home, "large")?["rss_bytes"].as_u64().filter(|bytes| *bytes > 110 << 20)
+        });
+    }
+    let _moving = lab.start("node1", "migrate job:large node3");
+    wait_for("the first guest", || (lab.sh("node3", "pgrep -f '[s]hepherd host'").status == 0).then_some(()));
+    let second = lab.sh("node2", "migrate job:large node3");
+    assert!(second.stderr.contains("MiB are free there"), "{}{}", second.stdout, second.stderr);
+}

@@ -354,6 +354,7 @@ impl Home {
         checkpoints: Checkpoints,
     ) -> Home {
         Home {
+            keeping: Keeping::of(args.pid),
             args,
             key,
             sender: inbox.sender(),
@@ -369,7 +370,7 @@ impl Home {
             over: false,
             pulled: None,
             pulling: None,
-            keeping: Keeping::default(),
+
             visited: None,
             terminal: None,
             is_lost: false,
@@ -446,7 +447,7 @@ impl Home {
             let parent = self.parent.as_ref().and_then(|(_, pidfd)| pidfd.as_ref()).map(AsFd::as_fd);
             let doors = self.addresses.doors();
             let watched: Vec<_> = parent.into_iter().chain(doors.iter().map(|door| door.as_fd())).collect();
-            self.inbox.wait(Instant::now() + Duration::from_millis(200), &watched)?;
+            self.inbox.wait(self.keeping.room.wake_within(Duration::from_millis(200)), &watched)?;
         }
     }
 

@@ -7,26 +7,26 @@
 
 use super::{Home, Member, Place};
 use crate::messages::session::ToHost;
+use crate::preflight;
 use crate::room::Room;
 use std::time::Instant;
 
 /// Decides whether this node can retain memory.
-#[derive(Default)]
 pub(super) struct Keeping {
-    room: Room,
+    pub room: Room,
     /// Retained memory could not be brought to the state of the guest's.
     unfit: bool,
 }
 
 impl Keeping {
+    /// Observes the limits of this process.
+    pub fn of(pid: i32) -> Keeping {
+        Keeping { room: Room::of(pid), unfit: false }
+    }
+
     /// Whether this node has memory to spare.
     pub fn has_room(&mut self) -> bool {
         self.room.is_there()
-    }
-
-    /// Whether this node has run short of memory. Checked only now and then.
-    pub fn is_short(&mut self) -> bool {
-        self.room.is_gone()
     }
 
     /// Notes whether a move home failed because of memory in the deputies.
@@ -46,7 +46,10 @@ impl Home {
     pub(super) fn attend_kept(&mut self) {
         let Place::Away(away) = &self.place else { return };
         let Some(until) = away.members.iter().filter_map(|member| member.kept_until).min() else { return };
-        if Instant::now() >= until || self.keeping.is_short() {
+        let kept = away.members.iter().filter(|member| member.kept_until.is_some());
+        let bytes =
+            kept.map(|member| preflight::usage(member.deputy.pid()).map_or(0, |usage| usage.rss_bytes));
+        if Instant::now() >= until || self.keeping.room.is_gone(|| bytes.sum()) {
             self.give_back_kept();
         }
     }

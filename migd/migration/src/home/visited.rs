@@ -67,7 +67,7 @@ impl Home {
     pub(super) fn attend_visited(&mut self) -> bool {
         let Some(visited) = &self.visited else { return false };
         let is_over = Instant::now() >= visited.until || !tree::lives(self.args.pid);
-        is_over || self.keeping.is_short()
+        is_over || self.keeping.room.is_gone(|| 0)
     }
 
     /// Forgets the last host, and disarms the process' pages.

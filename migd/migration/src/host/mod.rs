@@ -301,7 +301,7 @@ impl Host {
             let more: Vec<BorrowedFd<'_>> = house.into_iter().chain(ends).collect();
             let rest =
                 if is_eager || self.ending.is_some() { Duration::from_millis(5) } else { self.next_look() };
-            self.inbox.wait(Instant::now() + rest, &more)?;
+            self.inbox.wait(self.room.wake_within(rest), &more)?;
         }
     }
 

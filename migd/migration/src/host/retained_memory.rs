@@ -32,6 +32,8 @@ pub(super) struct Kept {
     /// The guest's PID at home.
     inside: i32,
     mm: MmImage,
+    /// The size of the memory.
+    bytes: u64,
 }
 
 impl Host {
@@ -70,7 +72,7 @@ impl Host {
         self.objects = super::objects::Known::default();
         (self.source, self.target) = (Source::default(), Target::default());
         let bytes = preflight::usage(keeper.pid()).map_or(0, |usage| usage.rss_bytes);
-        self.kept = Some(Kept { keeper, inside, mm: std::mem::take(&mut self.mm) });
+        self.kept = Some(Kept { keeper, inside, bytes, mm: std::mem::take(&mut self.mm) });
         self.control.send(&HostEvent::Left { bytes });
         Ok(())
     }
@@ -98,7 +100,7 @@ impl Host {
     /// The reason why retained memory or a vacant house has to go now, if it has to.
     pub(super) fn ends_keeping(&mut self) -> Option<String> {
         (self.kept.is_some() || self.is_vacant()).then_some(())?;
-        match self.room.is_gone() {
+        match self.room.is_gone(|| self.kept.as_ref().map_or(0, |kept| kept.bytes)) {
             true => Some("the memory of a guest that has gone is wanted here".into()),
             false => self.wiring.view.get()?.is_in_the_way(),
         }
@@ -142,7 +144,7 @@ impl Coming {
 
     /// Rebuilds a returning guest's task from the memory that is here.
     pub(super) fn take_up(&mut self, house: &mut GuestHouse, kept: Kept, kins: &[Kin]) -> anyhow::Result<()> {
-        let Kept { mut keeper, inside, mm } = kept;
+        let Kept { mut keeper, inside, mm, .. } = kept;
         if kins.iter().map(|kin| kin.pid).ne([inside]) {
             bail!("others come than the one whose memory is here");
         }

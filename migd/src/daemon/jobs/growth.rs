@@ -22,9 +22,14 @@ impl Growth {
         self.rate.see(more * 1000.0 / ms, ms / 1000.0);
         if self.rate.value() < LEAST {
             self.lasts_ms = 0;
-        } else if more > 0.0 {
+        } else if more * 1000.0 / ms > self.rate.value() / 4.0 {
             self.lasts_ms += ms as u64;
         }
+    }
+
+    /// Takes in the memory that a process has taken between its start and the first look, bytes.
+    pub fn begin(&mut self, bytes: u64) {
+        self.rate.see(bytes as f64, 1.0);
     }
 
     /// The present rate; 0 if the process shrinks.
@@ -49,7 +54,7 @@ mod tests {
     #[test]
     fn only_steady_growth_lasts() {
         assert_eq!(after(&[500, 510, 520, 530]), (10, 3000));
-        assert_eq!(after(&[0, 900, 900, 900]).1, 1000);
+        assert_eq!(after(&[0, 900, 901, 902]).1, 1000);
         assert_eq!(after(&[0, 50, 100, 0]), (0, 0));
     }
 }

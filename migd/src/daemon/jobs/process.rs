@@ -339,6 +339,9 @@ impl Process {
             self.cpu_pct = if self.cpu_pct > 0.0 { (self.cpu_pct + pct) / 2.0 } else { pct };
             self.growth.see(self.rss_bytes, Some(elapsed));
         } else {
+            if self.kept.migrations == 0 {
+                self.growth.begin(self.own_bytes());
+            }
             self.growth.see(self.rss_bytes, None);
         }
         self.cpu_ms = cpu_ms;
