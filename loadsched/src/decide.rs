@@ -5,7 +5,7 @@ use crate::away;
 use crate::cost::{Load, Places};
 use crate::decision::{Action, Candidate, Decision, Numbers, Reason};
 use crate::makespan::Together;
-use crate::move_cost::{move_ms, residency_left};
+use crate::move_cost::{ends_on_the_way, move_ms, residency_left};
 use crate::pass::{count_own, pass_on};
 use crate::turns::take_turns;
 use crate::usher::usher;
@@ -139,6 +139,8 @@ fn balance(cluster: &Cluster, settings: &Settings, places: &mut Places, index: u
         Reason::TooAlike
     } else if here.cost_ms - there.cost_ms <= move_ms * settings.gain_factor {
         Reason::TooDear
+    } else if ends_on_the_way(places, process, here.rate, there.node) {
+        Reason::TooFar
     } else if away::comes_back(settings, process, &here, &there, move_ms) {
         Reason::ComesBack
     } else if !lasts(settings, hysteresis, places, process, &who, there.node) {

@@ -82,6 +82,8 @@ pub enum Reason {
     MayPart,
     /// The family's host is short of memory, and no node has enough for all of it. It comes home to part.
     PartsForMemory,
+    /// The process is expected to end before its memory has crossed the link.
+    TooFar,
 }
 
 /// The numbers that went into a decision. A number that was not needed is absent.
@@ -276,6 +278,7 @@ impl Decision {
             Reason::PartsForMemory => format!(
                 "{here} is short of memory, and no node has enough for the whole family; it parts on {there}"
             ),
+            Reason::TooFar => format!("it may end before its memory has reached {there}"),
             Reason::Memory => format!("{here} is short of memory; {there} has room"),
             Reason::Drained => format!("{here} is being emptied; {there} has room"),
             Reason::Misplaced => format!("{here} is not among the nodes of its job (`-j`); {there} has room"),

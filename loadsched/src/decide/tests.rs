@@ -174,6 +174,16 @@ fn processes_that_have_left_at_their_start_are_rivals_on_their_node() {
 }
 
 #[test]
+fn a_process_must_outlast_its_transfer() {
+    for (cpu_ms, wanted) in [(20_000, Reason::TooFar), (200_000, Reason::Cheaper)] {
+        let mut cluster = two(2.0, 0.0);
+        cluster.nodes[1].link_bytes_per_sec = Some(10 << 20);
+        cluster.processes[0] = Process { cpu_ms, mem_bytes: 1 << 30, ..process(1) };
+        assert_eq!(decide(&cluster, &Settings::default())[0].reason, wanted);
+    }
+}
+
+#[test]
 fn memory_goes_before_load() {
     let mut full = node("full", 4.0, 0.0);
     full.mem_available_bytes = 100 << 20;

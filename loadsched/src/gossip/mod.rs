@@ -39,6 +39,8 @@ const FANOUT: usize = 4;
 const MAX_KNOWN: usize = 512;
 /// Entries older than this are ignored, ms.
 const MAX_AGE_MS: u64 = 60_000;
+/// The most age that a node gives its own figures, ms. One that is too busy to measure must not count as silent, or nothing would leave it.
+const MOST_OWN_AGE_MS: u64 = 1500;
 /// An entry older than this is replaced by any version, ms.
 const REPLACED_MS: u64 = 15_000;
 /// Number of last entries among which the freshest are looked for.
@@ -154,7 +156,9 @@ impl Gossip {
         }
         self.told = Some(report);
         self.version += 1;
-        let head = Head { node: self.own, version: self.version, age_ms: 0, length: 0 };
+        // Others add the moves that came after the measurement.
+        let age_ms = own.age_ms.min(MOST_OWN_AGE_MS) as u32;
+        let head = Head { node: self.own, version: self.version, age_ms, length: 0 };
         let mut dice = Dice(random);
         let to = self.choose(peers, &mut dice);
         if to.is_empty() {

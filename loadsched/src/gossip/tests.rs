@@ -188,3 +188,13 @@ proptest! {
         prop_assert!(gossip.iter(now_ms, u64::MAX).count() <= 20);
     }
 }
+
+#[test]
+fn figures_are_as_old_as_their_measurement() {
+    for (age_ms, told_ms) in [(700, 700), (9000, MOST_OWN_AGE_MS)] {
+        let sent = Gossip::new(address(1), 1).tick(50_000, &Node { age_ms, ..node(1.0) }, &[address(2)], 1);
+        let mut other = Gossip::new(address(2), 1);
+        other.receive(80_000, &sent[0].bytes).expect("understood");
+        assert_eq!(other.get(80_000, address(1)).expect("known").1, told_ms);
+    }
+}

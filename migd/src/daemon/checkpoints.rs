@@ -217,7 +217,7 @@ async fn take_one(daemon: Arc<Daemon>, pid: i32, root: i32, shelf: Shelf) -> Out
     moves::gather(
         &daemon,
         id,
-        &moves::Wish { pid, to, cause, dry_run: false, manner, limit: moves::MOVE_LIMIT },
+        &moves::Wish { pid, to, cause, dry_run: false, manner, limit: moves::limit_for(&daemon, pid) },
     )
     .await;
     moves::be_let_go(&daemon, root).await;

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-/// How often a node tells its load.
-const EVERY: Duration = Duration::from_secs(1);
+/// The longest time for which a node does not tell its load, although it has measured nothing new.
+const SILENT: Duration = Duration::from_millis(1300);
 /// How long a user who looks at the whole cluster waits for fresh figures, at most.
 const ASK_LIMIT: Duration = Duration::from_millis(250);
 /// How old the figures are that such a user sees, at most, if newer ones can be had.
@@ -22,15 +22,10 @@ const OLD_MS: u64 = 2500;
 /// The most nodes that are asked at a time. Gossip tells of the others.
 const MAX_ASKED: usize = 64;
 
-/// Tells our load for ever: every second, and at once when there is something that cannot wait.
+/// Tells our load for ever: after each measurement, and at once when there is something that cannot wait.
 pub async fn run(daemon: Arc<Daemon>) {
-    let mut every = tokio::time::interval(EVERY);
-    every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        tokio::select! {
-            _ = every.tick() => {}
-            () = daemon.load_now.notified() => {}
-        }
+        let _ = tokio::time::timeout(SILENT, daemon.load_now.notified()).await;
         let datagrams = {
             let mut state = daemon.lock();
             if state.switches.quiet {

@@ -15,7 +15,10 @@
 //!
 //! A move is a task of its own: a client that hangs up changes nothing.
 
+mod limit;
 mod report;
+
+pub use self::limit::{MOVE_LIMIT, limit_for};
 
 use self::report::with_figures;
 use super::names::error;
@@ -42,8 +45,7 @@ pub use admission::Announced;
 
 /// How long an announced session may take to arrive. Home starts its shepherd in that time.
 pub const SESSION_LIMIT: Duration = Duration::from_secs(90);
-/// How long a move may take if nobody sets another limit.
-pub const MOVE_LIMIT: Duration = Duration::from_secs(300);
+
 /// How long the target's daemon may take to answer.
 const ASK_LIMIT: Duration = Duration::from_secs(6);
 /// How long after its time limit a shepherd may take to say that it has reached it.
@@ -615,7 +617,10 @@ pub fn retreat(daemon: &Arc<Daemon>, pid: i32) {
             let is_away =
                 || daemon.lock().jobs.processes.get(&pid).is_some_and(|one| one.node != daemon.config.name);
             let (cause, manner) = (Cause::Retreat, Manner::default());
-            match begin(&daemon, Wish { pid, to, cause, dry_run: false, manner, limit: MOVE_LIMIT }) {
+            match begin(
+                &daemon,
+                Wish { pid, to, cause, dry_run: false, manner, limit: limit_for(&daemon, pid) },
+            ) {
                 Ok((_, moving)) => {
                     if let Ok(Err(error)) = moving.await
                         && is_away()

@@ -40,8 +40,7 @@ const PAUSE_IN_CROWD: (Duration, u32) = (Duration::from_millis(30), 10);
 const EVERY_IDLE: Duration = Duration::from_secs(10);
 /// How long a move counts as load under way: until the averages surely show it.
 const REMEMBER: Duration = Duration::from_secs(45);
-/// How long a move by the balancer may take.
-const LIMIT: Duration = Duration::from_secs(120);
+
 /// How long a process is left alone after a refusal. The time doubles with each further one.
 const FIRST_PAUSE: Duration = Duration::from_secs(3);
 const MAX_DOUBLINGS: u32 = 7;
@@ -446,8 +445,14 @@ fn promised(node: &NodeInfo, is_home: bool) -> Option<f64> {
 
 fn carry_out(daemon: &Arc<Daemon>, errand: Errand) {
     let Errand { pid, to, rate, gain, needs, loses, leaves_home, parting, .. } = errand;
-    let wish =
-        Wish { pid, to, cause: Cause::Balancer, dry_run: false, manner: Manner::default(), limit: LIMIT };
+    let wish = Wish {
+        pid,
+        to,
+        cause: Cause::Balancer,
+        dry_run: false,
+        manner: Manner::default(),
+        limit: moves::limit_for(daemon, pid),
+    };
     let Ok((_, moving)) = moves::begin(daemon, wish) else { return };
     // The end of the move wakes the balancer, which has to know them by then.
     daemon.lock().policy.parting.extend(&parting);

@@ -143,6 +143,7 @@ fn run(daemon: &Weak<Daemon>, machine: &Machine) {
         loop {
             let Some(daemon) = daemon.upgrade() else { return };
             if before.is_idle && before.at.elapsed() < LOOK_IDLE && is_still_idle(&daemon) {
+                daemon.load_now.notify_one();
                 break;
             }
             let started = Instant::now();
@@ -152,7 +153,8 @@ fn run(daemon: &Weak<Daemon>, machine: &Machine) {
             if before.is_idle || !is_cheap || seen.looks >= LOOKS {
                 note_common_pages(&daemon, &common_pages, &mut stats);
                 sample(&daemon, machine, &stats, &seen, &mut before);
-                // On a clock of its own, the balancer would decide by figures that are up to a second older.
+                // On clocks of their own, the gossip and the balancer would use figures that are up to a second older.
+                daemon.load_now.notify_one();
                 if !daemon.lock().jobs.processes.is_empty() {
                     daemon.policy_now.notify_one();
                 }

@@ -304,7 +304,14 @@ fn keep_from_balancer(state: &mut State, pid: i32, time: Duration) {
 fn begin_move(daemon: &Arc<Daemon>, pid: i32, to: String, manner: Manner) -> bool {
     moves::begin(
         daemon,
-        Wish { pid, to, cause: Cause::Placement, dry_run: false, manner, limit: moves::MOVE_LIMIT },
+        Wish {
+            pid,
+            to,
+            cause: Cause::Placement,
+            dry_run: false,
+            manner,
+            limit: moves::limit_for(daemon, pid),
+        },
     )
     .is_ok()
 }

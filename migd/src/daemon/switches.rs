@@ -135,7 +135,7 @@ pub async fn bring(daemon: &Arc<Daemon>) -> Result<(), ApiError> {
                 cause: Cause::User,
                 dry_run: false,
                 manner: Default::default(),
-                limit: moves::MOVE_LIMIT,
+                limit: moves::limit_for(daemon, pid),
             };
             match moves::begin(daemon, wish) {
                 Ok((_, ends)) => moving.push(ends),

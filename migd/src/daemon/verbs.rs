@@ -266,7 +266,12 @@ async fn migrate(
     let pids = daemon.find_processes(caller, &request.what)?;
     let pids = daemon.lock().jobs.tops(&pids);
     let destination = daemon.lock().destination(&request.to)?;
-    let limit = request.timeout_ms.map_or(moves::MOVE_LIMIT, Duration::from_millis);
+    // The moves share the link.
+    let usual = || {
+        pids.iter().map(|&pid| moves::limit_for(daemon, pid) - moves::MOVE_LIMIT).sum::<Duration>()
+            + moves::MOVE_LIMIT
+    };
+    let limit = request.timeout_ms.map_or_else(usual, Duration::from_millis);
     let mut moving: Vec<(i32, u64, Moving)> = Vec::new();
     let mut failed = Failed::default();
     for pid in pids {
@@ -406,7 +411,7 @@ async fn pin(daemon: &Arc<Daemon>, caller: Caller, what: &str, node: Option<&str
     let (mut failed, mut has_moved) = (Failed::default(), false);
     for pid in tops {
         let Some(to) = to.as_ref().and_then(|to| node_for(daemon, pid, to)) else { continue };
-        let (manner, limit) = (Manner::default(), moves::MOVE_LIMIT);
+        let (manner, limit) = (Manner::default(), moves::limit_for(daemon, pid));
         moves::settled(daemon, pid, limit).await;
         let moved =
             match moves::begin(daemon, Wish { pid, to, cause: Cause::User, dry_run: false, manner, limit }) {

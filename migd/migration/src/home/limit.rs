@@ -7,6 +7,8 @@ use super::MoveError;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+/// The limit of a move that no daemon has ordered, and of a restart. The job cannot go on without it, whatever its size.
+pub const UNORDERED: Duration = Duration::from_secs(6 * 3600);
 /// How many called-off moves are remembered.
 const MOST: usize = 64;
 

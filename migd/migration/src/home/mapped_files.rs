@@ -6,7 +6,6 @@
 //!
 //! In the same way, any open of a file with a wide lock waits until that is narrow (`wide_locks.rs`).
 
-use super::serve::RETREAT_LIMIT;
 use super::wide_locks::WideLocks;
 use super::{Event, Home, Place};
 use crate::inbox::Sender;
@@ -25,6 +24,9 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
+
+/// How long another writer waits for the job to come home.
+const HELD_LIMIT: Duration = Duration::from_secs(300);
 
 /// Time after which a way home that did not happen is asked for again.
 const RETREAT_AGAIN: Duration = Duration::from_secs(5);
@@ -169,7 +171,7 @@ impl Guard {
             let name = || std::fs::read_link(link(file)).unwrap_or_default();
             if !self.view.upgrade().is_some_and(|view| view.is_mapped(file)) {
                 self.answer(&open, Response::FAN_ALLOW);
-            } else if since.elapsed() > RETREAT_LIMIT {
+            } else if since.elapsed() > HELD_LIMIT {
                 tracing::warn!(file = ?name(), "a writer is refused: a job that has the file mapped does not come home");
                 self.answer(&open, Response::FAN_DENY);
             } else {

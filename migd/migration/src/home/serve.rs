@@ -14,10 +14,7 @@ use checkpoint::image::ProcessImage;
 use checkpoint::tracee::cpu_usage;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
-
-/// The time limit of a way home that this shepherd has ordered itself.
-pub(super) const RETREAT_LIMIT: Duration = Duration::from_secs(300);
+use std::time::Instant;
 
 impl Home {
     /// Handles a message outside a move; `true`: the shepherd's work is done.
@@ -102,7 +99,7 @@ impl Home {
             return;
         }
         tracing::warn!(pid, reason, "it comes home although no daemon has ordered it");
-        let timeout_ms = RETREAT_LIMIT.as_millis() as u64;
+        let timeout_ms = super::limit::UNORDERED.as_millis() as u64;
         let order = HomeOrder::Move {
             id: 0,
             target,

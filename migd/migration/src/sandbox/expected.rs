@@ -110,6 +110,9 @@ impl Waiting<'_> {
             Side::Child => {
                 let Err(error) = self.wait_as(who);
                 tracing::error!("{error:#}");
+                if let Some(socket) = self.sockets.borrow().1.get(who) {
+                    tell_failure(socket, &error);
+                }
                 exit_now(1)
             }
         }
@@ -134,9 +137,11 @@ impl Waiting<'_> {
         let (_, mut theirs) = self.sockets.take();
         let socket = theirs.swap_remove(who);
         drop(theirs);
-        let socket = UnixStream::from(fd::own(
-            fcntl(socket, FcntlArg::F_DUPFD_CLOEXEC(orders_at())).context("cannot move a socket")?,
-        ));
+        let moved = fcntl(&socket, FcntlArg::F_DUPFD_CLOEXEC(orders_at()))
+            .context("its limit of open files is too low");
+        let moved = moved.inspect_err(|error| tell_failure(&socket, error))?;
+        drop(socket);
+        let socket = UnixStream::from(fd::own(moved));
         // Names are looked up at home, a directory at a time. If the process stays in this directory, the
         // freeze is spared that.
         let _ = nix::unistd::chdir(&self.setup.directory_path(me.pid));
@@ -145,6 +150,11 @@ impl Waiting<'_> {
         let Err(_) = await_orders(socket, self.setup);
         exit_now(1)
     }
+}
+
+/// Tells PID 1 the reason why a process is not there.
+fn tell_failure(mut socket: &UnixStream, error: &anyhow::Error) {
+    let _ = socket.write_all(format!("{error:#}").as_bytes());
 }
 
 fn relation(kin: &Kin) -> Relation {
@@ -169,13 +179,18 @@ fn await_orders(socket: UnixStream, setup: &Setup) -> Result<Infallible> {
 
 impl Expected {
     fn await_there(self) -> Result<Expected> {
-        let mut said = [0];
+        let mut said = [0; 512];
         self.socket.set_read_timeout(Some(START_LIMIT)).context("a socket without a time limit")?;
-        let heard = (&self.socket).read_exact(&mut said);
-        match heard.is_ok() && &said == THERE {
-            true => Ok(self),
-            false => bail!("the process with PID {} could not be made", self.kin.pid),
-        }
+        let why = loop {
+            match (&self.socket).read(&mut said) {
+                Ok(0) => break "it has ended, see the log of migd there".into(),
+                Ok(length) if said[..length] == *THERE => return Ok(self),
+                Ok(length) => break String::from_utf8_lossy(&said[..length]).into_owned(),
+                Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
+                Err(error) => break format!("it has not answered within {START_LIMIT:?}: {error}"),
+            }
+        };
+        bail!("the process with PID {} could not be made: {why}", self.kin.pid)
     }
 }
 

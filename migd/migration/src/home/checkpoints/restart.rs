@@ -4,7 +4,7 @@
 use super::pipes::Pipes;
 use super::{Point, Standby};
 use crate::home::limit::Limit;
-use crate::home::serve::RETREAT_LIMIT;
+use crate::home::limit::UNORDERED;
 use crate::home::{Away, Home, Place, notice};
 use crate::messages::control::{Fate, HomeEvent};
 use crate::preflight;
@@ -87,7 +87,7 @@ impl Home {
         }
         let since_ms = self.checkpoints.last.as_ref().map_or(0, |last| last.manifest.unix_ms);
         notice::tell(self.args.pid, self.args.stderr, &news(detail, since_ms, &undone));
-        self.limit = Limit::new(0, RETREAT_LIMIT, &self.called_off);
+        self.limit = Limit::new(0, UNORDERED, &self.called_off);
         for left in (0..TRIES).rev() {
             let Place::Away(away) = &mut self.place else { bail!("it has ended") };
             away.make_ready(&mut images, &shared)?;
