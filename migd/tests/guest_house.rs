@@ -204,7 +204,7 @@ fn move_in(victim: &Victim) -> (Guest, Tracee) {
     .expect("pages");
     rebuild.make_threads().expect("threads");
     let listener =
-        syscalls::install(rebuild.tracee(), &Kin { pid: image.pid, ..Kin::default() }, Default::default())
+        syscalls::install(rebuild.tracee(), &Kin { pid: image.pid, ..Kin::default() }, &Default::default())
             .expect("a filter");
     rebuild.finish().expect("rebuilt");
     let (sender, retreats) = channel();

@@ -89,7 +89,7 @@ impl Victim {
         tracee.install_stub(&[]).expect("a stub");
         // The process' parent, group and session here are not those at home, so home is asked for them.
         let home = Kin { pid: self.pid(), ..Kin::default() };
-        let listener = syscalls::install(&mut tracee, &home, false).expect("a filter");
+        let listener = syscalls::install(&mut tracee, &home, &Default::default()).expect("a filter");
         let (sender, retreats) = channel();
         let home = Arc::new(Home { retreats: Mutex::new(sender), deaf: AtomicBool::new(false) });
         let supervisor = Supervisor::start(listener, self.pid(), home.clone()).expect("starts");

@@ -43,6 +43,7 @@ mod foresight;
 pub mod home;
 mod home_stat;
 pub mod host;
+mod positions;
 mod same_file;
 mod semaphore;
 

@@ -54,6 +54,7 @@ mod policy;
 mod program;
 mod queues;
 mod retries;
+mod seeks;
 mod settings;
 mod sleep;
 mod unix_sockets;
@@ -67,13 +68,14 @@ pub use errands::{AT_HOME_ONLY, Errand, NO_DEPUTY};
 pub use freezing::{admit_trackers, freeze, is_told, pause};
 pub use home_sockets::SocketRequest;
 pub use hooks::SupervisorHooks;
-pub use install::{install, install_confined};
+pub use install::{LeftAtHome, install, install_confined};
 pub use ipc::IpcCall;
 pub use locks::LockRequest;
 pub use network::{AddressRequest, Endpoint};
 pub use own_addresses::OwnAddresses;
 pub use own_locks::OwnLocks;
 pub use queues::QueueRequest;
+pub use seeks::Seek;
 pub use unix_sockets::is_of_host;
 pub use vfork::holds_its_parent;
 pub use watches::WatchRequest;
@@ -373,8 +375,11 @@ impl Shared {
             What::Network if network::is_plainly_native(&call) => {
                 self.settle(call, Outcome::NATIVE);
             }
-            What::Map | What::Splice if !descriptors::concerns_home(&call) => {
+            What::Map | What::Seek | What::Splice if !descriptors::concerns_home(&call) => {
                 self.settle(call, Outcome::NATIVE)
+            }
+            What::CopyBytes if seeks::source_in_doubt(&call, &*self.hooks).is_some() => {
+                self.ask(call, rule.what)
             }
             What::CopyBytes if descriptors::copies_plain_files(&call, self.hooks.closes_quietly()) => {
                 self.settle(call, Outcome::NATIVE)
@@ -384,6 +389,7 @@ impl Shared {
             What::Map
             | What::CopyBytes
             | What::Splice
+            | What::Seek
             | What::NewWatcher
             | What::ProtectionKey
             | What::ParentPid
@@ -510,12 +516,16 @@ impl Shared {
             What::Network => network::decide(call, name, guest, hooks),
             What::Uring => urings::decide(self, call, name, guest),
             What::Flush => file_system::flush(call, guest, hooks),
+            What::CopyBytes | What::Splice if seeks::copies_from_shared(call, guest, hooks) => {
+                Outcome::Retreat(format!("{name} from a position that other processes share"))
+            }
             What::CopyBytes => descriptors::copy(call, name, guest, hooks),
             What::Map => descriptors::map(call, guest, hooks),
             What::Splice => descriptors::splice(call, name, guest, hooks),
             What::HomeSocket => self.on_home_socket(call, name, guest),
             What::Queue => self.on_queue(call, guest),
             What::Lock => locks::lock(self, call, name, guest),
+            What::Seek => self.once(call, || seeks::decide(call, guest, hooks)),
             What::Watch => self.once(call, || watches::decide(call, name, guest, hooks)),
             _ => device::request(self, call, guest, waits),
         }

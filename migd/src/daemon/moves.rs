@@ -606,11 +606,31 @@ pub async fn look(daemon: &Daemon, pid: i32, to: &str) -> Result<Look, ApiError>
     }
 }
 
+/// Calls off a long move from host to host. The guest would wait for all of it, and then for its way home.
+async fn call_off_onward_move(daemon: &Daemon, pid: i32) {
+    const LONG: Duration = Duration::from_secs(10);
+    let onward = || {
+        let state = daemon.lock();
+        let id = state.jobs.processes.get(&pid)?.moving?;
+        let info = &state.migrations.get(&id)?.info;
+        (info.from != state.own.name && info.to != state.own.name).then_some(id)
+    };
+    let Some(id) = onward() else { return };
+    let begun = Instant::now();
+    while onward() == Some(id) {
+        if begun.elapsed() >= LONG {
+            return call_off(daemon, id);
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
 /// Brings a process home as soon as it is not moving any more.
 pub fn retreat(daemon: &Arc<Daemon>, pid: i32) {
     let daemon = Arc::clone(daemon);
     tokio::spawn(async move {
         let started = Instant::now();
+        call_off_onward_move(&daemon, pid).await;
         loop {
             let to = daemon.config.name.clone();
             // Each thread that needs home asks for it, and one move serves them all.

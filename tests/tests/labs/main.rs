@@ -54,6 +54,7 @@ mod package;
 mod page;
 mod places;
 mod pools;
+mod positions;
 mod posix_locks;
 mod precopy;
 mod previews;

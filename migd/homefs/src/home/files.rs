@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError};
 
 use linux::rights::assume_own;
 use linux::rw_flags;
@@ -28,6 +28,7 @@ use crate::abi::{
     WANTS_PREVIEW, WHOLE, WITH_FILE, WITH_LOANS, WRITE_CACHE, fopen, provisional_node,
 };
 use crate::digests::Version;
+use crate::positions::{IS_SHARED, READS_AT, WRITES_AT};
 
 /// Smallest file that hosts are told of, bytes. A smaller one comes with a single request.
 const WORTH_NAMING: i64 = 32 << 10;
@@ -405,8 +406,12 @@ fn flags_of(kind: &Kind, found: &Found, flags: OFlag) -> u32 {
         Kind::Stream(_) => STREAM_FLAGS,
         Kind::Directory(_) | Kind::Semaphore(_) => 0,
         Kind::Regular(position) => {
-            let direct = matches!(position, Position::Shared(_)) || !found.device.cached;
-            (if direct { fopen::DIRECT_IO } else { 0 }) | noflush(flags, Some(found.device))
+            let direct = match position {
+                Position::Shared(_) => fopen::DIRECT_IO | IS_SHARED,
+                Position::Given if found.device.cached => 0,
+                Position::Given => fopen::DIRECT_IO,
+            };
+            direct | noflush(flags, Some(found.device))
         }
     }
 }
@@ -434,23 +439,16 @@ pub(super) fn read(call: &mut Call<'_>, body: Request) -> Answer<Done> {
         }
         Kind::Directory(_) => return Err(Errno::EISDIR),
         Kind::Semaphore(_) => return Err(Errno::EBADF),
-        Kind::Regular(position) => {
+        Kind::Regular(_) => {
             // Files of the kernel's own judge each read.
             if handle.open_flags & fopen::DIRECT_IO != 0 {
                 call.assume()?;
             }
             let room = call.thread.reply.room(size);
-            let got = match position {
-                Position::Given => nix::sys::uio::pread(&handle.file, room, offset)?,
-                Position::Shared(_) if for_cache => nix::sys::uio::pread(&handle.file, room, offset)?,
-                Position::Shared(expected) => {
-                    let mut expected = expected.lock().unwrap_or_else(PoisonError::into_inner);
-                    seek_if_moved(&handle, *expected, offset)?;
-                    let got = nix::unistd::read(&handle.file, room)?;
-                    *expected = offset.saturating_add(got as i64);
-                    got
-                }
-            };
+            let got = handle.transfer(offset, for_cache || read_flags & READS_AT != 0, |at| match at {
+                Some(offset) => nix::sys::uio::pread(&handle.file, room, offset),
+                None => nix::unistd::read(&handle.file, room),
+            })?;
             call.thread.reply.advance(got);
         }
     }
@@ -476,14 +474,6 @@ pub(super) fn read_unless(call: &mut Call<'_>, mut body: Request) -> Answer<Done
     }
 }
 
-/// Moves the position of the description, if the guest has moved its own since its last request.
-fn seek_if_moved(handle: &Handle, expected: i64, offset: i64) -> Answer<()> {
-    if expected != offset {
-        nix::unistd::lseek(&handle.file, offset, Whence::SeekSet)?;
-    }
-    Ok(())
-}
-
 pub(super) fn write(call: &mut Call<'_>, mut body: Request) -> Answer<Done> {
     let mut r = body.reader();
     let handle = call.shared.handles.get(r.u64()?)?;
@@ -500,7 +490,7 @@ pub(super) fn write(call: &mut Call<'_>, mut body: Request) -> Answer<Done> {
     if handle.is_stream() {
         return streams::write(call, handle, body, flags.contains(OFlag::O_NONBLOCK));
     }
-    let Kind::Regular(position) = &handle.kind else { return Err(Errno::EBADF) };
+    let Kind::Regular(_) = &handle.kind else { return Err(Errno::EBADF) };
     // Under the caller's ids, so that home's kernel takes set-user-ID off as it would for him, and
     // counts the blocks as his.
     call.assume()?;
@@ -511,18 +501,10 @@ pub(super) fn write(call: &mut Call<'_>, mut body: Request) -> Answer<Done> {
     let put = if from_cache {
         write_page(call.shared, &handle, body.bytes(), offset)?
     } else {
-        match position {
-            Position::Given => nix::sys::uio::pwrite(&handle.file, body.bytes(), offset)?,
-            Position::Shared(expected) => {
-                let mut expected = expected.lock().unwrap_or_else(PoisonError::into_inner);
-                if !handle.append.load(Ordering::SeqCst) {
-                    seek_if_moved(&handle, *expected, offset)?;
-                }
-                let put = nix::unistd::write(&handle.file, body.bytes())?;
-                *expected = offset.saturating_add(put as i64);
-                put
-            }
-        }
+        handle.transfer(offset, write_flags & WRITES_AT != 0, |at| match at {
+            Some(offset) => nix::sys::uio::pwrite(&handle.file, body.bytes(), offset),
+            None => nix::unistd::write(&handle.file, body.bytes()),
+        })?
     };
     if !from_cache {
         mapped::written(call, &handle, offset as u64, put as u64);
@@ -660,8 +642,17 @@ pub(super) fn copy_file_range(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<
     // The answer has 32 bits for the length, and a worker is not to be gone for long.
     let length = length.min(64 << 20);
     call.assume()?;
-    let copied = rw_flags::copy_range(from.file.as_fd(), offset_in, to.file.as_fd(), offset_out, length)
+    let named = r.u32()?;
+    let start_in = from.start_of(offset_in, named & READS_AT != 0)?;
+    let start_out = to.start_of(offset_out, named & WRITES_AT != 0)?;
+    let copied = rw_flags::copy_range(from.file.as_fd(), start_in, to.file.as_fd(), start_out, length)
         .map_err(|e| Errno::from_raw(e.raw_os_error().unwrap_or(libc::EIO)))?;
+    if named & READS_AT == 0 {
+        from.has_copied(offset_in, start_in, copied)?;
+    }
+    if named & WRITES_AT == 0 {
+        to.has_copied(offset_out, start_out, copied)?;
+    }
     call.thread.reply.u32(copied as u32);
     call.thread.reply.u32(0);
     Ok(())

@@ -57,6 +57,7 @@ mod paths;
 mod pipe_room;
 mod places;
 mod poller;
+mod positions;
 mod previews;
 mod semaphores;
 mod sockets;

@@ -232,6 +232,8 @@ struct Table {
     requests: HashMap<u64, Request>,
     /// Handles that home opened as streams, with the number of opens.
     streams: HashMap<u64, u32>,
+    /// Handles whose position others share.
+    shared_positions: std::collections::BTreeSet<u64>,
     /// Each stat(2) whose thread has not been let go yet, and each thread at a gate, by the number of its request.
     stats: HashMap<u64, Arc<Stat>>,
 }

@@ -484,10 +484,11 @@ fn reply_of(header: &OutHeader, body: &[u8]) -> Vec<u8> {
 
 /// Remembers the handles that home opened as streams.
 pub(super) fn note_open(table: &mut Table, opcode: u32, error: i32, body: &[u8]) {
-    if error == 0
-        && let Some((handle, flags)) = opened(opcode, body)
-        && flags & fopen::STREAM != 0
-    {
+    let Some((handle, flags)) = opened(opcode, body).filter(|_| error == 0) else { return };
+    if flags & crate::positions::IS_SHARED != 0 {
+        table.shared_positions.insert(handle);
+    }
+    if flags & fopen::STREAM != 0 {
         *table.streams.entry(handle).or_default() += 1;
     }
 }

@@ -95,7 +95,11 @@ impl HostView {
                     note_open(&mut self.table(), header.opcode, 0, &answer[abi::OUT_HEADER..]);
                     self.write(&answer)
                 }
-                None => self.forward(&header, frame, body),
+                None => match crate::positions::marked(&header, frame, |handle| self.shares_position(handle))
+                {
+                    Some(frame) => self.forward(&header, &frame, &frame[abi::IN_HEADER..]),
+                    None => self.forward(&header, frame, body),
+                },
             },
         };
         if let Err(error) = sent {
@@ -104,6 +108,11 @@ impl HostView {
                 self.refuse(header.unique, &request);
             }
         }
+    }
+
+    /// Whether processes at home may share the position of a handle's file.
+    pub fn shares_position(&self, handle: u64) -> bool {
+        self.table().shared_positions.contains(&handle)
     }
 
     /// Whether a request may be answered from what is known here.

@@ -106,6 +106,7 @@ impl Home {
         let is_alone = images.len() == 1;
         // Handles of files that several processes share, by the numbers that the images give to such files.
         let mut known: BTreeMap<u32, u64> = BTreeMap::new();
+        let mut positions: BTreeMap<u64, u64> = BTreeMap::new();
         let mut mapped = Mapped::new();
         let mut all = Vec::with_capacity(images.len());
         for (who, image) in images.iter_mut().enumerate() {
@@ -137,6 +138,9 @@ impl Home {
                 }
                 if kind == (HandleKind::Regular { shared_position: true }) {
                     carried.shared.insert(handle);
+                    // The others go on meanwhile, so each process may have been found at another position.
+                    file.pos = *positions.entry(handle).or_insert(file.pos);
+                    view.leaves_at(handle, file.pos);
                 }
                 if !file.locks.is_empty() {
                     carried.locked.extend(&fds);

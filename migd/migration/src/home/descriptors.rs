@@ -46,6 +46,7 @@ impl Home {
             };
             if let FileKind::Foreign { handle } = file.kind {
                 if !std::mem::replace(is_settled, true) {
+                    view.returns_at(handle, file.pos);
                     let moved = !carried.shared.contains(&handle) && !view.is_left_at(handle, file.pos);
                     view.with_file(handle, |ours| settle(ours, file, moved)).ok_or_else(closed)?;
                 }
@@ -103,6 +104,7 @@ impl Home {
     ) -> Result<OwnedFd, MoveError> {
         let view = self.view.as_ref().ok_or_else(no_view)?;
         let ours = view.handle_file(handle).ok_or_else(|| MoveError::failed("its file is closed at home"))?;
+        view.returns_at(handle, file.pos);
         settle(ours.as_fd(), file, !is_shared && !view.is_left_at(handle, file.pos));
         Ok(ours)
     }

@@ -34,6 +34,7 @@ mod objects;
 mod order;
 pub(crate) mod outsiders;
 mod peer;
+mod positions;
 mod programs;
 mod pull;
 mod push;

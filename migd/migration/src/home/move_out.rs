@@ -132,7 +132,7 @@ impl Home {
 
     /// Does what follows from a look that has found no blocker.
     fn clear_way(&self, host: &Host, shareable: Shareable) -> Result<Cleared, MoveError> {
-        self.announce_sockets(host)?;
+        self.announce_what_stays(host)?;
         self.clear_outsiders(shareable, host.link.version())
     }
 

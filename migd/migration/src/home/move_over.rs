@@ -107,7 +107,7 @@ impl Home {
                             Ok(())
                         }
                     })
-                    .and_then(|()| self.announce_sockets(&target))
+                    .and_then(|()| self.announce_what_stays(&target))
             } else {
                 Err(MoveError::Blocked(blockers))
             };

@@ -104,6 +104,9 @@ impl Home {
                 self.on_queue(pid, &self.users.rights(person)?, request)?
             }
             Question::HasStrangers(group) => Reply::number(self.has_strangers(group)),
+            Question::Seek(seek) => {
+                Reply::number(view.seek(seek.handle, seek.position, seek.offset, seek.whence)?)
+            }
             Question::MayMap(handle) => Reply::number(self.may_map(handle)),
             Question::PipeSize { handle, wanted, person } => {
                 let file = file(handle)?;

@@ -36,8 +36,9 @@ fn blocked(why: &str) -> MoveError {
 }
 
 impl Home {
-    /// Tells the target of a move if sockets stay, as its guests need another filter then.
-    pub(super) fn announce_sockets(&self, target: &Host) -> Result<(), MoveError> {
+    /// Tells the target of a move if sockets or positions of files stay, as its guests need another filter then.
+    pub(super) fn announce_what_stays(&self, target: &Host) -> Result<(), MoveError> {
+        self.announce_positions(target);
         if !self.keeps_sockets {
             return Ok(());
         }

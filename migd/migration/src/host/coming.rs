@@ -23,8 +23,7 @@ use checkpoint::restore::prefill::{self, Heritage};
 use checkpoint::tracee::Alongside;
 use linux::sched;
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
 
 /// Processes whose memory comes before the rest of their state is known.
 pub(super) struct Coming {
@@ -37,8 +36,8 @@ pub(super) struct Coming {
     pub keeper: Option<Keeper>,
     /// The guest was here before, and its memory still is.
     pub is_back: bool,
-    /// Sockets of the job stay at home.
-    pub lacks_sockets: Arc<AtomicBool>,
+    /// The parts of the job that stay at home.
+    pub left_at_home: Arc<Mutex<crate::syscalls::LeftAtHome>>,
     /// Ranges of mapped files that are to be read as soon as they are mapped.
     in_use: BTreeMap<i32, Vec<(u64, u64)>>,
     /// The processes that were announced.
@@ -68,7 +67,7 @@ impl Coming {
             late,
             keeper: None,
             is_back: false,
-            lacks_sockets: Arc::default(),
+            left_at_home: Arc::default(),
             in_use: BTreeMap::new(),
             kins: Vec::new(),
             root: welcome.setup.root,

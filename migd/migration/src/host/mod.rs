@@ -359,7 +359,9 @@ impl Host {
             Event::Message(ToHost::Restarts) => self.restarts = true,
             Event::Message(ToHost::Closes { handles }) => self.confirm_closes(handles),
             // The link's sink has taken these.
-            Event::Message(ToHost::Answer { .. } | ToHost::Narrow | ToHost::KeepsSockets) => {}
+            Event::Message(
+                ToHost::Answer { .. } | ToHost::Narrow | ToHost::KeepsSockets | ToHost::SharesPositions(_),
+            ) => {}
             Event::Order(HostOrder::GiveBack) if self.kept.is_some() || self.is_vacant() => {
                 return Ok(Next::End("there is no guest here any more".into()));
             }

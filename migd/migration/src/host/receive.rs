@@ -274,7 +274,7 @@ impl Host {
         let keeper_pid = welcome.setup.pid_max.min(preflight::pid_max()) - 1;
         let files = ByPath(self.wiring.view.get().context("no place was made")?.clone());
         let mut coming = Coming::new(self.wiring.lanes.inbound(epoch), (link, epoch), late, welcome, files);
-        coming.lacks_sockets = Arc::clone(&self.wiring.lacks_sockets);
+        coming.left_at_home = Arc::clone(&self.wiring.left_at_home);
         if let Some((kin, pid)) = self.early_task.take() {
             coming.kins = vec![kin];
             coming.tasks.pids.insert(kin.pid, pid);
@@ -496,15 +496,15 @@ fn fill(
     late.context("making ready for memory that comes late")?;
     // Threads are made before the filter is installed, as all of them are to have it.
     rebuild.make_threads().context("making its threads")?;
-    let lacks_sockets = coming.lacks_sockets.load(Ordering::Acquire);
+    let left = super::lock(&coming.left_at_home).clone();
     let listener = match listener {
         Some(_) if image.supplement.is_confined => bail!("it has a filter that does not keep its sandbox"),
         Some(listener) => listener,
         None if image.supplement.is_confined => {
-            syscalls::install_confined(rebuild.tracee(), &coming.kin_of(image), lacks_sockets)
+            syscalls::install_confined(rebuild.tracee(), &coming.kin_of(image), &left)
                 .context("installing the filter")?
         }
-        None => syscalls::install(rebuild.tracee(), &coming.kin_of(image), lacks_sockets)
+        None => syscalls::install(rebuild.tracee(), &coming.kin_of(image), &left)
             .context("installing the filter")?,
     };
     checkpoint::deputy::copy_locks(rebuild.tracee(), &image.files).context("taking its locks")?;

@@ -282,7 +282,15 @@ impl SupervisorHooks for Hooks {
     }
 
     fn lacks_sockets(&self) -> bool {
-        self.wiring.lacks_sockets.load(Ordering::Acquire)
+        lock(&self.wiring.left_at_home).sockets
+    }
+
+    fn tells_seeks(&self, fd: u32) -> bool {
+        lock(&self.wiring.left_at_home).positions.contains(&fd)
+    }
+
+    fn shares_position(&self, handle: u64) -> bool {
+        self.wiring.view.get().is_some_and(|view| view.shares_position(handle))
     }
 
     fn all_guests(&self) -> Vec<i32> {

@@ -16,7 +16,7 @@ use checkpoint::image::ProcessImage;
 use checkpoint::restore::prefill::{self, Prefill};
 use checkpoint::tracee::{Alongside, Tracee};
 use std::os::fd::OwnedFd;
-use std::sync::atomic::Ordering;
+
 use std::sync::{Arc, Mutex};
 
 /// The parts that a task has before the state of its process comes.
@@ -79,7 +79,8 @@ impl Coming {
                 None => Some(enter_directory(tracee, kin.pid, &self.token)?),
             };
             let at_home = if kin.ppid == 0 { Kin { ppid: self.root.ppid, ..kin } } else { kin };
-            let listener = syscalls::install(tracee, &at_home, self.lacks_sockets.load(Ordering::Acquire));
+            let left = super::lock(&self.left_at_home).clone();
+            let listener = syscalls::install(tracee, &at_home, &left);
             readied.listener = Some(listener.context("installing the filter")?);
         }
         Ok(())

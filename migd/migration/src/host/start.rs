@@ -55,7 +55,7 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
         new_pids: Mutex::default(),
         may_stay: AtomicBool::new(false),
         staff: Mutex::default(),
-        lacks_sockets: Arc::default(),
+        left_at_home: Arc::default(),
         was_welcomed: AtomicBool::new(false),
         lacks_memory: AtomicBool::new(false),
         has_mapped: AtomicBool::new(false),

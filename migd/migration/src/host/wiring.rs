@@ -46,8 +46,8 @@ pub(super) struct Wiring {
     pub has_mapped: AtomicBool,
     /// Some guests still miss a part of their memory.
     pub lacks_memory: AtomicBool,
-    /// Sockets of the job have stayed at home.
-    pub lacks_sockets: Arc<AtomicBool>,
+    /// The parts of the job that stay at home.
+    pub left_at_home: Arc<Mutex<crate::syscalls::LeftAtHome>>,
     /// Home has told who comes.
     pub was_welcomed: AtomicBool,
     /// Threads that wait for an answer of home's.
@@ -122,11 +122,12 @@ impl Sink {
             // This has to act before the answer to an open, which follows.
             ToHost::Narrow => self.0.own_locks.recall(),
             // The main thread may be waiting for the stream already, in which the order for the filter follows.
-            ToHost::KeepsSockets => self.0.lacks_sockets.store(true, Ordering::Release),
+            ToHost::KeepsSockets => lock(&self.0.left_at_home).sockets = true,
+            ToHost::SharesPositions(fds) => lock(&self.0.left_at_home).positions = fds,
             message => {
                 // A later welcome is for the next guest of a vacant house. The first may follow the word about sockets.
                 if matches!(message, ToHost::Welcome(_)) && self.0.was_welcomed.swap(true, Ordering::AcqRel) {
-                    self.0.lacks_sockets.store(false, Ordering::Release);
+                    *lock(&self.0.left_at_home) = Default::default();
                 }
                 if let ToHost::Move(Step { kind, .. }) = &message {
                     lock(&self.0.questions).follow(kind);

@@ -27,7 +27,9 @@ use std::collections::BTreeSet;
 
 /// Version of these messages. Two shepherds speak the newest that both know ([`crate::transport::link::Link::version`]).
 /// So a new version adds messages at the ends of the lists, and changes none.
-pub const VERSION: u32 = 47;
+pub const VERSION: u32 = 48;
+/// The first version that has [`ToHost::SharesPositions`].
+pub const WITH_SEEKS: u32 = 48;
 /// The first version that has [`ToHome::Effort`].
 pub const WITH_EFFORT: u32 = 46;
 /// The first version in which an empty answer to a request for late pages tells that their process was killed at the source.
@@ -177,6 +179,8 @@ pub enum ToHost {
     /// The welcomed process has no children, and none of its memory comes ahead. The host makes its task before it
     /// answers [`StepKind::Prepare`], and no [`super::rounds::Piece::Family`] comes.
     ComesAlone,
+    /// Processes at home share the positions of the files with these descriptors. This comes like [`ToHost::KeepsSockets`].
+    SharesPositions(Vec<u32>),
 }
 
 impl ToHost {
@@ -603,6 +607,8 @@ pub enum Question {
     },
     /// Like [`Question::MakesUring`], for a ring with a thread ([`linux::uring::polled`]).
     MakesPolledUring(linux::uring::Layout),
+    /// An lseek(2) of a file whose position is shared.
+    Seek(crate::syscalls::Seek),
 }
 
 impl Question {
@@ -624,8 +630,8 @@ impl Question {
 
     /// Whether the asker cannot be frozen before home has answered, as its call must not be repeated.
     pub fn holds_freeze_up(&self) -> bool {
-        use Question::{Address, Bind, HasMultipath, IsOwnSocket, Watch};
-        matches!(self, Address(_) | Bind { .. } | HasMultipath | IsOwnSocket(_) | Watch { .. })
+        use Question::{Address, Bind, HasMultipath, IsOwnSocket, Seek, Watch};
+        matches!(self, Address(_) | Bind { .. } | HasMultipath | IsOwnSocket(_) | Seek(_) | Watch { .. })
             && !self.needs_deputy()
     }
 

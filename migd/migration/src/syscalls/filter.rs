@@ -55,22 +55,22 @@ const REQUEST_TYPES: [u32; 5] = [0x5400, 0x6600, 0x5800, 0x1200, 0x8900];
 const LOCAL_REQUESTS: [u32; 5] = [0x5421, 0x5451, 0x5450, 0x8905, 0x894b];
 
 /// The filter of a guest with PID `own` whose stub's code page is at `stub`. `native`: answers that the
-/// kernel gives here as at home.
-pub fn program(own: i32, stub: u64, native: Native) -> Vec<Instruction> {
-    assemble(own, &rules(native), Some(stub))
+/// kernel gives here as at home. `positions`: see [`When::SharedPosition`].
+pub fn program(own: i32, stub: u64, native: Native, positions: &[u32]) -> Vec<Instruction> {
+    assemble(own, &rules(native), Some(stub), positions)
 }
 
 /// The filter of a guest that is [confined](super::confined). It spares no address, as the guest could put code there.
-pub fn of_confined(own: i32, native: Native) -> Vec<Instruction> {
-    assemble(own, &super::confined::rules(rules(native)), None)
+pub fn of_confined(own: i32, native: Native, positions: &[u32]) -> Vec<Instruction> {
+    assemble(own, &super::confined::rules(rules(native)), None, positions)
 }
 
 fn rules(native: Native) -> Vec<Rule> {
     RULES.iter().filter_map(|rule| native.narrow(rule)).collect()
 }
 
-fn assemble(own: i32, rules: &[Rule], stub: Option<u64>) -> Vec<Instruction> {
-    let mut asm = Assembler { code: Vec::new(), own: own as u32 };
+fn assemble(own: i32, rules: &[Rule], stub: Option<u64>, positions: &[u32]) -> Vec<Instruction> {
+    let mut asm = Assembler { code: Vec::new(), own: own as u32, positions };
     asm.push(LD, 0, 0, ARCH);
     let foreign = asm.far(JEQ, ARCH_X86_64, false);
     asm.push(LD, 0, 0, NR);
@@ -117,12 +117,13 @@ pub fn to_bytes(program: &[Instruction]) -> Vec<u8> {
     out
 }
 
-struct Assembler {
+struct Assembler<'a> {
     code: Vec<Instruction>,
     own: u32,
+    positions: &'a [u32],
 }
 
-impl Assembler {
+impl Assembler<'_> {
     fn push(&mut self, code: u16, jt: u8, jf: u8, k: u32) {
         self.code.push(Instruction { code, jt, jf, k });
     }
@@ -152,7 +153,7 @@ impl Assembler {
             [(_, Some(when))] => self.rule(*when, told),
             _ => {
                 let (left, right) = spans.split_at(spans.len() / 2);
-                let (mut lower, mut told_there) = (Assembler { code: Vec::new(), own: self.own }, Vec::new());
+                let (mut lower, mut told_there) = (Assembler { code: Vec::new(), ..*self }, Vec::new());
                 lower.tree(left, &mut told_there);
                 match u8::try_from(lower.code.len()) {
                     Ok(length) => self.push(JGE, length, 0, right[0].0),
@@ -186,6 +187,13 @@ impl Assembler {
             When::In(arg, values) => {
                 self.push(LD, 0, 0, low(arg));
                 self.tell_if_in(values, told);
+                return self.push(RET, 0, 0, ALLOW);
+            }
+            // Without a look at the arguments, the kernel does not run the program for this call.
+            When::SharedPosition if self.positions.is_empty() => return self.push(RET, 0, 0, ALLOW),
+            When::SharedPosition => {
+                self.push(LD, 0, 0, low(0));
+                self.tell_if_in(self.positions, told);
                 return self.push(RET, 0, 0, ALLOW);
             }
             When::FileControl => {
@@ -268,7 +276,7 @@ impl Assembler {
     }
 
     /// Runs the one instruction that `then` adds if the accumulator has one of the values.
-    fn if_in(&mut self, values: &[u32], mut then: impl FnMut(&mut Assembler)) {
+    fn if_in(&mut self, values: &[u32], mut then: impl FnMut(&mut Self)) {
         for some in values.chunks(u8::MAX.into()) {
             for (&value, behind) in some.iter().zip((0..some.len() as u8).rev()) {
                 self.push(JEQ, behind, (behind == 0).into(), value);
@@ -352,7 +360,7 @@ mod tests {
     }
 
     fn decide(nr: i64, args: [u64; 6]) -> bool {
-        let program = program(OWN, STUB, Native { sockets: true, ..Native::default() });
+        let program = program(OWN, STUB, Native { sockets: true, ..Native::default() }, &[]);
         match run(&program, ARCH_X86_64, nr, 0x40_1000, args) {
             ALLOW => true,
             NOTIFY => false,
@@ -439,10 +447,12 @@ mod tests {
     #[test]
     fn native_answers_are_not_told() {
         let native = Native { parent: true, group: true, session: true, children: true, sockets: false };
-        let program = program(OWN, STUB, native);
+        let program = program(OWN, STUB, native, &[0, 7]);
         let own = OWN as u64;
         for (nr, pid, wanted) in [
             (libc::SYS_getppid, 0, ALLOW),
+            (libc::SYS_lseek, 7, NOTIFY),
+            (libc::SYS_lseek, 3, ALLOW),
             (libc::SYS_sendto, 1, NOTIFY),
             (libc::SYS_recvfrom, 1, NOTIFY),
             (libc::SYS_getpgrp, 0, ALLOW),
@@ -466,7 +476,7 @@ mod tests {
 
     #[test]
     fn the_stub_other_abis_and_nothing_else_are_special() {
-        let program = program(OWN, STUB, Native::default());
+        let program = program(OWN, STUB, Native::default(), &[]);
         let run = |arch, nr, ip| run(&program, arch, nr, ip, [0; 6]);
         assert_eq!(run(ARCH_X86_64, libc::SYS_fork, STUB), ALLOW);
         assert_eq!(run(ARCH_X86_64, libc::SYS_fork, STUB + 4095), ALLOW);

@@ -61,6 +61,14 @@ pub trait SupervisorHooks: Send + Sync {
     fn lacks_sockets(&self) -> bool {
         false
     }
+    /// Whether processes at home may share the position of a handle's file.
+    fn shares_position(&self, _handle: u64) -> bool {
+        false
+    }
+    /// Whether the filter reports lseek(2) for this descriptor.
+    fn tells_seeks(&self, _fd: u32) -> bool {
+        false
+    }
     /// The PIDs on this node of all guests of the house.
     fn all_guests(&self) -> Vec<i32> {
         Vec::new()

@@ -14,22 +14,35 @@ const PAGE: usize = 4096;
 /// Length of `struct sock_fprog`.
 const FPROG: usize = 16;
 
+/// The parts of a job that stay at home, and for which further calls are told.
+#[derive(Debug, Clone, Default)]
+pub struct LeftAtHome {
+    /// Sockets of the job stay.
+    pub sockets: bool,
+    /// The descriptors whose positions processes at home share.
+    pub positions: Vec<u32>,
+}
+
 /// Installs the filter in every thread of a frozen guest, and returns the listener. `home`: how the guest is
 /// related there. To be called while the guest still has the right to install a filter (CAP_SYS_ADMIN), and
 /// with the stub in it: calls from the stub's code page are not filtered, so that the rest can still be
-/// injected. `lacks_sockets`: sockets of the job have stayed at home, so further calls are told.
-pub fn install(tracee: &mut Tracee, home: &Kin, lacks_sockets: bool) -> Result<OwnedFd> {
+/// injected.
+pub fn install(tracee: &mut Tracee, home: &Kin, left: &LeftAtHome) -> Result<OwnedFd> {
     let (stub, _) = tracee.stub_range().context("the guest has no stub")?;
-    let native = Native { children: true, sockets: !lacks_sockets, ..Native::of(tracee.pid(), home) };
-    put(tracee, &filter::program(home.pid, stub, native))
+    let native = Native { children: true, sockets: !left.sockets, ..Native::of(tracee.pid(), home) };
+    put(tracee, &filter::program(home.pid, stub, native, &left.positions))
 }
 
 /// Like [`install`], for a guest that is in a sandbox of landlock(7) at home.
-pub fn install_confined(tracee: &mut Tracee, home: &Kin, lacks_sockets: bool) -> Result<OwnedFd> {
+pub fn install_confined(tracee: &mut Tracee, home: &Kin, left: &LeftAtHome) -> Result<OwnedFd> {
     tracee.suspend_filters()?;
     put(
         tracee,
-        &filter::of_confined(home.pid, Native { sockets: !lacks_sockets, ..Native::of(tracee.pid(), home) }),
+        &filter::of_confined(
+            home.pid,
+            Native { sockets: !left.sockets, ..Native::of(tracee.pid(), home) },
+            &left.positions,
+        ),
     )
 }
 

@@ -40,6 +40,8 @@ pub enum When {
     Prlimit,
     /// setsockopt(2): unless the option is one of [`CARRIED_OPTIONS`].
     SocketOption,
+    /// If the first argument is a descriptor whose position processes at home share.
+    SharedPosition,
     /// mmap(2): if the mapping is writable, shared and of a file.
     SharedWritable,
     /// fcntl(2): if the command is one of [`FCNTL`], or sets `O_ASYNC`, with which a guest could not come home.
@@ -63,6 +65,8 @@ pub enum What {
     Splice,
     /// sendfile(2) and copy_file_range(2): see [`super::descriptors::copy`].
     CopyBytes,
+    /// lseek(2): see [`super::seeks`].
+    Seek,
     /// linkat(2): see [`super::fd_paths::link`].
     Link,
     /// pkey_alloc(2): native if the process can come home with a protection key.
@@ -298,6 +302,7 @@ impl Rule {
 
 /// All rules, by rising number.
 pub const RULES: &[Rule] = rules! {
+    "lseek" libc::SYS_lseek, When::SharedPosition, What::Seek;
     "mmap" libc::SYS_mmap, SharedWritable, Map;
     "ioctl" libc::SYS_ioctl, DeviceRequest, Ioctl;
     "shmget" libc::SYS_shmget, Always, Retreat;

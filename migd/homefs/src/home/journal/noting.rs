@@ -2,15 +2,16 @@
 
 use super::{Changed, Generation, State};
 use crate::abi::{Answer, Reader, WRITE_CACHE, fattr, op};
-use crate::home::handles::{Handle, Kind, Position};
+use crate::home::handles::{Handle, Kind};
 use crate::home::nodes::NodeFd;
 use crate::home::{Call, Shared, number};
+use crate::positions::WRITES_AT;
 use checkpoint::ranges::{self, Ranges};
 use checkpoint::series::journal::{Attributes, Contents, Entry, MOST_BYTES, Note, Touched, Undo, Version};
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, FcntlArg, OFlag, fcntl, openat, readlinkat};
 use nix::sys::stat::Mode;
-use nix::unistd::{Whence, lseek};
+
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io;
@@ -18,7 +19,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 
 /// Start and end of the bytes that a change overwrites.
 type Span = (u64, u64);
@@ -108,15 +109,8 @@ fn change_of(call: &Call<'_>, mut r: Reader<'_>) -> Answer<Option<Change>> {
     Ok(match opcode {
         op::WRITE | op::WRITE_AHEAD => {
             let handle = call.shared.handles.get(r.u64()?)?;
-            let (offset, length, is_page) = (r.offset()?, r.u32()?, r.u32()? & WRITE_CACHE != 0);
-            let start = match &handle.kind {
-                Kind::Regular(Position::Shared(expected))
-                    if !is_page && *expected.lock().unwrap_or_else(PoisonError::into_inner) == offset =>
-                {
-                    lseek(&handle.file, 0, Whence::SeekCur)?
-                }
-                _ => offset,
-            };
+            let (offset, length) = (r.offset()?, r.u32()?);
+            let start = handle.start_of(offset, r.u32()? & (WRITE_CACHE | WRITES_AT) != 0)?;
             open(handle, (start as u64, start as u64 + u64::from(length)))
         }
         op::OPEN | op::OPEN_AHEAD if truncates(r.u32()?) && !call.shared.nodes.get(here)?.is_stream() => {
@@ -143,8 +137,9 @@ fn change_of(call: &Call<'_>, mut r: Reader<'_>) -> Answer<Option<Change>> {
         }
         op::COPY_FILE_RANGE => {
             r.bytes(24)?;
-            let (handle, offset, length) = (call.shared.handles.get(r.u64()?)?, r.u64()?, r.u64()?);
-            open(handle, (offset, offset.saturating_add(length)))
+            let (handle, offset, length) = (call.shared.handles.get(r.u64()?)?, r.offset()?, r.u64()?);
+            let start = handle.start_of(offset, r.u32()? & WRITES_AT != 0)? as u64;
+            open(handle, (start, start.saturating_add(length)))
         }
         op::SETXATTR | op::SETXATTR_AHEAD | op::REMOVEXATTR => Some(Change::ExtendedAttributes(node(here)?)),
         op::CREATE | op::CREATE_AHEAD => {

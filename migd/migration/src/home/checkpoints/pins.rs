@@ -324,6 +324,7 @@ impl Pins {
             for file in &mut image.files.files {
                 if let FileKind::Foreign { handle } = &mut file.kind {
                     *handle = handles.get(handle).copied().unwrap_or(*handle);
+                    view.leaves_at(*handle, file.pos);
                 }
             }
             for vma in &mut image.mm.vmas {

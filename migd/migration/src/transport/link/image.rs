@@ -97,7 +97,8 @@ impl Credits {
         self.changed.notify_all();
     }
 
-    fn take(&self, bytes: usize, limit: Duration) -> io::Result<()> {
+    /// Waits up to `limit` for room, and takes it. Returns whether it has.
+    fn take(&self, bytes: usize, limit: Duration) -> io::Result<bool> {
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let full = |state: &mut CreditState| !state.ended && state.under_way + bytes > IMAGE_WINDOW;
         let (mut state, timeout) =
@@ -106,10 +107,10 @@ impl Credits {
             return Err(io::Error::new(io::ErrorKind::BrokenPipe, "the transfer was given up"));
         }
         if timeout.timed_out() {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "the other node takes no data"));
+            return Ok(false);
         }
         state.under_way += bytes;
-        Ok(())
+        Ok(true)
     }
 }
 
@@ -135,6 +136,21 @@ impl ImageWriter {
     /// Sets after how long the writer gives up when the peer takes nothing.
     pub fn set_stall_limit(&mut self, limit: Duration) {
         self.stall_limit = limit;
+    }
+
+    /// Waits until so many bytes may be sent. The peer may need an answer first that travels behind the whole window, so on a slow
+    /// link it takes nothing for long. That is no stall while the network's backlog shrinks.
+    fn await_credit(&self, bytes: usize) -> io::Result<()> {
+        let (mut since, mut backlog) = (Instant::now(), None);
+        while !self.credits.take(bytes, ALIVE_EVERY)? {
+            let now = self.link.under_way();
+            if now + IMAGE_FRAME / 4 <= *backlog.get_or_insert(now) {
+                (since, backlog) = (Instant::now(), Some(now));
+            } else if since.elapsed() >= self.stall_limit {
+                return Err(io::Error::new(io::ErrorKind::TimedOut, "the other node takes no data"));
+            }
+        }
+        Ok(())
     }
 
     /// Whether the peer still takes what is sent.
@@ -240,7 +256,7 @@ impl Write for ImageWriter {
             return Ok(());
         }
         let body = std::mem::replace(&mut self.buffer, frame_of(self.epoch));
-        self.credits.take(body.len(), self.stall_limit)?;
+        self.await_credit(body.len())?;
         self.sent += body.len() as u64;
         self.link.send(Channel::Image, body)
     }

@@ -1,0 +1,66 @@
+//! Tests files whose position a job shares with processes at home, or with its other processes elsewhere.
+
+use crate::steps::{await_step, lab, start};
+use std::fs;
+use systest::lab::wait_for;
+use systest::require_labs;
+
+#[test]
+fn seeks_copies_and_named_offsets_act_as_at_home() {
+    require_labs!();
+    let lab = lab();
+    fs::write(lab.srv("node1", "jobs/script"), include_str!("../../programs/positions.sh")).expect("written");
+    let run = |nodes: &str| lab.sh("node1", &format!("cd /srv/jobs && bash script {nodes} 2>&1")).ok();
+    let at_home = run("");
+    assert!(!at_home.contains("failed"), "{at_home}");
+    assert_eq!(run("node2"), at_home);
+    assert_eq!(run("node2 node3"), at_home);
+}
+
+#[test]
+fn writers_of_one_log_lose_no_line_through_their_moves() {
+    require_labs!();
+    const WRITER: &str = r#"$| = 1; until (-e "enough") { print "$ARGV[0] ", ++$n, "\n"; select undef, undef, undef, 0.001 } warn "$n\n""#;
+    let lab = lab();
+    fs::write(lab.srv("node1", "jobs/w.pl"), WRITER).expect("written");
+    let writers = "perl w.pl home & mosrun -J one perl w.pl one & mosrun -J two sh -c 'perl w.pl a & perl w.pl b; wait'";
+    let running = lab.start("node1", &format!("cd /srv/jobs && {{ {writers}; wait; }} 2>&1 >log"));
+    wait_for("the writers", || (lab.processes("node1").len() == 4).then_some(()));
+    for to in ["node2", "home", "node2", "node3", "home", "--stop node3", "--stop home"] {
+        lab.sh("node1", &format!("migrate job:one {to} && migrate job:two {to}")).ok();
+    }
+    lab.sh("node1", "touch /srv/jobs/enough").ok();
+    let written: usize =
+        running.end().ok().lines().map(|count| count.parse::<usize>().expect("a count")).sum();
+    let check = "awk 'NF != 2 || $2 != ++seen[$1] { print; exit 1 } END { print NR }' /srv/jobs/log";
+    assert_eq!(lab.sh("node1", check).ok(), format!("{written}\n"));
+}
+
+#[test]
+fn workers_on_three_nodes_read_their_parents_file() {
+    require_labs!();
+    const POOL: &str = r#"
+import fcntl
+data = os.urandom(1 << 16)
+with open("data", "wb") as file: file.write(data)
+file = os.open("data", os.O_RDONLY)
+for worker in range(3):
+    if not os.fork():
+        with open(f"pid{worker}", "w") as told: told.write(str(os.getpid()))
+        wait(f"apart{worker}")
+        for at in range(0, 1 << 16, 512):
+            assert os.pread(file, 512, at) == data[at:at + 512]
+            with open("data") as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX)
+                os.lseek(file, at, os.SEEK_SET)
+                assert os.read(file, 512) == data[at:at + 512]
+        os._exit(0)
+for _ in range(3): assert os.wait()[1] == 0
+"#;
+    let lab = lab();
+    let running = start(&lab, POOL);
+    (0..3).for_each(|worker| await_step(&lab, &format!("apart{worker}")));
+    wait_for("the workers", || (lab.processes("node1").len() == 4).then_some(()));
+    lab.sh("node1", "cd /srv/jobs && migrate $(cat pid1) node2 && migrate $(cat pid2) node3 && touch apart0.on apart1.on apart2.on").ok();
+    running.end().ok();
+}
