@@ -28,3 +28,8 @@ reads 'read a; exec 5<&0; read -u5 b; ls /proc >/dev/null; read c; echo $a $b $c
 writes 'cat in; echo between; cat in'
 writes "$(calls 'pwrite(1, b"F", 0); write(1, b"abcdef"); lseek(1, -2, 1)')"
 writes "$(calls 'sendfile(1, open("in", 0), 0, 9999); copy_file_range(open("in", 0), 1, 3, 0, 1)')"
+# A job that comes home leaves alone the flags that others have set.
+{
+    beside "$(calls 'set_blocking(0, False)')" 'ls /proc >/dev/null'
+    eval "$(calls 'print(get_blocking(0))')"
+} < <(true)

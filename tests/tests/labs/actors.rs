@@ -1,4 +1,4 @@
-//! Tests a family that makes calls of many kinds at random (`actors.py`). Each result must be that of a run that is never moved.
+//! Tests families that make calls of many kinds at random (`actors.py`, `apart.py`). Each result must be that of a run that is never moved.
 
 use crate::steps::lab;
 use std::fs;
@@ -16,11 +16,14 @@ while kill -0 $job 2>/dev/null; do
 done
 diff home.out away.out | head -4"#;
 
+fn number(name: &str, default: u64) -> u64 {
+    std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
+}
+
 #[test]
 fn random_calls_of_a_family_have_the_results_that_they_have_at_home() {
     require_labs!();
-    let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().expect("a number"));
-    let (first, runs): (u64, u64) = (number("ACTORS_SEED", 1), number("ACTORS_RUNS", 2));
+    let (first, runs) = (number("ACTORS_SEED", 1), number("ACTORS_RUNS", 2));
     let lab = lab();
     fs::write(lab.srv("node1", "jobs/actors.py"), include_str!("../../programs/actors.py")).expect("written");
     let user = lab.user();
@@ -40,4 +43,21 @@ fn random_calls_of_a_family_have_the_results_that_they_have_at_home() {
         );
     }
     assert!(moves > 0, "the family was never moved");
+}
+
+#[test]
+fn workers_on_several_nodes_have_the_results_that_they_have_at_home() {
+    require_labs!();
+    let (first, runs) = (number("ACTORS_SEED", 1), number("ACTORS_RUNS", 1));
+    let lab = lab();
+    fs::write(lab.srv("node1", "jobs/apart.py"), include_str!("../../programs/apart.py")).expect("written");
+    for seed in first..first + runs {
+        let run = |how: &str, nodes: &str| {
+            let command = format!("{how} /usr/bin/python3 -S ../apart.py {seed} {STEPS} {nodes}");
+            lab.sh("node1", &format!("cd $(mktemp -d -p /srv/jobs) && {command}")).ok()
+        };
+        let (at_home, apart) = (run("", ""), run("mosrun", "node2 node3 node2 node3 node1"));
+        assert_eq!(at_home.lines().zip(apart.lines()).find(|(one, other)| one != other), None, "seed {seed}");
+        assert_eq!(apart.lines().count() as u64, STEPS - 1);
+    }
 }

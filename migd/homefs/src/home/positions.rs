@@ -8,6 +8,7 @@ use super::handles::{Handle, Kind, Position};
 use crate::abi::Answer;
 use nix::errno::Errno;
 use nix::unistd::{Whence, lseek};
+use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
 
 impl Handle {
@@ -78,6 +79,11 @@ impl HomeView {
             // A position beyond the limit of home's file system is lost.
             let _ = handle.catch_up(&mut away, position as i64);
         }
+    }
+
+    /// Whether the guests' last write through a handle was an append. Home's file has followed that flag.
+    pub fn was_appended_to(&self, handle: u64) -> bool {
+        self.shared.handles.get(handle).is_ok_and(|handle| handle.append_seen.load(Ordering::SeqCst))
     }
 
     /// Makes a guest's lseek(2). `position` is the host's, which has to become the result unless the call only asks.

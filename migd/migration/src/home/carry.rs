@@ -29,12 +29,19 @@ pub struct Carried {
     pub locked: BTreeSet<i32>,
     /// Handles whose position is shared with other processes at home.
     pub shared: BTreeSet<u64>,
+    /// The status flags that the guest has got with these handles and those of streams. Processes at home may change them meanwhile.
+    pub flags: BTreeMap<u64, u32>,
 }
 
 impl Carried {
     /// The files that a child has from its parent. It has none of the parent's own locks.
     pub fn of_child(&self) -> Carried {
-        Carried { fds: self.fds.clone(), locked: BTreeSet::new(), shared: self.shared.clone() }
+        Carried {
+            fds: self.fds.clone(),
+            locked: BTreeSet::new(),
+            shared: self.shared.clone(),
+            flags: self.flags.clone(),
+        }
     }
 }
 
@@ -141,6 +148,9 @@ impl Home {
                     // The others go on meanwhile, so each process may have been found at another position.
                     file.pos = *positions.entry(handle).or_insert(file.pos);
                     view.leaves_at(handle, file.pos);
+                }
+                if matches!(kind, HandleKind::Stream | HandleKind::Regular { shared_position: true }) {
+                    carried.flags.insert(handle, file.flags);
                 }
                 if !file.locks.is_empty() {
                     carried.locked.extend(&fds);

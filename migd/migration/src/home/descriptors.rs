@@ -48,7 +48,13 @@ impl Home {
                 if !std::mem::replace(is_settled, true) {
                     view.returns_at(handle, file.pos);
                     let moved = !carried.shared.contains(&handle) && !view.is_left_at(handle, file.pos);
-                    view.with_file(handle, |ours| settle(ours, file, moved)).ok_or_else(closed)?;
+                    let changed = carried.flags.get_mut(&handle).map_or(!0, |known| {
+                        let appends = if view.was_appended_to(handle) { libc::O_APPEND } else { 0 };
+                        let flags = file.flags as i32;
+                        (std::mem::replace(known, file.flags) as i32 ^ flags)
+                            | (appends ^ flags) & libc::O_APPEND
+                    });
+                    view.with_file(handle, |ours| settle(ours, file, moved, changed)).ok_or_else(closed)?;
                 }
                 if carried.fds.get(&fd.fd) == Some(&handle) {
                     keep.insert(fd.fd);
@@ -105,7 +111,7 @@ impl Home {
         let view = self.view.as_ref().ok_or_else(no_view)?;
         let ours = view.handle_file(handle).ok_or_else(|| MoveError::failed("its file is closed at home"))?;
         view.returns_at(handle, file.pos);
-        settle(ours.as_fd(), file, !is_shared && !view.is_left_at(handle, file.pos));
+        settle(ours.as_fd(), file, !is_shared && !view.is_left_at(handle, file.pos), !0);
         Ok(ours)
     }
 }
@@ -133,7 +139,7 @@ pub(super) fn open_of_proc(file: &OpenFile, deputy: i32) -> Result<OwnedFd, Move
         _ => Err(error),
     });
     let opened = opened.map_err(|error| MoveError::while_(&format!("opening {}", path.display()), error))?;
-    settle(opened.as_fd(), file, file.pos > 0);
+    settle(opened.as_fd(), file, file.pos > 0, !0);
     Ok(opened)
 }
 
@@ -170,15 +176,15 @@ fn of_an_ended_process(file: &OpenFile) -> io::Result<OwnedFd> {
     Ok(opened?.into())
 }
 
-/// Applies the position and the status flags that the guest has changed on the host.
-fn settle(ours: BorrowedFd<'_>, file: &OpenFile, moved: bool) {
+/// Applies the position and the status flags that the guest has changed on the host. `changed`: a mask of these flags.
+fn settle(ours: BorrowedFd<'_>, file: &OpenFile, moved: bool, changed: i32) {
     const SETTABLE: i32 = libc::O_APPEND | libc::O_NONBLOCK | libc::O_DIRECT | libc::O_NOATIME;
     if moved {
         // A stream answers ESPIPE, which is right.
         let _ = nix::unistd::lseek(ours, file.pos as i64, nix::unistd::Whence::SeekSet);
     }
     let Ok(now) = fcntl(ours, FcntlArg::F_GETFL) else { return };
-    let wanted = (now & !SETTABLE) | (file.flags as i32 & SETTABLE);
+    let wanted = now ^ ((now ^ file.flags as i32) & SETTABLE & changed);
     if wanted != now {
         let _ = fcntl(ours, FcntlArg::F_SETFL(OFlag::from_bits_retain(wanted)));
     }
