@@ -38,6 +38,7 @@
 #![forbid(unsafe_code)]
 
 pub mod abi;
+mod appends;
 mod digests;
 mod foresight;
 pub mod home;

@@ -57,10 +57,41 @@ for worker in range(3):
         os._exit(0)
 for _ in range(3): assert os.wait()[1] == 0
 "#;
+    run_apart(POOL);
+}
+
+/// Runs a program with three workers, each on a node of its own.
+fn run_apart(program: &str) {
     let lab = lab();
-    let running = start(&lab, POOL);
+    let running = start(&lab, program);
     (0..3).for_each(|worker| await_step(&lab, &format!("apart{worker}")));
     wait_for("the workers", || (lab.processes("node1").len() == 4).then_some(()));
     lab.sh("node1", "cd /srv/jobs && migrate $(cat pid1) node2 && migrate $(cat pid2) node3 && touch apart0.on apart1.on apart2.on").ok();
     running.end().ok();
+}
+
+#[test]
+fn appends_from_three_nodes_stay_whole() {
+    require_labs!();
+    const WRITERS: &str = r#"
+import resource
+for worker in range(3):
+    if not os.fork():
+        with open(f"pid{worker}", "w") as told: told.write(str(os.getpid()))
+        brought = open("log", "ab", 0)
+        wait(f"apart{worker}")
+        for length in [70, 900, 6000] * 60:
+            line = b"%d" % worker * length + b"\n"
+            os.writev(brought.fileno(), [line[:5], line[5:]])
+            with open("log", "a+b", 0) as anew: anew.write(line)
+            time.sleep(0.001)
+        resource.setrlimit(resource.RLIMIT_FSIZE, (4096, -1))
+        with open(f"cut{worker}", "ab", 0) as cut: assert [cut.write(bytes(3000)) for _ in "12"] == [3000, 1096]
+        os._exit(0)
+for _ in range(3): assert os.wait()[1] == 0
+lines = open("log").read().split()
+assert len(lines) == 1080 and all(len(set(line)) == 1 for line in lines)
+assert [os.path.getsize(f"cut{worker}") for worker in range(3)] == [4096] * 3
+"#;
+    run_apart(WRITERS);
 }

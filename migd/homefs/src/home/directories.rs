@@ -70,6 +70,7 @@ pub(super) fn new_handle(id: u64, file: OwnedFd) -> Handle {
         open_flags: 0,
         handed_over: false,
         append: AtomicBool::new(false),
+        held: Default::default(),
         append_seen: AtomicBool::new(false),
         last_change: Default::default(),
         questions: Default::default(),

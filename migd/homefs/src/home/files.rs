@@ -27,6 +27,7 @@ use crate::abi::{
     Answer, FMODE_EXEC, MAX_WRITE, NOTIFY_NAME, OWNED, READ_LOCKOWNER, Reader, Reply, WANTS_ATTRIBUTES,
     WANTS_PREVIEW, WHOLE, WITH_FILE, WITH_LOANS, WRITE_CACHE, fopen, provisional_node,
 };
+use crate::appends::GOES_ON;
 use crate::digests::Version;
 use crate::positions::{IS_SHARED, READS_AT, WRITES_AT};
 
@@ -67,6 +68,7 @@ pub(super) fn new_handle(
         open_flags: noflush | if cached { 0 } else { fopen::DIRECT_IO },
         handed_over: false,
         append: AtomicBool::new(flags.contains(OFlag::O_APPEND)),
+        held: Default::default(),
         append_seen: AtomicBool::new(flags.contains(OFlag::O_APPEND)),
         last_change: Default::default(),
         questions: Default::default(),
@@ -371,6 +373,7 @@ impl Shared {
             open_flags,
             handed_over: true,
             append: AtomicBool::new(flags.contains(OFlag::O_APPEND)),
+            held: Default::default(),
             append_seen: AtomicBool::new(flags.contains(OFlag::O_APPEND)),
             last_change: Default::default(),
             questions: Default::default(),
@@ -501,9 +504,11 @@ pub(super) fn write(call: &mut Call<'_>, mut body: Request) -> Answer<Done> {
     let put = if from_cache {
         write_page(call.shared, &handle, body.bytes(), offset)?
     } else {
-        handle.transfer(offset, write_flags & WRITES_AT != 0, |at| match at {
-            Some(offset) => nix::sys::uio::pwrite(&handle.file, body.bytes(), offset),
-            None => nix::unistd::write(&handle.file, body.bytes()),
+        handle.held.write(body.bytes(), write_flags & GOES_ON != 0, |bytes| {
+            handle.transfer(offset, write_flags & WRITES_AT != 0, |at| match at {
+                Some(offset) => nix::sys::uio::pwrite(&handle.file, bytes, offset),
+                None => nix::unistd::write(&handle.file, bytes),
+            })
         })?
     };
     if !from_cache {

@@ -105,6 +105,8 @@ pub struct Handle {
     pub append: AtomicBool,
     /// The guest's open or its last write had O_APPEND. A request without it then means that the guest has taken the flag off.
     pub append_seen: AtomicBool,
+    /// The beginning of an append whose rest is on its way.
+    pub held: crate::appends::Held,
     /// For a regular file: its last change.
     pub last_change: LastChange,
     /// Number of reads that have waited for home, which a delegation or a preview would spare.

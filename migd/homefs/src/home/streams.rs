@@ -103,6 +103,7 @@ pub(super) fn open(call: &mut Call<'_>, node: &Arc<Node>, flags: OFlag) -> Answe
             open_flags: STREAM_FLAGS,
             handed_over: false,
             append: false.into(),
+            held: Default::default(),
             append_seen: false.into(),
             last_change: Default::default(),
             questions: Default::default(),

@@ -95,8 +95,7 @@ impl HostView {
                     note_open(&mut self.table(), header.opcode, 0, &answer[abi::OUT_HEADER..]);
                     self.write(&answer)
                 }
-                None => match crate::positions::marked(&header, frame, |handle| self.shares_position(handle))
-                {
+                None => match self.marked(&header, frame) {
                     Some(frame) => self.forward(&header, &frame, &frame[abi::IN_HEADER..]),
                     None => self.forward(&header, frame, body),
                 },
@@ -108,6 +107,12 @@ impl HostView {
                 self.refuse(header.unique, &request);
             }
         }
+    }
+
+    /// The request with flags that tell home of the program's call, if it needs any.
+    fn marked(&self, header: &InHeader, frame: &[u8]) -> Option<Vec<u8>> {
+        crate::positions::marked(header, frame, |handle| self.shares_position(handle))
+            .or_else(|| crate::appends::marked(header, frame))
     }
 
     /// Whether processes at home may share the position of a handle's file.
