@@ -57,7 +57,7 @@ pub struct Args {
     /// Return as soon as the move has begun
     #[arg(long)]
     no_wait: bool,
-    /// Give up after this time, such as 30s
+    /// Give up after this time, such as 30s (default: enough for its memory on a slow link)
     #[arg(long, value_name = "DUR", value_parser = quantity::duration)]
     timeout: Option<Duration>,
     #[command(flatten)]
