@@ -12,7 +12,7 @@ run() { (cd $1$seed && setsid -w $as_user $2 /usr/bin/python3 -S ../actors.py $s
 run home
 run away 'timeout 120 mosrun -J actors --on node2' & job=$!
 while kill -0 $job 2>/dev/null; do
-    migrate $(shuf -n1 -e '' '' --stop --post-copy) job:actors node$(shuf -n1 -i1-3) >/dev/null 2>&1 && echo moved >&2
+    migrate $(shuf -n1 -e -- '' '' --stop --post-copy) job:actors node$(shuf -n1 -i1-3) >/dev/null 2>&1 && echo moved >&2
 done
 diff home.out away.out | head -4"#;
 
