@@ -52,7 +52,7 @@ pub(crate) struct Place {
     longest_ms: f64,
     pub mem_total: f64,
     pub mem_free: f64,
-    /// Memory of the processes that are on their way here. The node's own figure may lack a part of it too.
+    /// Memory of the processes that had not arrived when the node measured. Its own figure may lack a part of that memory too.
     pub mem_coming: f64,
     /// The fall of free memory that the growth of no process explains, bytes a second.
     pub mem_falls: f64,
@@ -303,7 +303,7 @@ impl<'a> Places<'a> {
         if guest && told > 0.0 && (sign > 0.0 || secs.is_some()) {
             place.guests = place.guests.saturating_add_signed(sign as i64);
         }
-        if sign > 0.0 && secs.is_none() {
+        if sign > 0.0 {
             place.mem_coming += who.bytes;
         }
         let under_way = u64::from(secs.is_none());

@@ -223,7 +223,11 @@ mod tests {
     #[test]
     fn memory_that_has_partly_arrived_drives_nobody_out() {
         let mut cluster = cluster([15, 4, 15], Process { node: 1, mem_bytes: 4 << 30, ..Process::default() });
-        cluster.under_way.push(UnderWay { from: 0, to: 1, mem_bytes: 9 << 30, ..UnderWay::default() });
-        assert_eq!(decided(&cluster).0, Action::Stay);
+        cluster.nodes[1].age_ms = 500;
+        for arrived_ms in [None, Some(100)] {
+            cluster.under_way =
+                vec![UnderWay { from: 0, to: 1, mem_bytes: 9 << 30, arrived_ms, ..UnderWay::default() }];
+            assert_eq!(decided(&cluster).0, Action::Stay, "{arrived_ms:?}");
+        }
     }
 }

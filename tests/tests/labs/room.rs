@@ -168,7 +168,7 @@ fn retained_memory_gives_way_to_a_program_that_grows_quickly() {
 #[test]
 fn an_arrival_does_not_count_as_growth() {
     require_labs!();
-    let lab = Lab::up_with(3, &["--cpus-per-node", "0", "--mem-per-node", "2G,520M,2G"]);
+    let lab = Lab::up_with(3, &["--cpus-per-node", "0", "--mem-per-node", "2G,580M,2G"]);
     lab.sh("node1", "mosctl policy set min_residency_ms=0 && mkdir -m 777 /srv/jobs").ok();
     let running = start(&lab, "memory = b'x' * (200 << 20); wait('large')");
     await_step(&lab, "large");
