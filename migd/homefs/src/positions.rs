@@ -9,7 +9,7 @@ use crate::abi::{IN_HEADER, InHeader, Reader, op};
 pub const IS_SHARED: u32 = 1 << 27;
 /// A flag of ours in a READ or a COPY_FILE_RANGE: the program has named the offset at which it reads.
 pub const READS_AT: u32 = 1 << 30;
-/// The same in a WRITE or a COPY_FILE_RANGE, for the offset at which it writes.
+/// A flag of ours in a WRITE or a COPY_FILE_RANGE: the program has named the offset at which it writes.
 pub const WRITES_AT: u32 = 1 << 29;
 
 /// The request with these flags, if it needs any. `is_shared` is asked about handles.

@@ -113,7 +113,7 @@ impl Effort {
         (self.phase.lasts_ms >= LASTS_MS.max(2.0 * move_ms as f64)).then(|| self.phase.needs(call_us))
     }
 
-    /// The same figures for the last seconds, whatever the subtree has done in them. `None`: the host has told nothing yet.
+    /// Calls and bytes for each second of CPU time in the last seconds, whatever the work was. `None`: the host has told nothing yet.
     pub fn needs_of_late(&self, call_us: f64) -> Option<(f64, u64)> {
         (self.stay.lasts_ms > 0.0).then(|| self.stay.needs(call_us))
     }
