@@ -82,7 +82,8 @@ for step in range(STEPS):
         open_files.append((open(old, "rb"), files[old]))
         if len(open_files) > 5:
             file, wanted = open_files.pop(0)
-            assert file.read() == wanted[0], (step, file.name)
+            start, found = file.tell(), file.read()
+            assert found == wanted[0], (step, file.name, start, len(found), len(wanted[0]), found[:20], wanted[0][:20], os.fstat(file.fileno()))
             file.close()
     folder = dice.choice(folders)
     wanted = {name.rsplit("/", 1)[1] for name in files if name.rsplit("/", 1)[0] == folder}

@@ -13,6 +13,7 @@ use linux::bpf::files::Holder;
 use linux::fd::{pidfd_getfd, pidfd_open};
 use linux::file_identity;
 use linux::{in_person, kcmp};
+use nix::fcntl::{FcntlArg, fcntl};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -55,6 +56,11 @@ fn likeness(file: &OpenFile) -> Likeness {
     (file.stat.0, file.stat.1, file.flags)
 }
 
+fn likeness_of(file: &OwnedFd) -> Option<Likeness> {
+    let found = file_identity::of(format!("/proc/self/fd/{}", file.as_raw_fd()).as_ref()).ok()?;
+    Some((found.dev, found.ino, fcntl(file, FcntlArg::F_GETFL).ok()? as u32))
+}
+
 impl Home {
     /// The open files of the process that the target can open while the process still runs. Their handles are empty
     /// until the freeze, as the process may close a file meanwhile: a program that it has written must run then, a lock must be
@@ -71,7 +77,7 @@ impl Home {
             }
             _ => false,
         };
-        let stays: Vec<bool> = files.files.iter().enumerate().map(may_stay).collect();
+        let mut stays: Vec<bool> = files.files.iter().enumerate().map(may_stay).collect();
         files.fds.retain(|fd| stays.get(fd.file as usize) == Some(&true));
         let pidfd = pidfd_open(pid).ok()?;
         let outside = shared_outside(&[(pid, &files)]);
@@ -83,7 +89,12 @@ impl Home {
             }
             let fds = numbers_of(&by_file[index]);
             let kind = handle_kind(file, outside.contains(&(0, index as u32)) || is_output(file, &fds))?;
-            let copy = pidfd_getfd(pidfd.as_fd(), *fds.first()?).ok()?;
+            // The process may have given the descriptor to another file, and may give it back to this one before the freeze.
+            let copy = pidfd_getfd(pidfd.as_fd(), *fds.first()?).ok();
+            let Some(copy) = copy.filter(|copy| likeness_of(copy) == Some(likeness(file))) else {
+                stays[index] = false;
+                continue;
+            };
             let handle = match file.kind {
                 // Terminals of one name may be different ones.
                 FileKind::Tty => view.add_handle(copy, kind).ok()?,
@@ -92,6 +103,7 @@ impl Home {
             ahead.insert(fds[0], (handle, kind, likeness(file)));
             file.kind = FileKind::Foreign { handle };
         }
+        files.fds.retain(|fd| stays[fd.file as usize]);
         Some((files, ahead))
     }
 
