@@ -115,6 +115,11 @@ pub fn is_forgotten(nr: i64) -> bool {
     BARE_EINTR_WAITS.contains(&nr)
 }
 
+/// Whether this call has done nothing if one of its paths has failed.
+pub fn ends_with_its_path(nr: i64) -> bool {
+    PathCall::knows(nr) || [libc::SYS_rename, libc::SYS_renameat, libc::SYS_renameat2].contains(&nr)
+}
+
 /// Turns a result that only the tracer's stop has caused into a repetition of the call. Returns whether it did.
 ///
 /// `EINTR` becomes a repetition unless a handler runs first, which the kernel sees when the thread goes on.
@@ -137,7 +142,7 @@ pub fn hide_interrupt(regs: &mut Regs) -> bool {
         EFAULT if nr == libc::SYS_restart_syscall => ERESTART_RESTARTBLOCK,
         // A guest has no page of a semaphore that has stayed at home.
         EFAULT if nr == libc::SYS_futex => ERESTARTNOINTR,
-        ENOMEM if PathCall::knows(nr) || BARE_EINTR_TRANSFERS.contains(&nr) => ERESTARTNOINTR,
+        ENOMEM if ends_with_its_path(nr) || BARE_EINTR_TRANSFERS.contains(&nr) => ERESTARTNOINTR,
         _ => return false,
     };
     regs.set_rax(code as u64);

@@ -564,7 +564,7 @@ fn new_files_are_right_here_and_at_home() {
     ] {
         mounted(Join::Tcp, move |m| {
             m.home.set_deputy(std::process::id() as i32).expect("this process");
-            m.host.follow_names(m.at.clone());
+            m.host.follow_names(m.at.clone(), crate::support::TOKEN);
             test(m);
         });
     }

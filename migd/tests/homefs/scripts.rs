@@ -222,7 +222,7 @@ fn scripts() {
         facts_of_the_machine_take_one_wait,
     ] {
         mounted(Join::Tcp, move |m| {
-            m.host.follow_names(m.at.clone());
+            m.host.follow_names(m.at.clone(), crate::support::TOKEN);
             test(m);
         });
     }

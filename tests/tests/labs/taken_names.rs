@@ -59,3 +59,46 @@ fn a_job_may_work_in_a_directory_of_which_each_node_has_its_own() {
     tour(&lab, &["node2"]);
     assert_eq!(job.end().ok(), "/dev\n");
 }
+
+#[test]
+fn descriptors_that_change_back_and_forth_during_a_move_keep_their_files() {
+    require_labs!();
+    let lab = lab();
+    let mut job = start(&lab, include_str!("../../programs/flicker.py"));
+    await_step(&lab, "ready");
+    let moves = std::env::var("STORM_MOVES").map_or(40, |text| text.parse().expect("a number"));
+    for to in
+        ["node2", "node1", "node3", "node2", "node1"].iter().cycle().take(moves).take_while(|_| job.runs())
+    {
+        lab.migrate("away", to);
+    }
+    lab.sh("node1", "touch /srv/jobs/stop").ok();
+    assert_eq!(job.end().ok(), "right\n");
+}
+
+/// Hands folders through a queue, as a spool does. Another thread's renames keep the host's kernel from moving any folder.
+const SPOOL: &str = r#"
+import threading
+wait("0")
+for name in "new", "work", "done", "here", "there", "here/ball": os.mkdir(name)
+for n in range(40): os.mkdir(f"new/{n}")
+wait("made")
+for n in range(10): os.rename(f"work/{n}", f"done/{n}")
+def play():
+    while True: os.rename("here/ball", "there/ball"); os.rename("there/ball", "here/ball")
+threading.Thread(target=play, daemon=True).start()
+for n in range(10, 40): os.listdir(f"work/{n}") if n % 2 else os.stat(f"work/{n}")
+print(len(os.listdir("done")))
+"#;
+
+#[test]
+fn a_guest_finds_and_renames_folders_that_others_have_moved() {
+    require_labs!();
+    let lab = lab();
+    let job = start(&lab, SPOOL);
+    tour(&lab, &["node2"]);
+    await_step(&lab, "made");
+    lab.sh("node1", "cd /srv/jobs && mv new/* work").ok();
+    go_on(&lab, "made");
+    assert_eq!(job.end().ok(), "10\n");
+}

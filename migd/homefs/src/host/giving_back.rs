@@ -17,6 +17,7 @@ impl HostView {
             self.remembered.forget(node);
             self.delegated.forget(node);
             self.owned.forget(node);
+            self.moved_folders.forget(node);
             self.changing.forget(node);
             self.stale_pages.forget(node);
             self.listings.forget(node);

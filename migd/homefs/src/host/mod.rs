@@ -29,6 +29,7 @@ mod lists;
 mod local_copies;
 mod makers;
 mod mapped;
+mod moved_folders;
 mod names;
 mod openings;
 mod owned;
@@ -273,6 +274,7 @@ pub struct HostView {
     fresh: Fresh,
     gates: gates::Gates,
     mapped: mapped::Mapped,
+    moved_folders: moved_folders::MovedFolders,
     passthrough: passthrough::Passthrough,
     /// When the way home was last asked for.
     retreated: Mutex<Option<Instant>>,
@@ -359,6 +361,7 @@ impl HostView {
             fresh: Fresh::default(),
             gates: Default::default(),
             mapped: Default::default(),
+            moved_folders: Default::default(),
             passthrough: Default::default(),
             retreated: Mutex::default(),
             stale_pages: Default::default(),
@@ -438,9 +441,9 @@ impl HostView {
     }
 
     /// Has directories that are renamed at home renamed here too, in the mount that is the root `root` of a process
-    /// (`/proc/PID/root`).
-    pub fn follow_names(&self, root: PathBuf) {
-        self.names.follow(root);
+    /// (`/proc/PID/root`). `token` is that of home's view.
+    pub fn follow_names(&self, root: PathBuf, token: [u8; 16]) {
+        self.names.follow(root, token);
     }
 
     /// Asks home for all of these handles of regular files at once, as they are about to be opened. Call

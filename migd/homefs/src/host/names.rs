@@ -24,23 +24,35 @@ use crate::abi::{InHeader, op};
 const SETTLED_WITHIN: Duration = Duration::from_millis(100);
 /// Most tries to look up a name while other files are moved.
 const TRIES: usize = 8;
+/// Most tries if a guest's call fails without the look, which succeeds only between two renames of other guests.
+const TRIES_FOR_A_CALL: usize = 2000;
 
 /// Looks up names that home has told, on a thread of its own that ends with this.
 #[derive(Default)]
 pub struct Names {
     root: OnceLock<PathBuf>,
+    token: OnceLock<[u8; 16]>,
     paths: Mutex<Option<Sender<Vec<u8>>>>,
 }
 
 impl Names {
     /// Sets the root below which names are looked up.
-    pub fn follow(&self, root: PathBuf) {
+    pub fn follow(&self, root: PathBuf, token: [u8; 16]) {
+        let _ = self.token.set(token);
         let _ = self.root.set(root);
     }
 
     /// That root, once it is set.
     pub fn root(&self) -> Option<&Path> {
         self.root.get().map(PathBuf::as_path)
+    }
+
+    /// Looks a folder up at its present place.
+    pub fn look_for(&self, folder: u64) {
+        if let (Some(root), Some(token)) = (self.root(), self.token.get()) {
+            let path = crate::token_path(token, folder | crate::OF_NODE);
+            look_up_to(root, path.as_os_str().as_bytes(), TRIES_FOR_A_CALL);
+        }
     }
 
     /// Looks up a path, and tells home when that is done. Another thread does it: the caller has read home's word from
@@ -71,12 +83,16 @@ impl Names {
 
 /// Looks up a path below `root` as a process with that root would, through links, and nothing outside of it.
 pub fn look(root: &Path, path: &[u8]) {
+    look_up_to(root, path, TRIES);
+}
+
+fn look_up_to(root: &Path, path: &[u8], tries: usize) {
     let path = OsStr::from_bytes(path);
     let flags = OFlag::O_PATH | OFlag::O_CLOEXEC;
     let how = OpenHow::new().flags(flags).resolve(ResolveFlag::RESOLVE_IN_ROOT);
     let asked = AsksHome::ask(|| {
         let Ok(root) = nix::fcntl::open(root, flags, Mode::empty()) else { return };
-        for _ in 0..TRIES {
+        for _ in 0..tries {
             // These errors mean that something was moved at the same time.
             if !matches!(openat2(&root, path, how), Err(Errno::EAGAIN | Errno::ESTALE)) {
                 return;

@@ -233,6 +233,7 @@ impl Remembered {
         let kind = Reader(mode).u32().unwrap_or(0) & libc::S_IFMT;
         if kind == libc::S_IFDIR {
             state.found_folder(folder, name, node);
+            view.moved_folders.found(folder, name, node);
         }
         let may_miss = state.software.contains(&folder) || (folder, name) == (ROOT_ID, SELINUX);
         if !is_to_be(entry) || node == 0 && !may_miss {

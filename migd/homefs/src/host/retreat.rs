@@ -1,4 +1,4 @@
-//! Calls on files that can only be made at home. The thread repeats its call until a freeze takes it there.
+//! Calls on files that a thread has to repeat. One that can only be made at home is repeated until a freeze takes it there.
 
 use std::io;
 use std::sync::{Arc, PoisonError};
@@ -44,6 +44,23 @@ impl HostView {
                 waiting.complete(tid);
             }
             refused
+        });
+        self.table().stats.remove(&header.unique);
+        refused
+    }
+
+    /// Calls the thread's call off, and has it repeated after `meanwhile`. `None`: the thread cannot be held, and still waits.
+    pub(super) fn repeat_after(&self, header: &InHeader, meanwhile: &dyn Fn()) -> Option<io::Result<()>> {
+        let (tid, waiting) = (header.pid as i32, Arc::<Stat>::default());
+        self.table().stats.insert(header.unique, Arc::clone(&waiting));
+        self.attention.call_back();
+        let refused = self.beside_readers(|is_served| {
+            let is_held = is_served.then(|| self.hold_for(tid, &waiting))?;
+            (is_held || waiting.is_stopped_by_others(tid)).then_some(())?;
+            let refused = self.write(&abi::bare_reply(header.unique, -libc::ENOMEM));
+            meanwhile();
+            is_held.then(|| waiting.complete(tid));
+            Some(refused)
         });
         self.table().stats.remove(&header.unique);
         refused

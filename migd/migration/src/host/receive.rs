@@ -88,7 +88,7 @@ impl Host {
         house.settle(&setup).context("making the guest's place")?;
         if let Some(view) = self.wiring.view.get() {
             house.set_view(Arc::clone(view));
-            view.follow_names(format!("/proc/{}/root", house.init()).into());
+            view.follow_names(format!("/proc/{}/root", house.init()).into(), setup.token);
         }
         if let Ok(at_home) = homefs::device_of(house.init()) {
             // Asking for the names of the guests' files would ask home, a file at a time.
