@@ -115,9 +115,23 @@ pub fn is_forgotten(nr: i64) -> bool {
     BARE_EINTR_WAITS.contains(&nr)
 }
 
+/// Calls for the extended attributes of a file that a path names.
+pub const ATTRIBUTES_BY_PATH: [libc::c_long; 8] = [
+    libc::SYS_getxattr,
+    libc::SYS_lgetxattr,
+    libc::SYS_setxattr,
+    libc::SYS_lsetxattr,
+    libc::SYS_listxattr,
+    libc::SYS_llistxattr,
+    libc::SYS_removexattr,
+    libc::SYS_lremovexattr,
+];
+
 /// Whether this call has done nothing if one of its paths has failed.
 pub fn ends_with_its_path(nr: i64) -> bool {
-    PathCall::knows(nr) || [libc::SYS_rename, libc::SYS_renameat, libc::SYS_renameat2].contains(&nr)
+    const WITH_TWO_PATHS: [libc::c_long; 5] =
+        [libc::SYS_rename, libc::SYS_renameat, libc::SYS_renameat2, libc::SYS_link, libc::SYS_linkat];
+    PathCall::knows(nr) || WITH_TWO_PATHS.contains(&nr) || ATTRIBUTES_BY_PATH.contains(&nr)
 }
 
 /// Turns a result that only the tracer's stop has caused into a repetition of the call. Returns whether it did.

@@ -1,4 +1,4 @@
-//! Tests families that make calls of many kinds at random (`actors.py`, `apart.py`). Each result must be that of a run that is never moved.
+//! Tests families that make calls of many kinds at random (`actors.py` and its like). Each result must be that of a run that is never moved.
 
 use crate::steps::lab;
 use std::fs;
@@ -45,19 +45,39 @@ fn random_calls_of_a_family_have_the_results_that_they_have_at_home() {
     assert!(moves > 0, "the family was never moved");
 }
 
+/// Runs a program with a seed and a length, first by itself and then as a job that moves its workers to these nodes.
+fn compare_apart(program: &str, length: u64, nodes: &str) {
+    let (first, runs) = (number("ACTORS_SEED", 1), number("ACTORS_RUNS", 1));
+    let lab = lab();
+    fs::write(lab.srv("node1", "jobs/job.py"), program).expect("written");
+    for seed in first..first + runs {
+        let user = if seed % 2 == 1 { lab.user() } else { "root".into() };
+        let run = |how: &str, nodes: &str| {
+            let command = format!("{how} /usr/bin/python3 -S ../job.py {seed} {length} {nodes}");
+            lab.sh_as(&user, "node1", &format!("cd $(mktemp -d -p /srv/jobs) && {command}"))
+        };
+        let (at_home, apart) = (run("", "").ok(), run("mosrun", nodes));
+        assert!(apart.stderr.contains("node1 -> "), "no worker has left: {}", apart.stderr);
+        let apart = apart.ok();
+        assert_eq!(at_home.lines().zip(apart.lines()).find(|(one, other)| one != other), None, "seed {seed}");
+        assert!(apart.len() == at_home.len() && apart.lines().count() as u64 >= length - 1, "seed {seed}");
+    }
+}
+
 #[test]
 fn workers_on_several_nodes_have_the_results_that_they_have_at_home() {
     require_labs!();
-    let (first, runs) = (number("ACTORS_SEED", 1), number("ACTORS_RUNS", 1));
-    let lab = lab();
-    fs::write(lab.srv("node1", "jobs/apart.py"), include_str!("../../programs/apart.py")).expect("written");
-    for seed in first..first + runs {
-        let run = |how: &str, nodes: &str| {
-            let command = format!("{how} /usr/bin/python3 -S ../apart.py {seed} {STEPS} {nodes}");
-            lab.sh("node1", &format!("cd $(mktemp -d -p /srv/jobs) && {command}")).ok()
-        };
-        let (at_home, apart) = (run("", ""), run("mosrun", "node2 node3 node2 node3 node1"));
-        assert_eq!(at_home.lines().zip(apart.lines()).find(|(one, other)| one != other), None, "seed {seed}");
-        assert_eq!(apart.lines().count() as u64, STEPS - 1);
-    }
+    compare_apart(include_str!("../../programs/apart.py"), STEPS, "node2 node3 node2 node3 node1");
+}
+
+#[test]
+fn workers_that_treat_many_files_alike_have_the_results_that_they_have_at_home() {
+    require_labs!();
+    compare_apart(include_str!("../../programs/habits.py"), 120, "node2 node3 node2 node3 node1");
+}
+
+#[test]
+fn a_guest_that_has_heard_of_a_change_finds_it() {
+    require_labs!();
+    compare_apart(include_str!("../../programs/news.py"), 300, "node2");
 }

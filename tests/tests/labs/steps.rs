@@ -41,7 +41,10 @@ pub fn start(lab: &Lab, program: &str) -> Running {
 #[track_caller]
 pub fn expect_at(lab: &Lab, name: &str, node: &str) {
     await_step(lab, name);
-    let job = lab.job("node1", "away").expect("it runs");
+    // A job that comes home runs there before its daemon knows.
+    let job = wait_for("the end of its move", || {
+        Some(lab.job("node1", "away").expect("it runs")).filter(|job| job["state"] != "moving")
+    });
     assert_eq!(job["node"], node, "at step {name}: {}", lab.verb("logs", &["node1"]).stdout);
 }
 

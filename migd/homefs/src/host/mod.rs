@@ -31,6 +31,7 @@ mod makers;
 mod mapped;
 mod moved_folders;
 mod names;
+mod old_names;
 mod openings;
 mod owned;
 mod passthrough;
@@ -259,6 +260,7 @@ pub struct HostView {
     table: Mutex<Table>,
     twins: Twins,
     names: Names,
+    old_names: old_names::OldNames,
     openings: Openings,
     answers: Answers,
     boards: Arc<Boards>,
@@ -346,6 +348,7 @@ impl HostView {
             table: Mutex::default(),
             twins: Twins::new(),
             names: Names::default(),
+            old_names: Default::default(),
             openings: Openings::default(),
             answers: Answers::new(ahead.clone()),
             remembered: Remembered::new(boards.clone()),
@@ -408,6 +411,7 @@ impl HostView {
     /// Notes that home has said something on another way, of which guests may hear.
     pub fn hear(&self) {
         self.fresh.hear();
+        self.await_new_names();
     }
 
     /// Waits until the kernel asks again for all names of whose change home has told. A task that is being built is not

@@ -15,7 +15,7 @@ use linux::proc::call_of_asker;
 
 use super::HostView;
 use super::stat::is_own_thread;
-use crate::abi::{InHeader, Reader};
+use crate::abi::{InHeader, Reader, op};
 
 /// Most moved folders that are known. Beyond them, all are forgotten.
 const MOST: usize = 1024;
@@ -57,7 +57,9 @@ impl MovedFolders {
 impl HostView {
     /// Answers a LOOKUP that may be the second try for a moved folder. `None`: the request is an ordinary one.
     pub(super) fn place_moved_folder(&self, header: &InHeader, body: &[u8]) -> Option<io::Result<()>> {
-        let state = Some(self.moved_folders.lock()).filter(|state| !state.moved.is_empty())?;
+        let state = (header.opcode == op::LOOKUP)
+            .then(|| self.moved_folders.lock())
+            .filter(|state| !state.moved.is_empty())?;
         let place = (header.nodeid, Reader(body).name().ok()?.to_vec());
         let folder = state.moved.get(&place).copied().filter(|folder| state.above.contains_key(folder))?;
         drop(state);

@@ -1,9 +1,9 @@
 //! Names that this host's kernel remembers, so that it does not ask for each part of a path.
 //!
 //! Home allows it for folders that it watches (`home/leases.rs`). When something changes in a folder, the kernel is told
-//! to ask again for the names in it. It may be holding the folder for a request, so this takes a moment, and home's
-//! answers do not wait for it. Instead, a path that leads to its end in that moment is refused with `ESTALE`. The kernel
-//! then asks for every part of the path once more (`LOOKUP_REVAL`), and no program sees the refusal.
+//! to ask again for the names in it. It may be holding the folder for a request, so this takes a moment (`old_names.rs`).
+//! An answer from before the change may also be on its way to its thread. So an open or a stat(2) in the next moments is refused with
+//! `ESTALE`. The kernel then asks for every part of the path once more (`LOOKUP_REVAL`), and no program sees the refusal.
 //!
 //! If only the attributes of a regular file have changed, this holds for that file's names alone.
 //!
@@ -270,13 +270,11 @@ impl Remembered {
     }
 
     /// Has the kernel ask again for the names in these folders (u64 each; 0: in all), and for [`ITS_NAMES`]. Returns
-    /// whether it remembers of some that nothing has them. No request ends a path to such a name, so home's next words
-    /// should wait for [`Remembered::settle`].
-    pub fn changed(&self, folders: &[u8]) -> bool {
-        if !self.is_started.load(Ordering::Acquire) {
-            return false;
-        }
+    /// whether it remembers of some that nothing has them. `None`: it remembers no name in these folders.
+    pub fn changed(&self, folders: &[u8]) -> Option<bool> {
+        self.is_started.load(Ordering::Acquire).then_some(())?;
         let mut state = self.lock();
+        let untold = state.untold;
         let (mut reader, mut has_missing) = (Reader(folders), false);
         while let Ok(folder) = reader.u64() {
             let all: Vec<(u64, HashSet<Vec<u8>>)> = if folder == 0 {
@@ -297,9 +295,10 @@ impl Remembered {
             }
         }
         self.note_unsure(&state);
+        let has_names = state.untold > untold;
         drop(state);
         self.changed.notify_all();
-        has_missing
+        has_names.then_some(has_missing)
     }
 
     /// Has the kernel ask again for a name that a guest has given to a file: it still remembers the file for as long as
@@ -359,6 +358,15 @@ impl Remembered {
         }
         self.is_looking.store(!state.looking.is_empty(), Ordering::Release);
         is_unsure && !has_looked
+    }
+
+    /// Notes that a thread is about to begin its call anew.
+    pub fn begins_anew(&self, thread: u32) {
+        let mut state = self.lock();
+        state.looking.remove(&thread);
+        if state.outdated == 0 {
+            state.cleared.insert(thread);
+        }
     }
 
     /// Notes that a name is not there: a thread that looks at a whole path has come to the end of it.
@@ -445,7 +453,7 @@ fn ask_again(view: &HostView, folder: u64, name: &[u8]) {
 
 /// Whether a request is the last one of a path that a program has named, and the kernel looks again if it is refused
 /// with `ESTALE` (`retry_estale`, include/linux/namei.h). Calls that name a descriptor are not among them.
-fn ends_a_path(header: &InHeader) -> bool {
+pub fn ends_a_path(header: &InHeader) -> bool {
     if !matches!(
         header.opcode,
         op::OPEN | op::OPENDIR | op::GETATTR | op::STATX | op::ACCESS | op::SETATTR | op::READLINK

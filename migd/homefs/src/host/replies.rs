@@ -3,7 +3,6 @@
 use std::borrow::Cow;
 use std::io;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
 
 use linux::thread_kick;
 use nix::sys::signal::Signal;
@@ -13,11 +12,6 @@ use super::delegated::Moment;
 use super::{HostView, Request, Table};
 use crate::abi::{self, OutHeader, Reader, fopen, op};
 use crate::home_stat::HomeStat;
-
-/// The wait until the kernel has been told that names which were missing may be there now: the time after which a guest's
-/// request ends it, and its limit.
-const SETTLED_WITHIN: Duration = Duration::from_millis(10);
-const SETTLED_AT_LAST: Duration = Duration::from_secs(1);
 
 impl HostView {
     /// Takes a frame from home, or (`false`) an answer that home has given before.
@@ -61,9 +55,7 @@ impl HostView {
                     self.answers.changed(body);
                     self.walks.changed(body);
                     self.twins.changed(body);
-                    if self.remembered.changed(body) && !self.changes_names(body) {
-                        self.await_settled();
-                    }
+                    self.end_old_names(body);
                     self.give_back_soon(self.closed.changed(body));
                     Ok(())
                 }
@@ -160,6 +152,9 @@ impl HostView {
         // Guests do not hear of the end of a close.
         if is_new && request.opcode != op::RELEASE && !is_no_news {
             self.fresh.hear();
+        }
+        if is_new && matches!(request.opcode, op::READ | op::POLL) {
+            self.await_new_names();
         }
         if let Some(awaited) = &request.awaited {
             awaited.answer(header.error, body);
@@ -443,35 +438,6 @@ impl HostView {
         let names = makers.flat_map(|request| &request.names).filter(|(of, _)| *of == folder);
         names.map(|(_, name)| name.clone()).collect()
     }
-
-    /// Waits until the kernel knows that missing names may be there. On a busy node that takes a while. A request about a name
-    /// may hold the folder, and its answer is behind on the link.
-    fn await_settled(&self) {
-        let begun = Instant::now();
-        let holds_a_folder = || self.table().requests.values().any(|request| is_about_names(request.opcode));
-        while !self.remembered.settle(SETTLED_WITHIN)
-            && !holds_a_folder()
-            && begun.elapsed() < SETTLED_AT_LAST
-        {}
-    }
-
-    /// Whether a guest is making, removing or renaming something in one of these folders (u64 each). Its kernel holds the
-    /// folder until it has the answer, which is behind the news of the change.
-    pub(super) fn changes_names(&self, folders: &[u8]) -> bool {
-        let held: Vec<u64> = folders.chunks_exact(8).filter_map(|folder| Reader(folder).u64().ok()).collect();
-        self.table()
-            .requests
-            .values()
-            .any(|request| is_about_names(request.opcode) && held.contains(&request.node))
-    }
-}
-
-/// Whether the kernel may hold a folder for a request of this kind.
-fn is_about_names(opcode: u32) -> bool {
-    !matches!(
-        opcode,
-        op::READ | op::WRITE | op::OPEN | op::GETATTR | op::GETATTR_AHEAD | op::RELEASE | op::SEMAPHORE
-    )
 }
 
 /// A whole reply with this body.

@@ -31,8 +31,8 @@ impl HostView {
         self.passthrough.asked(&header, body);
         let own = self.stale_pages.answer(&header, body).or_else(|| self.heed_free_reads(&header, body));
         let gate = || self.gates.answer(&header, body).map(|answer| self.pass_gate(&header, &answer));
-        let moved = || (header.opcode == op::LOOKUP).then(|| self.place_moved_folder(&header, body))?;
-        if let Some(answered) = own.map(|answer| self.write(&answer)).or_else(gate).or_else(moved) {
+        let repeated = || self.place_moved_folder(&header, body).or_else(|| self.repeat_old_path(&header));
+        if let Some(answered) = own.map(|answer| self.write(&answer)).or_else(gate).or_else(repeated) {
             if let Err(error) = answered {
                 tracing::error!(%error, "an answer to the kernel was refused");
             }
