@@ -187,6 +187,11 @@ impl Deputy {
         self.caught.contains(info) || is_pending(self.pid, signal_number(info))
     }
 
+    /// Whether [`Deputy::poll`] has something to report that the kernel has told already.
+    pub fn has_news(&self) -> bool {
+        !self.noted.is_empty() || !self.caught.is_empty()
+    }
+
     /// Has the deputy report a signal as if it had got it.
     pub fn add_signal(&mut self, info: SigInfo) {
         self.caught.push_back(info);

@@ -49,6 +49,7 @@ mod natives;
 mod new_pids;
 mod new_programs;
 mod open_files;
+mod order;
 mod owners;
 mod package;
 mod page;

@@ -21,6 +21,7 @@
 //! | `listings` | folders of which a host knows all names |
 //! | `pipe_room` | writes to pipes that a host answers before they are made |
 //! | `previews` | reads of pipes that a host answers before they are made |
+//! | `ends` | ends of streams, which wait for signals |
 //! | `journal` | changes since a checkpoint, which can be taken back |
 //! | `thread`, `identity` | worker threads, and the user that each acts for |
 //! | `poller`, `terminal` | readiness and job control of streams |
@@ -35,6 +36,7 @@ mod delegations;
 mod devices;
 mod directories;
 mod early_opens;
+mod ends;
 mod exec;
 mod fd_cache;
 mod files;
@@ -180,6 +182,7 @@ struct Shared {
     tree_walk: Mutex<tree_walk::TreeWalk>,
     large_folders: Mutex<large_folders::LargeFolders>,
     pipe_room: pipe_room::PipeRoom,
+    signals: ends::Signals,
     /// Number of words to hosts by which guests could learn of a change.
     said: AtomicU64,
     /// Held from a look at the open files until hosts are told of it ([`changed`]).
@@ -243,6 +246,7 @@ impl HomeView {
             leases: leases::Leases::default(),
             listings: listings::Listings::default(),
             pipe_room: pipe_room::PipeRoom::default(),
+            signals: Default::default(),
             tree_walk: Mutex::default(),
             large_folders: Mutex::default(),
             said: AtomicU64::new(0),
@@ -457,7 +461,7 @@ impl Shared {
         handle.is_ok_and(|handle| match &handle.kind {
             Kind::Regular(_) => handle.open_flags & fopen::NOFLUSH != 0,
             Kind::Directory(_) | Kind::Semaphore(_) => true,
-            Kind::Stream(_) => false,
+            Kind::Stream(stream) => stream.pipe.is_some(),
         })
     }
 

@@ -366,6 +366,9 @@ fn attempt<T>(
 fn try_read(call: &mut Call<'_>, handle: &Arc<Handle>, size: usize, previews: bool) -> Answer<()> {
     let got = read_now(call.shared, handle, call.thread.reply.room(size))?;
     call.thread.reply.advance(got);
+    if got == 0 {
+        super::ends::await_signals(call);
+    }
     if previews {
         previews::append(call, handle, size);
     }

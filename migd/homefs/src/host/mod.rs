@@ -14,9 +14,11 @@ mod changers;
 mod changing;
 mod chores;
 mod closed;
+mod closes;
 mod delegated;
 mod disk_cache;
 mod early_opens;
+mod ends;
 mod foresight;
 mod free_reads;
 mod fresh;
@@ -137,6 +139,14 @@ pub trait HostHooks: Send + Sync {
 
     /// Asks for the way home. A thread waits meanwhile, and this is called again every few seconds.
     fn retreat(&self, _reason: &str) {}
+
+    /// Whether home may still hold a lock or an address that guests have given up by a close, of which the kernel tells nothing.
+    fn has_untold_closes(&self) -> bool {
+        false
+    }
+
+    /// Has home give these up, and waits for that, but not for long.
+    fn tell_closes(&self) {}
 
     /// Called before a write of the thread `tid` goes home that has nothing but this number, as a PID file has.
     fn writes_number(&self, _tid: i32, _number: i32) {}
@@ -262,6 +272,9 @@ pub struct HostView {
     names: Names,
     old_names: old_names::OldNames,
     openings: Openings,
+    order: closes::Order,
+    /// The number of signals from home that guests have yet to get.
+    signals: AtomicUsize,
     answers: Answers,
     boards: Arc<Boards>,
     remembered: Remembered,
@@ -350,6 +363,8 @@ impl HostView {
             names: Names::default(),
             old_names: Default::default(),
             openings: Openings::default(),
+            order: Default::default(),
+            signals: AtomicUsize::new(0),
             answers: Answers::new(ahead.clone()),
             remembered: Remembered::new(boards.clone()),
             boards,
@@ -486,16 +501,6 @@ impl HostView {
     /// Gives up those of these files that nobody has opened for long. To be called now and then.
     pub fn give_up_unused(&self) {
         let _ = self.close_at_home(self.closed.surplus());
-    }
-
-    /// Waits until home knows of every file that the guests have closed so far, but not for long.
-    pub fn await_closes(&self) {
-        const LONGEST: Duration = Duration::from_secs(1);
-        let begun = Instant::now();
-        let is_closing = || self.table().requests.values().any(|request| request.opcode == op::RELEASE);
-        while is_closing() && begun.elapsed() < LONGEST {
-            std::thread::sleep(Duration::from_micros(100));
-        }
     }
 
     /// Ends the service: every request still waiting is answered `ENOTCONN`, the readers end, the

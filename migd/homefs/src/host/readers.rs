@@ -86,7 +86,7 @@ impl HostView {
         if self.hooks.may_remember() {
             self.attention.asked(header.pid);
         }
-        self.request(header, frame, body, reply);
+        self.in_order(&header, body, || self.request(header, frame, body, reply));
     }
 
     /// Whether the calling reader is to end, as there are enough without it. Such a reader is not counted as free any

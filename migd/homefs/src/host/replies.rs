@@ -344,6 +344,13 @@ impl HostView {
         if header.error > 0 || header.error <= -512 || (header.error != 0 && !body.is_empty()) {
             return self.write(&abi::bare_reply(header.unique, -libc::EIO));
         }
+        if request.opcode == op::READ
+            && header.error == 0
+            && body.is_empty()
+            && self.table().streams.contains_key(&request.handle)
+        {
+            return self.answer_end(header.unique, request.tid);
+        }
         if header.error == -libc::EPIPE && request.opcode == op::WRITE {
             // The kernel's pipe_write() sends this signal too. The thread waits for this very answer, so its number
             // still is its own.

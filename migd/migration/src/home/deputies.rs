@@ -26,13 +26,22 @@ pub(super) fn note_loss(pid: i32, error: &TraceeError) {
 impl Home {
     /// Handles what has happened to the deputies; `true`: the shepherd's work is done.
     pub(super) fn attend_deputy(&mut self) -> anyhow::Result<bool> {
+        self.may_hold_signals(true);
         let pids = if let Place::Away(away) = &self.place { away.pids() } else { Vec::new() };
         for pid in pids {
             if self.attend(pid)? {
                 return Ok(true);
             }
         }
-        Ok(self.attend_witnesses())
+        let is_done = self.attend_witnesses();
+        let has_news = |away: &Away| away.members.iter().any(|member| member.deputy.has_news());
+        self.may_hold_signals(matches!(&self.place, Place::Away(away) if has_news(away)));
+        Ok(is_done)
+    }
+
+    /// Tells the view whether this thread may have signals that the host has not been sent. Any work with a deputy may take one.
+    pub(super) fn may_hold_signals(&self, may: bool) {
+        self.view.iter().for_each(|view| view.may_hold_signals(may));
     }
 
     /// The first process of the subtree. If that has ended away, it is the oldest one that it has left in the background.

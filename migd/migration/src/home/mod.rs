@@ -415,6 +415,7 @@ impl Home {
         loop {
             while let Some(event) = self.put_off.pop_front().or_else(|| self.inbox.pop()) {
                 idle_since = Instant::now();
+                self.may_hold_signals(!matches!(event, Event::Order(_)));
                 if self.handle(event)? || self.attend_loss() {
                     return Ok(());
                 }

@@ -58,7 +58,7 @@ impl Host {
                     }
                     // A process that needs its deputy asks again.
                     Event::WantsDeputies | Event::Continues | Event::WantsBoard { .. } => {}
-                    Event::Message(ToHost::Kill { pid, signal }) => self.kill(pid, signal),
+                    Event::Message(signal @ ToHost::Kill { .. }) => self.take_signal(signal),
                     Event::Message(ToHost::AskStops(number)) => self.ask_stops(number),
                     Event::Message(ToHost::HaveDeputies { pids }) => self.new_deputies.extend(pids),
                     Event::Message(_) => {}

@@ -323,11 +323,9 @@ impl Host {
                 self.tell_daemon("arriving");
             }
             Event::Message(ToHost::Move(step)) => return self.step(step),
-            Event::Message(ToHost::Signal { pid, tid, info }) => self.pass_signal(pid, tid, &info),
-            Event::Message(ToHost::GroupSignal { group, info, spared }) => {
-                self.signal_group(group, &info, &spared)
-            }
-            Event::Message(ToHost::Kill { pid, signal }) => self.kill(pid, signal),
+            Event::Message(
+                signal @ (ToHost::Signal { .. } | ToHost::GroupSignal { .. } | ToHost::Kill { .. }),
+            ) => self.take_signal(signal),
             Event::Message(ToHost::AskStops(number)) => {
                 self.ask_stops(number);
                 self.tell_stops();

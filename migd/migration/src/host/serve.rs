@@ -2,7 +2,7 @@
 
 use super::{Host, Wiring, lock};
 use crate::messages::session::{
-    IdentityQuestion, OLDEST, Question, Reply, ToHome, WITH_COMMON_PAGES, WITH_EFFORT,
+    IdentityQuestion, OLDEST, Question, Reply, ToHome, ToHost, WITH_COMMON_PAGES, WITH_EFFORT,
 };
 use crate::preflight::{Usage, further_runnable, is_fed};
 use crate::syscalls::affinity::Affinities;
@@ -22,6 +22,8 @@ use std::time::{Duration, Instant};
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
 /// Time in which a reader of the home view gets the kernel's word of a close.
 const CLOSE_TOLD_WITHIN: Duration = Duration::from_millis(10);
+/// Longest time for which a guest's word waits until home has given its closed locks and addresses up.
+const CLOSES_WITHIN: Duration = Duration::from_millis(500);
 /// Most streams of which it is remembered that they are no terminals.
 const MOST_NO_TERMINALS: usize = 16;
 /// How often home hears how the guest is doing.
@@ -33,6 +35,17 @@ impl Host {
         let guest = self.guests.iter().find(|guest| guest.inside == inside).map(|guest| guest.pid);
         // A new deputy may catch a signal before its process is taken in here.
         guest.or_else(|| self.new_deputies.contains(&inside).then(|| self.wiring.pid_here(inside))?)
+    }
+
+    /// Gives the guests the signal that a message of home's has brought.
+    pub(super) fn take_signal(&mut self, message: ToHost) {
+        match message {
+            ToHost::Signal { pid, tid, info } => self.pass_signal(pid, tid, &info),
+            ToHost::GroupSignal { group, info, spared } => self.signal_group(group, &info, &spared),
+            ToHost::Kill { pid, signal } => self.kill(pid, signal),
+            _ => return,
+        }
+        self.wiring.view.get().inspect(|view| view.signal_is_passed());
     }
 
     /// Queues a signal in the guest as if it had been sent to it here, with home's siginfo.
@@ -147,6 +160,23 @@ pub(super) fn hooks(wiring: &Arc<Wiring>, pid: i32, is_confined: bool) -> Arc<dy
     Arc::new(Hooks { wiring: Arc::clone(wiring), pid, is_confined })
 }
 
+/// Has home give up the locks and addresses that guests have closed. Another thread asks, as home may not answer during a freeze, and
+/// the freeze waits for the caller's guest.
+pub(super) fn tell_closes(wiring: &Arc<Wiring>) {
+    const LOOK_EVERY: Duration = Duration::from_millis(1);
+    let (hooks, (is_done, done), begun) = (hooks(wiring, 0, false), mpsc::channel::<()>(), Instant::now());
+    // Without a thread, home hears of them a moment later.
+    let _ = linux::threads::spawn("closes", move || {
+        hooks.own_locks().filter(|locks| locks.have_ended()).map(|locks| locks.turn(0, 0, &*hooks));
+        hooks.own_addresses().inspect(|own| own.await_release(&*hooks));
+        drop(is_done);
+    });
+    while done.recv_timeout(LOOK_EVERY) == Err(mpsc::RecvTimeoutError::Timeout)
+        && !wiring.is_freezing()
+        && begun.elapsed() < CLOSES_WITHIN
+    {}
+}
+
 /// Hooks of one guest's supervisor, which ask home over the link.
 struct Hooks {
     wiring: Arc<Wiring>,
@@ -189,6 +219,11 @@ impl SupervisorHooks for Hooks {
         static SERIAL: AtomicU64 = AtomicU64::new(1);
         if question.first_version() > self.version() {
             return Ok(Reply::refused(nix::errno::Errno::ENOSYS));
+        }
+        let is_word =
+            matches!(question, Question::Errand { .. } | Question::Socket { .. } | Question::Queue { .. });
+        if is_word && self.wiring.has_untold_closes() {
+            tell_closes(&self.wiring);
         }
         let id = SERIAL.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = mpsc::channel();
@@ -270,7 +305,7 @@ impl SupervisorHooks for Hooks {
     }
 
     fn is_freezing(&self) -> bool {
-        self.wiring.freezing.load(Ordering::Acquire) || self.wiring.frozen_alone.load(Ordering::Acquire) != 0
+        self.wiring.is_freezing()
     }
 
     fn has_mapped(&self) {

@@ -41,7 +41,8 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
     let key = ClusterKey::load(&args.key)?;
     // The socket must exist before home can know that this shepherd is there.
     let lanes = Lanes::listen(&arrivals::path(&args.control), key.server_config()?)?;
-    let wiring = Arc::new(Wiring {
+    let wiring = Arc::new_cyclic(|itself| Wiring {
+        itself: itself.clone(),
         lanes,
         link: OnceLock::new(),
         view: OnceLock::new(),

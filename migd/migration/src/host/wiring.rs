@@ -15,10 +15,11 @@ use std::collections::HashMap;
 use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, mpsc};
+use std::sync::{Arc, Mutex, OnceLock, Weak, mpsc};
 
 /// Everything that other threads need of a link.
 pub(super) struct Wiring {
+    pub itself: Weak<Wiring>,
     pub link: OnceLock<Link>,
     pub view: OnceLock<Arc<HostView>>,
     pub queue: Arc<ImageQueue>,
@@ -138,10 +139,18 @@ impl Sink {
                     self.0.lanes.end(Some(*epoch), why);
                     self.0.give_up_files();
                 }
+                if is_signal(&message) {
+                    self.0.view.get().inspect(|view| view.signal_comes());
+                }
                 self.0.sender.push(Event::Message(message));
             }
         }
     }
+}
+
+/// Whether a message brings the guests a signal.
+fn is_signal(message: &ToHost) -> bool {
+    matches!(message, ToHost::Signal { .. } | ToHost::GroupSignal { .. } | ToHost::Kill { .. })
 }
 
 impl Questions {
@@ -188,6 +197,11 @@ impl Wiring {
             link.close();
         }
         Ok(link)
+    }
+
+    /// Whether any guest is being frozen.
+    pub(super) fn is_freezing(&self) -> bool {
+        self.freezing.load(Ordering::Acquire) || self.frozen_alone.load(Ordering::Acquire) != 0
     }
 
     /// Whether the process of a thread is being frozen, if it is a guest.
@@ -261,6 +275,17 @@ impl HostHooks for Wiring {
     fn retreat(&self, reason: &str) {
         // A lost link is reported by the link itself.
         let _ = self.tell(&ToHome::Retreat { reason: reason.into() });
+    }
+
+    fn has_untold_closes(&self) -> bool {
+        self.may_remember()
+            && !self.is_freezing()
+            && (self.own_locks.have_ended()
+                || self.addresses_to_release().is_some_and(OwnAddresses::may_be_closed))
+    }
+
+    fn tell_closes(&self) {
+        self.itself.upgrade().inspect(super::serve::tell_closes);
     }
 
     fn writes_number(&self, tid: i32, number: i32) {

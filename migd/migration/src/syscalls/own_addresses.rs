@@ -16,6 +16,9 @@ use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+/// Most addresses that are looked at before each word of a guest's.
+const MOST_LOOKED_AT: usize = 32;
+
 /// The kind of a socket, and its `struct sockaddr`.
 pub type Name = (i32, Vec<u8>);
 
@@ -56,6 +59,17 @@ impl OwnAddresses {
                     .and_then(|it| all.bring(it.as_fd()));
             }
         }
+    }
+
+    /// Whether home may hold the address of a closed socket. A look takes time for each socket, so none is made at many.
+    pub fn may_be_closed(&self) -> bool {
+        self.0.try_lock().is_ok_and(|all| all.numbers.len() <= MOST_LOOKED_AT && all.closed().is_some())
+    }
+
+    /// Has home give up the addresses of closed sockets, and waits for that.
+    pub fn await_release(&self, hooks: &dyn SupervisorHooks) {
+        // If home cannot be asked, the next question shows that.
+        let _ = self.lock().release_closed().map(|question| hooks.ask(question));
     }
 
     /// Has `tell` give up the addresses of closed sockets, unless another thread sees to that.
@@ -106,19 +120,25 @@ impl HeldAddresses {
         [at, SocketAddr::new(any, at.port())].iter().any(|&own| self.served.contains(&(kind, own)))
     }
 
-    /// Forgets the addresses of closed sockets. Returns the question by which home gives them up.
-    fn release_closed(&mut self) -> Option<Question> {
+    /// The addresses of closed sockets, if there are any.
+    fn closed(&self) -> Option<Vec<Name>> {
         let sockets = self.sockets.as_ref().filter(|_| !self.numbers.is_empty())?;
         let left = info_of(std::process::id() as i32, sockets.0.as_raw_fd())?.epoll_targets();
         let left: BTreeSet<u64> = left.into_iter().map(|(target, _)| target.data).collect();
         let is_closed = |number: &Option<u64>| number.is_some_and(|number| !left.contains(&number));
         let closed: Vec<Name> =
             self.numbers.iter().filter(|(_, it)| is_closed(it)).map(|(name, _)| name.clone()).collect();
+        (!closed.is_empty()).then_some(closed)
+    }
+
+    /// Forgets the addresses of closed sockets. Returns the question by which home gives them up.
+    fn release_closed(&mut self) -> Option<Question> {
+        let closed = self.closed()?;
         for name in &closed {
             self.numbers.remove(name);
             address::read(&name.1).map(|at| self.served.remove(&(name.0, at)));
         }
-        (!closed.is_empty()).then_some(Question::Address(AddressRequest::Release(closed)))
+        Some(Question::Address(AddressRequest::Release(closed)))
     }
 }
 

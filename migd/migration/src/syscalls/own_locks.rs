@@ -170,6 +170,11 @@ impl OwnLocks {
         }
     }
 
+    /// Whether deputies have locks that have ended here.
+    pub fn have_ended(&self) -> bool {
+        !self.ended().is_empty()
+    }
+
     /// The questions that end at home the locks that have ended here. The guests must be frozen.
     pub fn unlocks(&self) -> Vec<Question> {
         self.ended().iter().map(Holder::unlock).collect()
@@ -185,7 +190,7 @@ impl OwnLocks {
         let started = linux::threads::spawn("locks", move || {
             while locks.is_still_watched() {
                 thread::sleep(LOOK_EVERY);
-                if !hooks.is_freezing() && !locks.ended().is_empty() {
+                if !hooks.is_freezing() && locks.have_ended() {
                     locks.turn(0, 0, &*hooks);
                 }
             }
@@ -217,10 +222,7 @@ impl OwnLocks {
     }
 
     fn ended(&self) -> Vec<Holder> {
-        let mut holders = self.holders();
-        // The deputy of a process that has ended ends too.
-        holders.all.retain(|holder| checkpoint::inspect::tree::lives(holder.pid));
-        holders.all.iter().filter(|holder| holder.locks_here().is_empty()).cloned().collect()
+        self.holders().all.iter().filter(|holder| holder.locks_here().is_empty()).cloned().collect()
     }
 
     fn holders(&self) -> MutexGuard<'_, Holders> {

@@ -58,7 +58,7 @@ impl Leases {
                     }
                     // Each answer that has the attributes of a folder in it rests on that one's own watch.
                     (FOLDER_SET | FOLDER_DATED, Ok(_)) => state.has_passed_over = true,
-                    (FOLDER_SET | FOLDER_DATED, Err(_)) => set.extend(folders),
+                    (FOLDER_SET | FOLDER_DATED | libc::IN_CLOSE_WRITE, Err(_)) => set.extend(folders),
                     _ => changed.extend(folders),
                 }
                 rest = others;
@@ -102,7 +102,11 @@ pub(super) fn watch_as(number: u64, events: &OwnedFd, state: &mut State, folder:
     let added = folder.fd().and_then(|fd| {
         let changes = match folder.is_stream() {
             true if OF_STREAMS.contains(&fstatfs(&fd)?.filesystem_type().0) => CHANGES & !libc::IN_MODIFY,
-            false if folder.device.is_some_and(|device| device.changes_only_here) => CHANGES,
+            false if folder.device.is_some_and(|device| device.changes_only_here) => match folder.kind {
+                // A write through memory makes no event, but the end of its mapping does.
+                libc::S_IFREG => CHANGES | libc::IN_CLOSE_WRITE,
+                _ => CHANGES,
+            },
             _ => return Err(Errno::EOPNOTSUPP),
         };
         let path =

@@ -1,0 +1,52 @@
+//! Keeps the end of a stream behind the signals that deputies have got before it.
+//!
+//! Ctrl-C ends both programs of `producer | mosrun consumer`. The signal has the longer way, and the consumer would take its input
+//! for complete. A deputy sleeps, except from the sending of a signal until the shepherd has taken that, and for work of the
+//! shepherd's. So the end waits until each deputy has been seen asleep, and the shepherd holds no signal.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use linux::proc::status::Stat;
+
+use super::{Call, HomeView};
+
+/// Longest wait of an end.
+const LONGEST: Duration = Duration::from_millis(500);
+const LOOK_EVERY: Duration = Duration::from_micros(200);
+/// The field of `/proc/PID/stat` with the state.
+const STATE: usize = 3;
+
+/// The state of the signals at home.
+#[derive(Default)]
+pub struct Signals {
+    /// The deputies for which an end has waited in vain, as they are stopped or in a move. They count again when they have slept.
+    sleepless: Mutex<Vec<i32>>,
+    are_held: AtomicBool,
+}
+
+impl HomeView {
+    /// Notes whether the shepherd may have taken signals from its deputies that it has not passed on.
+    pub fn may_hold_signals(&self, may: bool) {
+        self.shared.signals.are_held.store(may, Ordering::SeqCst);
+    }
+}
+
+/// Waits until the host has been sent the signals that the deputies have got so far.
+pub(super) fn await_signals(call: &Call<'_>) {
+    let is_awake = |pid: &i32| Stat::read(*pid).is_ok_and(|stat| stat.field(STATE) != Some("S"));
+    let sleepless = || call.shared.signals.sleepless.lock().unwrap_or_else(PoisonError::into_inner);
+    let (begun, mut awake) = (Instant::now(), call.shared.identity.family());
+    awake.retain(is_awake);
+    sleepless().retain(|pid| awake.contains(pid));
+    awake.retain(|pid| !sleepless().contains(pid));
+    let are_held = || call.shared.signals.are_held.load(Ordering::SeqCst);
+    while (!awake.is_empty() || are_held()) && call.wait.as_ref().is_some_and(|wait| !wait.is_cancelled()) {
+        if begun.elapsed() > LONGEST {
+            return sleepless().extend(awake);
+        }
+        std::thread::sleep(LOOK_EVERY);
+        awake.retain(is_awake);
+    }
+}

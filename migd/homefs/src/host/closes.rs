@@ -1,0 +1,163 @@
+//! Has a guest's closes reach home before its later words.
+//!
+//! A program closes a file and says so, and another one at once locks or runs the file. But the kernel tells of a close in the
+//! background, and another reader of `/dev/fuse` may be quicker with the next request. The kernel numbers its requests in their
+//! order. So a request by which others can hear from the guest waits until all earlier ones have been read, and the closes among them sent.
+
+use std::collections::BTreeSet;
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use super::HostView;
+use crate::abi::{InHeader, Reader, op};
+
+/// The difference between the numbers of two requests (`FUSE_REQ_ID_STEP`).
+const STEP: u64 = 2;
+/// Longest wait for an earlier request. One whose thread was killed before it was read never comes.
+const COMES_WITHIN: Duration = Duration::from_millis(50);
+/// Each wait in vain has to be made up for by so many requests in order, and there may be so many in a row. Otherwise a kernel that
+/// numbers its requests in another way would slow all work down.
+const PRICE_OF_A_GAP: u32 = 200;
+const MOST_GAPS: u32 = 8;
+/// Most requests that are noted behind a missing one.
+const MOST_AHEAD: usize = 1024;
+
+#[derive(Default)]
+struct State {
+    /// No request up to this number is a close that has yet to be sent.
+    through: u64,
+    /// Later requests of which that is known.
+    ahead: BTreeSet<u64>,
+    debt: u32,
+    waiters: u32,
+}
+
+impl State {
+    /// Gives up the missing requests up to this number, and goes on as far as no other one is missing.
+    fn go_on_from(&mut self, number: u64) {
+        self.through = self.through.max(number);
+        while let Some(&next) = self.ahead.first().filter(|next| **next <= self.through + STEP) {
+            self.ahead.pop_first();
+            self.through = self.through.max(next);
+        }
+    }
+}
+
+/// The order of the kernel's requests.
+#[derive(Default)]
+pub struct Order {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+impl Order {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes that no later request has to wait for this one.
+    fn pass(&self, number: u64) {
+        let mut state = self.lock();
+        if number == state.through + STEP || state.ahead.len() >= MOST_AHEAD {
+            state.debt = state.debt.saturating_sub(1);
+            state.go_on_from(number);
+            if state.waiters > 0 {
+                self.changed.notify_all();
+            }
+        } else if number > state.through {
+            state.ahead.insert(number);
+        }
+    }
+
+    /// Waits until all requests before this one have passed.
+    fn await_earlier(&self, number: u64, limit: Duration) {
+        let (mut state, last) = (self.lock(), number.saturating_sub(STEP));
+        if state.through < last && state.debt < MOST_GAPS * PRICE_OF_A_GAP {
+            state.waiters += 1;
+            let waited = self.changed.wait_timeout_while(state, limit, |state| state.through < last);
+            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+            state.waiters -= 1;
+            if state.through < last {
+                tracing::debug!(
+                    number = state.through + STEP,
+                    "a request of the kernel's has not come in time"
+                );
+                state.debt += PRICE_OF_A_GAP;
+                self.changed.notify_all();
+            }
+        }
+        state.go_on_from(last);
+    }
+}
+
+impl HostView {
+    /// Serves a request, behind the closes that it must not overtake.
+    pub(super) fn in_order(&self, header: &InHeader, body: &[u8], serve: impl FnOnce()) {
+        let is_close = matches!(header.opcode, op::RELEASE | op::RELEASEDIR);
+        // An interruption has the number of its request.
+        if !is_close && header.opcode != op::INTERRUPT {
+            self.order.pass(header.unique);
+        }
+        let is_word = match header.opcode {
+            op::WRITE | op::RELEASE => self.table().streams.contains_key(&Reader(body).u64().unwrap_or(0)),
+            op::READ => crate::semaphore::handle_of_node(header.nodeid).is_some(),
+            op::CREATE | op::MKDIR | op::MKNOD | op::SYMLINK | op::LINK => true,
+            op::RENAME | op::RENAME2 | op::UNLINK | op::RMDIR => true,
+            _ => false,
+        };
+        // The supervisor asks for a file's handle by an IOCTL before it has home lock the file, or send through it.
+        if is_word || matches!(header.opcode, op::WRITE | op::SETATTR | op::IOCTL) {
+            self.order.await_earlier(header.unique, COMES_WITHIN);
+        }
+        if is_word && self.hooks.has_untold_closes() {
+            self.attention.call_back();
+            self.beside_readers(|_| self.hooks.tell_closes());
+        }
+        serve();
+        if is_close {
+            self.order.pass(header.unique);
+        }
+    }
+
+    /// Waits until home has made the closes that were sent so far, but not for long.
+    pub fn await_closes(&self) {
+        const LONGEST: Duration = Duration::from_secs(1);
+        let begun = Instant::now();
+        let is_closing = || self.table().requests.values().any(|request| request.opcode == op::RELEASE);
+        while is_closing() && begun.elapsed() < LONGEST {
+            std::thread::sleep(Duration::from_micros(100));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FOR_EVER: Duration = Duration::from_secs(3600);
+
+    #[test]
+    fn a_word_waits_for_a_close_that_another_reader_has() {
+        let order = Order::default();
+        [2, 8, 6].into_iter().for_each(|number| order.pass(number));
+        std::thread::scope(|scope| {
+            scope.spawn(|| order.await_earlier(8, FOR_EVER));
+            while order.lock().waiters == 0 {
+                std::thread::yield_now();
+            }
+            order.pass(4);
+        });
+        let state = order.lock();
+        assert_eq!((state.through, state.ahead.len(), state.debt), (8, 0, 0));
+    }
+
+    #[test]
+    fn numbers_that_never_come_cost_only_a_few_waits() {
+        let order = Order::default();
+        for gap in 1..100 {
+            order.pass(10 * gap);
+            order.await_earlier(10 * gap, if gap <= MOST_GAPS.into() { Duration::ZERO } else { FOR_EVER });
+            assert_eq!(order.lock().through, 10 * gap);
+        }
+    }
+}

@@ -1,0 +1,39 @@
+//! Tests that no word of a process overtakes what the process has done before, whichever nodes it and its hearer are on.
+
+use crate::steps::lab;
+use std::fs;
+use systest::require_labs;
+
+#[test]
+fn a_close_has_its_effect_when_another_process_hears_of_it() {
+    require_labs!();
+    let lab = lab();
+    fs::write(lab.srv("node1", "jobs/deeds.py"), include_str!("../../programs/deeds.py")).expect("written");
+    for nodes in ["node2 -", "- node2", "node2 node3"] {
+        let command =
+            format!("cd $(mktemp -d -p /srv/jobs) && mosrun /usr/bin/python3 -S ../deeds.py 10 {nodes}");
+        assert_eq!(lab.sh("node1", &command).ok(), "", "{nodes}");
+    }
+}
+
+/// Ends whole pipelines, as Ctrl-C and timeout(1) do. A second stage that outlives its input leaves a file.
+const ENDS_PIPELINES: &str = r#"
+import os, signal, subprocess as sub, time
+for number in 3 * [signal.SIGTERM, signal.SIGTERM, signal.SIGKILL]:
+    first = sub.Popen(["sleep", "999"], stdout=sub.PIPE, preexec_fn=os.setpgrp)
+    second = sub.Popen(["mosrun", "sh", "-c", "echo; read line; : >complete"], stdin=first.stdout, stdout=sub.PIPE,
+                       preexec_fn=lambda: os.setpgid(0, first.pid))
+    second.stdout.readline()
+    sub.run(["migrate", str(second.pid), "node2"], stdout=sub.DEVNULL, check=True)
+    time.sleep(0.1)
+    os.killpg(first.pid, number)
+    assert (first.wait(), second.wait(), os.path.exists("complete")) == (-number, -number, False), number
+"#;
+
+#[test]
+fn the_end_of_a_pipe_does_not_overtake_the_signal_that_has_caused_it() {
+    require_labs!();
+    let lab = lab();
+    fs::write(lab.srv("node1", "jobs/job.py"), ENDS_PIPELINES).expect("written");
+    lab.sh("node1", "cd /srv/jobs && /usr/bin/python3 job.py").ok();
+}
