@@ -37,3 +37,11 @@ fn the_end_of_a_pipe_does_not_overtake_the_signal_that_has_caused_it() {
     fs::write(lab.srv("node1", "jobs/job.py"), ENDS_PIPELINES).expect("written");
     lab.sh("node1", "cd /srv/jobs && /usr/bin/python3 job.py").ok();
 }
+
+#[test]
+fn a_child_that_has_been_waited_for_holds_nothing_and_writes_no_more() {
+    require_labs!();
+    let lab = lab();
+    fs::write(lab.srv("node1", "jobs/heirs.py"), include_str!("../../programs/heirs.py")).expect("written");
+    assert_eq!(lab.sh("node1", "cd /srv/jobs && mosrun /usr/bin/python3 -S heirs.py 1 node2").ok(), "");
+}

@@ -2,7 +2,7 @@
 //!
 //! Ctrl-C ends both programs of `producer | mosrun consumer`. The signal has the longer way, and the consumer would take its input
 //! for complete. A deputy sleeps, except from the sending of a signal until the shepherd has taken that, and for work of the
-//! shepherd's. So the end waits until each deputy has been seen asleep, and the shepherd holds no signal.
+//! shepherd's. So the end waits until each deputy has been seen asleep while the shepherd holds no signal.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -37,16 +37,16 @@ impl HomeView {
 pub(super) fn await_signals(call: &Call<'_>) {
     let is_awake = |pid: &i32| Stat::read(*pid).is_ok_and(|stat| stat.field(STATE) != Some("S"));
     let sleepless = || call.shared.signals.sleepless.lock().unwrap_or_else(PoisonError::into_inner);
-    let (begun, mut awake) = (Instant::now(), call.shared.identity.family());
-    awake.retain(is_awake);
-    sleepless().retain(|pid| awake.contains(pid));
-    awake.retain(|pid| !sleepless().contains(pid));
     let are_held = || call.shared.signals.are_held.load(Ordering::SeqCst);
-    while (!awake.is_empty() || are_held()) && call.wait.as_ref().is_some_and(|wait| !wait.is_cancelled()) {
-        if begun.elapsed() > LONGEST {
-            return sleepless().extend(awake);
+    let (begun, mut awake) = (Instant::now(), call.shared.identity.family());
+    sleepless().retain(is_awake);
+    awake.retain(|pid| !sleepless().contains(pid));
+    while call.wait.as_ref().is_some_and(|wait| !wait.is_cancelled()) {
+        // A deputy also sleeps in calls that it makes for the shepherd, with its signals blocked.
+        awake.retain(|pid| are_held() || is_awake(pid) || are_held());
+        if awake.is_empty() || begun.elapsed() > LONGEST {
+            return sleepless().extend(awake.into_iter().filter(is_awake));
         }
         std::thread::sleep(LOOK_EVERY);
-        awake.retain(is_awake);
     }
 }

@@ -5,8 +5,12 @@
 //! order. So a request by which others can hear from the guest waits until all earlier ones have been read, and the closes among them sent.
 
 use std::collections::BTreeSet;
+use std::os::fd::AsFd;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::HostView;
 use crate::abi::{InHeader, Reader, op};
@@ -48,6 +52,8 @@ impl State {
 pub struct Order {
     state: Mutex<State>,
     changed: Condvar,
+    /// The highest number that has been read.
+    newest: AtomicU64,
 }
 
 impl Order {
@@ -93,6 +99,7 @@ impl Order {
 impl HostView {
     /// Serves a request, behind the closes that it must not overtake.
     pub(super) fn in_order(&self, header: &InHeader, body: &[u8], serve: impl FnOnce()) {
+        self.order.newest.fetch_max(header.unique / STEP * STEP, Ordering::SeqCst);
         let is_close = matches!(header.opcode, op::RELEASE | op::RELEASEDIR);
         // An interruption has the number of its request.
         if !is_close && header.opcode != op::INTERRUPT {
@@ -117,6 +124,20 @@ impl HostView {
         if is_close {
             self.order.pass(header.unique);
         }
+    }
+
+    /// Waits until the closes that the kernel has told of have been sent, but not for long. To be called before a word that is no request.
+    pub fn send_closes(&self) {
+        let (Some(device), begun) = (self.device(), Instant::now()) else { return };
+        let has_requests = || {
+            let mut asked = [PollFd::new(device.as_fd(), PollFlags::POLLIN)];
+            poll(&mut asked, PollTimeout::ZERO).is_ok() && asked[0].revents() == Some(PollFlags::POLLIN)
+        };
+        while has_requests() && begun.elapsed() < COMES_WITHIN {
+            self.attention.call_back();
+            std::thread::sleep(Duration::from_micros(20));
+        }
+        self.order.await_earlier(self.order.newest.load(Ordering::SeqCst) + STEP, COMES_WITHIN);
     }
 
     /// Waits until home has made the closes that were sent so far, but not for long.

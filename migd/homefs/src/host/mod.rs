@@ -201,7 +201,7 @@ impl InterruptReply {
         if view.table().requests.contains_key(&self.unique)
             && let Err(error) = view.wire.send(&self.frame)
         {
-            tracing::warn!(%error, "the interruption of a waiting guest could not be sent home");
+            tracing::debug!(%error, "the interruption of a waiting guest could not be sent home");
         }
     }
 }

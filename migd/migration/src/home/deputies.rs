@@ -2,8 +2,9 @@
 
 use super::{Away, Event, Home, Place, serve};
 use crate::messages::control::Fate;
-use crate::messages::session::{ToHome, ToHost};
+use crate::messages::session::{Question, ToHome, ToHost};
 use crate::sandbox::HouseEvent;
+use crate::syscalls::AddressRequest;
 use checkpoint::deputy::{Deputy, DeputyEvent, signal_number};
 use checkpoint::tracee::{TraceeError, goes_on};
 use std::sync::atomic::Ordering;
@@ -12,7 +13,7 @@ use std::time::{Duration, Instant};
 /// Signals to single threads are rare. They are looked for this often, on this many threads at most.
 const THREADS_EVERY: Duration = Duration::from_secs(1);
 const THREADS_LIMIT: usize = 256;
-/// The last pages of a killed guest are awaited until its host has sent nothing for so long, and so long in all.
+/// The end of a killed guest is awaited until its host has sent nothing for so long, and so long in all.
 const LAST_PAGES_PAUSE: Duration = Duration::from_secs(2);
 const LAST_PAGES_LIMIT: Duration = Duration::from_secs(60);
 
@@ -34,8 +35,9 @@ impl Home {
             }
         }
         let is_done = self.attend_witnesses();
-        let has_news = |away: &Away| away.members.iter().any(|member| member.deputy.has_news());
-        self.may_hold_signals(matches!(&self.place, Place::Away(away) if has_news(away)));
+        if let Place::Away(away) = &self.place {
+            self.may_hold_signals(away.members.iter().any(|member| member.deputy.has_news()));
+        }
         Ok(is_done)
     }
 
@@ -68,7 +70,7 @@ impl Home {
             |away: &Away| away.members.iter().any(|one| one.deputy.pid() == pid && one.deputy.is_killed());
         let is_awaited = matches!(&self.place, Place::Away(away) if is_killed(away));
         if is_awaited {
-            self.await_last_pages(pid);
+            self.end_killed(pid);
         }
         // Bounded, so that a flood of signals cannot keep orders waiting.
         for _ in 0..256 {
@@ -178,15 +180,60 @@ impl Home {
         }
     }
 
-    /// Kills the guest of a dead deputy, and waits for its end, with which its mapped files come home. SIGKILL takes nothing from
-    /// a file that a process has written through memory.
-    fn await_last_pages(&mut self, pid: i32) {
+    /// Ends all that the guest of a killed deputy does and holds at home. The deputy's parent has not heard of the end yet, and may
+    /// start the program again as soon as it does.
+    fn end_killed(&mut self, pid: i32) {
         let Place::Away(away) = &self.place else { return };
-        if !self.view.as_ref().is_some_and(|view| view.may_have_mapped()) {
-            return;
+        let (pids, has_mapped) = (away.pids(), self.may_have_mapped());
+        let is_over = pids.iter().all(|&other| other == pid || !has_mapped && !goes_on(other));
+        let is_top = || crate::preflight::parent(pid).is_some_and(|parent| !pids.contains(&parent));
+        if has_mapped || !is_over && is_top() {
+            self.await_end(pid);
         }
+        if is_over {
+            return self.let_all_go();
+        }
+        self.catch_up_with_closes();
+        self.answer_closes();
+    }
+
+    /// Answers the questions by which a host has locks and addresses given up.
+    fn answer_closes(&mut self) {
+        let is_close = |question: &Question| {
+            matches!(question, Question::Unlock { .. } | Question::Address(AddressRequest::Release(_)))
+        };
+        let is_one = |event: &Event| matches!(event, Event::Message(_, ToHome::Ask { question, .. }) if is_close(question));
+        while let Some(Event::Message(from, ToHome::Ask { pid, id, question })) = self.inbox.pick(is_one) {
+            self.answer(from, pid, id, question);
+        }
+    }
+
+    /// Serves the guests no more, and closes their files and addresses.
+    fn let_all_go(&mut self) {
+        if let (Place::Away(away), Some(view)) = (&self.place, &self.view) {
+            view.disconnect(away.host.view_connection);
+            view.release_all();
+        }
+        self.checkpoints.let_files_go();
+        self.addresses.clear();
+    }
+
+    fn may_have_mapped(&self) -> bool {
+        self.view.as_ref().is_some_and(|view| view.may_have_mapped())
+    }
+
+    /// Has the mapped files of a dead deputy's guest come home. SIGKILL takes nothing from a file that a process has written through memory.
+    fn await_last_pages(&mut self, pid: i32) {
+        if self.may_have_mapped() {
+            self.await_end(pid);
+        }
+    }
+
+    /// Kills the guest of a dead deputy, and waits for its end.
+    fn await_end(&mut self, pid: i32) {
+        let Place::Away(away) = &self.place else { return };
         self.witnesses.pass_kills(away);
-        let host = &away.host;
+        let host = away.host.clone();
         host.kill_guest(Some(pid));
         let is_end = |event: &Event| match event {
             Event::Message(from, ToHome::Event(HouseEvent::Ended { pid: ended, .. })) => {
@@ -208,9 +255,10 @@ impl Home {
             {
                 return tracing::warn!(
                     pid,
-                    "a killed guest has not ended: its mapped files may lack its last writes"
+                    "a killed guest has not ended: it may still hold files, and mapped ones may lack its last writes"
                 );
             }
+            self.answer_closes();
             std::thread::sleep(Duration::from_millis(1));
         }
     }

@@ -50,7 +50,7 @@ fn failed(owner: i32, error: impl std::fmt::Display) -> Reply {
 impl Away {
     /// Ends the locks that a deputy has taken through these descriptors, which lead to one file.
     pub(super) fn unlock(&mut self, owner: i32, fds: &[i32]) -> Result<Reply, Errno> {
-        let member = self.member(owner).ok_or(Errno::ESRCH)?;
+        let member = self.member(owner).filter(|member| !member.deputy.is_killed()).ok_or(Errno::ESRCH)?;
         // A descriptor that the deputy has closed has taken the locks along.
         for &fd in fds.iter().filter(|fd| member.carried.locked.contains(fd)) {
             match member.deputy.unlock(fd) {

@@ -586,6 +586,7 @@ impl SourceNode for FromHome<'_> {
         if let Some(view) = &self.home.view {
             view.set_rights(images.iter().map(|image| Rights::of(&image.creds)));
             view.set_family(images.iter().map(|image| image.pid).collect());
+            view.may_hold_signals(true);
             // A house that has had guests remembers files, of which the processes may have seen changes.
             view.tell_changes();
         }

@@ -128,6 +128,7 @@ impl Home {
             let last = away.members.len() == 1;
             if last {
                 self.segments = Default::default();
+                self.addresses.clear();
             }
             // The guest's open files are closed before its parent can hear of the end.
             if last && self.vacancy.keep(&away.host) {
@@ -196,7 +197,12 @@ impl Home {
                 member.carried.fds.remove(fd);
                 member.carried.locked.remove(fd);
             }
-            if let Err(error) = member.deputy.close_fds(&fds) {
+            // A call in a killed deputy would let its parent hear of the end before the guest has ended.
+            if !fds.is_empty()
+                && !member.deputy.is_killed()
+                && let Err(error) = member.deputy.close_fds(&fds)
+                && checkpoint::tracee::goes_on(member.deputy.pid())
+            {
                 tracing::warn!(%error, "a deputy's descriptors could not be closed");
             }
         }

@@ -531,6 +531,11 @@ impl Host {
         if at == 0 && !self.dismiss_keeper() {
             return self.ending = Some((inside, status));
         }
+        if self.guests[at].top {
+            // The parent at home may take the guest's locks and addresses as soon as it hears of the end.
+            self.wiring.view.get().inspect(|view| view.send_closes());
+            self.release_addresses();
+        }
         lock(&self.wiring.guests).remove(&inside);
         let guest = self.guests.remove(at);
         *self.told_ms.entry(guest.parent).or_default() += guest.cpu_ms;

@@ -106,6 +106,13 @@ impl Host {
         self.wiring.own_locks.unlocks().into_iter().for_each(|question| self.ask_without_waiting(question));
     }
 
+    /// Has home give up the addresses of closed sockets.
+    pub(super) fn release_addresses(&self) {
+        if let Some(own) = self.wiring.addresses_to_release() {
+            own.release_closed(|question| self.ask_without_waiting(question));
+        }
+    }
+
     fn ask_without_waiting(&self, question: Question) {
         // No thread waits for the answer to question 0.
         let pid = self.guests.first().map_or(0, |guest| guest.inside);
@@ -128,9 +135,7 @@ impl Host {
                 view.give_up_unused();
                 view.is_in_the_way().inspect(|reason| view.retreat_now_and_then(reason));
             }
-            if let Some(own) = self.wiring.addresses_to_release() {
-                own.release_closed(|question| self.ask_without_waiting(question));
-            }
+            self.release_addresses();
         }
         let (all, version) =
             (self.usage_of_all(), self.wiring.link.get().map_or(OLDEST, |link| link.version()));
@@ -222,6 +227,7 @@ impl SupervisorHooks for Hooks {
         }
         let is_word =
             matches!(question, Question::Errand { .. } | Question::Socket { .. } | Question::Queue { .. });
+        self.wiring.view.get().filter(|_| is_word).inspect(|view| view.send_closes());
         if is_word && self.wiring.has_untold_closes() {
             tell_closes(&self.wiring);
         }
