@@ -1,11 +1,13 @@
-//! The ioctls of the home file system: one of `/dev/fuse`, and a private one for any file under the mount.
+//! The special calls of the home file system: a remount, an ioctl of `/dev/fuse`, and a private one for any file under the mount.
 //!
-//! The host answers the latter without a round trip to home (see `homefs`). FUSE passes "restricted" ioctls, whose size and
+//! The host answers the last without a round trip to home (see `homefs`). FUSE passes "restricted" ioctls, whose size and
 //! direction are in the command word, to the server with their data (`fs/fuse/ioctl.c`, `fuse_do_ioctl`). `_IOR`
 //! returns eight bytes.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
+
+use nix::errno::Errno;
 
 mod raw {
     nix::ioctl_read!(handle_of, b'm', 1, u64);
@@ -30,4 +32,21 @@ pub fn handle_of(fd: BorrowedFd<'_>) -> io::Result<u64> {
 pub fn add_backing_file(device: BorrowedFd<'_>, file: BorrowedFd<'_>) -> nix::Result<i32> {
     // SAFETY: the kernel reads 16 bytes, which the array has.
     unsafe { raw::backing_open(device.as_raw_fd(), &[file.as_raw_fd(), 0, 0, 0]) }
+}
+
+/// Has the kernel drop all names of a file system that nobody uses, with their files and pages. That is the only effect of a
+/// remount without options (`reconfigure_super`, fs/super.c). `root` is the root of a mount, in any namespace.
+pub fn drop_unused_names(root: BorrowedFd<'_>) -> nix::Result<()> {
+    // `FSPICK_CLOEXEC | FSPICK_EMPTY_PATH` and `FSCONFIG_CMD_RECONFIGURE`, of linux/mount.h.
+    const PICK: u32 = 1 | 8;
+    const RECONFIGURE: u32 = 7;
+    // SAFETY: the kernel only reads the empty string.
+    let context =
+        Errno::result(unsafe { libc::syscall(libc::SYS_fspick, root.as_raw_fd(), c"".as_ptr(), PICK) })?;
+    let context = crate::fd::own(context as i32);
+    // SAFETY: this command takes no pointer.
+    Errno::result(unsafe {
+        libc::syscall(libc::SYS_fsconfig, context.as_raw_fd(), RECONFIGURE, 0usize, 0usize, 0)
+    })
+    .map(drop)
 }

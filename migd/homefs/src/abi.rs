@@ -266,6 +266,8 @@ pub const NOTIFY_PERMIT: i32 = 0x4d53;
 /// Private to migd: numbers for the handles of [`op::OPEN_AHEAD`], instead of all earlier ones. The body has the first, and the one
 /// behind the last (u64 each).
 pub const NOTIFY_HANDLES: i32 = 0x4d54;
+/// Home has too many nodes, and the host's kernel is to forget those that no guest uses. A host that lacks this notice drops it.
+pub const NOTIFY_CROWDED: i32 = 0x4d55;
 /// Bit of ours in the umask of a CREATE or a MKDIR: the host wants that permit for the file's folder, or for the new one. Homes
 /// that give no permits pass over the bit.
 pub const WANTS_PERMIT: u32 = 1 << 31;

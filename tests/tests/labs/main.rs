@@ -40,6 +40,7 @@ mod late_changes;
 mod late_children;
 mod late_pages;
 mod leaders;
+mod long_stays;
 mod lookers;
 mod loopback;
 mod machine_files;

@@ -57,6 +57,7 @@ fn stamp(file: BorrowedFd<'_>) -> Option<i64> {
 #[derive(Default)]
 pub struct Looks {
     last: Option<Instant>,
+    turns: u64,
     /// Files that had changed at the last look. A write sets the time before it changes the bytes, so hosts hear of them twice.
     changed: Vec<Weak<Handle>>,
 }
@@ -69,6 +70,8 @@ impl Looks {
         }
         self.last = Some(Instant::now());
         super::loans::attend(shared);
+        self.turns += 1;
+        super::removed::free(shared, self.turns);
         let _looking = shared.looking.lock().unwrap_or_else(PoisonError::into_inner);
         // A file that a guest closes meanwhile must not stay open: its locks end with it.
         let mut changed: Vec<Weak<Handle>> = shared.handles.regular().iter().map(Arc::downgrade).collect();

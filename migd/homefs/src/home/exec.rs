@@ -11,7 +11,7 @@ use super::leases::Ticket;
 use super::thread::{Thread, Wait};
 use super::{Brings, Call, Connection, Done, Shared, attributes, directories, files, names, places, streams};
 use super::{early_opens, foresight, journal, new_files, semaphores, sockets, trails, tree_walk};
-use crate::abi::{Answer, IN_HEADER, InHeader, Reader, SAME, bare_reply, op};
+use crate::abi::{Answer, IN_HEADER, InHeader, NOTIFY_CROWDED, Reader, Reply, SAME, bare_reply, op};
 use crate::foresight::{Part, Wish};
 
 /// A request that has been taken in, and has yet to be done. That may take long.
@@ -89,6 +89,9 @@ impl Work {
     fn run(self, thread: &mut Thread) {
         let Work { shared, connection, header, frame, wait, wish } = self;
         let (shared, connection) = (&shared, &connection);
+        if shared.nodes.are_crowded() {
+            shared.tell_hosts(Reply::empty().finish_notification(NOTIFY_CROWDED));
+        }
         let mut held = None;
         if !places::is_led(shared, connection, &header) {
             let brings = Brings::default();
@@ -156,6 +159,9 @@ fn answer(
     }
     call.thread.reply.clear();
     let done = run_as_let_in(&mut call, Body { frame, at: IN_HEADER });
+    if removes {
+        super::removed::note(shared);
+    }
     let ticket = ticket.filter(|_| {
         !matches!(header.opcode, op::OPEN | op::OPENDIR) || call.is_opened && shared.has_descriptors()
     });

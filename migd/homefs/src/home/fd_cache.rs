@@ -11,7 +11,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use foldhash::HashMap;
+use foldhash::{HashMap, HashSet};
 use linux::file_handle::{self, FileHandle};
 use linux::rights::with_capabilities;
 use nix::errno::Errno;
@@ -28,7 +28,8 @@ const MOST: usize = 16384;
 pub struct Keeper {
     /// A descriptor in each mount, for opening by handle; absent where that does not work.
     mounts: Mutex<HashMap<u64, Option<Arc<OwnedFd>>>>,
-    open: AtomicUsize,
+    /// The nodes whose descriptors are open.
+    open: Mutex<HashSet<u64>>,
     clock: AtomicU64,
     limit: AtomicUsize,
     /// An eighth of the descriptors that the process may have, and the number of open files beside those of the nodes.
@@ -44,7 +45,7 @@ impl Keeper {
         let limit = usize::try_from(descriptors / 2).unwrap_or(MOST).min(MOST);
         Arc::new(Keeper {
             mounts: Mutex::default(),
-            open: AtomicUsize::new(0),
+            open: Mutex::default(),
             clock: AtomicU64::new(0),
             limit: AtomicUsize::new(limit),
             eighth: (descriptors / 8) as usize,
@@ -83,7 +84,21 @@ impl Keeper {
 
     /// Number of open descriptors.
     pub fn open(&self) -> usize {
-        self.open.load(Ordering::Relaxed)
+        self.opened().len()
+    }
+
+    fn opened(&self) -> MutexGuard<'_, HashSet<u64>> {
+        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The nodes whose descriptors are open.
+    pub fn nodes(&self) -> Vec<u64> {
+        self.opened().iter().copied().collect()
+    }
+
+    /// The number of further descriptors for nodes, if they run out as few can be closed.
+    pub fn last_few(&self) -> Option<usize> {
+        (self.open() > 5 * self.eighth).then_some(self.eighth)
     }
 
     /// Closes those descriptors of `all` that are unused for longest, as far as their files can be found again: an
@@ -122,6 +137,7 @@ impl Keeper {
 #[derive(Debug)]
 pub struct Kept {
     keeper: Arc<Keeper>,
+    node: u64,
     mount: u64,
     file: Mutex<Option<Arc<OwnedFd>>>,
     handle: OnceLock<Option<FileHandle>>,
@@ -130,9 +146,10 @@ pub struct Kept {
 
 impl Kept {
     /// Keeps `file`, which was reached by `mount`.
-    pub fn new(keeper: &Arc<Keeper>, mount: u64, file: OwnedFd) -> Kept {
-        keeper.open.fetch_add(1, Ordering::Relaxed);
+    pub fn new(keeper: &Arc<Keeper>, node: u64, mount: u64, file: OwnedFd) -> Kept {
+        keeper.opened().insert(node);
         Kept {
+            node,
             keeper: Arc::clone(keeper),
             mount,
             file: Mutex::new(Some(Arc::new(file))),
@@ -161,7 +178,7 @@ impl Kept {
         let opened = with_capabilities(|| file_handle::open(anchor.as_fd(), handle, flags))
             .map_err(|e| Errno::from_raw(e.raw_os_error().unwrap_or(libc::EIO)))?;
         let opened = Arc::new(opened);
-        self.keeper.open.fetch_add(1, Ordering::Relaxed);
+        self.keeper.opened().insert(self.node);
         *file = Some(Arc::clone(&opened));
         Ok(opened)
     }
@@ -175,12 +192,27 @@ impl Kept {
         }
         match self.handle.get() {
             Some(Some(handle)) if file_handle::of(other.as_fd()).is_ok_and(|h| h == *handle) => {
-                self.keeper.open.fetch_add(1, Ordering::Relaxed);
+                self.keeper.opened().insert(self.node);
                 *file = Some(Arc::new(other));
                 Ok(())
             }
             _ => Err(other),
         }
+    }
+
+    /// The descriptor, unless it is closed. This does not count as a use.
+    pub fn if_open(&self) -> Option<Arc<OwnedFd>> {
+        self.lock().clone()
+    }
+
+    /// Closes the descriptor of a file that need not be found again.
+    pub fn give_up(&self) {
+        let mut file = self.lock();
+        self.keeper.opened().remove(&self.node);
+        let taken = file.take();
+        // The removal of a large file takes its time.
+        drop(file);
+        drop(taken);
     }
 
     /// Closes the descriptor if nobody uses it and it can be found again.
@@ -193,7 +225,7 @@ impl Kept {
             return false;
         }
         *file = None;
-        self.keeper.open.fetch_sub(1, Ordering::Relaxed);
+        self.keeper.opened().remove(&self.node);
         true
     }
 }
@@ -201,7 +233,7 @@ impl Kept {
 impl Drop for Kept {
     fn drop(&mut self) {
         if self.lock().is_some() {
-            self.keeper.open.fetch_sub(1, Ordering::Relaxed);
+            self.keeper.opened().remove(&self.node);
         }
     }
 }
@@ -213,11 +245,15 @@ mod tests {
     /// The files that stay open of a walk through 8,000, with as many descriptors.
     fn staying(nodes_can_be_closed: bool) -> usize {
         let (keeper, mut handles) = (Keeper::new(8000), 0);
-        for _ in 0..8000 {
-            keeper.open.fetch_add(1, Ordering::Relaxed);
+        for node in 0..8000 {
+            keeper.opened().insert(node);
             handles += usize::from(keeper.has_room(handles) && keeper.lets_stay(handles));
             if nodes_can_be_closed && keeper.is_full() {
-                keeper.open.store(keeper.limit(), Ordering::Relaxed);
+                let (mut open, limit) = (keeper.opened(), keeper.limit() as u64);
+                for old in (node + 1 - open.len() as u64)..=node - limit {
+                    open.remove(&old);
+                }
+                drop(open);
                 assert!(handles + keeper.open() <= 6001);
             }
         }

@@ -21,7 +21,7 @@ use super::nodes::{Body, Node};
 use super::unchanged::will_tell;
 use super::{
     Brings, Call, Connection, Done, Shared, attributes, delegations, kernel_files, loans, mapped, names,
-    streams,
+    removed, streams,
 };
 use crate::abi::{
     Answer, FMODE_EXEC, MAX_WRITE, NOTIFY_NAME, OWNED, READ_LOCKOWNER, Reader, Reply, WANTS_ATTRIBUTES,
@@ -505,9 +505,11 @@ pub(super) fn write(call: &mut Call<'_>, mut body: Request) -> Answer<Done> {
         write_page(call.shared, &handle, body.bytes(), offset)?
     } else {
         handle.held.write(body.bytes(), write_flags & GOES_ON != 0, |bytes| {
-            handle.transfer(offset, write_flags & WRITES_AT != 0, |at| match at {
-                Some(offset) => nix::sys::uio::pwrite(&handle.file, bytes, offset),
-                None => nix::unistd::write(&handle.file, bytes),
+            handle.transfer(offset, write_flags & WRITES_AT != 0, |at| {
+                removed::outwait(call.shared, || match at {
+                    Some(offset) => nix::sys::uio::pwrite(&handle.file, bytes, offset),
+                    None => nix::unistd::write(&handle.file, bytes),
+                })
             })
         })?
     };
@@ -613,7 +615,7 @@ pub(super) fn fallocate(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     let (offset, length, mode) = (r.offset()?, r.offset()?, r.u32()?);
     let mode = FallocateFlags::from_bits(mode as i32).ok_or(Errno::EOPNOTSUPP)?;
     call.assume()?;
-    nix::fcntl::fallocate(&handle.file, mode, offset, length)
+    removed::outwait(call.shared, || nix::fcntl::fallocate(&handle.file, mode, offset, length))
 }
 
 /// Finds data or a hole: only SEEK_DATA and SEEK_HOLE come here. The position of a description that others may share

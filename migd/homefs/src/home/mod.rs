@@ -13,6 +13,7 @@
 //! | `semaphores` | POSIX semaphores that guests share with others |
 //! | `paths`, `places`, `moved` | paths of files and directories that guests hold, and their renames |
 //! | `nodes`, `fd_cache`, `handles`, `devices` | the tables |
+//! | `removed` | files without a name that a host only remembers |
 //! | `unchanged` | whether a host's cached pages of a file are still valid |
 //! | `leases` | answers that a host may use again |
 //! | `delegations` | files that only the guests change |
@@ -61,6 +62,7 @@ mod places;
 mod poller;
 mod positions;
 mod previews;
+mod removed;
 mod semaphores;
 mod sockets;
 mod streams;
@@ -183,6 +185,8 @@ struct Shared {
     large_folders: Mutex<large_folders::LargeFolders>,
     pipe_room: pipe_room::PipeRoom,
     signals: ends::Signals,
+    /// The time at which a guest has last removed or replaced a file.
+    last_removal: Mutex<Option<std::time::Instant>>,
     /// Number of words to hosts by which guests could learn of a change.
     said: AtomicU64,
     /// Held from a look at the open files until hosts are told of it ([`changed`]).
@@ -247,6 +251,7 @@ impl HomeView {
             listings: listings::Listings::default(),
             pipe_room: pipe_room::PipeRoom::default(),
             signals: Default::default(),
+            last_removal: Mutex::default(),
             tree_walk: Mutex::default(),
             large_folders: Mutex::default(),
             said: AtomicU64::new(0),

@@ -87,7 +87,7 @@ pub(super) fn create_ahead(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()>
     let found = settle(call, &file, creation.flags)?;
     let place = shared.reopen(&file, OFlag::O_PATH)?;
     let make = |kept| names::file_node(node, kept, 0, &found);
-    shared.nodes.enter_reserved(connection, Key::of(&found, 0), place, make)?;
+    shared.nodes.enter_reserved(connection, node, Key::of(&found, 0), place, make)?;
     shared
         .handles
         .add_reserved(connection, new_handle(handle, file, true, creation.flags, Some(found.device)))?;

@@ -19,6 +19,8 @@ use crate::abi::{Answer, ROOT_ID, TOKEN_DIR_ID};
 
 /// Most nodes in the table.
 const MAX_NODES: usize = 1 << 20;
+/// The room that is left in the table when hosts are asked to forget nodes.
+const LAST_NODES: usize = MAX_NODES / 4;
 
 /// Identity of a file: two lookups with the same key give the same node. The mount counts: the same directory reached
 /// by two bind mounts has different mounts below it. So does the view: below a directory handle the tree is shown a
@@ -118,6 +120,8 @@ struct Table {
     nodes: HashMap<u64, Entry>,
     by_key: HashMap<Key, u64>,
     next: u64,
+    /// The value of `next` when hosts were last asked to forget nodes.
+    crowded_at: u64,
 }
 
 /// All nodes.
@@ -132,7 +136,7 @@ impl Nodes {
     /// A table with the root in it.
     pub fn new(root: OwnedFd, found: &Found, keeper: Arc<Keeper>) -> Nodes {
         let kind = libc::S_IFDIR;
-        let body = Body::File(Kept::new(&keeper, found.mount(), root));
+        let body = Body::File(Kept::new(&keeper, ROOT_ID, found.mount(), root));
         let root = Node {
             id: ROOT_ID,
             body,
@@ -173,6 +177,19 @@ impl Nodes {
         self.lock().by_key.get(key).copied()
     }
 
+    /// Whether hosts are to be asked to forget nodes, as the table or the descriptors run out. They are asked again after each quarter
+    /// of the room that was left.
+    pub fn are_crowded(&self) -> bool {
+        let mut table = self.lock();
+        let room =
+            self.keeper.last_few().or((table.nodes.len() + LAST_NODES > MAX_NODES).then_some(LAST_NODES));
+        let is_due = room.is_some_and(|room| table.next - table.crowded_at > room as u64 / 4);
+        if is_due {
+            table.crowded_at = table.next;
+        }
+        is_due
+    }
+
     /// The key of a node that has one.
     pub fn key(&self, id: u64) -> Option<Key> {
         self.lock().nodes.get(&id)?.key
@@ -207,8 +224,8 @@ impl Nodes {
             }
             entry.key = None;
         }
-        let kept = Kept::new(&self.keeper, mount, fd);
-        let id = table.insert(connection, key, |id| make(id, kept))?;
+
+        let id = table.insert(connection, key, |id| make(id, Kept::new(&self.keeper, id, mount, fd)))?;
         self.keep_few(table);
         Ok(id)
     }
@@ -224,15 +241,16 @@ impl Nodes {
     pub fn enter_reserved(
         &self,
         connection: u64,
+        id: u64,
         key: Key,
         fd: OwnedFd,
         make: impl FnOnce(Kept) -> Node,
     ) -> Answer<()> {
-        let node = Arc::new(make(Kept::new(&self.keeper, key.mount, fd)));
         let mut table = self.lock();
-        if node.id >= table.next || table.nodes.contains_key(&node.id) {
+        if id >= table.next || table.nodes.contains_key(&id) {
             return Err(Errno::EINVAL);
         }
+        let node = Arc::new(make(Kept::new(&self.keeper, id, key.mount, fd)));
         if let Some(older) = table.by_key.insert(key, node.id) {
             table.nodes.entry(older).and_modify(|entry| entry.key = None);
         }
@@ -249,9 +267,11 @@ impl Nodes {
 
     fn keep_few(&self, table: &Table) {
         if self.keeper.is_full() {
-            self.keeper.close_some(table.nodes.values().filter_map(|e| match &e.node.body {
-                Body::File(kept) => Some(kept),
-                _ => None,
+            self.keeper.close_some(self.keeper.nodes().iter().filter_map(|id| {
+                match &table.nodes.get(id)?.node.body {
+                    Body::File(kept) => Some(kept),
+                    _ => None,
+                }
             }));
         }
     }

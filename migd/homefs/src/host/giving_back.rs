@@ -1,6 +1,13 @@
 //! Gives home the nodes and open files back that the guests do not need any more.
 
 use std::io;
+use std::os::fd::AsFd;
+use std::path::Path;
+
+use linux::apart;
+use linux::fuse_device::drop_unused_names;
+use nix::fcntl::{OFlag, open};
+use nix::sys::stat::Mode;
 
 use super::HostView;
 use super::removals::Removals;
@@ -63,6 +70,19 @@ impl HostView {
             })
         };
         self.closing.soon(Box::new(|| drop(give_back())));
+    }
+
+    /// Has the kernel forget all nodes that no guest uses. By itself, it does that only when this node is short of memory.
+    pub(super) fn give_back_unused(&self) {
+        let Some(root) = self.names.root().map(Path::to_owned) else { return };
+        let forget = move || {
+            let flags = OFlag::O_PATH | OFlag::O_CLOEXEC;
+            let dropped = apart::ask(|| drop_unused_names(open(&root, flags, Mode::empty())?.as_fd()));
+            if let Err(errno) = dropped {
+                tracing::warn!(%errno, "a guest that touches very many files may be refused further ones");
+            }
+        };
+        self.closing.soon(Box::new(forget));
     }
 
     /// Keeps a file that a guest closes. `false`: home is to close it.

@@ -76,6 +76,10 @@ impl HostView {
                     self.give_back_soon(self.closed.surplus());
                     Ok(())
                 }
+                abi::NOTIFY_CROWDED => {
+                    self.give_back_unused();
+                    Ok(())
+                }
                 abi::NOTIFY_LENT => Ok(self.consider_loan(body)?),
                 abi::NOTIFY_WANTED => {
                     self.passthrough.want(Reader(body).u64()?);

@@ -1,0 +1,73 @@
+//! Frees the room of files that were removed, and that a host only remembers.
+//!
+//! A host's kernel keeps a node until a guest looks for its name again, and the node's descriptor keeps the file on the disk. A job
+//! that writes one large file after the other would fill the disk, whatever others remove.
+
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
+
+use linux::statx::statx_fd;
+use nix::errno::Errno;
+
+use super::Shared;
+use super::nodes::Body;
+use crate::abi::Answer;
+
+/// Smaller files stay, bytes. A guest may have one open by `O_PATH`, of which home is not told.
+const SMALLEST: u64 = 64 << 10;
+/// About so many nodes are looked at in each turn.
+const AT_ONCE: usize = 1024;
+/// The time in which a host gives up a file that its guest has removed.
+const GIVEN_UP_WITHIN: Duration = Duration::from_millis(200);
+
+/// Closes the descriptors of some of these files. To be called once a second, with a count of the calls.
+pub(super) fn free(shared: &Shared, turn: u64) {
+    let turns = (shared.nodes.keeper.open() / AT_ONCE + 1).next_power_of_two() as u64;
+    let mut found = Vec::new();
+    let due = shared.nodes.keeper.nodes().into_iter().filter(|id| id % turns == turn % turns);
+    let nodes: Vec<_> = due.flat_map(|id| shared.nodes.get(id)).collect();
+    for node in nodes.iter().filter(|node| node.kind == libc::S_IFREG) {
+        let Body::File(kept) = &node.body else { continue };
+        let Some(file) = kept.if_open().and_then(|file| removed(&file, SMALLEST)) else { continue };
+        found.push((file, kept));
+    }
+    if !found.is_empty() {
+        // A file that a guest closes meanwhile must not stay open: its locks end with it.
+        let handles: Vec<_> = shared.handles.regular().iter().map(Arc::downgrade).collect();
+        let open: Vec<_> = handles.iter().filter_map(|handle| removed(&handle.upgrade()?.file, 0)).collect();
+        found.iter().filter(|(file, _)| !open.contains(file)).for_each(|(_, kept)| kept.give_up());
+    }
+}
+
+/// Notes that a guest removes or replaces a file.
+pub(super) fn note(shared: &Shared) {
+    *shared.last_removal.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+}
+
+/// Repeats a change while it finds the disk full just after such a removal. The host gives the file up in the background.
+pub(super) fn outwait<T>(shared: &Shared, mut change: impl FnMut() -> Answer<T>) -> Answer<T> {
+    let mut removal = None;
+    loop {
+        let done = change();
+        if matches!(done, Err(Errno::ENOSPC | Errno::EDQUOT))
+            && removal
+                .get_or_insert_with(|| *shared.last_removal.lock().unwrap_or_else(PoisonError::into_inner))
+                .is_some_and(|at| at.elapsed() < GIVEN_UP_WITHIN)
+        {
+            std::thread::sleep(Duration::from_millis(2));
+        } else {
+            return done;
+        }
+    }
+}
+
+/// The device and inode numbers of a file without a name that takes at least so many bytes. No server is asked.
+fn removed(file: &OwnedFd, least: u64) -> Option<(u32, u32, u64)> {
+    let found = statx_fd(file.as_fd(), libc::AT_STATX_DONT_SYNC).ok()?;
+    (found.stx_nlink == 0 && found.stx_blocks * 512 >= least).then_some((
+        found.stx_dev_major,
+        found.stx_dev_minor,
+        found.stx_ino,
+    ))
+}
