@@ -157,7 +157,7 @@ DESCRIBE = compile("facts(name), get(name), sorted(os.listxattr(name))", "", "ev
 dice = random.Random(int(sys.argv[1]))
 some = lambda things: dice.sample(things, dice.choice([1, 2]))
 trials = [
-    (dice.random() < 0.2, some([0, 0, *range(len(HABITS))]), dice.randrange(len(CHANGES)), dice.randrange(len(WAYS)), some(CALLS) + some(CALLS[:8]))
+    (dice.random() < 0.2, some(8 * [0] + [*range(len(HABITS))]), dice.randrange(dice.choice([3, len(CHANGES)])), dice.randrange(dice.choice([1, len(WAYS)])), some(CALLS) + some(CALLS[:8]))
     for _ in range(int(sys.argv[2]))
 ]
 top, begin, news, results, children = os.getcwd(), [os.pipe(), os.pipe()], os.pipe(), os.pipe(), []

@@ -190,6 +190,7 @@ impl Node {
             .env_clear()
             .env("PATH", super::login::PATH)
             .env("MIGD_LOG", std::env::var("MIGD_LOG").unwrap_or_else(|_| "info".into()))
+            .envs(std::env::var_os("MOSLAB_PRELOAD").map(|library| ("LD_PRELOAD", library)))
             .current_dir("/")
             .stdin(Stdio::null())
             .stdout(self.log.try_clone()?)
