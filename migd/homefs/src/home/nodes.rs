@@ -224,7 +224,6 @@ impl Nodes {
             }
             entry.key = None;
         }
-
         let id = table.insert(connection, key, |id| make(id, Kept::new(&self.keeper, id, mount, fd)))?;
         self.keep_few(table);
         Ok(id)

@@ -47,18 +47,14 @@ pub(super) fn note(shared: &Shared) {
 
 /// Repeats a change while it finds the disk full just after such a removal. The host gives the file up in the background.
 pub(super) fn outwait<T>(shared: &Shared, mut change: impl FnMut() -> Answer<T>) -> Answer<T> {
-    let mut removal = None;
+    let removal = *shared.last_removal.lock().unwrap_or_else(PoisonError::into_inner);
     loop {
         let done = change();
-        if matches!(done, Err(Errno::ENOSPC | Errno::EDQUOT))
-            && removal
-                .get_or_insert_with(|| *shared.last_removal.lock().unwrap_or_else(PoisonError::into_inner))
-                .is_some_and(|at| at.elapsed() < GIVEN_UP_WITHIN)
-        {
-            std::thread::sleep(Duration::from_millis(2));
-        } else {
+        let is_full = matches!(done, Err(Errno::ENOSPC | Errno::EDQUOT));
+        if !is_full || removal.is_none_or(|at| at.elapsed() > GIVEN_UP_WITHIN) {
             return done;
         }
+        std::thread::sleep(Duration::from_millis(2));
     }
 }
 

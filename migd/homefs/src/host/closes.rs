@@ -116,7 +116,8 @@ impl HostView {
         if is_word || matches!(header.opcode, op::WRITE | op::SETATTR | op::IOCTL) {
             self.order.await_earlier(header.unique, COMES_WITHIN);
         }
-        if is_word && self.hooks.has_untold_closes() {
+        // A close may be that of a killed guest, whose locks have to stay if it starts again from a checkpoint.
+        if is_word && !is_close && self.hooks.has_untold_closes() {
             self.attention.call_back();
             self.beside_readers(|_| self.hooks.tell_closes());
         }

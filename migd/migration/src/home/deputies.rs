@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 /// Signals to single threads are rare. They are looked for this often, on this many threads at most.
 const THREADS_EVERY: Duration = Duration::from_secs(1);
 const THREADS_LIMIT: usize = 256;
-/// The end of a killed guest is awaited until its host has sent nothing for so long, and so long in all.
+/// The end of a killed guest is awaited until its host has sent nothing for so long, and so long in all if it may have mapped files.
 const LAST_PAGES_PAUSE: Duration = Duration::from_secs(2);
 const LAST_PAGES_LIMIT: Duration = Duration::from_secs(60);
 
@@ -202,7 +202,10 @@ impl Home {
         let is_close = |question: &Question| {
             matches!(question, Question::Unlock { .. } | Question::Address(AddressRequest::Release(_)))
         };
-        let is_one = |event: &Event| matches!(event, Event::Message(_, ToHome::Ask { question, .. }) if is_close(question));
+        let is_one = |event: &Event| match event {
+            Event::Message(_, ToHome::Ask { question, .. }) => is_close(question),
+            _ => false,
+        };
         while let Some(Event::Message(from, ToHome::Ask { pid, id, question })) = self.inbox.pick(is_one) {
             self.answer(from, pid, id, question);
         }
@@ -244,15 +247,14 @@ impl Home {
         };
         let (begun, mut calls) = (Instant::now(), 0);
         let mut last_call = begun;
+        let limit = if self.may_have_mapped() { LAST_PAGES_LIMIT } else { LAST_PAGES_PAUSE };
         while !self.put_off.iter().any(is_end) && !self.inbox.has(is_end) {
             let now = host.traffic.calls.load(Ordering::Relaxed);
             if std::mem::replace(&mut calls, now) != now {
                 last_call = Instant::now();
             }
             // A cut link costs the pause once, not for each process.
-            if last_call.elapsed().max(host.link.silence()) > LAST_PAGES_PAUSE
-                || begun.elapsed() > LAST_PAGES_LIMIT
-            {
+            if last_call.elapsed().max(host.link.silence()) > LAST_PAGES_PAUSE || begun.elapsed() > limit {
                 return tracing::warn!(
                     pid,
                     "a killed guest has not ended: it may still hold files, and mapped ones may lack its last writes"

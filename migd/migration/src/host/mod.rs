@@ -531,7 +531,8 @@ impl Host {
         if at == 0 && !self.dismiss_keeper() {
             return self.ending = Some((inside, status));
         }
-        if self.guests[at].top {
+        // A guest that was killed on this node may start again from a checkpoint.
+        if self.guests[at].top && (status != libc::SIGKILL || self.guests[at].is_killed) {
             // The parent at home may take the guest's locks and addresses as soon as it hears of the end.
             self.wiring.view.get().inspect(|view| view.send_closes());
             self.release_addresses();

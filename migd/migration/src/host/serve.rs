@@ -172,7 +172,10 @@ pub(super) fn tell_closes(wiring: &Arc<Wiring>) {
     let (hooks, (is_done, done), begun) = (hooks(wiring, 0, false), mpsc::channel::<()>(), Instant::now());
     // Without a thread, home hears of them a moment later.
     let _ = linux::threads::spawn("closes", move || {
-        hooks.own_locks().filter(|locks| locks.have_ended()).map(|locks| locks.turn(0, 0, &*hooks));
+        hooks
+            .own_locks()
+            .filter(|locks| locks.have_ended())
+            .inspect(|locks| locks.await_ends(&*hooks, begun + CLOSES_WITHIN));
         hooks.own_addresses().inspect(|own| own.await_release(&*hooks));
         drop(is_done);
     });

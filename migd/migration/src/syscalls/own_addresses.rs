@@ -5,7 +5,7 @@
 
 use super::own_locks::info_of;
 use super::{AddressRequest, SupervisorHooks};
-use crate::messages::session::Question;
+use crate::messages::session::{IdentityQuestion, Question};
 use checkpoint::image::{FileKind, ProcessImage};
 use linux::fd::{pidfd_getfd, pidfd_open};
 use linux::{socket, socket_address as address};
@@ -68,8 +68,9 @@ impl OwnAddresses {
 
     /// Has home give up the addresses of closed sockets, and waits for that.
     pub fn await_release(&self, hooks: &dyn SupervisorHooks) {
-        // If home cannot be asked, the next question shows that.
-        let _ = self.lock().release_closed().map(|question| hooks.ask(question));
+        let told = self.lock().release_closed().map(|question| hooks.tell(question));
+        // Home answers in order. The addresses are not locked meanwhile, as no answer comes if the guests leave.
+        let _ = told.map(|()| hooks.identity(IdentityQuestion::ParentPid));
     }
 
     /// Has `tell` give up the addresses of closed sockets, unless another thread sees to that.

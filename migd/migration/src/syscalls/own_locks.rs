@@ -18,6 +18,8 @@ use std::time::{Duration, Instant};
 
 /// How often locks are looked at.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// Most holders that are looked at before each word of a guest's.
+const MOST_LOOKED_AT: usize = 8;
 /// CPU time after which a thread has surely left a call for a lock, ns.
 const CALL_NS: u64 = 1_000_000;
 /// How long a request waits until the kernel here has made the call before it.
@@ -111,6 +113,8 @@ pub struct OwnLocks {
 #[derive(Default)]
 struct Holders {
     all: Vec<Holder>,
+    /// The last holders that have ended, by their PIDs at home.
+    dead: Vec<i32>,
     /// A thread looks at the locks.
     are_watched: bool,
 }
@@ -155,6 +159,7 @@ impl OwnLocks {
     pub fn bring<'a>(&self, processes: impl Iterator<Item = (i32, &'a ProcessImage)>) {
         let mut holders = self.holders();
         holders.all.clear();
+        holders.dead.clear();
         for (pid, image) in processes {
             let is_locked = |index: u32| {
                 image.files.files.get(index as usize).is_some_and(|file| {
@@ -170,9 +175,25 @@ impl OwnLocks {
         }
     }
 
-    /// Whether deputies have locks that have ended here.
+    /// Whether deputies may have locks that have ended here. A look takes time for each holder, so none is made at many.
     pub fn have_ended(&self) -> bool {
-        !self.ended().is_empty()
+        let are_few = self.holders().all.len() <= MOST_LOOKED_AT;
+        are_few && (!self.ended().is_empty() || !self.holders().dead.is_empty())
+    }
+
+    /// Waits until such locks have ended at home, or the time has come.
+    pub fn await_ends(self: &Arc<Self>, hooks: &dyn SupervisorHooks, until: Instant) {
+        self.turn(0, 0, hooks);
+        let dead = std::mem::take(&mut self.holders().dead);
+        for owner in dead {
+            // Without descriptors, the question only shows whether the deputy is there.
+            let is_there = || {
+                hooks.ask(Question::Unlock { owner, fds: Vec::new() }).is_ok_and(|reply| reply.result == 0)
+            };
+            while Instant::now() < until && is_there() {
+                thread::sleep(Duration::from_micros(200));
+            }
+        }
     }
 
     /// The questions that end at home the locks that have ended here. The guests must be frozen.
@@ -190,7 +211,7 @@ impl OwnLocks {
         let started = linux::threads::spawn("locks", move || {
             while locks.is_still_watched() {
                 thread::sleep(LOOK_EVERY);
-                if !hooks.is_freezing() && locks.have_ended() {
+                if !hooks.is_freezing() && !locks.ended().is_empty() {
                     locks.turn(0, 0, &*hooks);
                 }
             }
@@ -222,7 +243,13 @@ impl OwnLocks {
     }
 
     fn ended(&self) -> Vec<Holder> {
-        self.holders().all.iter().filter(|holder| holder.locks_here().is_empty()).cloned().collect()
+        let Holders { all, dead, .. } = &mut *self.holders();
+        // The deputy of a process that has ended ends too.
+        dead.extend(
+            all.extract_if(.., |holder| !checkpoint::inspect::tree::lives(holder.pid)).map(|it| it.owner),
+        );
+        dead.drain(..dead.len().saturating_sub(MOST_LOOKED_AT));
+        all.iter().filter(|holder| holder.locks_here().is_empty()).cloned().collect()
     }
 
     fn holders(&self) -> MutexGuard<'_, Holders> {
