@@ -39,7 +39,7 @@ def be_child():
     os.write(up[1], b".")
     os.read(down[0], 1)
     things += [take() for take in THINGS.values() if when == "after"]
-    # Home answers these after the last work of the move. A kill during work in a deputy is told to the parent at once.
+    # Home answers these after the last work of the move. A kill of a frozen deputy is told to the parent at once.
     for _ in range(3):
         time.sleep(0.01)
         fcntl.flock(things[0], NOW)

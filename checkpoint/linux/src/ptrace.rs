@@ -29,6 +29,8 @@ pub const O_TRACEVFORK: u64 = 4;
 /// `PTRACE_O_TRACECLONE`: the kernel seizes a new thread, and stops it at once. This includes a new child that reports
 /// its end by another signal than SIGCHLD.
 pub const O_TRACECLONE: u64 = 8;
+/// `PTRACE_O_TRACEEXIT`: the tracee stops before it gives up its memory and files, also if it was killed.
+pub const O_TRACEEXIT: u64 = 64;
 /// `PTRACE_O_SUSPEND_SECCOMP`: filters do not act on the tracee's calls. Needs CAP_SYS_ADMIN, and a
 /// tracer without filters of its own.
 pub const O_SUSPEND_SECCOMP: u64 = 1 << 21;
@@ -115,6 +117,8 @@ pub enum Stop {
     Clone,
     /// Signal-delivery stop: this signal is about to be delivered.
     Signal(u8),
+    /// `PTRACE_EVENT_EXIT`: the task is about to end. [`event_message`] has its wait status.
+    Ending,
     /// The task has ended with this wait status.
     Gone(i32),
 }
@@ -129,6 +133,7 @@ impl Stop {
             PTRACE_EVENT_STOP if signal == libc::SIGTRAP => Stop::Event,
             PTRACE_EVENT_STOP => Stop::Group(signal as u8),
             PTRACE_EVENT_FORK | PTRACE_EVENT_VFORK | PTRACE_EVENT_CLONE => Stop::Clone,
+            libc::PTRACE_EVENT_EXIT => Stop::Ending,
             _ if signal == SYSCALL_STOP => Stop::Syscall,
             _ => Stop::Signal(signal as u8),
         }

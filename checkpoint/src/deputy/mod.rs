@@ -14,6 +14,7 @@ pub mod births;
 mod errands;
 pub mod groups;
 mod home_coming;
+mod killed;
 mod locks;
 mod park;
 pub mod program;
@@ -40,8 +41,6 @@ use crate::tracee::{ALL_SIGNALS, STOP_LIMIT, Tracee, TraceeError, is_continued, 
 use linux::file_lock::RANGE_BYTES;
 use linux::ptrace::{self, Regs, SIGINFO_LEN, Stop, SyscallSide};
 use nix::errno::Errno;
-use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
-use nix::unistd::Pid;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
@@ -54,7 +53,7 @@ pub enum DeputyEvent {
     Stopped(u8),
     /// The process goes on after a stop.
     Continued,
-    /// The process is dead, with this wait status: somebody has killed it.
+    /// Somebody has killed the process, which ends with this wait status when the [`Deputy`] is dropped.
     Died(i32),
 }
 
@@ -73,16 +72,9 @@ pub struct Deputy {
     stopped: bool,
     /// The descriptor of the last call of [`Deputy::lock`].
     last_locked: Option<i32>,
-    traced: Traced,
-}
-
-/// The PID of a deputy as long as this OS thread traces it. Whichever step fails for a deputy that was killed, its parent hears of that.
-struct Traced(Option<i32>, std::marker::PhantomData<*const ()>);
-
-impl Drop for Traced {
-    fn drop(&mut self) {
-        self.0.map(crate::tracee::pass_end_on);
-    }
+    /// The wait status of a deputy that stands in front of its end.
+    held_end: Option<i32>,
+    traced: killed::Traced,
 }
 
 /// How a process ended, for [`Deputy::end`].
@@ -118,12 +110,6 @@ impl Deputy {
         self.pid
     }
 
-    /// Whether the deputy was killed. Its parent does not hear of that before [`Deputy::poll`] reports it.
-    pub fn is_killed(&self) -> bool {
-        let look = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT | WaitPidFlag::__WALL;
-        matches!(waitid(Id::Pid(Pid::from_raw(self.pid)), look), Ok(WaitStatus::Signaled(..)))
-    }
-
     /// The next event, if there is one. This never blocks. A SIGCHLD tells that there may be an event.
     pub fn poll(&mut self) -> Result<Option<DeputyEvent>, TraceeError> {
         if let Some(event) = self.noted.pop_front() {
@@ -135,7 +121,7 @@ impl Deputy {
         // Stops that mean nothing to the caller are passed over. They cannot come without end, because each is caused
         // by one of the caller's own actions or by one signal.
         for _ in 0..64 {
-            let Some(stop) = ptrace::wait(self.pid, false).map_err(|e| self.kernel("waitpid", e))? else {
+            let Some(stop) = self.next_stop(false)? else {
                 return Ok(None);
             };
             if let Some(event) = self.handle(stop)? {
@@ -170,7 +156,7 @@ impl Deputy {
                 }
             }
             Stop::Signal(signal) => self.go(signal)?,
-            Stop::Clone => self.go(0)?,
+            Stop::Clone | Stop::Ending => self.go(0)?,
         }
         Ok(None)
     }
@@ -284,6 +270,8 @@ impl Deputy {
         self.kill(libc::SIGKILL);
         let deadline = Instant::now() + STOP_LIMIT;
         while Instant::now() < deadline {
+            // The only stop that is left is the one in front of its end.
+            let _ = ptrace::cont(self.pid, 0);
             match ptrace::wait(self.pid, false) {
                 Ok(Some(Stop::Gone(_))) | Err(_) => return,
                 Ok(_) => std::thread::sleep(Duration::from_micros(50)),
@@ -312,7 +300,7 @@ impl Deputy {
         ptrace::interrupt(self.pid).map_err(|e| self.kernel("PTRACE_INTERRUPT", e))?;
         let (deadline, mut naps) = (Instant::now() + STOP_LIMIT, Naps::default());
         while Instant::now() < deadline {
-            match ptrace::wait(self.pid, false).map_err(|e| self.kernel("waitpid", e))? {
+            match self.next_stop(false)? {
                 Some(Stop::Event) => return Ok(()),
                 Some(Stop::Group(signal)) => {
                     if !std::mem::replace(&mut self.stopped, true) {
@@ -329,7 +317,7 @@ impl Deputy {
                 // Any stop takes the place of the interrupt (kernel/signal.c, `ptrace_stop`). At the exit of the
                 // interrupted call, this stop will do. At an entry, the interrupt is asked for again.
                 Some(Stop::Syscall) if self.side()? == SyscallSide::Exit => return Ok(()),
-                Some(Stop::Syscall | Stop::Clone) => {
+                Some(Stop::Syscall | Stop::Clone | Stop::Ending) => {
                     self.go(0)?;
                     ptrace::interrupt(self.pid).map_err(|e| self.kernel("PTRACE_INTERRUPT", e))?;
                 }
@@ -421,7 +409,7 @@ impl Deputy {
         let (mut entered, mut owes_stop) = (false, false);
         for _ in 0..64 {
             self.go(0)?;
-            match ptrace::wait(self.pid, true).map_err(|e| self.kernel("waitpid", e))? {
+            match self.next_stop(true)? {
                 Some(Stop::Syscall) if entered => {
                     if owes_stop && !is_continued(self.pid) {
                         self.kill(libc::SIGSTOP);
@@ -460,10 +448,6 @@ impl Deputy {
 
     fn block_all(&self) -> Result<(), TraceeError> {
         ptrace::set_sigmask(self.pid, ALL_SIGNALS).map_err(|e| self.kernel("setting the signal mask", e))
-    }
-
-    fn go(&self, signal: u8) -> Result<(), TraceeError> {
-        ptrace::cont_to_syscall(self.pid, signal).map_err(|e| self.kernel("PTRACE_SYSCALL", e))
     }
 
     fn no_core_file(&self) {

@@ -1,7 +1,8 @@
 //! Parks a frozen process as a deputy.
 
+use super::killed::Traced;
 use super::taken::forget_taken;
-use super::{Deputy, DeputyEvent, SigInfo, Traced};
+use super::{Deputy, DeputyEvent, SigInfo};
 use crate::image::{Backing, ProcessImage, Vma};
 use crate::restore::prefill;
 use crate::tracee::stub::{self, PAGE, Phase};
@@ -91,6 +92,7 @@ impl Deputy {
         }
         let stop = tracee.group_stop().filter(|_| !is_continued(pid));
         tracee.apply_settings()?;
+        tracee.stop_before_end()?;
         tracee.deliver_unsaved_stop();
         let tids = tracee.into_tids();
 
@@ -106,6 +108,7 @@ impl Deputy {
             stopped: stop.is_some(),
             traced: Traced(Some(pid), PhantomData),
             last_locked: None,
+            held_end: None,
         };
         for &tid in &deputy.tids[1..] {
             ptrace::detach(tid, 0).map_err(|e| TraceeError::kernel("PTRACE_DETACH", tid, e))?;

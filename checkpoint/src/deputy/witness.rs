@@ -8,7 +8,7 @@ use super::{Deputy, DeputyEvent, SigInfo, births, signal_number};
 use crate::restore::RestoreError;
 use crate::tracee::{Call, Tracee, TraceeError};
 use linux::proc::status::Status;
-use linux::ptrace;
+
 use nix::unistd::{Pid, setpgid};
 use std::time::{Duration, Instant};
 
@@ -65,6 +65,9 @@ impl Witness {
                 Ok(Some(DeputyEvent::Stopped(_) | DeputyEvent::Continued)) => {}
                 Ok(Some(DeputyEvent::Died(_))) | Err(_) => self.is_dead = true,
             }
+        }
+        if self.is_dead {
+            self.parked.traced.let_end();
         }
     }
 
@@ -151,7 +154,7 @@ impl Deputy {
                 'S' => status.mask("ShdPnd") == Some(0),
                 state => state == 't' && self.stopped,
             });
-            let Some(stop) = ptrace::wait(self.pid, false).map_err(|e| self.kernel("waitpid", e))? else {
+            let Some(stop) = self.next_stop(false)? else {
                 if is_quiet {
                     break;
                 }

@@ -13,8 +13,8 @@ pub fn goes_on(pid: i32) -> bool {
 }
 
 fn thread_goes_on(tid: i32) -> bool {
-    /// `PF_EXITING` (include/linux/sched.h), which a task has before it closes its files.
-    const EXITING: u64 = 4;
+    /// `PF_EXITING` and `PF_SIGNALED` (include/linux/sched.h). A task has one of them before it closes its files.
+    const EXITING: u64 = 0x404;
     let killed = 1 << (libc::SIGKILL - 1);
     let is_spared =
         |status: Status| ["SigPnd", "ShdPnd"].iter().all(|key| status.mask(key).unwrap_or(0) & killed == 0);
@@ -37,6 +37,14 @@ pub(crate) fn pass_end_on(pid: i32) -> bool {
 }
 
 impl Tracee {
+    /// Has the leader stop before its end, as long as this thread traces it.
+    pub(crate) fn stop_before_end(&self) -> Result<(), TraceeError> {
+        let options = self.options | ptrace::O_TRACEEXIT;
+        ptrace::set_options(self.pid, options | ptrace::O_SUSPEND_SECCOMP)
+            .or_else(|_| ptrace::set_options(self.pid, options))
+            .map_err(|errno| TraceeError::kernel("PTRACE_SETOPTIONS", self.pid, errno))
+    }
+
     /// Fails if the process has been killed. Otherwise all that was read of it until now is whole.
     pub fn check_alive(&self) -> Result<(), TraceeError> {
         ptrace::sigmask(self.pid)

@@ -179,7 +179,7 @@ pub fn wait_for_stop(tid: i32, deadline: Instant) -> Result<Option<Option<u8>>, 
             // The signal was on its way when the task was interrupted. It is delivered, and the event stop follows
             // before the program runs again.
             Stop::Signal(signal) => resume(tid, signal)?,
-            Stop::Syscall | Stop::Clone => resume(tid, 0)?,
+            Stop::Syscall | Stop::Clone | Stop::Ending => resume(tid, 0)?,
         }
     }
     Err(wont_stop(tid, began.elapsed()))
@@ -408,6 +408,7 @@ fn let_go_now(tid: i32) -> bool {
     let signal = match ptrace::wait(tid, false) {
         Ok(Some(Stop::Gone(_))) | Err(_) => return true,
         Ok(Some(Stop::Signal(signal))) => signal,
+        Ok(Some(Stop::Ending)) => return ptrace::cont(tid, 0).is_err(),
         Ok(None) if !stands => return false,
         Ok(_) => 0,
     };

@@ -2,6 +2,7 @@
 
 use crate::steps::lab;
 use std::fs;
+use systest::lab::wait_for;
 use systest::require_labs;
 
 #[test]
@@ -44,4 +45,44 @@ fn a_child_that_has_been_waited_for_holds_nothing_and_writes_no_more() {
     let lab = lab();
     fs::write(lab.srv("node1", "jobs/heirs.py"), include_str!("../../programs/heirs.py")).expect("written");
     assert_eq!(lab.sh("node1", "cd /srv/jobs && mosrun /usr/bin/python3 -S heirs.py 1 node2").ok(), "");
+}
+
+/// Kills a guest that writes under a lock, takes that lock, and fails if the file still grows. The guest may have a parent beside it.
+/// With the argument `cut`, the kill waits for a file of that name.
+const TAKES_OVER: &str = r#"
+import fcntl, os, subprocess as sub, sys, time
+writer = """/usr/bin/python3 -Sc 'import fcntl, os, time
+fcntl.lockf(1, fcntl.LOCK_EX); os.write(2, b"%d\\n" % os.getpid())
+while os.write(1, b"."): time.sleep(0.0001)' >>log"""
+for command in [writer + "; read x"] if sys.argv[1:] else 3 * ["exec " + writer, writer + "; read x"]:
+    job = sub.Popen(["mosrun", "sh", "-c", command], stdin=sub.PIPE, stderr=sub.PIPE)
+    pid = int(job.stderr.readline())
+    sub.run(["migrate", str(job.pid), "node2"], stdout=sub.DEVNULL, check=True)
+    time.sleep(0.3)
+    with open("log", "a") as log, open("away", "w"):
+        while not all(map(os.path.exists, sys.argv[1:])):
+            time.sleep(0.02)
+        os.kill(pid, 9)
+        fcntl.lockf(log, fcntl.LOCK_EX)
+        length = os.path.getsize("log")
+        job.communicate()
+        assert os.path.getsize("log") == length, command
+"#;
+
+#[test]
+fn a_killed_guest_keeps_its_locks_until_it_writes_no_more() {
+    require_labs!();
+    let lab = lab();
+    fs::write(lab.srv("node1", "jobs/job.py"), TAKES_OVER).expect("written");
+    lab.sh("node1", "cd /srv/jobs && /usr/bin/python3 job.py && rm away").ok();
+
+    let job = lab.start("node1", "cd /srv/jobs && /usr/bin/python3 job.py cut");
+    wait_for("the writer to be away", || lab.srv("node1", "jobs/away").exists().then_some(()));
+    lab.verb("partition", &["node2"]).ok();
+    fs::write(lab.srv("node1", "jobs/cut"), "").expect("written");
+    wait_for("home to give up waiting", || {
+        lab.verb("logs", &["node1"]).stdout.contains("a killed guest has not ended").then_some(())
+    });
+    lab.verb("heal", &[]).ok();
+    job.end().ok();
 }

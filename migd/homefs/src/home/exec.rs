@@ -24,6 +24,7 @@ pub struct Work {
     wait: Option<Arc<Wait>>,
     /// The answers that are to come before this one.
     wish: Option<Wish>,
+    _counted: Arc<()>,
 }
 
 impl Work {
@@ -41,7 +42,8 @@ impl Work {
             waits.insert((connection.id, header.unique), Arc::clone(&wait));
             wait
         });
-        Work { shared: Arc::clone(shared), connection, header, frame: frame.to_vec(), wait, wish: None }
+        let (shared, _counted) = (Arc::clone(shared), Arc::clone(&connection.works));
+        Work { shared, connection, header, frame: frame.to_vec(), wait, wish: None, _counted }
     }
 
     /// Takes in a wish, with the request that is wrapped in it.
@@ -87,7 +89,7 @@ impl Work {
     }
 
     fn run(self, thread: &mut Thread) {
-        let Work { shared, connection, header, frame, wait, wish } = self;
+        let Work { shared, connection, header, frame, wait, wish, _counted } = self;
         let (shared, connection) = (&shared, &connection);
         if shared.nodes.are_crowded() {
             shared.tell_hosts(Reply::empty().finish_notification(NOTIFY_CROWDED));

@@ -77,6 +77,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+use std::time::{Duration, Instant};
 
 use foldhash::HashMap;
 use linux::proc::status::Status;
@@ -125,6 +126,8 @@ struct Connection {
     loans: loans::Loans,
     numbers: early_opens::Numbers,
     trails: trails::Trails,
+    /// Each [`Work`] of this host has a share in this.
+    works: Arc<()>,
 }
 
 impl Connection {
@@ -298,6 +301,7 @@ impl HomeView {
             loans: loans::Loans::new(),
             numbers: Default::default(),
             trails: Default::default(),
+            works: Arc::default(),
         });
         self.shared.connections.write().unwrap_or_else(PoisonError::into_inner).insert(id, connection);
         id
@@ -375,6 +379,19 @@ impl HomeView {
         drop(walks);
         self.shared.nodes.forget_connection(connection);
         self.shared.handles.release_connection(connection);
+    }
+
+    /// Removes a host whose guests may still run, and ends all handles. Waits for up to a second for its requests under way.
+    pub fn shut_out(&self, connection: u64) {
+        let known = self.shared.connection(connection);
+        self.disconnect(connection);
+        self.release_all();
+        let deadline = Instant::now() + Duration::from_secs(1);
+        while known.as_ref().is_some_and(|known| Arc::strong_count(&known.works) > 1)
+            && Instant::now() < deadline
+        {
+            std::thread::sleep(Duration::from_micros(200));
+        }
     }
 
     /// Sets the sockets that stand in for those of the guests. Only the first call counts.

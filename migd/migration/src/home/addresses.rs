@@ -333,7 +333,7 @@ impl Home {
             let is_open = |fd: &i32| linux::proc::link(deputy.pid(), &format!("fd/{fd}")).is_ok();
             let old: Vec<i32> =
                 old_sockets(image).filter(|fd| !carried.fds.contains_key(fd)).filter(is_open).collect();
-            old.is_empty() || !deputy.is_stopped() && deputy.close_fds(&old).is_ok()
+            old.is_empty() || deputy.is_killed() || !deputy.is_stopped() && deputy.close_fds(&old).is_ok()
         };
         !away.members.is_empty() && away.members.iter_mut().all(close)
     }

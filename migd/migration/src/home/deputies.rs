@@ -1,11 +1,11 @@
 //! Signals, stops and ends of the deputies at home, which are passed on to their guests.
 
-use super::{Away, Event, Home, Place, serve};
+use super::{Away, Event, Home, Member, Place, serve};
 use crate::messages::control::Fate;
 use crate::messages::session::{Question, ToHome, ToHost};
 use crate::sandbox::HouseEvent;
 use crate::syscalls::AddressRequest;
-use checkpoint::deputy::{Deputy, DeputyEvent, signal_number};
+use checkpoint::deputy::{Deputy, DeputyEvent, Locks, signal_number};
 use checkpoint::tracee::{TraceeError, goes_on};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -28,6 +28,8 @@ impl Home {
     /// Handles what has happened to the deputies; `true`: the shepherd's work is done.
     pub(super) fn attend_deputy(&mut self) -> anyhow::Result<bool> {
         self.may_hold_signals(true);
+        self.unended
+            .retain(|(host, _)| matches!(&self.place, Place::Away(away) if away.host.number == *host));
         let pids = if let Place::Away(away) = &self.place { away.pids() } else { Vec::new() };
         for pid in pids {
             if self.attend(pid)? {
@@ -66,12 +68,6 @@ impl Home {
 
     /// Handles what has happened to one deputy.
     fn attend(&mut self, pid: i32) -> anyhow::Result<bool> {
-        let is_killed =
-            |away: &Away| away.members.iter().any(|one| one.deputy.pid() == pid && one.deputy.is_killed());
-        let is_awaited = matches!(&self.place, Place::Away(away) if is_killed(away));
-        if is_awaited {
-            self.end_killed(pid);
-        }
         // Bounded, so that a flood of signals cannot keep orders waiting.
         for _ in 0..256 {
             let Place::Away(away) = &mut self.place else { return Ok(false) };
@@ -79,16 +75,16 @@ impl Home {
             let Some(member) = members.iter_mut().find(|member| member.deputy.pid() == pid) else {
                 return Ok(false);
             };
+            if member.deputy.is_killed() {
+                return Ok(self.end_killed(pid, "its deputy was killed"));
+            }
             let event = match member.deputy.poll() {
                 Ok(None) if member.looked.elapsed() >= THREADS_EVERY => return self.attend_threads(pid),
                 Ok(Some(event)) => event,
                 Ok(None) => return Ok(false),
                 Err(error) => {
                     note_loss(pid, &error);
-                    if !is_awaited {
-                        self.await_last_pages(pid);
-                    }
-                    return Ok(self.deputy_died(pid, "the deputy is gone"));
+                    return Ok(self.end_killed(pid, "the deputy is gone"));
                 }
             };
             match event {
@@ -126,13 +122,7 @@ impl Home {
                     }
                 }
                 DeputyEvent::Continued => member.stopping = None,
-                DeputyEvent::Died(status) => {
-                    if !is_awaited {
-                        self.await_last_pages(pid);
-                    }
-                    let detail = format!("its deputy was killed (status {status:#x})");
-                    return Ok(self.deputy_died(pid, &detail));
-                }
+                DeputyEvent::Died(_) => return Ok(self.end_killed(pid, "its deputy was killed")),
             }
         }
         Ok(false)
@@ -181,20 +171,32 @@ impl Home {
     }
 
     /// Ends all that the guest of a killed deputy does and holds at home. The deputy's parent has not heard of the end yet, and may
-    /// start the program again as soon as it does.
-    fn end_killed(&mut self, pid: i32) {
-        let Place::Away(away) = &self.place else { return };
+    /// start the program again as soon as it does. `true`: the shepherd's work is done.
+    fn end_killed(&mut self, pid: i32, detail: &str) -> bool {
+        let Place::Away(away) = &self.place else { return false };
         let (pids, has_mapped) = (away.pids(), self.may_have_mapped());
         let is_over = pids.iter().all(|&other| other == pid || !has_mapped && !goes_on(other));
-        let is_top = || crate::preflight::parent(pid).is_some_and(|parent| !pids.contains(&parent));
-        if has_mapped || !is_over && is_top() {
-            self.await_end(pid);
-        }
+        // SIGKILL takes nothing from a file that a process has written through memory.
+        let has_ended = (has_mapped || !is_over) && self.await_end(pid);
         if is_over {
-            return self.let_all_go();
+            self.let_all_go();
+        } else if has_ended {
+            self.catch_up_with_closes();
+            self.answer_closes();
+        } else {
+            self.keep_locks_of(pid);
         }
-        self.catch_up_with_closes();
-        self.answer_closes();
+        self.deputy_died(pid, detail)
+    }
+
+    /// Puts the end of a killed deputy off if it has locks: its guest's last writes may come when a cut is over.
+    fn keep_locks_of(&mut self, pid: i32) {
+        let Place::Away(away) = &mut self.place else { return };
+        let has_locks =
+            |one: &Member| one.deputy.pid() == pid && !Locks::of(pid, &one.carried.locked).is_empty();
+        if let Some(at) = away.members.iter().position(has_locks) {
+            self.unended.push((away.host.number, away.members.remove(at).deputy));
+        }
     }
 
     /// Answers the questions by which a host has locks and addresses given up.
@@ -214,8 +216,7 @@ impl Home {
     /// Serves the guests no more, and closes their files and addresses.
     fn let_all_go(&mut self) {
         if let (Place::Away(away), Some(view)) = (&self.place, &self.view) {
-            view.disconnect(away.host.view_connection);
-            view.release_all();
+            view.shut_out(away.host.view_connection);
         }
         self.checkpoints.let_files_go();
         self.addresses.clear();
@@ -225,16 +226,9 @@ impl Home {
         self.view.as_ref().is_some_and(|view| view.may_have_mapped())
     }
 
-    /// Has the mapped files of a dead deputy's guest come home. SIGKILL takes nothing from a file that a process has written through memory.
-    fn await_last_pages(&mut self, pid: i32) {
-        if self.may_have_mapped() {
-            self.await_end(pid);
-        }
-    }
-
-    /// Kills the guest of a dead deputy, and waits for its end.
-    fn await_end(&mut self, pid: i32) {
-        let Place::Away(away) = &self.place else { return };
+    /// Kills the guest of a dead deputy, and waits for its end. `false`: the host has not reported that in time.
+    fn await_end(&mut self, pid: i32) -> bool {
+        let Place::Away(away) = &self.place else { return true };
         self.witnesses.pass_kills(away);
         let host = away.host.clone();
         host.kill_guest(Some(pid));
@@ -255,14 +249,16 @@ impl Home {
             }
             // A cut link costs the pause once, not for each process.
             if last_call.elapsed().max(host.link.silence()) > LAST_PAGES_PAUSE || begun.elapsed() > limit {
-                return tracing::warn!(
+                tracing::warn!(
                     pid,
                     "a killed guest has not ended: it may still hold files, and mapped ones may lack its last writes"
                 );
+                return false;
             }
             self.answer_closes();
             std::thread::sleep(Duration::from_millis(1));
         }
+        true
     }
 
     /// Somebody at home has killed a deputy: its guest dies too.
@@ -299,6 +295,7 @@ impl Home {
             }
             away.host.link.close();
         }
+        self.unended.clear();
         self.gone(Fate::Exited, detail);
         true
     }

@@ -265,6 +265,8 @@ pub(super) struct Home {
     is_lost: bool,
     /// The host of this connection has said that all of its guests have ended.
     emptied: Option<u64>,
+    /// Killed deputies with POSIX locks whose guests may still write, each with the connection to its host.
+    unended: Vec<(u64, Deputy)>,
     /// Limit of the move under way, or of the last one.
     limit: Limit,
     called_off: CalledOff,
@@ -376,6 +378,7 @@ impl Home {
             terminal: None,
             is_lost: false,
             emptied: None,
+            unended: Vec::new(),
             limit: Limit::new(0, Duration::ZERO, &called_off),
             called_off,
             names: None,

@@ -114,6 +114,7 @@ impl Home {
 
     /// Ends the deputy of a guest that has ended, in the same way.
     fn guest_ended(&mut self, pid: i32, status: i32) -> anyhow::Result<bool> {
+        self.unended.retain(|(_, deputy)| deputy.pid() != pid);
         let Place::Away(away) = &mut self.place else { return Ok(true) };
         let (node, is_member) = (away.host.name.clone(), away.member(pid).is_some());
         // A SIGKILL from home ends the deputy first, although this thread may not have heard of that yet.
@@ -197,9 +198,7 @@ impl Home {
                 member.carried.fds.remove(fd);
                 member.carried.locked.remove(fd);
             }
-            // A call in a killed deputy would let its parent hear of the end before the guest has ended.
             if !fds.is_empty()
-                && !member.deputy.is_killed()
                 && let Err(error) = member.deputy.close_fds(&fds)
                 && checkpoint::tracee::goes_on(member.deputy.pid())
             {
