@@ -377,7 +377,7 @@ fn time_namespaces() {
     let victim = Victim::python(&format!("{code}\ntell('ready'); time.sleep(60)\n"));
     assert_eq!(victim.line(), "ready");
     for rules in [Rules::Standalone, Rules::Homed] {
-        let found = inspect_tree(victim.pid(), rules).expect("looks");
+        let found = inspect_tree(victim.pid(), rules, &[]).expect("looks");
         let found: Vec<String> =
             found.into_iter().flat_map(|(_, one)| one.blockers).map(|blocker| blocker.what).collect();
         let wanted = format!("its clocks are not those of process {}", victim.pid());

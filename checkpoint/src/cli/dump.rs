@@ -245,7 +245,7 @@ fn look_again(arguments: &DumpArguments) -> Result<(Family, Vec<Blocker>), Inven
 /// Examines the process, and with `--tree` its descendants.
 fn look(arguments: &DumpArguments) -> Result<Family, InventoryError> {
     let mut found = match arguments.tree {
-        true => inspect::inspect_tree(arguments.pid, inspect::Rules::Standalone)?,
+        true => inspect::inspect_tree(arguments.pid, inspect::Rules::Standalone, &[])?,
         false => vec![(arguments.pid, inspect::inspect_quickly(arguments.pid, Rules::Standalone)?)],
     };
     for (_, one) in found.iter_mut().filter(|_| arguments.tcp_close || arguments.tcp_keep) {

@@ -20,6 +20,8 @@ use std::sync::OnceLock;
 pub struct Family {
     pids: Vec<i32>,
     members: BTreeSet<i32>,
+    /// Other processes of the job that a move leaves behind.
+    pub(super) relatives: Vec<i32>,
     /// All descendants of the root are carried, including those born after the count.
     grows: bool,
     /// Other processes that are known to have no memory or mapped file in common with the family.
@@ -78,6 +80,11 @@ impl Family {
     /// A family of a root with all its descendants. A descendant born after they were counted belongs to it too.
     pub fn of_tree(pids: Vec<i32>) -> Family {
         Family { grows: true, ..Family::of(pids) }
+    }
+
+    /// Names the other processes of its job.
+    pub fn with_relatives(self, relatives: &[i32]) -> Family {
+        Family { relatives: relatives.to_vec(), ..self }
     }
 
     /// Spares these processes the looks for common memory and mapped files.

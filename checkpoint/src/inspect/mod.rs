@@ -159,7 +159,7 @@ fn is_wanted_whole(rules: Rules) -> bool {
 fn inspect_with(pid: i32, rules: Rules, whole: bool) -> Result<Inventory, InventoryError> {
     let family = Family::of(vec![pid]);
     let mut found = inspect_one(pid, rules, &family, whole)?;
-    let of_sockets = sockets::blockers(&[(pid, &found.files)], &[pid], rules);
+    let of_sockets = sockets::blockers(&[(pid, &found.files)], &family, rules);
     found.blockers.extend(of_sockets.into_iter().map(|(_, blocker)| blocker));
     if rules == Rules::Standalone {
         let of_terminals = terminals::blockers(&[(pid, &found.files)], &[pid]);
@@ -170,12 +170,16 @@ fn inspect_with(pid: i32, rules: Rules, whole: bool) -> Result<Inventory, Invent
 }
 
 /// Looks at a process and all its descendants, which are to be carried together. Parents come before their children.
-/// Processes that end meanwhile are left out.
-pub fn inspect_tree(root: i32, rules: Rules) -> Result<Vec<(i32, Inventory)>, InventoryError> {
+/// Processes that end meanwhile are left out. `relatives`: see [`sockets::staying::of_tcp`].
+pub fn inspect_tree(
+    root: i32,
+    rules: Rules,
+    relatives: &[i32],
+) -> Result<Vec<(i32, Inventory)>, InventoryError> {
     let mut pids = tree::descendants(root);
     let mut looks = 0;
     loop {
-        let found = inspect_family(&Family::of_tree(pids.clone()), rules)?;
+        let found = inspect_family(&Family::of_tree(pids.clone()).with_relatives(relatives), rules)?;
         looks += 1;
         if found.iter().all(|(_, one)| one.blockers.is_empty()) || looks == LOOKS {
             return Ok(found);

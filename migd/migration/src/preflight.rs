@@ -1,7 +1,9 @@
 //! Facts about a process before and during a move, gathered without stopping it.
 
 use super::home::outsiders::Shareable;
-use super::messages::session::{WITH_CLOSED_TARGETS, WITH_CONFINEMENT, WITH_USERS};
+use super::messages::session::{
+    WITH_CLOSED_TARGETS, WITH_CONFINEMENT, WITH_HOME_SOCKETS, WITH_HOME_TCP, WITH_USERS,
+};
 use super::rights::{self, Users};
 use super::sandbox::Kin;
 use api::{Blocker, Explanation};
@@ -57,8 +59,8 @@ pub(crate) type Found = Vec<(i32, inspect::Inventory)>;
 /// The inventories of a process and its descendants, which are to be moved together, and what blocks them.
 /// Running processes change while they are examined (a mapping is another one by the time that it is asked
 /// about). So a blocker counts only if each look finds it.
-pub(crate) fn inspect(pid: i32) -> Result<(Found, Vec<Blocker>), InventoryError> {
-    let mut found = inspect::inspect_tree(pid, Rules::Homed)?;
+pub(crate) fn inspect(pid: i32, relatives: &[i32]) -> Result<(Found, Vec<Blocker>), InventoryError> {
+    let mut found = inspect::inspect_tree(pid, Rules::Homed, relatives)?;
     let mut blockers = of_all(pid, &found);
     if blockers.iter().any(|blocker| blocker.kind == "namespace") && is_restorer(pid) {
         return Ok((found, vec![Blocker { kind: "namespace".into(), what: RESTORED.into() }]));
@@ -68,7 +70,7 @@ pub(crate) fn inspect(pid: i32) -> Result<(Found, Vec<Blocker>), InventoryError>
             break;
         }
         std::thread::sleep(std::time::Duration::from_millis(pause_ms));
-        found = inspect::inspect_tree(pid, Rules::Homed)?;
+        found = inspect::inspect_tree(pid, Rules::Homed, relatives)?;
         let now = of_all(pid, &found);
         blockers.retain(|blocker| now.contains(blocker));
     }
@@ -171,10 +173,12 @@ pub struct Look {
     pub is_plain: bool,
 }
 
-/// Looks at a process and its descendants, before a move or for `migrate --explain`.
-pub fn explain(pid: i32, to: &str) -> Result<Look, InventoryError> {
-    let (found, blockers) = inspect(pid)?;
-    let is_plain = blockers.is_empty() && !keeps_sockets(&found) && Shareable::of_found(&found).is_empty();
+/// Looks at a process and its descendants, before a move or for `migrate --explain`. `relatives` are the other processes of their job.
+pub fn explain(pid: i32, to: &str, relatives: &[i32]) -> Result<Look, InventoryError> {
+    let (found, blockers) = inspect(pid, relatives)?;
+    let is_plain = blockers.is_empty()
+        && version_for_sockets(&found, relatives).is_none()
+        && Shareable::of_found(&found).is_empty();
     let bytes = found.iter().map(|(_, inventory)| inventory.bytes).sum::<u64>();
     let pids = found.iter().map(|(pid, _)| *pid).collect();
     let explanation = Explanation {
@@ -190,10 +194,13 @@ pub fn explain(pid: i32, to: &str) -> Result<Look, InventoryError> {
     Ok(Look { explanation, is_plain })
 }
 
-/// Whether the processes have sockets that stay at home.
-pub(crate) fn keeps_sockets(found: &Found) -> bool {
+/// If the processes have sockets that stay at home: the version of the protocol that their host needs.
+pub(crate) fn version_for_sockets(found: &Found, relatives: &[i32]) -> Option<u32> {
     let tables: Vec<_> = found.iter().map(|(pid, inventory)| (*pid, &inventory.files)).collect();
-    !staying::among(&tables, true).is_empty()
+    if !staying::of_tcp(&tables, relatives).is_empty() {
+        return Some(WITH_HOME_TCP);
+    }
+    (!staying::among(&tables, true).is_empty()).then_some(WITH_HOME_SOCKETS)
 }
 
 /// Predicted time of a move of so much memory, ms. The freeze is a part of it.

@@ -66,7 +66,7 @@ mod wide_locks;
 pub use device::IS_TERMINAL;
 pub use errands::{AT_HOME_ONLY, Errand, NO_DEPUTY};
 pub use freezing::{admit_trackers, freeze, is_told, pause};
-pub use home_sockets::SocketRequest;
+pub use home_sockets::{Sent, SocketRequest};
 pub use hooks::SupervisorHooks;
 pub use install::{LeftAtHome, install, install_confined};
 pub use ipc::IpcCall;

@@ -552,6 +552,14 @@ impl Jobs {
         family
     }
 
+    /// The processes of its job that are not in a process' [`Jobs::family`].
+    pub fn relatives(&self, pid: i32) -> Vec<i32> {
+        let (job, mut family) = (self.processes.get(&pid).map(|process| process.kept.job), self.family(pid));
+        family.sort_unstable();
+        let of_job = self.processes.values().filter(|one| Some(one.kept.job) == job).map(|one| one.kept.pid);
+        of_job.filter(|other| family.binary_search(other).is_err()).collect()
+    }
+
     /// Records that a process gets only `rate` of a standard CPU away from home, and had more at home.
     pub fn lost_away(&mut self, pid: i32, rate: f64) {
         if let Some(process) = self.processes.get(&pid) {

@@ -376,7 +376,8 @@ async fn attempt(daemon: &Arc<Daemon>, id: u64, root: i32, wish: &Wish) -> Resul
         Manner { bytes_per_sec, keep_ms, ..wish.manner }
     };
     let (dry_run, is_restless, is_plain) = (wish.dry_run, is_restless(daemon, id), is_plain == Some(true));
-    let order = HomeOrder::Move { id, target, dry_run, manner, timeout_ms, is_restless, is_plain };
+    let relatives = daemon.lock().jobs.relatives(wish.pid);
+    let order = HomeOrder::Move { id, target, dry_run, manner, timeout_ms, is_restless, is_plain, relatives };
     // A shepherd that has just brought the process home is still there, and ends before it reads the order. Then
     // another one is started.
     const SHEPHERDS: usize = 3;
@@ -588,8 +589,8 @@ fn not_migratable(what: &str, blockers: Vec<Blocker>) -> ApiError {
 
 /// Finds the blockers of a process at home, and predicts the cost of a move. Nothing is stopped.
 pub async fn look(daemon: &Daemon, pid: i32, to: &str) -> Result<Look, ApiError> {
-    let name = to.to_string();
-    let looked = tokio::task::spawn_blocking(move || preflight::explain(pid, &name)).await;
+    let (name, relatives) = (to.to_string(), daemon.lock().jobs.relatives(pid));
+    let looked = tokio::task::spawn_blocking(move || preflight::explain(pid, &name, &relatives)).await;
     let what = format!("process {pid} could not be looked at");
     match looked {
         Ok(Ok(mut look)) => {

@@ -1,8 +1,8 @@
-//! Tests jobs with Unix sockets that stay at home: streams to other processes, and clients of a system log.
+//! Tests jobs with sockets that stay at home: streams to other processes, and clients of a system log.
 
 use crate::steps::{WAIT, await_step, children, expect_at, go_on, lab, node_of, start, tour};
 use std::fs;
-use systest::lab::{Lab, Running};
+use systest::lab::{Lab, Running, wait_for};
 use systest::require_labs;
 
 /// Starts a job as a service manager does, and prints what comes from it. All must come from the job's user.
@@ -136,4 +136,35 @@ fn a_worker_leaves_its_parent_and_gets_each_message_once() {
     }
     go_on(&lab, "talks");
     assert_eq!(running.end().ok(), "passed");
+}
+
+/// Moves the worker of `echoes.py`. `STORM_MOVES=N` makes N moves.
+fn moves_an_echo(kind: &str) {
+    let lab = lab();
+    let running =
+        start(&lab, &format!("sys.argv.append('{kind}')\n{}", include_str!("../../programs/echoes.py")));
+    let worker = children(&lab, 1)[0];
+    let count = || fs::metadata(lab.srv("node1", "jobs/count")).map_or(0, |file| file.len());
+    let moves = std::env::var("STORM_MOVES").ok().and_then(|it| it.parse().ok()).unwrap_or(12);
+    for (step, node) in ["node2", "node3", "node1", "node3"].into_iter().cycle().take(moves).enumerate() {
+        lab.sh("node1", &format!("migrate {worker} {node}")).ok();
+        // Twenty messages have each way with each size.
+        let wanted = count() + if step == 0 { 21 } else { 1 };
+        wait_for("further messages", || (count() >= wanted).then_some(()));
+        assert_eq!(node_of(&lab, worker).as_deref(), Some(node));
+    }
+    go_on(&lab, "talks");
+    assert_eq!(running.end().ok(), "accepted 0\n");
+}
+
+#[test]
+fn a_worker_with_tcp_to_its_parent_leaves_and_sends_all_of_each_message() {
+    require_labs!();
+    moves_an_echo("tcp");
+}
+
+#[test]
+fn a_worker_sends_large_messages_through_a_unix_stream_from_away() {
+    require_labs!();
+    moves_an_echo("unix");
 }

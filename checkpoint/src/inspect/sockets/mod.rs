@@ -14,6 +14,7 @@ pub mod staying;
 
 use super::{Blocker, Rules};
 use crate::image::{FileKind, FilesImage};
+use crate::inspect::family::Family;
 use internet::{Holders, Internet};
 use linux::fd::{pidfd_getfd, pidfd_open};
 use linux::proc;
@@ -268,22 +269,23 @@ pub fn holder(ino: u64) -> Option<String> {
 
 fn holders_outside(family: &[i32]) -> BTreeMap<u64, i32> {
     let inside: BTreeSet<i32> = family.iter().copied().collect();
-    let mut out = BTreeMap::new();
-    for pid in proc::pids()
+    let outside = proc::pids()
         .into_iter()
-        .filter(|&pid| !inside.contains(&pid) && !crate::inspect::family::is_ours(pid))
-    {
-        let Ok(dir) = fs::read_dir(format!("/proc/{pid}/fd")) else { continue };
-        for entry in dir.flatten() {
-            let Ok(link) = fs::read_link(entry.path()) else { continue };
-            let text = link.to_string_lossy();
-            let number = text.strip_prefix("socket:[").and_then(|rest| rest.strip_suffix(']'));
-            if let Some(ino) = number.and_then(|number| number.parse().ok()) {
-                out.insert(ino, pid);
-            }
-        }
-    }
-    out
+        .filter(|&pid| !inside.contains(&pid) && !crate::inspect::family::is_ours(pid));
+    outside.flat_map(|pid| held_by(pid).map(move |ino| (ino, pid))).collect()
+}
+
+/// The inode numbers of a process' sockets.
+fn held_by(pid: i32) -> impl Iterator<Item = u64> {
+    fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().filter_map(|entry| {
+        fs::read_link(entry.ok()?.path())
+            .ok()?
+            .to_str()?
+            .strip_prefix("socket:[")?
+            .strip_suffix(']')?
+            .parse()
+            .ok()
+    })
 }
 
 /// The sockets of a descriptor table: inode number, first descriptor, description.
@@ -299,7 +301,7 @@ pub fn of_table(files: &FilesImage) -> Vec<(u64, i32, &str)> {
 
 /// Names sockets that cannot be carried, in the tables of processes that are carried together and still run. With
 /// [`Rules::Homed`], only few are.
-pub fn blockers(tables: &[(i32, &FilesImage)], family: &[i32], rules: Rules) -> Vec<(i32, Blocker)> {
+pub fn blockers(tables: &[(i32, &FilesImage)], family: &Family, rules: Rules) -> Vec<(i32, Blocker)> {
     let found: Vec<(i32, u64, i32, &str)> = tables
         .iter()
         .flat_map(|&(pid, files)| {
@@ -321,7 +323,8 @@ pub fn blockers(tables: &[(i32, &FilesImage)], family: &[i32], rules: Rules) -> 
     let ours: BTreeSet<u64> = found.iter().map(|&(_, ino, ..)| ino).collect();
     let mut out = Vec::new();
     let mut open = None;
-    let staying = if rules == Rules::Homed { sockets.staying(tables) } else { BTreeSet::new() };
+    let mut staying = if rules == Rules::Homed { sockets.staying(tables) } else { BTreeSet::new() };
+    staying.extend(staying::of_tcp(tables, &family.relatives));
     for (pid, ino, fd, what) in found.into_iter().filter(|(_, ino, ..)| !staying.contains(ino)) {
         if open.as_ref().is_none_or(|&(of, _)| of != pid) {
             open = pidfd_open(pid).ok().map(|pidfd| (pid, pidfd));

@@ -1,17 +1,19 @@
-//! Unix sockets to other processes that stay open at home while their job is away, as pipes do.
+//! Sockets to other processes that stay open at home while their job is away, as pipes do.
 //!
-//! These are streams, such as those between a parent and its workers, and clients of a datagram server such as the system log.
+//! These are Unix streams, such as those between a parent and its workers, clients of a Unix datagram server such as the system log, and
+//! TCP sockets within a job.
 
-use super::{Sockets, holders_outside, is_connected, is_datagram};
+use super::internet::{Internet, OtherEnd, state};
+use super::{Sockets, held_by, holders_outside, is_connected, is_datagram};
 use crate::image::FilesImage;
 use crate::inspect::family::Family;
 use linux::fd::copy_of;
 use linux::sock_diag::UnixSocket;
 use linux::socket;
 use std::collections::BTreeSet;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 
-/// The inode numbers of such sockets in the tables of processes that move together. `with_common`: also of streams whose two ends
+/// The inode numbers of such Unix sockets in the tables of processes that move together. `with_common`: also of streams whose two ends
 /// these processes have, if others have one too.
 pub fn among(tables: &[(i32, &FilesImage)], with_common: bool) -> BTreeSet<u64> {
     if tables.iter().all(|(_, files)| super::of_table(files).is_empty()) {
@@ -26,6 +28,41 @@ pub fn among(tables: &[(i32, &FilesImage)], with_common: bool) -> BTreeSet<u64> 
     }
     sockets.outside = holders_outside(&tables.iter().map(|(pid, _)| *pid).collect::<Vec<_>>());
     sockets.staying(tables)
+}
+
+/// The inode numbers of the TCP sockets that join these tables to `relatives`, the other processes of their job: connections of
+/// which a relative has an end, and listeners that a relative has too.
+pub fn of_tcp(tables: &[(i32, &FilesImage)], relatives: &[i32]) -> BTreeSet<u64> {
+    let all = || {
+        tables.iter().flat_map(|&(pid, files)| {
+            super::of_table(files).into_iter().map(move |(ino, fd, _)| (pid, ino, fd))
+        })
+    };
+    let is_tcp = |&(pid, _, fd): &(i32, u64, i32)| {
+        copy_of(pid, fd).is_ok_and(|copy| is_usual_tcp(copy.as_fd())) && has_no_time_outs(pid, fd)
+    };
+    let ours: BTreeSet<u64> =
+        all().filter(|one| !relatives.is_empty() && is_tcp(one)).map(|(_, ino, _)| ino).collect();
+    let Some(Ok(internet)) = (!ours.is_empty()).then(Internet::look) else { return BTreeSet::new() };
+    let stays = |relative: &&i32| tables.iter().all(|(pid, _)| pid != *relative);
+    let theirs: BTreeSet<u64> = relatives.iter().filter(stays).flat_map(|&pid| held_by(pid)).collect();
+    let joins = |ino: &u64| {
+        internet.get(*ino).is_some_and(|own| match internet.other_end(own) {
+            Some(OtherEnd::Socket(other)) => {
+                theirs.contains(&other) || theirs.contains(ino) && ours.contains(&other)
+            }
+            _ => own.state == state::LISTEN && theirs.contains(ino),
+        })
+    };
+    ours.iter().copied().filter(joins).collect()
+}
+
+/// Whether a socket is one of TCP whose reads wait for one byte, and whose close does not wait.
+fn is_usual_tcp(copy: BorrowedFd<'_>) -> bool {
+    let number = |name| socket::number(copy, libc::SOL_SOCKET, name);
+    let linger = socket::option(copy, libc::SOL_SOCKET, libc::SO_LINGER, size_of::<libc::linger>());
+    (number(libc::SO_PROTOCOL), number(libc::SO_RCVLOWAT)) == (Ok(libc::IPPROTO_TCP), Ok(1))
+        && linger.is_ok_and(|linger| linger.as_chunks().0.contains(&[0; 4]))
 }
 
 impl Sockets {

@@ -393,7 +393,7 @@ fn try_write(call: &Call<'_>, handle: &Handle, data: &[u8]) -> Answer<usize> {
     })
 }
 
-/// Sends through a Unix socket in the name of the deputy `owner`, or else of the first one. Without credentials, a receiver
+/// Sends through a socket in the name of the deputy `owner`, or else of the first one. Without credentials, a receiver
 /// with `SO_PASSCRED` would take the bytes for the superuser's.
 fn send(
     shared: &Shared,
@@ -411,7 +411,7 @@ fn send(
 }
 
 impl HomeView {
-    /// Sends through a Unix socket without waiting, for the guest `owner` that says it has this user and group.
+    /// Sends through a socket without waiting, for the guest `owner` that says it has this user and group.
     pub fn send(
         &self,
         socket: BorrowedFd<'_>,

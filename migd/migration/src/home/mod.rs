@@ -287,8 +287,7 @@ pub(super) struct Home {
     is_cut_off: bool,
     /// Why a guest has asked to come home since the last move, and since when.
     needs_home: Option<(String, Instant)>,
-    /// Sockets of the job stay here while it is away.
-    keeps_sockets: bool,
+    sockets: sockets::Staying,
     users: crate::rights::Users,
     queues: queues::Queues,
     /// The user has been told that it cannot.
@@ -392,7 +391,7 @@ impl Home {
             new_pids: new_pids::NewPids::new(linux::next_pid::LAST.as_ref()),
             is_cut_off: false,
             needs_home: None,
-            keeps_sockets: false,
+            sockets: Default::default(),
             users: Default::default(),
             queues: Default::default(),
             is_held: false,
@@ -508,7 +507,9 @@ impl Home {
                 timeout_ms,
                 is_restless,
                 is_plain,
+                relatives,
             }) => {
+                self.sockets.relatives = relatives;
                 let how = How { dry_run, manner, is_restless, is_plain };
                 return Ok(self.order_move(id, target, how, Duration::from_millis(timeout_ms)));
             }

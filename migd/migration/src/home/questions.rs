@@ -11,6 +11,7 @@ use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use std::collections::BTreeSet;
 use std::os::fd::AsFd;
+use std::sync::atomic::Ordering;
 
 impl Home {
     /// Answers a guest's question. Guests that are frozen for their way home get no answer: they make their calls again.
@@ -23,6 +24,7 @@ impl Home {
         let Place::Away(away) = &self.place else { return };
         let (host, is_known) = (away.host.clone(), away.family.contains(&pid));
         if host.number == connection {
+            let moves_bytes = matches!(&question, Question::Socket { request, .. } if request.moves_bytes());
             let reply = match (question, &self.view) {
                 _ if !is_known => Err(Errno::ESRCH),
                 (Question::Flush(handle), Some(view)) => match flush::begin(view, handle, host.clone(), id) {
@@ -31,6 +33,11 @@ impl Home {
                 },
                 (question, _) => self.reply(pid, question),
             };
+            if let Some(reply) = reply.as_ref().ok().filter(|_| moves_bytes) {
+                host.traffic
+                    .bytes
+                    .fetch_add(reply.result.max(reply.bytes.len() as i64) as u64, Ordering::Relaxed);
+            }
             // A guest that gets a lock must find what its last holder has written.
             self.view.iter().for_each(|view| view.tell_changes());
             host.answer(id, reply.unwrap_or_else(Reply::refused));

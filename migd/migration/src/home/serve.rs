@@ -108,6 +108,7 @@ impl Home {
             timeout_ms,
             is_restless: false,
             is_plain: false,
+            relatives: Vec::new(),
         };
         self.put_off.push_back(Event::Order(order));
     }

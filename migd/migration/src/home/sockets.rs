@@ -3,9 +3,9 @@
 use super::outsiders::Shareable;
 use super::peer::Host;
 use super::{Home, How, MoveError};
-use crate::messages::session::{Reply, ToHost, WITH_HOME_SOCKETS};
+use crate::messages::session::{Reply, ToHost, WITH_HOME_TCP};
 use crate::preflight;
-use crate::syscalls::{AT_HOME_ONLY, SocketRequest};
+use crate::syscalls::{AT_HOME_ONLY, Sent, SocketRequest};
 use api::Blocker;
 use checkpoint::image::{FileKind, ProcessImage};
 use checkpoint::inspect::sockets::staying;
@@ -15,7 +15,7 @@ use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, recv};
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-/// Most bytes that a guest receives in one call. A stream with the usual buffer holds fewer.
+/// Most bytes that a guest receives in one answer.
 const MOST_RECEIVED: usize = 256 << 10;
 /// Options that are plain values, and that a question does not change.
 const OPTIONS: [i32; 7] = [
@@ -27,11 +27,27 @@ const OPTIONS: [i32; 7] = [
     libc::SO_ACCEPTCONN,
     libc::SO_PEERCRED,
 ];
+/// Options that programs set between their messages, and that need no rights.
+const SETTABLE: [(i32, i32); 4] = [
+    (libc::IPPROTO_TCP, libc::TCP_NODELAY),
+    (libc::IPPROTO_TCP, libc::TCP_CORK),
+    (libc::IPPROTO_TCP, libc::TCP_QUICKACK),
+    (libc::SOL_SOCKET, libc::SO_KEEPALIVE),
+];
+
+/// What decides about sockets that stay.
+#[derive(Default)]
+pub(super) struct Staying {
+    /// The other processes of the job, as the last order to move has named them.
+    pub relatives: Vec<i32>,
+    /// If sockets stay: the version of the protocol that a host needs for them.
+    version: Option<u32>,
+}
 
 fn blocked(why: &str) -> MoveError {
     MoveError::Blocked(vec![Blocker {
         kind: "fd".into(),
-        what: format!("a Unix socket to another process, {why}"),
+        what: format!("a socket to another process, {why}"),
     }])
 }
 
@@ -39,10 +55,8 @@ impl Home {
     /// Tells the target of a move if sockets or positions of files stay, as its guests need another filter then.
     pub(super) fn announce_what_stays(&self, target: &Host) -> Result<(), MoveError> {
         self.announce_positions(target);
-        if !self.keeps_sockets {
-            return Ok(());
-        }
-        if target.link.version() < WITH_HOME_SOCKETS {
+        let Some(version) = self.sockets.version else { return Ok(()) };
+        if target.link.version() < version {
             return Err(blocked("which the older migd of that node cannot serve"));
         }
         // If the host is lost, its link tells that.
@@ -52,12 +66,13 @@ impl Home {
 
     /// Has the sockets of frozen processes that stay be treated like pipes to others.
     pub(super) fn leave_sockets(&self, images: &mut [ProcessImage]) -> Result<(), MoveError> {
-        let staying = staying::among(
-            &images.iter().map(|image| (image.pid, &image.files)).collect::<Vec<_>>(),
-            self.keeps_sockets,
-        );
-        if !staying.is_empty() && !self.keeps_sockets {
+        let tables: Vec<_> = images.iter().map(|image| (image.pid, &image.files)).collect();
+        let mut staying = staying::among(&tables, self.sockets.version.is_some());
+        if !staying.is_empty() && self.sockets.version.is_none() {
             return Err(blocked("which it has made during the move"));
+        }
+        if self.sockets.version >= Some(WITH_HOME_TCP) {
+            staying.extend(staying::of_tcp(&tables, &self.sockets.relatives));
         }
         for file in images.iter_mut().flat_map(|image| &mut image.files.files) {
             if matches!(file.kind, FileKind::Socket { .. }) && staying.contains(&file.stat.1) {
@@ -70,15 +85,16 @@ impl Home {
     /// Looks for blockers of a job that runs at home, and notes whether sockets are to stay when it leaves.
     pub(super) fn check_leaving(&mut self, how: How) -> Result<Shareable, MoveError> {
         if how.is_plain {
-            self.keeps_sockets = false;
+            self.sockets.version = None;
             return Ok(Shareable::default());
         }
-        let (found, blockers) = preflight::inspect(self.args.pid).map_err(MoveError::failed)?;
+        let (found, blockers) =
+            preflight::inspect(self.args.pid, &self.sockets.relatives).map_err(MoveError::failed)?;
         if !blockers.is_empty() {
             return Err(MoveError::Blocked(blockers));
         }
-        self.keeps_sockets = preflight::keeps_sockets(&found);
-        match self.keeps_sockets && self.checkpoints.are_planned() {
+        self.sockets.version = preflight::version_for_sockets(&found, &self.sockets.relatives);
+        match self.sockets.version.is_some() && self.checkpoints.are_planned() {
             true => Err(blocked("which a job with checkpoints cannot use away; files and pipes it can")),
             false => Ok(Shareable::of_found(&found)),
         }
@@ -87,7 +103,12 @@ impl Home {
 
 /// Carries out a guest's request.
 pub(super) fn answer(view: &HomeView, file: BorrowedFd<'_>, request: SocketRequest) -> Result<Reply, Errno> {
-    let kind = socket::number(file, libc::SOL_SOCKET, libc::SO_TYPE)?;
+    let is_stream = socket::number(file, libc::SOL_SOCKET, libc::SO_TYPE)? == libc::SOCK_STREAM;
+    let send = |sent: &Sent| match view.send(file, &sent.bytes, sent.owner, sent.person) {
+        // The signal that goes with this error is left to the kernel.
+        Err(Errno::EPIPE) if is_stream => Err(AT_HOME_ONLY),
+        length => length.map(|length| Reply::number(length as i64)),
+    };
     let bytes = match request {
         SocketRequest::Name => socket::name(file)?,
         SocketRequest::PeerName => socket::peer_name(file)?,
@@ -95,25 +116,26 @@ pub(super) fn answer(view: &HomeView, file: BorrowedFd<'_>, request: SocketReque
             socket::option(file, libc::SOL_SOCKET, name, size_of::<libc::ucred>())?
         }
         SocketRequest::Shutdown(how) => socket::shutdown(file, how).map(|()| Vec::new())?,
-        SocketRequest::Send { owner, person, bytes } if kind == libc::SOCK_DGRAM => {
-            return view.send(file, &bytes, owner, person).map(|sent| Reply::number(sent as i64));
+        SocketRequest::Send(sent) if !is_stream || is_sent_whole(file, sent.bytes.len()) => {
+            return send(&sent);
         }
-        SocketRequest::Send { owner, person, bytes } if is_sent_whole(file, bytes.len()) => {
-            return match view.send(file, &bytes, owner, person) {
-                // The signal that goes with this error is left to the kernel.
-                Err(Errno::EPIPE) => Err(AT_HOME_ONLY),
-                sent => sent.map(|sent| Reply::number(sent as i64)),
-            };
+        SocketRequest::SendPart { sent, is_all } if is_stream || is_all => return send(&sent),
+        SocketRequest::Receive { most, peeks } if is_stream => receive(file, most as usize, peeks)?,
+        SocketRequest::ReceivePart { most } if is_stream => {
+            let bytes = receive(file, MOST_RECEIVED.min(most as usize), false)?;
+            let has_more =
+                bytes.len() == MOST_RECEIVED && socket::queued(file, false).is_ok_and(|left| left > 0);
+            return Ok(Reply { result: has_more.into(), bytes });
         }
-        SocketRequest::Receive { most, peeks } if kind == libc::SOCK_STREAM => {
-            receive(file, most as usize, peeks)?
+        SocketRequest::SetOption { level, name, value } if SETTABLE.contains(&(level, name)) => {
+            socket::set_option(file, level, name, &value.to_ne_bytes()).map(|()| Vec::new())?
         }
         _ => return Err(AT_HOME_ONLY),
     };
     Ok(Reply { result: 0, bytes })
 }
 
-/// Whether a stream takes all of so many bytes or none, as they fit into one buffer (`unix_stream_sendmsg`, net/unix/af_unix.c).
+/// Whether a Unix stream takes all of so many bytes or none, as they fit into one buffer (`unix_stream_sendmsg`, net/unix/af_unix.c).
 fn is_sent_whole(file: BorrowedFd<'_>, length: usize) -> bool {
     length <= 32 << 10
         && socket::number(file, libc::SOL_SOCKET, libc::SO_SNDBUF)
@@ -123,7 +145,7 @@ fn is_sent_whole(file: BorrowedFd<'_>, length: usize) -> bool {
 /// The next bytes of a stream, unless descriptors or credentials come with them.
 fn receive(file: BorrowedFd<'_>, most: usize, peeks: bool) -> Result<Vec<u8>, Errno> {
     // A look would move the program's own offset for looks.
-    if socket::number(file, libc::SOL_SOCKET, libc::SO_PEEK_OFF)? >= 0 {
+    if socket::number(file, libc::SOL_SOCKET, libc::SO_PEEK_OFF).is_ok_and(|offset| offset >= 0) {
         return Err(AT_HOME_ONLY);
     }
     let mut next = socket_message::peek(file, most.min(MOST_RECEIVED + 1), 0)?;

@@ -42,6 +42,9 @@ pub enum HomeOrder {
         /// The daemon has just found that ([`crate::preflight::Look::is_plain`]).
         #[serde(default)]
         is_plain: bool,
+        /// The other processes of the job.
+        #[serde(default)]
+        relatives: Vec<i32>,
     },
     /// Call a migration off. If it is not committed, it fails, and the process runs on where it was.
     Cancel {

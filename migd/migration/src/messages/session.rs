@@ -27,7 +27,9 @@ use std::collections::BTreeSet;
 
 /// Version of these messages. Two shepherds speak the newest that both know ([`crate::transport::link::Link::version`]).
 /// So a new version adds messages at the ends of the lists, and changes none.
-pub const VERSION: u32 = 48;
+pub const VERSION: u32 = 49;
+/// The first version in which TCP sockets stay at home.
+pub const WITH_HOME_TCP: u32 = 49;
 /// The first version that has [`ToHost::SharesPositions`].
 pub const WITH_SEEKS: u32 = 48;
 /// The first version that has [`ToHome::Effort`].
@@ -615,13 +617,11 @@ impl Question {
     /// The first version of the protocol that has the question.
     pub fn first_version(&self) -> u32 {
         match self {
-            Question::Socket { request: SocketRequest::Receive { .. }, .. } => 47,
+            Question::Socket { request, .. } => request.first_version(),
             Question::MakesPolledUring(_) => 37,
             Question::Widen { .. } | Question::Narrow { .. } => 32,
             Question::Queue { .. } => WITH_QUEUES,
-            Question::Flush(_)
-            | Question::Socket { .. }
-            | Question::Errand { errand: Errand::Ipc(_), .. } => 28,
+            Question::Flush(_) | Question::Errand { errand: Errand::Ipc(_), .. } => 28,
             Question::MakesUring(_) | Question::HasMultipath => 27,
             Question::Address(AddressRequest::Release(_)) => WITH_RELEASE,
             _ => OLDEST,
@@ -645,11 +645,7 @@ impl Question {
                 | Question::Address(AddressRequest::Release(_))
                 | Question::Errand { .. }
                 | Question::Queue { .. }
-                | Question::Socket {
-                    request: SocketRequest::Send { .. } | SocketRequest::Receive { .. },
-                    ..
-                }
-        )
+        ) || matches!(self, Question::Socket { request, .. } if request.moves_bytes())
     }
 }
 

@@ -290,8 +290,15 @@ impl Rule {
                 | What::Settings
                 | What::FileSystem
                 | What::Uring
-        ) && ![libc::SYS_recvfrom, libc::SYS_recvmsg, libc::SYS_recvmmsg, libc::SYS_sendfile]
-            .contains(&self.nr)
+        ) && ![
+            libc::SYS_accept,
+            libc::SYS_accept4,
+            libc::SYS_recvfrom,
+            libc::SYS_recvmsg,
+            libc::SYS_recvmmsg,
+            libc::SYS_sendfile,
+        ]
+        .contains(&self.nr)
     }
 
     /// Whether the call's first argument is a socket.
@@ -311,6 +318,7 @@ pub const RULES: &[Rule] = rules! {
     "sendfile" libc::SYS_sendfile, Always, CopyBytes;
     "socket" libc::SYS_socket, UnlessIs(0, libc::AF_UNIX as u32), Network;
     "connect" libc::SYS_connect, Always, Network;
+    "accept" libc::SYS_accept, Always, HomeSocket;
     "sendto" libc::SYS_sendto, HasAddress(4), Network;
     "recvfrom" libc::SYS_recvfrom, Always, HomeSocket;
     "sendmsg" libc::SYS_sendmsg, Always, Network;
@@ -427,6 +435,7 @@ pub const RULES: &[Rule] = rules! {
     "move_pages" libc::SYS_move_pages, UnlessSelfOrZero(0), OwnThread(0);
     "timerfd_create" libc::SYS_timerfd_create, In(0, ALARMS), Retreat;
     "fallocate" libc::SYS_fallocate, In(1, FALLOCATE), Retreat;
+    "accept4" libc::SYS_accept4, Always, HomeSocket;
     "inotify_init1" libc::SYS_inotify_init1, Always, NewWatcher;
     "rt_tgsigqueueinfo" libc::SYS_rt_tgsigqueueinfo, UnlessSelf(0), Relative;
     "perf_event_open" libc::SYS_perf_event_open, Always, Retreat;

@@ -71,6 +71,12 @@ impl<'a> Sleep<'a> {
         self.pause = (self.pause * 2).min(LONGEST_PAUSE);
     }
 
+    /// Notes that the call has moved so many bytes. A freeze ends it with their number, and has its thread make a call for the rest.
+    pub fn has_moved(&mut self, bytes: u64) {
+        self.shared.waiting().asleep.insert(self.call.id, Answer::Value(bytes as i64));
+        self.pause = FIRST_PAUSE;
+    }
+
     /// Makes a pause for a call that would sleep at home. An error: a signal has ended the call, with `interrupted`.
     pub fn nap(&mut self, interrupted: Answer) -> Result<(), Outcome> {
         self.since.get_or_insert_with(Instant::now);
