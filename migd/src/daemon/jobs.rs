@@ -389,7 +389,7 @@ impl Jobs {
             return;
         }
         let from = std::mem::replace(&mut process.node, node.to_string());
-        (process.moved_at, process.is_cut_off) = (Some(now), false);
+        (process.moved_at, process.is_cut_off, process.is_retreating) = (Some(now), false, false);
         process.recount();
         if process.kept.visited.last().map(String::as_str) != Some(node)
             && process.kept.visited.len() < MAX_VISITED
@@ -571,6 +571,10 @@ impl Jobs {
     /// start.
     pub fn retreated(&mut self, pid: i32, reason: &str, now: Instant, uptime_ms: u64) {
         let Some(process) = self.processes.get_mut(&pid) else { return };
+        // A waiting call is told again after each stop on its way home.
+        if std::mem::replace(&mut process.is_retreating, true) {
+            return process.stay_until = process.stay_until.max(Some(now + RETREAT_STAY));
+        }
         process.returns.seen(uptime_ms);
         let was_away = process.moved_at.map_or(Duration::ZERO, |at| now.saturating_duration_since(at));
         let has_paid = |move_ms: f64| was_away.as_secs_f64() * 1000.0 > PAYS * move_ms.max(LEAST_MOVE_MS);

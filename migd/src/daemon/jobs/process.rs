@@ -101,6 +101,8 @@ pub struct Process {
     pub first_node: Option<String>,
     /// The balancer leaves the process alone until then.
     pub stay_until: Option<Instant>,
+    /// The process has asked to come home since its last move.
+    pub is_retreating: bool,
     /// How often the process came home for a call. After a long time away, the count begins anew.
     pub retreats: u32,
     /// Number of threads that want to run, decayed.
@@ -208,6 +210,7 @@ impl Process {
             first_node: None,
             shown: Average::of_nothing(),
             stay_until: None,
+            is_retreating: false,
             retreats: 0,
             demand: Average::default(),
             demand_seen: None,

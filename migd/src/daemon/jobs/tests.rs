@@ -165,7 +165,7 @@ fn use_of_cpu_and_retreats() {
     assert!((process.cpu_pct - 100.0).abs() < 1.0);
     jobs.retreated(10, "fork", now, 0);
     jobs.retreated(10, "fork", now, 0);
-    assert_eq!(jobs.processes[&10].stay_until, Some(now + Duration::from_secs(10)));
+    assert_eq!(jobs.processes[&10].stay_until, Some(now + Duration::from_secs(5)), "it is one retreat");
     let mut stay_after = |away_secs, cost_ms| {
         jobs.arrived(10, "n1", None, now);
         jobs.arrived(10, "n2", Some(Took { freeze_ms: 3.0, cost_ms }), now);
