@@ -2,10 +2,13 @@
 //! tests say so and are skipped.
 
 use checkpoint::tracee::Tracee;
+use linux::proc::status::Status;
+use linux::seccomp::{self, Answer};
 use migration::messages::session::{IdentityQuestion, Reply};
 use migration::sandbox::Kin;
 use migration::syscalls::{self, Supervisor, SupervisorHooks};
 use std::io::{self, BufRead, BufReader, Write};
+use std::os::fd::{AsFd, OwnedFd};
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -84,16 +87,20 @@ impl Victim {
         self.answers.recv_timeout(Duration::from_secs(20)).expect("it answers")
     }
 
-    fn supervise(&self) -> (Supervisor, Arc<Home>, Receiver<String>) {
+    fn filter(&self) -> OwnedFd {
         let mut tracee = Tracee::freeze(self.pid()).expect("freezes");
         tracee.install_stub(&[]).expect("a stub");
         // The process' parent, group and session here are not those at home, so home is asked for them.
         let home = Kin { pid: self.pid(), ..Kin::default() };
         let listener = syscalls::install(&mut tracee, &home, &Default::default()).expect("a filter");
+        tracee.thaw().expect("thaws");
+        listener
+    }
+
+    fn supervise(&self) -> (Supervisor, Arc<Home>, Receiver<String>) {
         let (sender, retreats) = channel();
         let home = Arc::new(Home { retreats: Mutex::new(sender), deaf: AtomicBool::new(false) });
-        let supervisor = Supervisor::start(listener, self.pid(), home.clone()).expect("starts");
-        tracee.thaw().expect("thaws");
+        let supervisor = Supervisor::start(self.filter(), self.pid(), home.clone()).expect("starts");
         (supervisor, home, retreats)
     }
 }
@@ -223,4 +230,43 @@ fn freezes_and_calls_of_many_threads_do_not_miss_each_other() {
     }
     assert_eq!(victim.ask("set(got)"), "{777}");
     assert!(retreats.try_recv().is_err());
+}
+
+/// A freeze lets a thread run on that it finds in the vDSO.
+#[test]
+fn a_call_behind_a_look_at_the_clock_gets_its_answer_in_a_freeze() {
+    if unprivileged() {
+        return;
+    }
+    let mut victim = Victim::start();
+    let (supervisor, ..) = victim.supervise();
+    let work = "got.append([time.monotonic() for _ in range(200)] and os.getppid())";
+    assert_eq!(
+        victim.ask(&format!(
+            "threading.Thread(target=lambda:[{work} for _ in iter(int,1)],daemon=True).start()"
+        )),
+        "None"
+    );
+    for _ in 0..500 {
+        supervisor.freeze().expect("freezes").thaw().expect("thaws");
+        std::thread::sleep(Duration::from_micros(200));
+    }
+    assert_eq!(victim.ask("set(got)"), "{777}");
+}
+
+#[test]
+fn a_deepened_sleep_ends_only_with_its_answer() {
+    if unprivileged() {
+        return;
+    }
+    let mut victim = Victim::start();
+    let listener = victim.filter();
+    victim.tell("os.getppid()");
+    let call = seccomp::receive(listener.as_fd()).expect("it calls");
+    let fds = linux::proc::fds(victim.pid());
+    seccomp::deepen_sleep(listener.as_fd(), call.id);
+    let mut states = std::iter::repeat_with(|| Status::read(call.tid).expect("it lives").state());
+    assert_eq!((states.find(|&state| state != 'R'), linux::proc::fds(victim.pid())), (Some('D'), fds));
+    seccomp::answer(listener.as_fd(), call.id, Answer::Value(5)).expect("it waits");
+    assert_eq!(victim.answers.recv().expect("it answers"), "5");
 }

@@ -20,7 +20,8 @@ def receive(length, read):
 
 
 def by_send(length):
-    assert theirs.send(receive(length, theirs.recv)) == length
+    sent = theirs.send(receive(length, theirs.recv))
+    assert sent == length, (sent, length, os.get_blocking(theirs.fileno()))
 
 
 def by_sendmsg(length):

@@ -142,7 +142,6 @@ pub fn answer_with_file(
     file: BorrowedFd<'_>,
     cloexec: bool,
 ) -> Result<(), Errno> {
-    const IOCTL_ADDFD: libc::c_ulong = 0x4018_2103;
     let request = libc::seccomp_notif_addfd {
         id,
         flags: libc::SECCOMP_ADDFD_FLAG_SEND as u32,
@@ -150,6 +149,21 @@ pub fn answer_with_file(
         newfd: 0,
         newfd_flags: if cloexec { libc::O_CLOEXEC as u32 } else { 0 },
     };
+    add_file(listener, request)
+}
+
+/// Makes sure that a waiting call gets its answer. Before Linux 6.18, a signal or a tracer's stop that crosses the answer has
+/// the kernel drop it and repeat the call (`should_sleep_killable`, kernel/seccomp.c). A thread that has been woken once sleeps
+/// on in a way that only a kill ends, so it is woken for a descriptor that it cannot take.
+pub fn deepen_sleep(listener: BorrowedFd<'_>, id: u64) {
+    let (flags, srcfd) = (libc::SECCOMP_ADDFD_FLAG_SETFD as u32, listener.as_raw_fd() as u32);
+    // No limit of descriptors allows this number.
+    let request = libc::seccomp_notif_addfd { id, flags, srcfd, newfd: i32::MAX as u32, newfd_flags: 0 };
+    while add_file(listener, request) == Err(Errno::EINTR) {}
+}
+
+fn add_file(listener: BorrowedFd<'_>, request: libc::seccomp_notif_addfd) -> Result<(), Errno> {
+    const IOCTL_ADDFD: libc::c_ulong = 0x4018_2103;
     // SAFETY: the request reads a `struct seccomp_notif_addfd`, which outlives the call.
     Errno::result(unsafe { libc::ioctl(listener.as_raw_fd(), IOCTL_ADDFD, &raw const request) }).map(drop)
 }

@@ -52,7 +52,7 @@ pub use killed::goes_on;
 pub(crate) use killed::pass_end_on;
 pub use new_threads::NewThread;
 pub use offspring::Offspring;
-pub use one_thread::{Stopping, set_supervision};
+pub use one_thread::{Stopping, Turn, set_supervision};
 pub use pause::Pause;
 pub use seizing::{Seizing, Yielding};
 pub use stops::is_continued;
@@ -182,9 +182,9 @@ impl Tracee {
         Tracee::freeze_with(pid, &mut |_| {})
     }
 
-    /// Like [`Tracee::freeze`], but calls `interrupted` with each TID once its thread has been asked to stop. Whoever
-    /// holds the thread up in the kernel (a seccomp notification) can then let it go.
-    pub fn freeze_with(pid: i32, interrupted: &mut dyn FnMut(i32)) -> Result<Tracee, TraceeError> {
+    /// Like [`Tracee::freeze`], but tells `interrupted` of each [`Turn`]. Whoever
+    /// holds a thread up in the kernel (a seccomp notification) can then let it go.
+    pub fn freeze_with(pid: i32, interrupted: &mut dyn FnMut(Turn)) -> Result<Tracee, TraceeError> {
         Tracee::freeze_within(pid, STOP_LIMIT, interrupted)
     }
 
@@ -192,7 +192,7 @@ impl Tracee {
     pub fn freeze_within(
         pid: i32,
         patience: Duration,
-        interrupted: &mut dyn FnMut(i32),
+        interrupted: &mut dyn FnMut(Turn),
     ) -> Result<Tracee, TraceeError> {
         let process = pid;
         let pid = linux::proc::face(process);
@@ -202,6 +202,7 @@ impl Tracee {
         let frozen = tracee.seize_all(patience, interrupted, &mut under_way);
         if frozen.is_err() {
             pass_end_on(process);
+            interrupted(Turn::GivesUp);
             // Threads that stand are let go with the tracee.
             under_way.into_iter().for_each(tasks::let_go);
         }
@@ -235,7 +236,7 @@ impl Tracee {
     fn seize_all(
         &mut self,
         patience: Duration,
-        interrupted: &mut dyn FnMut(i32),
+        interrupted: &mut dyn FnMut(Turn),
         under_way: &mut BTreeSet<i32>,
     ) -> Result<(), TraceeError> {
         let pid = self.pid;
@@ -257,7 +258,7 @@ impl Tracee {
             let mut interrupt = |asked: &[i32]| {
                 for &tid in &asked[std::mem::replace(&mut done, asked.len())..] {
                     ptrace::interrupt(tid).map_err(|e| TraceeError::kernel("PTRACE_INTERRUPT", tid, e))?;
-                    interrupted(tid);
+                    interrupted(Turn::Stops(tid));
                 }
                 Ok(())
             };
@@ -289,7 +290,7 @@ impl Tracee {
                 if let Some(None) = stopped
                     && let Some(vdso) = *vdso.get_or_insert_with(|| Vdso::of(pid))
                 {
-                    stopped = vdso.let_out(tid, deadline)?;
+                    stopped = vdso.let_out(tid, deadline, interrupted)?;
                 }
                 if stopped.is_some() && !is_open {
                     // If the process was about to call execve(2), the memory opened before belongs to the program that

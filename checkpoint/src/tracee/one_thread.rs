@@ -6,11 +6,22 @@ use linux::ptrace;
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
+/// What a tracer does with a thread on the way to its stop.
+#[derive(Debug, Clone, Copy)]
+pub enum Turn {
+    /// The thread has been interrupted, and stops before it runs its program again.
+    Stops(i32),
+    /// The thread is about to run on for a moment, in which it may make calls.
+    Runs(i32),
+    /// The stop has failed, and all threads are about to run on.
+    GivesUp,
+}
+
 /// How long to wait for one thread before another is tried.
 const PATIENCE: Duration = Duration::from_millis(100);
 
-/// Stops threads, and calls its argument with each TID once that thread has been asked to stop.
-pub type Stopping<'a> = dyn FnMut(&mut dyn FnMut(i32)) -> Result<Tracee, TraceeError> + 'a;
+/// Stops threads, and tells its argument of each [`Turn`].
+pub type Stopping<'a> = dyn FnMut(&mut dyn FnMut(Turn)) -> Result<Tracee, TraceeError> + 'a;
 /// Makes a stop, and lets go the calls in which a supervisor keeps the interrupted threads (seccomp_unotify(2)).
 type Supervision = Box<dyn Fn(&mut Stopping<'_>) -> Result<Tracee, TraceeError>>;
 
@@ -28,11 +39,11 @@ impl Tracee {
     /// Stops thread `tid` of a process, and no other. The result is for [`Tracee::call_without_stub`] and
     /// [`Tracee::thaw`] only.
     pub(crate) fn hold_one(pid: i32, tid: i32) -> Result<Tracee, TraceeError> {
-        let mut stop = |interrupted: &mut dyn FnMut(i32)| Tracee::hold_one_with(pid, tid, interrupted);
+        let mut stop = |interrupted: &mut dyn FnMut(Turn)| Tracee::hold_one_with(pid, tid, interrupted);
         SUPERVISION.with_borrow(|supervision| supervision(&mut stop))
     }
 
-    fn hold_one_with(pid: i32, tid: i32, interrupted: &mut dyn FnMut(i32)) -> Result<Tracee, TraceeError> {
+    fn hold_one_with(pid: i32, tid: i32, interrupted: &mut dyn FnMut(Turn)) -> Result<Tracee, TraceeError> {
         let mut tracee = Tracee::of(pid, tasks::open_mem(pid)?);
         let seizing = Seizing::begin();
         match tasks::seize(pid, tid, &seizing, &mut || Ok(()))? {
@@ -40,6 +51,9 @@ impl Tracee {
             Seized::Gone | Seized::Ended => return Err(TraceeError::Died { tid }),
         }
         let stopped = tracee.stop_one(tid, seizing, interrupted);
+        if stopped.is_err() {
+            interrupted(Turn::GivesUp);
+        }
         if stopped.is_err() && tracee.threads.is_empty() {
             tasks::let_go(tid);
         }
@@ -50,11 +64,11 @@ impl Tracee {
         &mut self,
         tid: i32,
         seizing: Seizing,
-        interrupted: &mut dyn FnMut(i32),
+        interrupted: &mut dyn FnMut(Turn),
     ) -> Result<(), TraceeError> {
         ptrace::interrupt(tid).map_err(|e| TraceeError::kernel("PTRACE_INTERRUPT", tid, e))?;
         drop(seizing);
-        interrupted(tid);
+        interrupted(Turn::Stops(tid));
         match tasks::wait_for_stop(tid, Instant::now() + PATIENCE)? {
             None => return Err(TraceeError::Died { tid }),
             Some(group) => self.group_stop = group,

@@ -5,7 +5,7 @@
 //! wrong, or ends in SIGBUS. A call of the vDSO takes less than a microsecond, so the thread runs on for a moment.
 
 use super::tasks;
-use super::{TraceeError, cpu_clocks};
+use super::{TraceeError, Turn, cpu_clocks};
 use linux::proc;
 use linux::process_vm;
 use linux::ptrace::{self, Regs};
@@ -91,7 +91,12 @@ impl Vdso {
 
     /// Lets a thread that has just been stopped run on until it stands outside the vDSO. Returns its last stop, as
     /// [`tasks::wait_for_stop`] does.
-    pub fn let_out(self, tid: i32, deadline: Instant) -> Result<Option<Option<u8>>, TraceeError> {
+    pub fn let_out(
+        self,
+        tid: i32,
+        deadline: Instant,
+        tell: &mut dyn FnMut(Turn),
+    ) -> Result<Option<Option<u8>>, TraceeError> {
         let at = |operation| move |errno| TraceeError::kernel(operation, tid, errno);
         let (mut run_for, mut before, mut in_handler) = (SHORTEST, None, 0);
         let begun = Instant::now();
@@ -114,6 +119,7 @@ impl Vdso {
                 break;
             }
             let seizing = super::Seizing::begin();
+            tell(Turn::Runs(tid));
             ptrace::cont(tid, 0).map_err(at("PTRACE_CONT"))?;
             if !has_run {
                 run_for = if run_for < LONGEST { run_for * 2 } else { SHORTEST };
@@ -122,6 +128,7 @@ impl Vdso {
             std::thread::sleep(run_for);
             ptrace::interrupt(tid).map_err(at("PTRACE_INTERRUPT"))?;
             drop(seizing);
+            tell(Turn::Stops(tid));
             match tasks::wait_for_stop(tid, deadline)? {
                 Some(None) => {}
                 other => return Ok(other),

@@ -15,7 +15,7 @@ pub(crate) enum MoveError {
     Node(String),
     #[error("{0}")]
     Failed(String),
-    /// The target had made ready for other processes or working directories than those that were frozen.
+    /// The target had made ready for other processes, working directories or sockets than those that were frozen.
     #[error("its processes changed just before the freeze")]
     Unsettled,
     #[error("the time given for the move is over")]

@@ -67,13 +67,13 @@ impl Home {
     /// Has the sockets of frozen processes that stay be treated like pipes to others.
     pub(super) fn leave_sockets(&self, images: &mut [ProcessImage]) -> Result<(), MoveError> {
         let tables: Vec<_> = images.iter().map(|image| (image.pid, &image.files)).collect();
-        let mut staying = staying::among(&tables, self.sockets.version.is_some());
-        if !staying.is_empty() && self.sockets.version.is_none() {
-            return Err(blocked("which it has made during the move"));
+        let Staying { relatives, version } = &self.sockets;
+        let (unix, tcp) = (staying::among(&tables, version.is_some()), staying::of_tcp(&tables, relatives));
+        // Workers connect just after their start, when the balancer moves them. The next attempt knows of these sockets.
+        if !unix.is_empty() && version.is_none() || !tcp.is_empty() && *version < Some(WITH_HOME_TCP) {
+            return Err(MoveError::Unsettled);
         }
-        if self.sockets.version >= Some(WITH_HOME_TCP) {
-            staying.extend(staying::of_tcp(&tables, &self.sockets.relatives));
-        }
+        let staying = &unix | &tcp;
         for file in images.iter_mut().flat_map(|image| &mut image.files.files) {
             if matches!(file.kind, FileKind::Socket { .. }) && staying.contains(&file.stat.1) {
                 file.kind = FileKind::Pipe { internal: false };

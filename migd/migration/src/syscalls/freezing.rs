@@ -1,7 +1,7 @@
 //! Lets calls that wait for the supervisor go when their threads are frozen.
 
 use super::{Shared, Supervisor, policy};
-use checkpoint::tracee::{Pause, Stopping, Tracee, TraceeError, set_supervision};
+use checkpoint::tracee::{Pause, Stopping, Tracee, TraceeError, Turn, set_supervision};
 use linux::seccomp::{self, Answer, Call};
 use std::collections::{HashMap, HashSet};
 use std::os::fd::AsFd;
@@ -16,7 +16,7 @@ pub(super) struct Waiting {
     pub asleep: HashMap<u64, Answer>,
     /// Threads whose sleep the present freeze has ended.
     woken: HashSet<i32>,
-    /// Threads that have been interrupted during a freeze. They cannot run before the freeze is over, so a
+    /// Threads that have been interrupted during a freeze. They stop before they run again, so a
     /// call of theirs that is taken meanwhile was made before.
     interrupted: Option<HashSet<i32>>,
 }
@@ -53,7 +53,7 @@ fn stop_with<'a>(
     stop: &mut Stopping<'_>,
 ) -> Result<Tracee, TraceeError> {
     let freezing: Vec<Freezing<'_>> = supervisors.map(|shared| Freezing::begin(shared)).collect();
-    let mut tracee = stop(&mut |tid| freezing.iter().for_each(|freezing| freezing.0.let_go(tid)))?;
+    let mut tracee = stop(&mut |turn| freezing.iter().for_each(|freezing| freezing.follow(turn)))?;
     let has_slept = |tid| freezing.iter().any(|freezing| freezing.0.waiting().woken.contains(&tid));
     tracee.repeat_undecided(|tid, nr| is_told(nr) && !has_slept(tid));
     Ok(tracee)
@@ -78,6 +78,15 @@ impl Freezing<'_> {
     fn begin(shared: &Shared) -> Freezing<'_> {
         shared.waiting().interrupted = Some(HashSet::new());
         Freezing(shared)
+    }
+
+    fn follow(&self, turn: Turn) {
+        match turn {
+            Turn::Stops(tid) => self.0.let_go(tid),
+            // The kernel repeats a call only on its way through a stop. Without one, the program would get the code for that as an error.
+            Turn::Runs(tid) => self.0.waiting().interrupted.iter_mut().for_each(|all| _ = all.remove(&tid)),
+            Turn::GivesUp => self.0.waiting().interrupted = None,
+        }
     }
 }
 

@@ -313,7 +313,7 @@ impl Shared {
                 reply => reply,
             };
             let next = reply.and_then(|reply| transfer.advance(&reply));
-            if next.is_ok() {
+            if matches!(next, Ok(Next::Part | Next::Wait)) {
                 sleep.has_moved(transfer.done);
             }
             match next {

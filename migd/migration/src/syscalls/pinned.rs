@@ -39,6 +39,13 @@ impl Shared {
         }
     }
 
+    /// Keeps the kernel from repeating a call that has had an effect.
+    pub(super) fn secure_answer(&self, call: &Call) {
+        if linux::kernel::version() < (6, 18) {
+            seccomp::deepen_sleep(self.listener.as_fd(), call.id);
+        }
+    }
+
     /// Pins a call. `None`: it has been let go.
     pub(super) fn pin(&self, call: &Call) -> Option<Pinned<'_>> {
         let mut waiting = self.waiting();
@@ -58,6 +65,7 @@ impl Pinned<'_> {
     /// Ends the call.
     pub fn answer(mut self, answer: Answer) {
         if let Some(call) = self.call.take() {
+            self.shared.secure_answer(&call);
             // ENOENT: the thread was killed.
             let _ = seccomp::answer(self.shared.listener.as_fd(), call.id, answer);
         }

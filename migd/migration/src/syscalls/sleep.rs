@@ -73,6 +73,7 @@ impl<'a> Sleep<'a> {
 
     /// Notes that the call has moved so many bytes. A freeze ends it with their number, and has its thread make a call for the rest.
     pub fn has_moved(&mut self, bytes: u64) {
+        self.shared.secure_answer(self.call);
         self.shared.waiting().asleep.insert(self.call.id, Answer::Value(bytes as i64));
         self.pause = FIRST_PAUSE;
     }
