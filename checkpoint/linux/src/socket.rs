@@ -120,6 +120,11 @@ pub fn delivered_per_sec(socket: BorrowedFd<'_>) -> Option<u64> {
     info(socket, 160).map(u64::from_ne_bytes).filter(|rate| *rate > 0)
 }
 
+/// The segments with data that a TCP connection has received and sent (`tcpi_data_segs_in` and `_out`, include/uapi/linux/tcp.h).
+pub fn segments(socket: BorrowedFd<'_>) -> Option<[u32; 2]> {
+    Some([info(socket, 152)?, info(socket, 156)?].map(u32::from_ne_bytes))
+}
+
 /// A field of `struct tcp_info`.
 fn info<const N: usize>(socket: BorrowedFd<'_>, at: usize) -> Option<[u8; N]> {
     let info = option(socket, libc::IPPROTO_TCP, libc::TCP_INFO, at + N).ok()?;

@@ -8,7 +8,7 @@ use super::rights::{self, Users};
 use super::sandbox::Kin;
 use api::{Blocker, Explanation};
 use checkpoint::dump::sockets::moving;
-use checkpoint::image::ProcessImage;
+use checkpoint::image::{FilesImage, ProcessImage};
 use checkpoint::inspect::sockets::staying;
 use checkpoint::inspect::{self, InventoryError, Rules};
 use checkpoint::tracee::Tracee;
@@ -171,13 +171,17 @@ pub struct Look {
     /// The processes have no blocker, no socket that stays at home, and no memory that others could have too. So their
     /// shepherd would learn nothing from a look of its own.
     pub is_plain: bool,
+    /// A process and its descriptor for each TCP socket that would stay at home.
+    pub connections: Vec<(i32, i32)>,
 }
 
 /// Looks at a process and its descendants, before a move or for `migrate --explain`. `relatives` are the other processes of their job.
 pub fn explain(pid: i32, to: &str, relatives: &[i32]) -> Result<Look, InventoryError> {
     let (found, blockers) = inspect(pid, relatives)?;
+    let connections: Vec<_> = staying::of_tcp(&tables_of(&found), relatives).into_values().collect();
     let is_plain = blockers.is_empty()
-        && version_for_sockets(&found, relatives).is_none()
+        && connections.is_empty()
+        && staying::among(&tables_of(&found), true).is_empty()
         && Shareable::of_found(&found).is_empty();
     let bytes = found.iter().map(|(_, inventory)| inventory.bytes).sum::<u64>();
     let pids = found.iter().map(|(pid, _)| *pid).collect();
@@ -191,12 +195,16 @@ pub fn explain(pid: i32, to: &str, relatives: &[i32]) -> Result<Look, InventoryE
         predicted_ms: predicted_ms(bytes),
         predicted_freeze_ms: predicted_freeze_ms(bytes),
     };
-    Ok(Look { explanation, is_plain })
+    Ok(Look { explanation, is_plain, connections })
+}
+
+fn tables_of(found: &Found) -> Vec<(i32, &FilesImage)> {
+    found.iter().map(|(pid, inventory)| (*pid, &inventory.files)).collect()
 }
 
 /// If the processes have sockets that stay at home: the version of the protocol that their host needs.
 pub(crate) fn version_for_sockets(found: &Found, relatives: &[i32]) -> Option<u32> {
-    let tables: Vec<_> = found.iter().map(|(pid, inventory)| (*pid, &inventory.files)).collect();
+    let tables = tables_of(found);
     if !staying::of_tcp(&tables, relatives).is_empty() {
         return Some(WITH_HOME_TCP);
     }

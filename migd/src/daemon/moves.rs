@@ -17,6 +17,7 @@
 
 mod limit;
 mod report;
+mod talks;
 
 pub use self::limit::{MOVE_LIMIT, limit_for};
 
@@ -499,6 +500,11 @@ async fn prepare(daemon: &Arc<Daemon>, wish: &Wish, what: &str) -> Result<(Targe
         (bytes, is_plain) = (found.explanation.predicted_bytes, found.is_plain);
         if !found.explanation.blockers.is_empty() {
             return Err(not_migratable(what, found.explanation.blockers));
+        }
+        if matches!(wish.cause, Cause::Balancer | Cause::Placement) {
+            talks::check(daemon.units, &found)
+                .await
+                .map_err(|blocker| not_migratable(what, vec![blocker]))?;
         }
     }
     let token: [u8; 16] = rand::random();

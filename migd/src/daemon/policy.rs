@@ -464,6 +464,7 @@ fn carry_out(daemon: &Arc<Daemon>, errand: Errand) {
         }
         if let Ok(Err(error)) = &result
             && error.kind == ErrorKind::NotMigratable
+            && !has_passed(&daemon, pid, error).await
         {
             return not_migratable(&daemon, pid, error).await;
         }
@@ -502,6 +503,18 @@ fn carry_out(daemon: &Arc<Daemon>, errand: Errand) {
 /// The key of the processes that have the same blockers as this one.
 fn kin(process: &Process) -> Kin {
     (process.parent, process.command.clone())
+}
+
+/// Whether a process at home was refused for descriptors that it has closed since, such as a file of `/proc` that it was reading. That says
+/// nothing of its siblings, unless it happens again and again.
+async fn has_passed(daemon: &Daemon, pid: i32, error: &ApiError) -> bool {
+    const MOST: u32 = 2;
+    let home = &daemon.config.name;
+    let is_rare =
+        daemon.lock().jobs.processes.get(&pid).is_some_and(|one| one.node == *home && one.refusals < MOST);
+    is_rare
+        && error.blockers.iter().all(|blocker| blocker.kind == "fd")
+        && moves::look(daemon, pid, home).await.is_ok_and(|found| found.explanation.blockers.is_empty())
 }
 
 /// Remembers a blocker of a process. A node that can take none of our processes does not count as one.

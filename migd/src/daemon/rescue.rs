@@ -113,7 +113,10 @@ async fn see_to(daemon: &Daemon, pid: i32) {
     let path = record::path(&daemon.config.run_dir, pid);
     let record = record::read(&path);
     let here = daemon.config.name.clone();
-    tracing::error!(pid, ?record, "its shepherd has died");
+    // A shepherd that ends with its process does not greet a daemon that has just connected.
+    if record.is_some() || checkpoint::tracee::goes_on(pid) {
+        tracing::error!(pid, ?record, "its shepherd has died");
+    }
     if record.as_ref().is_some_and(|record| record.node != here) {
         tokio::time::sleep(SILENCE_LIMIT + LEASE_LIMIT).await;
     }

@@ -168,3 +168,29 @@ fn a_worker_sends_large_messages_through_a_unix_stream_from_away() {
     require_labs!();
     moves_an_echo("unix");
 }
+
+/// Two children have a TCP connection. Both compute, or they pass a byte to and fro between tiny steps.
+const PAIR: &str = r#"
+server = socket.create_server(("127.0.0.1", 0)); ends = socket.create_connection(server.getsockname()), server.accept()[0]
+server.close(); [end.send(b".") for end in ends]
+for own in ends:
+    if not os.fork():
+        while True: sum(range(20000)); talks and own.send(own.recv(1))
+os.wait()
+"#;
+
+#[test]
+fn the_balancer_parts_workers_with_tcp_unless_they_talk_all_the_time() {
+    require_labs!();
+    let lab = Lab::up_with(2, &["--cpus-per-node", "0.2"]);
+    lab.sh("node1", "mkdir -m 777 /srv/jobs").ok();
+    let away = || lab.processes("node1").iter().filter(|one| one["node"] == "node2").count();
+    let is_refused = || lab.verb("logs", &["node1"]).stdout.contains("by TCP all the time");
+    for talks in [0, 1] {
+        let running = start(&lab, &format!("talks = {talks}{PAIR}"));
+        wait_for("a decision", || if talks == 0 { away() == 1 } else { is_refused() }.then_some(()));
+        lab.sh("node1", "mosctl kill job:away").ok();
+        running.end();
+        wait_for("its end", || lab.processes("node1").is_empty().then_some(()));
+    }
+}

@@ -324,7 +324,7 @@ pub fn blockers(tables: &[(i32, &FilesImage)], family: &Family, rules: Rules) ->
     let mut out = Vec::new();
     let mut open = None;
     let mut staying = if rules == Rules::Homed { sockets.staying(tables) } else { BTreeSet::new() };
-    staying.extend(staying::of_tcp(tables, &family.relatives));
+    staying.extend(staying::of_tcp(tables, &family.relatives).into_keys());
     for (pid, ino, fd, what) in found.into_iter().filter(|(_, ino, ..)| !staying.contains(ino)) {
         if open.as_ref().is_none_or(|&(of, _)| of != pid) {
             open = pidfd_open(pid).ok().map(|pidfd| (pid, pidfd));

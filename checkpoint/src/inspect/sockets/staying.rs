@@ -10,7 +10,7 @@ use crate::inspect::family::Family;
 use linux::fd::copy_of;
 use linux::sock_diag::UnixSocket;
 use linux::socket;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::{AsFd, BorrowedFd};
 
 /// The inode numbers of such Unix sockets in the tables of processes that move together. `with_common`: also of streams whose two ends
@@ -30,9 +30,9 @@ pub fn among(tables: &[(i32, &FilesImage)], with_common: bool) -> BTreeSet<u64> 
     sockets.staying(tables)
 }
 
-/// The inode numbers of the TCP sockets that join these tables to `relatives`, the other processes of their job: connections of
-/// which a relative has an end, and listeners that a relative has too.
-pub fn of_tcp(tables: &[(i32, &FilesImage)], relatives: &[i32]) -> BTreeSet<u64> {
+/// The TCP sockets that join these tables to `relatives`, the other processes of their job: connections of
+/// which a relative has an end, and listeners that a relative has too. Each inode number comes with a process and its descriptor.
+pub fn of_tcp(tables: &[(i32, &FilesImage)], relatives: &[i32]) -> BTreeMap<u64, (i32, i32)> {
     let all = || {
         tables.iter().flat_map(|&(pid, files)| {
             super::of_table(files).into_iter().map(move |(ino, fd, _)| (pid, ino, fd))
@@ -41,20 +41,22 @@ pub fn of_tcp(tables: &[(i32, &FilesImage)], relatives: &[i32]) -> BTreeSet<u64>
     let is_tcp = |&(pid, _, fd): &(i32, u64, i32)| {
         copy_of(pid, fd).is_ok_and(|copy| is_usual_tcp(copy.as_fd())) && has_no_time_outs(pid, fd)
     };
-    let ours: BTreeSet<u64> =
-        all().filter(|one| !relatives.is_empty() && is_tcp(one)).map(|(_, ino, _)| ino).collect();
-    let Some(Ok(internet)) = (!ours.is_empty()).then(Internet::look) else { return BTreeSet::new() };
+    let ours: BTreeMap<u64, (i32, i32)> = all()
+        .filter(|one| !relatives.is_empty() && is_tcp(one))
+        .map(|(pid, ino, fd)| (ino, (pid, fd)))
+        .collect();
+    let Some(Ok(internet)) = (!ours.is_empty()).then(Internet::look) else { return BTreeMap::new() };
     let stays = |relative: &&i32| tables.iter().all(|(pid, _)| pid != *relative);
     let theirs: BTreeSet<u64> = relatives.iter().filter(stays).flat_map(|&pid| held_by(pid)).collect();
     let joins = |ino: &u64| {
         internet.get(*ino).is_some_and(|own| match internet.other_end(own) {
             Some(OtherEnd::Socket(other)) => {
-                theirs.contains(&other) || theirs.contains(ino) && ours.contains(&other)
+                theirs.contains(&other) || theirs.contains(ino) && ours.contains_key(&other)
             }
             _ => own.state == state::LISTEN && theirs.contains(ino),
         })
     };
-    ours.iter().copied().filter(joins).collect()
+    ours.iter().filter(|(ino, _)| joins(ino)).map(|(&ino, &holder)| (ino, holder)).collect()
 }
 
 /// Whether a socket is one of TCP whose reads wait for one byte, and whose close does not wait.

@@ -73,9 +73,11 @@ impl Home {
         if !unix.is_empty() && version.is_none() || !tcp.is_empty() && *version < Some(WITH_HOME_TCP) {
             return Err(MoveError::Unsettled);
         }
-        let staying = &unix | &tcp;
+
         for file in images.iter_mut().flat_map(|image| &mut image.files.files) {
-            if matches!(file.kind, FileKind::Socket { .. }) && staying.contains(&file.stat.1) {
+            if matches!(file.kind, FileKind::Socket { .. })
+                && (unix.contains(&file.stat.1) || tcp.contains_key(&file.stat.1))
+            {
                 file.kind = FileKind::Pipe { internal: false };
             }
         }

@@ -88,6 +88,12 @@ pub const FEATURES: &[Feature] = &[
         "one that has data in it already, or is closed, goes along only on the way home",
     ),
     (
+        "TCP connections to other processes of the job, and listeners that they have too",
+        Instead("saved with the whole tree"),
+        Yes(HOME_SOCKETS, "a_worker_with_tcp_to_its_parent_leaves_and_sends_all_of_each_message"),
+        "migrate: they stay open at home; not with `-A`, or with a time-out",
+    ),
+    (
         "TCP connections to other processes and machines",
         Refused(INTERNET, "connected to another machine"),
         Refused(DESCRIBE, "established TCP connection to {remote}"),

@@ -1,0 +1,49 @@
+//! Keeps the balancer from parting a client and its server that talk all the time.
+//!
+//! `/proc` counts neither send(2) nor recv(2), so such a process looks as if it only computed. Its connections tell the truth.
+//! After the refusal, the balancer moves the family as a whole.
+
+use super::super::processes::{self, Units};
+use api::Blocker;
+use linux::{fd::copy_of, socket};
+use migration::preflight::Look;
+use std::os::fd::AsFd;
+use std::time::Duration;
+
+/// The connections are watched for this long, and once more if they are busy: a worker's greeting is over by then.
+const WATCH: Duration = Duration::from_millis(150);
+/// A question and its answer take over a millisecond from away. They count as frequent with less CPU time than this for each, ms.
+const WORK_MS: u64 = 3;
+/// Fewer of them say nothing.
+const FEWEST: u64 = 8;
+
+/// Fails if the processes exchange messages with the rest of their job so often that they would lose by leaving it.
+pub async fn check(units: Units, found: &Look) -> Result<(), Blocker> {
+    if found.connections.is_empty() {
+        return Ok(());
+    }
+    let count = || {
+        let segments = found
+            .connections
+            .iter()
+            .filter_map(|&(pid, fd)| socket::segments(copy_of(pid, fd).ok()?.as_fd()));
+        let cpu_ms =
+            found.explanation.pids.iter().filter_map(|&pid| Some(processes::read(pid, units)?.cpu_ms)).sum();
+        segments.fold([0, 0, cpu_ms], |sum, [got, sent]| {
+            [sum[0] + u64::from(got), sum[1] + u64::from(sent), cpu_ms]
+        })
+    };
+    for _ in 0..2 {
+        let before = count();
+        tokio::time::sleep(WATCH).await;
+        let now = count();
+        let [got, sent, cpu_ms] = [0, 1, 2].map(|at| now[at].saturating_sub(before[at]));
+        if got.min(sent) < FEWEST.max(cpu_ms / WORK_MS) {
+            return Ok(());
+        }
+    }
+    Err(Blocker {
+        kind: "tree".into(),
+        what: "it talks to other processes of its job by TCP all the time".into(),
+    })
+}
