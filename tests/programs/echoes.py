@@ -68,11 +68,12 @@ if os.fork() == 0:
 theirs.close()
 noise = os.urandom(9 << 20)
 for length in itertools.cycle([1, 5000, 65536, 300000, 8 << 20]):
-    message = memoryview(noise)[random.randrange(1 << 20):][:length]
+    message = noise[(start := random.randrange(1 << 20)):start + length]
     ours.sendall(struct.pack("i", length) + message)
     # The worker has to wait for room.
     time.sleep(length / 2e8)
-    assert receive(length, ours.recv) == message
+    back = receive(length, ours.recv)
+    assert back == message, (length, os.path.getsize("count"), [at for at in range(0, length, 4096) if back[at:at + 4096] != message[at:at + 4096]][:80])
     if os.path.exists("talks.on"):
         break
 ours.close()

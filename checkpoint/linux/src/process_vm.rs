@@ -3,7 +3,34 @@
 use nix::errno::Errno;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::sync::OnceLock;
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+
+fn writes() -> MutexGuard<'static, Vec<(u64, u64)>> {
+    static WRITES: Mutex<Vec<(u64, u64)>> = Mutex::new(Vec::new());
+    WRITES.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Address and length of each write that a thread of this program is making to the memory of any process. The kernel takes hold of the pages
+/// first and fills them afterwards (`process_vm_rw_single_vec`, mm/process_vm_access.c), which no page table shows.
+pub fn writes_under_way() -> Vec<(u64, u64)> {
+    writes().clone()
+}
+
+/// Makes a write that is among [`writes_under_way`] meanwhile.
+fn noting<T>(addr: u64, buf: &[u8], write: impl FnOnce() -> T) -> T {
+    let range = (addr, buf.len() as u64);
+    writes().push(range);
+    let (result, mut all) = (write(), writes());
+    if let Some(at) = all.iter().position(|&other| other == range) {
+        all.swap_remove(at);
+    }
+    result
+}
+
+/// Writes `buf` through an open `/proc/PID/mem`.
+pub fn write_through(mem: &File, addr: u64, buf: &[u8]) -> std::io::Result<()> {
+    noting(addr, buf, || mem.write_all_at(buf, addr))
+}
 
 /// Reads memory of another process into `buf`. Fails if a part of it cannot be read.
 pub fn read(pid: i32, addr: u64, buf: &mut [u8]) -> Result<(), Errno> {
@@ -22,8 +49,8 @@ pub fn write(pid: i32, addr: u64, buf: &[u8]) -> Result<(), Errno> {
     let local = libc::iovec { iov_base: buf.as_ptr().cast_mut().cast(), iov_len: buf.len() };
     let remote = libc::iovec { iov_base: addr as *mut _, iov_len: buf.len() };
     // SAFETY: `local` describes `buf`, which is only read; the remote address is checked by the kernel.
-    let got = unsafe { libc::process_vm_writev(pid, &raw const local, 1, &raw const remote, 1, 0) };
-    match Errno::result(got)? {
+    let call = || unsafe { libc::process_vm_writev(pid, &raw const local, 1, &raw const remote, 1, 0) };
+    match noting(addr, buf, || Errno::result(call()))? {
         n if n as usize == buf.len() => Ok(()),
         _ => Err(Errno::EFAULT),
     }

@@ -3,7 +3,7 @@
 //! A read past the page cache (O_DIRECT, some files of FUSE servers) takes hold of its pages when it begins, and data
 //! reach them by no page table. If a page is armed in between, nothing shows that it changes. Such a read may wait
 //! for hours, for example on a terminal of another node. Therefore the tracker checks after arming which threads are
-//! in a read, and their buffers stay dirty until they leave it.
+//! in a read, and their buffers stay dirty until they leave it. So does memory into which this program is writing the result of a call.
 //!
 //! Data that arrive before this check need no more, as the contents of pages are read after it.
 //!
@@ -30,7 +30,8 @@ pub fn ranges(pid: i32) -> Vec<(u64, u64)> {
     let face = proc::face(pid);
     let mut tids = proc::tids(face).unwrap_or_default();
     let Ok(tasks) = Dir::open(face, "task") else { return Vec::new() };
-    let mut found = Vec::new();
+    let mut found =
+        process_vm::writes_under_way().into_iter().filter_map(|(at, length)| pages(at, length)).collect();
     for _ in 0..LOOKS {
         tids.retain(|tid| note(waits_in(&tasks, *tid), face, &mut found));
         if tids.is_empty() {
@@ -129,6 +130,21 @@ mod tests {
             found.iter().any(|&(from, to)| from <= start && to >= start + 8192 && to - from <= 3 * PAGE)
         };
         assert!((0..1000).any(|_| is_found()));
+    }
+
+    #[test]
+    fn a_write_of_this_program_is_found() {
+        let (pid, bytes) = (std::process::id() as i32, vec![1; 8 << 20]);
+        let start = bytes.clone().leak().as_ptr() as u64;
+        let is_found = || ranges(pid).contains(&pages(start, 8 << 20).expect("an address"));
+        std::thread::scope(|scope| {
+            let looker = scope.spawn(|| (0..100_000).any(|_| is_found()));
+            while !looker.is_finished() {
+                process_vm::write(pid, start, &bytes).expect("written");
+            }
+            assert!(looker.join().expect("it looks"));
+        });
+        assert!(!is_found());
     }
 
     /// The thread copies zeros all the time, and so never waits for anything.

@@ -447,7 +447,8 @@ impl Tracee {
 
     /// Writes memory of the process, read-only pages too (`FOLL_FORCE`, fs/proc/base.c).
     pub fn write_mem(&self, addr: u64, buf: &[u8]) -> Result<(), TraceeError> {
-        self.mem.write_all_at(buf, addr).map_err(|e| tasks::io_error("writing memory", self.pid, &e))
+        linux::process_vm::write_through(&self.mem, addr, buf)
+            .map_err(|e| tasks::io_error("writing memory", self.pid, &e))
     }
 
     /// Gives everything back as found, and lets the process run. The kernel restarts the interrupted calls.

@@ -11,11 +11,11 @@ use super::{Thread, Tracee, tasks};
 use crate::image::Backing;
 use code::{Form, Rest};
 use linux::proc::{self, fdinfo::FdInfo, maps};
+use linux::process_vm::write_through;
 use linux::ptrace::{self, Regs};
 use std::ffi::CString;
 use std::fs::File;
 use std::os::fd::AsFd;
-use std::os::unix::fs::FileExt;
 
 /// The kernel shortens a larger transfer by itself (`MAX_RW_COUNT`), so its program expects a part.
 const MOST_BYTES: u64 = 0x7fff_f000;
@@ -35,7 +35,7 @@ fn lead(tid: i32) -> Option<()> {
     let rest = rest_of(&mem, &call, form).filter(|_| is_all_or_error(tid, &mem, &call) == Some(true))?;
     let page = page.or_else(|| find_page(tid, &mem)).or_else(|| map_page(tid, &mem))?;
     let (regs, frame) = code::enter(page, &call, form, &rest);
-    mem.write_all_at(&frame, regs.rsp()).ok()?;
+    write_through(&mem, regs.rsp(), &frame).ok()?;
     ptrace::set_regs(tid, &regs).ok()
 }
 
@@ -143,5 +143,5 @@ fn map_page(tid: i32, mem: &File) -> Option<u64> {
     tracee.threads[0].give_back().ok()?;
     tracee.deliver_owed_stop();
     let page = u64::try_from(mapped.ok()?).ok()?;
-    mem.write_all_at(&code::CODE, page).ok().map(|()| page)
+    write_through(mem, page, &code::CODE).ok().map(|()| page)
 }

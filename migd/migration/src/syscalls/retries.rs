@@ -12,9 +12,9 @@
 
 use super::memory;
 use linux::proc::status::Status;
+use linux::process_vm::write_through;
 use linux::seccomp::{self, Call};
 use std::os::fd::BorrowedFd;
-use std::os::unix::fs::FileExt;
 
 /// Calls that have no `EINTR` of their own, and whose functions in glibc have this form.
 const CALLS: [i64; 8] = [
@@ -68,6 +68,6 @@ pub fn add(call: &Call, listener: BorrowedFd<'_>) -> Option<()> {
     let memory = std::fs::File::options().write(true).open(format!("/proc/{}/mem", call.tid)).ok();
     let memory = memory.filter(|_| seccomp::is_waiting(listener, call.id))?;
     // Other threads run the function meanwhile. A single byte switches them over.
-    memory.write_all_at(&CODE, start + RETRY as u64).ok()?;
-    memory.write_all_at(&[distance(JUMP, RETRY)], start + JUMP as u64).ok()
+    write_through(&memory, start + RETRY as u64, &CODE).ok()?;
+    write_through(&memory, start + JUMP as u64, &[distance(JUMP, RETRY)]).ok()
 }

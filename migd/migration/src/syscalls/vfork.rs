@@ -114,7 +114,7 @@ fn call_again(tid: i32, other: Option<Vec<u8>>) -> Result<(), Errno> {
     const CODE: [u8; 19] = *b"\xb8\x3b\0\0\0\x0f\x05\xbf\x7e\0\0\0\xb8\x3c\0\0\0\x0f\x05";
     let memory =
         std::fs::File::options().write(true).open(format!("/proc/{tid}/mem")).map_err(|_| Errno::ESRCH)?;
-    std::os::unix::fs::FileExt::write_all_at(&memory, &CODE, regs.rip()).map_err(|_| Errno::EFAULT)?;
+    process_vm::write_through(&memory, regs.rip(), &CODE).map_err(|_| Errno::EFAULT)?;
     let stack = regs.rsp();
     regs.set_rdi(name);
     regs.set_rsi(stack + 8);
