@@ -62,6 +62,9 @@ if os.fork() == 0:
         echo(*struct.unpack("i", receive(4, theirs.recv)))
         assert facts() == wanted
         print(end=".", file=open("count", "a"), flush=True)
+    ends = select.poll()
+    ends.register(theirs, select.POLLRDHUP)
+    assert ends.poll(0)[0][1] & select.POLLRDHUP
     listener.accept()[0].send(b"accepted")
     os._exit(0)
 

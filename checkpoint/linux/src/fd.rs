@@ -9,6 +9,13 @@ pub fn own(raw: i32) -> OwnedFd {
     unsafe { OwnedFd::from_raw_fd(raw) }
 }
 
+/// The events of poll(2) that a file has now. nix knows no `POLLRDHUP`.
+pub fn events_now(file: BorrowedFd<'_>, wanted: u16) -> Result<u16, Errno> {
+    let mut asked = libc::pollfd { fd: file.as_raw_fd(), events: wanted as i16, revents: 0 };
+    // SAFETY: the list has this one entry, which outlives the call.
+    Errno::result(unsafe { libc::poll(&raw mut asked, 1, 0) }).map(|_| asked.revents as u16)
+}
+
 /// Copies the descriptor with this number, whoever owns it.
 pub fn copy(number: i32) -> Result<OwnedFd, Errno> {
     // SAFETY: no pointers; a number that is not open gives EBADF.

@@ -432,14 +432,11 @@ pub(super) fn poll(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
             // The poll is armed before the look, so that an edge in between is told.
             call.shared.poller.arm(&handle, call.connection.id, kernel)?;
         }
-        let wanted = PollFlags::from_bits_truncate(events as u16 as i16);
-        let mut set = [PollFd::new(handle.file.as_fd(), wanted)];
-        poll_now(&mut set, PollTimeout::ZERO)?;
-        set[0].revents().unwrap_or(PollFlags::empty())
+        linux::fd::events_now(handle.file.as_fd(), events as u16)?
     } else {
-        always & PollFlags::from_bits_truncate(events as u16 as i16)
+        always.bits() as u16 & events as u16
     };
-    call.thread.reply.u32(u32::from(ready.bits() as u16));
+    call.thread.reply.u32(ready.into());
     call.thread.reply.u32(0);
     Ok(())
 }
