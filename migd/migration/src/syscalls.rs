@@ -609,7 +609,11 @@ impl Shared {
                 Some(reason)
             }
         };
-        self.held().insert(call.tid, Held { call, retreat, since: Instant::now() });
+        // A freeze may have had the thread repeat its call meanwhile, and that one must not be forgotten.
+        let mut held = self.held();
+        if seccomp::is_waiting(self.listener.as_fd(), call.id) {
+            held.insert(call.tid, Held { call, retreat, since: Instant::now() });
+        }
     }
 
     /// Forgets a call that was answered.
