@@ -6,7 +6,7 @@ use linux::ptrace;
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
-/// What a tracer does with a thread on the way to its stop.
+/// A step by which a tracer brings a thread to its stop.
 #[derive(Debug, Clone, Copy)]
 pub enum Turn {
     /// The thread has been interrupted, and stops before it runs its program again.

@@ -35,7 +35,7 @@ const SETTABLE: [(i32, i32); 4] = [
     (libc::SOL_SOCKET, libc::SO_KEEPALIVE),
 ];
 
-/// What decides about sockets that stay.
+/// The facts that decide which sockets stay at home.
 #[derive(Default)]
 pub(super) struct Staying {
     /// The other processes of the job, as the last order to move has named them.

@@ -170,7 +170,7 @@ struct Transfer<'a> {
     done: u64,
 }
 
-/// What follows a part of a transfer.
+/// The step after a part of a transfer.
 enum Next {
     End,
     Part,
