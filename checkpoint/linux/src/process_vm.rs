@@ -5,6 +5,10 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
+/// The numbers of read(2) and its family.
+pub const READS: [libc::c_long; 5] =
+    [libc::SYS_read, libc::SYS_pread64, libc::SYS_readv, libc::SYS_preadv, libc::SYS_preadv2];
+
 fn writes() -> MutexGuard<'static, Vec<(u64, u64)>> {
     static WRITES: Mutex<Vec<(u64, u64)>> = Mutex::new(Vec::new());
     WRITES.lock().unwrap_or_else(PoisonError::into_inner)
@@ -41,6 +45,27 @@ pub fn read(pid: i32, addr: u64, buf: &mut [u8]) -> Result<(), Errno> {
     match Errno::result(got)? {
         n if n as usize == buf.len() => Ok(()),
         _ => Err(Errno::EFAULT),
+    }
+}
+
+/// Address and length of each buffer that a thread has named in a call of the families of read(2) and write(2), given the call's number,
+/// and its second and third arguments. `None`: it is another call, or its vector cannot be read.
+pub fn buffers_of(tid: i32, number: libc::c_long, address: u64, count: u64) -> Option<Vec<(u64, u64)>> {
+    match number {
+        libc::SYS_read | libc::SYS_pread64 | libc::SYS_write | libc::SYS_pwrite64 => {
+            Some(vec![(address, count)])
+        }
+        libc::SYS_readv
+        | libc::SYS_preadv
+        | libc::SYS_preadv2
+        | libc::SYS_writev
+        | libc::SYS_pwritev
+        | libc::SYS_pwritev2 => {
+            let mut vector = vec![[[0; 8]; 2]; count.min(libc::UIO_MAXIOV as u64) as usize];
+            read(tid, address, vector.as_flattened_mut().as_flattened_mut()).ok()?;
+            Some(vector.iter().map(|entry| entry.map(u64::from_ne_bytes).into()).collect())
+        }
+        _ => None,
     }
 }
 

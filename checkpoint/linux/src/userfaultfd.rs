@@ -9,7 +9,7 @@
 
 use super::huge_pages::Window;
 use nix::errno::Errno;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 #[repr(C)]
 struct Api {
@@ -87,11 +87,7 @@ pub fn present_pages(
 }
 
 fn open() -> Result<OwnedFd, Errno> {
-    // SAFETY: no pointers; what is returned is a descriptor of ours alone.
-    let uffd = unsafe { libc::syscall(libc::SYS_userfaultfd, libc::O_CLOEXEC | UFFD_USER_MODE_ONLY) };
-    let uffd = Errno::result(uffd)?;
-    // SAFETY: just opened.
-    let uffd = unsafe { OwnedFd::from_raw_fd(uffd as i32) };
+    let uffd = make(libc::O_CLOEXEC | UFFD_USER_MODE_ONLY)?;
     let mut api = Api { api: UFFD_API, features: UFFD_FEATURE_MINOR_HUGETLBFS, ioctls: 0 };
     // SAFETY: the structure outlives the call.
     Errno::result(unsafe { libc::ioctl(uffd.as_raw_fd(), UFFDIO_API, &raw mut api) })?;
@@ -134,9 +130,9 @@ struct WriteProtect {
 const _: () = assert!(size_of::<WriteProtect>() == 24);
 
 /// Makes a userfaultfd for this process, and does not set it up.
-fn of_this_process() -> Result<OwnedFd, Errno> {
+pub fn make(flags: libc::c_int) -> Result<OwnedFd, Errno> {
     // SAFETY: no pointers; what is returned is a descriptor of ours alone.
-    let uffd = Errno::result(unsafe { libc::syscall(libc::SYS_userfaultfd, TRACKING_FLAGS) })?;
+    let uffd = Errno::result(unsafe { libc::syscall(libc::SYS_userfaultfd, flags) })?;
     Ok(super::fd::own(uffd as i32))
 }
 
@@ -182,7 +178,7 @@ impl Tracking {
 impl Tracking {
     /// Tracks the memory of this process itself.
     pub fn of_this_process() -> Result<Tracking, Errno> {
-        of_this_process().and_then(Tracking::with)
+        make(TRACKING_FLAGS).and_then(Tracking::with)
     }
 
     /// Duplicates the descriptor.
@@ -432,7 +428,7 @@ mod tests {
 
     #[test]
     fn a_page_that_was_armed_as_it_was_made_tells_of_a_write() {
-        let Ok(filling) = of_this_process().and_then(Filling::arming) else {
+        let Ok(filling) = make(TRACKING_FLAGS).and_then(Filling::arming) else {
             return skips::skip_this("this kernel cannot arm pages (6.7), or userfaultfd is not allowed");
         };
         let (prot, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);

@@ -142,7 +142,7 @@ fn close_in(pid: i32, number: i32) -> Result<(), TraceeError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::live::identity;
+
     use std::process::{Command, Stdio};
 
     #[test]
@@ -168,7 +168,7 @@ mod tests {
         });
         assert!(swept);
         assert!(stray(Instant::now()).sweep(std::process::id() as i32, &tracking).is_none());
-        assert!(identity::lives(pid), "it sleeps on");
+        assert!(crate::inspect::tree::lives(pid), "it sleeps on");
         child.kill().and_then(|()| child.wait().map(drop)).expect("ends");
     }
 }

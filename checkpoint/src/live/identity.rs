@@ -6,6 +6,7 @@
 
 use super::LiveError;
 use crate::inspect::tree;
+use crate::inspect::tree::lives;
 use linux::proc;
 use linux::proc::status::Stat;
 use linux::process_vm;
@@ -68,10 +69,4 @@ pub fn read(pid: i32, name: &'static str) -> Result<Vec<u8>, LiveError> {
         std::thread::sleep(APART);
     }
     Err(LiveError::Ended { pid })
-}
-
-/// Whether the process has not ended.
-pub fn lives(pid: i32) -> bool {
-    let stat = Stat::read(proc::face(pid));
-    stat.is_ok_and(|stat| !matches!(stat.field(3), Some("Z" | "X") | None))
 }

@@ -20,8 +20,6 @@ use linux::process_vm;
 const LOOKS: u32 = 4;
 /// Number of times that a thread is stopped, or found waiting.
 const STOPS: u32 = 20;
-/// Largest number of buffers in one vector (`IOV_MAX`, readv(2)).
-const MAX_BUFFERS: u64 = 1024;
 const PAGE: u64 = 4096;
 
 /// The buffers of reads that are under way, as ranges of whole pages. The buffer of a thread's last read may be among
@@ -63,10 +61,9 @@ pub fn ranges(pid: i32) -> Vec<(u64, u64)> {
 /// Adds the buffers of a call to `found`, given its number and arguments. Returns whether the call is unknown.
 fn note(call: Option<[u64; 4]>, pid: i32, found: &mut Vec<(u64, u64)>) -> bool {
     let Some([number, _, buffer, length]) = call else { return true };
-    match number as i64 {
-        libc::SYS_read | libc::SYS_pread64 => found.extend(pages(buffer, length)),
-        libc::SYS_readv | libc::SYS_preadv | libc::SYS_preadv2 => found.extend(buffers(pid, buffer, length)),
-        _ => {}
+    if process_vm::READS.contains(&(number as i64)) {
+        let buffers = process_vm::buffers_of(pid, number as i64, buffer, length).unwrap_or_default();
+        found.extend(buffers.into_iter().filter_map(|(at, length)| pages(at, length)));
     }
     false
 }
@@ -86,15 +83,6 @@ fn waits_in(tasks: &Dir, tid: i32) -> Option<[u64; 4]> {
         || words.next().and_then(|word| u64::from_str_radix(word.strip_prefix("0x")?, 16).ok());
     let mut argument = || argument().unwrap_or(0);
     Some([number as u64, argument(), argument(), argument()])
-}
-
-fn buffers(pid: i32, vector: u64, count: u64) -> Vec<(u64, u64)> {
-    let mut bytes = vec![0; count.min(MAX_BUFFERS) as usize * 16];
-    if process_vm::read(pid, vector, &mut bytes).is_err() {
-        return Vec::new();
-    }
-    let word = |bytes: &[u8]| u64::from_ne_bytes(bytes.try_into().expect("eight bytes"));
-    bytes.chunks_exact(16).filter_map(|entry| pages(word(&entry[..8]), word(&entry[8..]))).collect()
 }
 
 /// The pages of a buffer. The address may be nonsense, which is harmless: only mapped pages are looked at.
@@ -130,21 +118,6 @@ mod tests {
             found.iter().any(|&(from, to)| from <= start && to >= start + 8192 && to - from <= 3 * PAGE)
         };
         assert!((0..1000).any(|_| is_found()));
-    }
-
-    #[test]
-    fn a_write_of_this_program_is_found() {
-        let (pid, bytes) = (std::process::id() as i32, vec![1; 8 << 20]);
-        let start = bytes.clone().leak().as_ptr() as u64;
-        let is_found = || ranges(pid).contains(&pages(start, 8 << 20).expect("an address"));
-        std::thread::scope(|scope| {
-            let looker = scope.spawn(|| (0..100_000).any(|_| is_found()));
-            while !looker.is_finished() {
-                process_vm::write(pid, start, &bytes).expect("written");
-            }
-            assert!(looker.join().expect("it looks"));
-        });
-        assert!(!is_found());
     }
 
     /// The thread copies zeros all the time, and so never waits for anything.

@@ -12,7 +12,7 @@
 //! look at it is never sure. It is given up when its length changes.
 
 use super::tracker::SharedMapping;
-use super::{LiveError, Tracker};
+use super::{LiveError, Tracker, in_flight};
 use crate::image::Vma;
 use crate::image::objects::ObjectKey;
 use crate::inspect::tree;
@@ -82,6 +82,8 @@ struct Memory {
     mappings: Vec<(i32, SharedMapping)>,
     /// Offsets of the pages that existed in the last look.
     data: Ranges,
+    /// Offsets of armed pages that a read may still fill ([`in_flight`]).
+    unsettled: Ranges,
 }
 
 impl SharedMemory {
@@ -124,6 +126,12 @@ impl SharedMemory {
                 data_of(&memory.file, memory.size, &memory.data).map_err(|errno| failed(trackers, errno))?;
             let (mut dirty, is_whole) = memory.written(trackers, &data, frozen.is_some());
             let is_whole = memory.add_removed(&data, frozen.is_some(), &mut dirty).is_some() && is_whole;
+            for (start, end) in memory.unsettled.iter().flat_map(|(start, end)| data.parts(start, end)) {
+                dirty.add(start, end);
+            }
+            if frozen.is_none() {
+                memory.note_in_flight();
+            }
             let is_sure =
                 is_whole && is_known && !has_strangers && (memory.own.is_some() || frozen.is_none());
             if !is_sure {
@@ -198,7 +206,27 @@ impl Memory {
         let meta = file.metadata().ok().filter(|meta| meta.ino() == id.1 && meta.len() >= SMALLEST)?;
         let own =
             (id.0 == 0).then(|| Unread::of(&file, meta.len().next_multiple_of(PAGE))).transpose().ok()?;
-        Some(Memory { file, own, size: meta.len(), mappings: Vec::new(), data: Ranges::default() })
+        Some(Memory {
+            file,
+            own,
+            size: meta.len(),
+            mappings: Vec::new(),
+            data: Ranges::default(),
+            unsettled: Ranges::default(),
+        })
+    }
+
+    /// Notes the buffers of reads under way. This has to happen after pages were armed, and before they are read.
+    fn note_in_flight(&mut self) {
+        self.unsettled = Ranges::default();
+        for of_one in self.mappings.chunk_by(|a, b| a.0 == b.0) {
+            let buffers: Ranges = in_flight::ranges(of_one[0].0).into_iter().collect();
+            for &(_, SharedMapping { start, end, offset, .. }) in of_one {
+                for (from, to) in buffers.parts(start, end) {
+                    self.unsettled.add(from - start + offset, to - start + offset);
+                }
+            }
+        }
     }
 
     /// Adds the offsets of pages that may have been removed since the last look (`MADV_REMOVE`). A process that reads such a

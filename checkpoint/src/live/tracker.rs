@@ -18,8 +18,8 @@ use super::previous_mappings::{self, Place};
 use super::reader::Reader;
 use super::{Change, LiveError};
 use crate::image::inherited::piece;
-use crate::image::{Vma, VmaFlags};
-use crate::inspect::mappings;
+use crate::image::{Backing, Vma, VmaFlags};
+use crate::inspect::{mappings, tree};
 use crate::ranges::Ranges;
 use crate::tracee::TraceeError;
 use linux::pagemap_scan::Part;
@@ -110,6 +110,11 @@ pub struct Tracker {
     /// Ranges that were armed, but could not be read or may be written unseen ([`super::in_flight`]). They are dirty,
     /// whatever the page table says.
     unsettled: Vec<(u64, u64)>,
+    /// The dirty pages that were armed since the last freeze, while the process had an asynchronous I/O context. Nothing tells the buffers of its
+    /// requests, so all of these pages come again in the freeze, in which no request is in flight.
+    aio_pages: Ranges,
+    /// The process had such a context in the last look.
+    has_aio: bool,
     /// All pages count as dirty in the next look, for example because there were too many unsettled ranges.
     distrust: bool,
     /// The mappings that the target knows, in rising order.
@@ -157,6 +162,8 @@ impl Tracker {
             rounds: 0,
             anew: false,
             unsettled,
+            aio_pages: Ranges::default(),
+            has_aio: false,
             distrust: false,
             digests: Default::default(),
             rewritten: Default::default(),
@@ -306,12 +313,12 @@ impl Tracker {
                 Ok((watch, stray)) => (self.watch, self.stray) = (watch, stray),
                 // The process is in the middle of the next execve(2), which ends threads.
                 Err(LiveError::Ended { .. } | LiveError::Tracee(TraceeError::Died { .. }))
-                    if identity::lives(self.pid) => {}
+                    if tree::lives(self.pid) => {}
                 Err(error) => return Err(error),
             }
             self.unsettled.clear();
             self.told.clear();
-            (self.copies, self.digests, self.rewritten) = Default::default();
+            (self.copies, self.digests, self.rewritten, self.aio_pages) = Default::default();
             (self.anew, self.distrust) = (true, true);
         }
         Err(LiveError::Restless { pid: self.pid })
@@ -357,6 +364,7 @@ impl Tracker {
             // do not.
             later.applies = false;
         }
+        self.heed_aio(look, &vmas);
         let dirty = merged(std::mem::take(&mut self.unsettled));
         // A page that is left behind has not been sent.
         let parent = self.parent.take().filter(|_| look == Look::Arm && later.is_none());
@@ -375,6 +383,7 @@ impl Tracker {
             fences,
             copies,
             digests: &mut self.digests,
+            aio_pages: self.has_aio.then_some(&mut self.aio_pages),
             later,
             parent,
             armed,
@@ -397,6 +406,17 @@ impl Tracker {
         }
         round.took = began.elapsed();
         Ok(round)
+    }
+
+    /// Makes the pages dirty that asynchronous reads may have filled unseen.
+    fn heed_aio(&mut self, look: Look, vmas: &[Vma]) {
+        let has_aio = vmas.iter().any(|vma| matches!(vma.backing, Backing::Aio { .. }));
+        // A new context may have been made while the last round armed its pages.
+        self.distrust |= has_aio && !self.has_aio;
+        self.has_aio = has_aio;
+        if look == Look::Last {
+            self.unsettled.extend(std::mem::take(&mut self.aio_pages));
+        }
     }
 
     /// Reads the mappings with their flags. If the process runs, the flags may be those of a moment later.

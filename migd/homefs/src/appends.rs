@@ -5,9 +5,6 @@
 
 use crate::abi::{Answer, IN_HEADER, InHeader, Reader, WRITE_LOCKOWNER, op};
 use nix::errno::Errno;
-use nix::sys::uio::{RemoteIoVec, process_vm_readv};
-use nix::unistd::Pid;
-use std::io::IoSliceMut;
 use std::sync::{Mutex, PoisonError};
 
 /// A flag of ours in a WRITE: the next one has further bytes of the same call.
@@ -33,18 +30,9 @@ pub fn marked(header: &InHeader, frame: &[u8]) -> Option<Vec<u8>> {
 
 /// The number of bytes in the call in which a thread waits.
 fn length_of_write(tid: i32) -> Option<u64> {
-    const VECTOR: usize = size_of::<libc::iovec>();
     let (number, [_, address, count, ..]) = linux::proc::call_of_asker(tid)?;
-    match number {
-        libc::SYS_write | libc::SYS_pwrite64 => Some(count),
-        libc::SYS_writev | libc::SYS_pwritev | libc::SYS_pwritev2 => {
-            let mut vectors = vec![0; count.min(libc::UIO_MAXIOV as u64) as usize * VECTOR];
-            let theirs = RemoteIoVec { base: address as usize, len: vectors.len() };
-            process_vm_readv(Pid::from_raw(tid), &mut [IoSliceMut::new(&mut vectors)], &[theirs]).ok()?;
-            vectors.chunks(VECTOR).try_fold(0, |sum: u64, one| sum.checked_add(Reader(&one[8..]).u64().ok()?))
-        }
-        _ => None,
-    }
+    let buffers = linux::process_vm::buffers_of(tid, number, address, count)?;
+    buffers.iter().try_fold(0, |sum: u64, (_, length)| sum.checked_add(*length))
 }
 
 /// The length at which a thread's writes end (`ulimit -f`). prlimit(2) would need a capability that a container may lack.

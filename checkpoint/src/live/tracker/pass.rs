@@ -37,6 +37,8 @@ pub struct Pass<'a, F> {
     /// Ranges in mappings of files ([`Kind::Own`]) where the target may have private pages of the process.
     pub copies: &'a mut Ranges,
     pub digests: &'a mut Digests,
+    /// Takes the dirty pages that are armed, if a device may still fill them.
+    pub aio_pages: Option<&'a mut Ranges>,
     /// Pages that post-copy sends later.
     pub later: Option<&'a mut Later>,
     /// The parent whose pages are not given again.
@@ -264,6 +266,7 @@ impl<E: From<LiveError>, F: FnMut(Change<'_>) -> Result<(), E>> Pass<'_, F> {
     fn arm(&mut self, part: Part, fresh: bool) -> Result<u64, Failure<E>> {
         let table = &mut self.watch.table;
         let (dirty, until) = if fresh { table.arm_all(part)? } else { table.rearm(part)? };
+        self.note_for_aio(&dirty);
         let looked = Part { end: until, ..part };
         if part.own {
             self.note_copies(&dirty);
@@ -345,6 +348,12 @@ impl<E: From<LiveError>, F: FnMut(Change<'_>) -> Result<(), E>> Pass<'_, F> {
         let inside = ranges.iter().flat_map(within);
         let room = (MAX_UNSETTLED + 1).saturating_sub(self.unsettled.len());
         self.unsettled.extend(inside.filter(|(start, end)| start < end).take(room));
+    }
+
+    fn note_for_aio(&mut self, armed: &[Region]) {
+        if let Some(pages) = &mut self.aio_pages {
+            armed.iter().for_each(|region| pages.add(region.start, region.end));
+        }
     }
 
     /// Reports the missing pages of armed anonymous memory.
@@ -450,7 +459,10 @@ impl<E: From<LiveError>, F: FnMut(Change<'_>) -> Result<(), E>> Pass<'_, F> {
                 }
             };
             let given = match self.look {
-                Look::Arm => self.give_soon(Part { end: until, ..part }, found),
+                Look::Arm => {
+                    self.note_for_aio(&found);
+                    self.give_soon(Part { end: until, ..part }, found)
+                }
                 Look::Last => self.give(&found),
             };
             given.map_err(|failure| match failure {

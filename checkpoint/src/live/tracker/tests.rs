@@ -2,6 +2,9 @@ use super::*;
 use crate::live::SharedMemory;
 use crate::live::mapping_kind::Untracked;
 use crate::tracee::{Memory, Tracee};
+use linux::userfaultfd::Filling;
+use nix::poll::{PollFd, PollFlags, poll};
+use std::os::fd::AsFd;
 use std::process::{Child, Command};
 
 #[test]
@@ -55,7 +58,11 @@ impl Sleeper {
     /// Maps fresh memory at an address, or anywhere if `at` is 0.
     fn map(&self, at: u64, pages: u64) -> u64 {
         let fixed = if at == 0 { 0 } else { libc::MAP_FIXED };
-        let flags = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | fixed) as u64;
+        self.map_with(at, pages, libc::MAP_PRIVATE | fixed)
+    }
+
+    fn map_with(&self, at: u64, pages: u64, flags: i32) -> u64 {
+        let flags = (flags | libc::MAP_ANONYMOUS) as u64;
         let args = [at, pages * PAGE, (libc::PROT_READ | libc::PROT_WRITE) as u64, flags, u64::MAX, 0];
         self.inside(|tracee| tracee.must(0, "mmap", libc::SYS_mmap, args).expect("mapped") as u64)
     }
@@ -63,6 +70,25 @@ impl Sleeper {
     fn write(&self, at: u64, pages: u64, byte: u8) {
         let bytes = vec![byte; (pages * PAGE) as usize];
         self.inside(|tracee| tracee.write_mem(at, &bytes).expect("written"));
+    }
+
+    /// Writes a page of zeros from outside. `meanwhile` runs when the kernel has taken hold of the page, and has not filled it.
+    fn clear_slowly(&self, at: u64, meanwhile: impl FnOnce()) {
+        // Memory of this size is mapped anew, so its pages are missing.
+        let zeros = vec![0u8; 64 << 20];
+        let page = &zeros[(32 << 20) + zeros.as_ptr().align_offset(PAGE as usize)..][..PAGE as usize];
+        let uffd = userfaultfd::make(userfaultfd::FAULTS_FLAGS).expect("a userfaultfd");
+        let missing = Filling::with(uffd.try_clone().expect("a copy")).expect("set up");
+        let (start, end) = (page.as_ptr() as u64, page.as_ptr() as u64 + PAGE);
+        missing.register(start, end).expect("registered");
+        std::thread::scope(|scope| {
+            scope.spawn(|| linux::process_vm::write(self.pid(), at, page).expect("written"));
+            // A panic closes both descriptors, which lets the writer go on.
+            let (uffd, missing) = (uffd, missing);
+            assert_eq!(poll(&mut [PollFd::new(uffd.as_fd(), PollFlags::POLLIN)], 60_000u16), Ok(1));
+            meanwhile();
+            missing.release(start, end);
+        });
     }
 
     /// Whether madvise(2) succeeded.
@@ -82,14 +108,80 @@ fn nothing(_: Change<'_>) -> Result<(), LiveError> {
     Ok(())
 }
 
+/// Whether the last look gives this page.
+fn comes_last(tracker: &mut Tracker, at: u64) -> bool {
+    let mut comes = false;
+    let note = |change: Change<'_>| {
+        comes |= match change {
+            Change::Data { addr, bytes } => (addr..addr + bytes.len() as u64).contains(&at),
+            Change::Zero { addr, len } => (addr..addr + len).contains(&at),
+            _ => false,
+        };
+        Ok::<(), LiveError>(())
+    };
+    tracker.last(note).expect("a look");
+    comes
+}
+
+#[test]
+fn a_page_that_is_armed_in_the_middle_of_a_write_stays_dirty() {
+    let Some(sleeper) = Sleeper::start() else { return };
+    let at = sleeper.map(0, 1);
+    let mut tracker = Tracker::start(sleeper.pid()).expect("tracks");
+    for is_noted in [true, false] {
+        sleeper.write(at, 1, 1);
+        sleeper.clear_slowly(at, || drop(tracker.round(nothing).expect("a round")));
+        if !is_noted {
+            // The page table alone misses the write.
+            tracker.unsettled.clear();
+        }
+        assert_eq!(comes_last(&mut tracker, at), is_noted);
+    }
+}
+
+/// A write from outside stands for that of a device.
+#[test]
+fn a_page_that_an_asynchronous_read_may_fill_comes_again_in_the_freeze() {
+    let Some(sleeper) = Sleeper::start() else { return };
+    let at = sleeper.map(0, 1);
+    sleeper.inside(|tracee| {
+        tracee.must(0, "io_setup", libc::SYS_io_setup, [1, at, 0, 0, 0, 0]).expect("a context")
+    });
+    let mut tracker = Tracker::start(sleeper.pid()).expect("tracks");
+    for _ in 0..2 {
+        sleeper.clear_slowly(at, || {
+            for _ in 0..2 {
+                tracker.round(nothing).expect("a round");
+                tracker.unsettled.clear();
+            }
+        });
+        assert!(comes_last(&mut tracker, at));
+        tracker.round(nothing).expect("a round");
+        assert!(!comes_last(&mut tracker, at), "the next checkpoint has only new changes");
+    }
+}
+
+#[test]
+fn a_shared_page_that_is_armed_in_the_middle_of_a_write_stays_dirty() {
+    let Some(sleeper) = Sleeper::start() else { return };
+    let start = sleeper.map_with(0, 128, libc::MAP_SHARED);
+    sleeper.write(start, 128, 1);
+    let (mut tracker, mut memory) = (Tracker::start(sleeper.pid()).expect("tracks"), SharedMemory::default());
+    let mut round = || {
+        tracker.round(nothing).expect("a round");
+        memory.look(&mut [&mut tracker], None).expect("a look").remove(0).dirty
+    };
+    round();
+    sleeper.clear_slowly(start + 5 * PAGE, || drop((round(), round())));
+    assert_eq!(round().parts(5 * PAGE, 6 * PAGE).count(), 1);
+}
+
 const MADV_GUARD_INSTALL: u64 = 102;
 
 #[test]
 fn shared_memory_with_a_guard_page_is_not_complete() {
     let Some(sleeper) = Sleeper::start() else { return };
-    let (rights, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_SHARED | libc::MAP_ANONYMOUS);
-    let args = [0, 128 * PAGE, rights as u64, flags as u64, u64::MAX, 0];
-    let start = sleeper.inside(|tracee| tracee.must(0, "mmap", libc::SYS_mmap, args).expect("mapped") as u64);
+    let start = sleeper.map_with(0, 128, libc::MAP_SHARED);
     sleeper.write(start, 128, 1);
     let (mut tracker, mut memory) = (Tracker::start(sleeper.pid()).expect("tracks"), SharedMemory::default());
     for _ in 0..2 {
