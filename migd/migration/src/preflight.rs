@@ -39,12 +39,18 @@ pub(crate) fn is_restorer(pid: i32) -> bool {
     program == Some(b"migckpt") && words.next() == Some(b"restore")
 }
 
+/// The subject of each blocker that an upgrade of the target removes.
+pub(crate) const OLDER: &str = "the older migd of that node";
+
 /// Advice for the user about blockers.
 pub fn advice(blockers: &[Blocker]) -> String {
     if blockers.iter().any(|blocker| blocker.what == RESTORED) {
         return "let it end on this node, or take a checkpoint and go on from it on another one: `mosctl checkpoint`, \
                 `mosrun -R`"
             .into();
+    }
+    if blockers.iter().any(|blocker| blocker.what.contains(OLDER)) {
+        return "upgrade migd on that node, or choose another one".into();
     }
     inspect::advice(blockers.iter().map(|blocker| blocker.kind.as_str()), Rules::Homed)
 }
@@ -148,14 +154,10 @@ pub(crate) fn blockers_for_version<'a>(
     version: u32,
 ) -> Vec<Blocker> {
     let confined = images.find(|image| image.supplement.is_confined && version < WITH_CONFINEMENT);
-    let what = confined.map(|image| {
-        format!(
-            "process {} is in a Landlock sandbox, which the older migd of that node would not keep",
-            image.pid
-        )
-    });
-    let mixed = "its processes have several users, which the older migd of that node would confuse";
-    let what = what.or_else(|| (users.are_mixed() && version < WITH_USERS).then(|| mixed.into()));
+    let what = confined
+        .map(|image| format!("process {} is in a Landlock sandbox, which {OLDER} would not keep", image.pid));
+    let mixed = || format!("its processes have several users, which {OLDER} would confuse");
+    let what = what.or_else(|| (users.are_mixed() && version < WITH_USERS).then(mixed));
     what.map(|what| Blocker { kind: "identity".into(), what }).into_iter().collect()
 }
 

@@ -175,7 +175,8 @@ fn pack<T: Serialize>(value: &T) -> Option<Vec<u8>> {
 fn time_for(request: &Request) -> Option<Duration> {
     const QUICK: Duration = Duration::from_secs(20);
     match request {
-        Request::Migrate(_) | Request::Pin { .. } => Some(moves::MOVE_LIMIT + QUICK),
+        // Home sets the limit of a move, by the job's memory. The wait also ends if that node goes down.
+        Request::Migrate(_) | Request::Pin { .. } => Some(Duration::from_secs(u32::MAX.into())),
         Request::Signal { .. } => Some(signals::SETTLE_LIMIT + QUICK),
         Request::Explain { .. }
         | Request::Unpin { .. }
@@ -207,7 +208,20 @@ pub async fn request(
     let what = format!("node {node} has not answered the request");
     let address = moves::address_of(daemon, node, &what)?;
     let (limit, asker) = (time_for(&request).unwrap_or_default(), daemon.relays.asker(caller.uid).await);
-    ask(&daemon.peers, address, &asker, &Errand::Request(request), limit).await.map_err(|why| {
+    let errand = Errand::Request(request);
+    let goes_down = async {
+        loop {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            if let Err(down) = moves::address_of(daemon, node, &what) {
+                break down;
+            }
+        }
+    };
+    let answer = tokio::select! {
+        answer = ask(&daemon.peers, address, &asker, &errand, limit) => answer,
+        down = goes_down => return Err(down),
+    };
+    answer.map_err(|why| {
         let (kind, next) = match why {
             RelayError::Older => (ErrorKind::Failed, format!("update migd on {node}")),
             RelayError::Silent(_) => {

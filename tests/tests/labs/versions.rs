@@ -86,7 +86,7 @@ print(pool.apply(os.getpid), file=open('pids', 'w'), flush=True); wait('0'); pri
     let worker = steps::children(&lab, 1)[0];
     for from in ["home", "node3"] {
         let refused = lab.sh("node1", &format!("migrate {worker} {from} && migrate {worker} node2"));
-        assert!(refused.status == 4 && refused.stderr.contains("older migd"), "{refused:?}");
+        assert!(refused.status == 4 && refused.stderr.contains("upgrade migd"), "{refused:?}");
     }
     steps::go_on(&lab, "0");
     assert_eq!(running.end().ok(), "7\n");

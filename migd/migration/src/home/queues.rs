@@ -2,6 +2,7 @@
 
 use super::{Home, MoveError};
 use crate::messages::session::{Reply, WITH_QUEUES};
+use crate::preflight::OLDER;
 use crate::syscalls::{AT_HOME_ONLY, QueueRequest};
 use api::Blocker;
 use checkpoint::image::{OpenFile, ProcessImage};
@@ -36,7 +37,7 @@ impl Home {
             self.queues.has_met_older_host.update(|has| has || version < WITH_QUEUES);
             return Ok(());
         } else if version < WITH_QUEUES {
-            "the older migd of that node cannot serve"
+            &format!("{OLDER} cannot serve")
         } else if self.checkpoints.are_planned() {
             "a job with checkpoints cannot use away"
         } else {

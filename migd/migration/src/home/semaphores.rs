@@ -1,6 +1,7 @@
 //! Leaves POSIX semaphores at home that a subtree shares with others (`docs/internals/semaphores.md`).
 
 use super::{Home, MoveError};
+use crate::preflight::OLDER;
 use api::Blocker;
 use checkpoint::image::{Backing, ProcessImage};
 use checkpoint::inspect::semaphores::{file_of, open};
@@ -10,7 +11,7 @@ impl Home {
     /// Checks that the job could use such semaphores on a host with this version of the protocol.
     pub(super) fn check_semaphores(&self, version: u32) -> Result<(), MoveError> {
         let why = if version < homefs::WITH_SEMAPHORES {
-            "the older migd of that node cannot serve"
+            &format!("{OLDER} cannot serve")
         } else if self.checkpoints.are_planned() {
             "a job with checkpoints cannot use away"
         } else {

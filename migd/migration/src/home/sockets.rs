@@ -57,7 +57,7 @@ impl Home {
         self.announce_positions(target);
         let Some(version) = self.sockets.version else { return Ok(()) };
         if target.link.version() < version {
-            return Err(blocked("which the older migd of that node cannot serve"));
+            return Err(blocked(&format!("which {} cannot serve", preflight::OLDER)));
         }
         // If the host is lost, its link tells that.
         let _ = target.tell(&ToHost::KeepsSockets);
