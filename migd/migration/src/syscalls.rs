@@ -375,13 +375,7 @@ impl Shared {
             What::Network if network::is_plainly_native(&call) => {
                 self.settle(call, Outcome::NATIVE);
             }
-            What::Map | What::Seek | What::Splice if !descriptors::concerns_home(&call) => {
-                self.settle(call, Outcome::NATIVE)
-            }
-            What::CopyBytes if seeks::source_in_doubt(&call, &*self.hooks).is_some() => {
-                self.ask(call, rule.what)
-            }
-            What::CopyBytes if descriptors::copies_plain_files(&call, self.hooks.closes_quietly()) => {
+            What::Map | What::Seek | What::Splice | What::CopyBytes if !descriptors::concerns_home(&call) => {
                 self.settle(call, Outcome::NATIVE)
             }
             What::FileSystem if file_system::names_nothing(&call) => self.settle(call, Outcome::NATIVE),

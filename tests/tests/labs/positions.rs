@@ -95,3 +95,18 @@ assert [os.path.getsize(f"cut{worker}") for worker in range(3)] == [4096] * 3
 "#;
     run_apart(WRITERS);
 }
+
+#[test]
+fn each_way_to_read_sees_each_way_to_write() {
+    require_labs!();
+    let lab = lab();
+    fs::write(lab.srv("node1", "rereads.c"), include_str!("../../programs/rereads.c")).expect("written");
+    lab.sh("node1", "cd /srv && cc -w rereads.c -o rereads && mkfifo orders answers").ok();
+    let running =
+        lab.start("node1", "cd /srv; ./rereads home & exec 3<>file; mosrun -J away ./rereads; wait");
+    lab.await_job("node1", "away");
+    lab.migrate("away", "node2");
+    lab.sh("node1", "touch /srv/moved").ok();
+    assert_eq!(running.end().ok(), "done\n");
+    assert!(!lab.sh("node1", "mosctl history").ok().contains("node2 -> node1"));
+}

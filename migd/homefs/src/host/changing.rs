@@ -1,7 +1,7 @@
 //! Open files that change while guests read them.
 //!
 //! Before each read(2) the kernel asks for the attributes, and drops its pages if the file has another time or length
-//! (`fuse_change_attributes`, fs/fuse/inode.c). Three changes would escape it:
+//! (`fuse_change_attributes`, fs/fuse/inode.c). Four changes would escape it:
 //!
 //! - One in the same tick of home's clock as the change before it. So the kernel is told another time after each word of home's,
 //!   until the true one is too old for that. No stat(2) gets these answers.
@@ -9,6 +9,7 @@
 //!   That thread's request may be yet to come. So the host has the pages dropped before it answers, unless the file is new to it.
 //! - A guest's own write, which the kernel copies into its page before it sends it (`fuse_fill_write_pages`, fs/fuse/file.c).
 //!   Meanwhile the page may be dropped, and read again by another thread. After such a read, too, the host has the pages dropped.
+//! - Before Linux 6.7, a guest's own write through a descriptor without a cache, which leaves the pages alone (`fuse_direct_io`).
 
 use std::io;
 use std::ops::Range;
@@ -51,6 +52,8 @@ struct File {
     is_in_use: bool,
     /// Threads and bytes of the reads since the last write. The kernel makes one write of a file at a time.
     reads: Vec<(u32, Range<u64>)>,
+    /// The last write has left the old pages in the kernel.
+    is_bypassed: bool,
     /// Number of writes that a read may have overtaken, and that number when the pages were last dropped.
     overtaken: u64,
     mended: u64,
@@ -85,6 +88,10 @@ impl Changing {
             let file = all.entry(header.nodeid).or_default();
             file.is_in_use |= *file.user.get_or_insert(header.pid) != header.pid
                 || matches!(header.opcode, op::READ | op::WRITE);
+            if header.opcode == op::WRITE {
+                // The flag has the same place and value in a READ.
+                file.is_bypassed = linux::kernel::version() < (6, 7) && !fills_pages(body);
+            }
         }
     }
 
@@ -94,7 +101,7 @@ impl Changing {
             let meets = |(reader, read): (u32, Range<u64>)| {
                 reader != writer && read.start < bytes.end && bytes.start < read.end
             };
-            file.overtaken += u64::from(file.reads.drain(..).any(meets));
+            file.overtaken += u64::from(file.reads.drain(..).any(meets) || file.is_bypassed);
         }
     }
 

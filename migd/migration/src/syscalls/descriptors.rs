@@ -1,7 +1,7 @@
 //! Calls that are native for pipes and memory of the host, and concern home if a descriptor is one of its files: shared
 //! mappings, splice(2) and its like, capacities of pipes, seals.
 
-use super::{Outcome, SupervisorHooks, device, person_of, table_of};
+use super::{Outcome, SupervisorHooks, device, person_of};
 use crate::messages::session::Question;
 use linux::apart;
 use linux::fd::{copy_of, pidfd_getfd};
@@ -98,10 +98,11 @@ pub fn map(call: &Call, guest: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) -> O
 
 /// Decides about splice(2), tee(2) and vmsplice(2). The kernel here does not know that a stream of home's is a pipe.
 pub fn splice(call: &Call, name: &str, guest: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) -> Outcome {
+    let source = renew_source(call, guest);
     if has_made_up_source(call, guest, hooks) {
         return Outcome::Retreat(format!("{name} from a file of home's kernel"));
     }
-    let is_file = |fd| look_at(guest, fd as u64).is_ok_and(|open| !open.is_stream);
+    let is_file = |fd| Some(fd) == source || look_at(guest, fd as u64).is_ok_and(|open| !open.is_stream);
     match of_home(call).all(is_file) || has_private_pipe(call, hooks) {
         true => Outcome::NATIVE,
         false => Outcome::Retreat(format!("{name} with a pipe at home")),
@@ -133,7 +134,7 @@ fn has_private_pipe(call: &Call, hooks: &dyn SupervisorHooks) -> bool {
 
 /// The descriptor from which a call copies, if that is a file of home's whose length the kernel here takes for 0.
 fn empty_source(call: &Call) -> Option<i32> {
-    let fd = call.args[usize::from(call.nr == libc::SYS_sendfile)] as i32;
+    let fd = source_of(call);
     let link = std::ffi::CString::new(format!("/proc/{}/fd/{fd}", call.tid)).ok()?;
     let found =
         linux::statx::statx(nix::fcntl::AT_FDCWD, &link, libc::AT_STATX_DONT_SYNC, libc::STATX_SIZE).ok()?;
@@ -150,17 +151,31 @@ fn has_made_up_source(call: &Call, guest: BorrowedFd<'_>, hooks: &dyn Supervisor
     })
 }
 
-/// Whether a sendfile(2) or copy_file_range(2) is known to need no stream of home's. Nobody is asked for that.
-pub fn copies_plain_files(call: &Call, closes_quietly: bool) -> bool {
-    let copy = |fd| pidfd_getfd(table_of(call.tid)?.as_fd(), fd);
-    empty_source(call).is_none()
-        && of_home(call).all(|fd| closes_quietly && copy(fd).is_ok_and(|file| !device::is_stream(&file)))
+/// Has the kernel check its length and its pages of a guest's file, as it does for read(2), and for no call that copies or counts the bytes.
+/// An error: the file is a stream, or cannot be read.
+pub fn renew(guest: BorrowedFd<'_>, descriptor: u64) -> Result<(), Errno> {
+    with_copy(guest, descriptor, |file| nix::sys::uio::pread(file, &mut [], 0).map(drop))
+}
+
+/// Renews the file from which a call copies. Returns its descriptor, if it is a plain file of home's.
+fn renew_source(call: &Call, guest: BorrowedFd<'_>) -> Option<i32> {
+    let fd = source_of(call);
+    (of_home(call).any(|other| other == fd) && renew(guest, fd as u64).is_ok()).then_some(fd)
+}
+
+fn source_of(call: &Call) -> i32 {
+    call.args[usize::from(call.nr == libc::SYS_sendfile)] as i32
 }
 
 /// Decides about sendfile(2) and copy_file_range(2). Programs try these with any input, and go on with read(2) after an
 /// error. The kernel here would take a stream of home's for an empty file, and tell them that the input has ended.
 pub fn copy(call: &Call, name: &str, guest: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) -> Outcome {
-    let mut files = of_home(call).map(|fd| look_at(guest, fd as u64));
+    let source = renew_source(call, guest);
+    // This look costs no request.
+    let is_plain =
+        |fd| hooks.closes_quietly() && pidfd_getfd(guest, fd).is_ok_and(|file| !device::is_stream(&file));
+    let mut files =
+        of_home(call).filter(|&fd| Some(fd) != source && !is_plain(fd)).map(|fd| look_at(guest, fd as u64));
     let handle = match files.find(|open| !matches!(open, Ok(Open { is_stream: false, .. }))) {
         Some(Ok(stream)) => stream.handle,
         Some(Err(outcome)) => return outcome,

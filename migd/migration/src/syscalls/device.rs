@@ -1,6 +1,6 @@
 //! ioctl(2) requests of a guest. Home answers those for its own files.
 
-use super::descriptors::{Open, look_at};
+use super::descriptors::{Open, concerns_home, look_at, renew};
 use super::{Outcome, Shared, SupervisorHooks, errno_of, memory, table_of};
 use crate::terminal::{DESPITE_BACKGROUND, IN_BACKGROUND};
 use linux::fd::pidfd_getfd;
@@ -31,7 +31,12 @@ pub(super) fn request(
         Err(outcome) => return outcome,
     };
     match (request & 0xff00 == TERMINAL, is_stream) {
-        // For a plain file, the kernel answers what there is to answer (FIONREAD), and otherwise ENOTTY.
+        (true, false) if u64::from(request) == libc::FIONREAD => {
+            // A file that is open only for writing keeps the length that the kernel knows.
+            let _ = renew(guest, call.args[0]);
+            Outcome::NATIVE
+        }
+        // For a plain file, the kernel answers with ENOTTY.
         (true, false) => Outcome::NATIVE,
         (true, true) if u64::from(request) == libc::TIOCSPGRP => {
             let despite = if unmoved_by_ttou(call.tid) { DESPITE_BACKGROUND } else { 0 };
@@ -58,6 +63,9 @@ pub fn answer_for_plain_file(call: &Call, closes_quietly: bool) -> Option<Answer
     };
     let file = || pidfd_getfd(table_of(call.tid).ok()?.as_fd(), descriptor).ok();
     let request = call.args[1] as u32;
+    if u64::from(request) == libc::FIONREAD && concerns_home(call) {
+        return None;
+    }
     let may_look = request & 0xff00 == TERMINAL && (closes_quietly || reads_only() == Some(true));
     let file = may_look.then(file).flatten().filter(|file| !is_stream(file))?;
     // The kernel would pass the question of isatty(3) on to the file system, which costs a request.
