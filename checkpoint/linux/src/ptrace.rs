@@ -4,6 +4,7 @@
 //! throughout: one style is easier to read than two. Every function acts on a *task* (a TID), and must be called from
 //! the OS thread that seized it.
 
+use crate::thread_kick::kicked_every;
 use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
 
@@ -147,9 +148,20 @@ fn call(request: libc::c_uint, tid: i32, addr: usize, data: usize) -> Result<i64
     Errno::result(result)
 }
 
+/// The time after which a call gives up that an execve(2) may hold up for ever. A timer within the next tick would cost more to set.
+const KICK_EVERY: std::time::Duration = std::time::Duration::from_millis(10);
+
 /// Starts tracing `tid` without stopping it.
 pub fn seize(tid: i32, options: u64) -> Result<(), Errno> {
     call(PTRACE_SEIZE, tid, 0, options as usize).map(drop)
+}
+
+/// Like [`seize`], but fails with `EAGAIN` after some milliseconds.
+///
+/// No thread of a process can be seized during its execve(2) (`cred_guard_mutex`, fs/exec.c). That call waits for the ends of the other
+/// threads, and so for ever if the caller owes one of them an answer, or traces it.
+pub fn try_seize(tid: i32, options: u64) -> Result<(), Errno> {
+    kicked_every(KICK_EVERY, || seize(tid, options))
 }
 
 /// Changes the options of a stopped tracee.
@@ -318,18 +330,36 @@ pub fn wait(tid: i32, block: bool) -> Result<Option<Stop>, Errno> {
     wait_with(tid, if block { 0 } else { libc::WNOHANG })
 }
 
+/// Like [`wait`], but only for the calling thread's own tracee. After an execve(2), another thread may trace a task of that number.
+pub fn wait_own(tid: i32, block: bool) -> Result<Option<Stop>, Errno> {
+    wait_with(tid, libc::__WNOTHREAD | if block { 0 } else { libc::WNOHANG })
+}
+
 /// Waits for the end of a task that was killed while the calling thread held it, so that a request has failed with `ESRCH`. The
 /// task's parent hears of the end only after its tracer has.
 pub fn await_killed(tid: i32) {
     // An error: the end has been taken already.
-    let _ = wait_with(tid, libc::__WNOTHREAD);
+    let _ = await_sole(tid);
 }
 
-/// Waits until [`wait`] has something to tell of any tracee or child of the calling thread.
+/// Waits for a change of state of the only task that the calling thread traces. `ECHILD`: another thread's execve(2) has taken its number.
+pub fn await_sole(tid: i32) -> Result<Option<Stop>, Errno> {
+    // In that case the kernel would not wake a wait for the number (`de_thread` and `child_wait_callback`), which would then take the
+    // next tracer's report.
+    while any_report() == Err(Errno::EINTR) {}
+    wait_own(tid, true)
+}
+
+/// Waits until [`wait`] has something to tell of any tracee or child of the calling thread, or for some milliseconds. Nothing is told of a
+/// leader whose place another thread takes.
 pub fn await_any() {
-    use nix::sys::wait::{Id, WaitPidFlag as Flag, waitid};
     // After an error, the caller's own wait tells more.
-    let _ = waitid(Id::All, Flag::WEXITED | Flag::WNOWAIT | Flag::__WALL | Flag::__WNOTHREAD);
+    let _ = kicked_every(KICK_EVERY, any_report);
+}
+
+fn any_report() -> Result<(), Errno> {
+    use nix::sys::wait::{Id, WaitPidFlag as Flag, waitid};
+    waitid(Id::All, Flag::WEXITED | Flag::WNOWAIT | Flag::__WALL | Flag::__WNOTHREAD).map(drop)
 }
 
 fn wait_with(tid: i32, flags: i32) -> Result<Option<Stop>, Errno> {

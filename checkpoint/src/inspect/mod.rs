@@ -251,7 +251,15 @@ fn inspect_family(family: &Family, rules: Rules) -> Result<Vec<(i32, Inventory)>
 
 /// Looks at one process of a family that is carried together.
 fn inspect_one(pid: i32, rules: Rules, family: &Family, whole: bool) -> Result<Inventory, InventoryError> {
-    linux::vm_flags::prepare_beside(pid, || inspect_prepared(pid, rules, family, whole))
+    let look = || linux::vm_flags::prepare_beside(pid, || inspect_prepared(pid, rules, family, whole));
+    for _ in 0..LOOKS {
+        match look() {
+            // An execve(2) has ended the thread that was looked at.
+            Err(InventoryError::Gone(_)) if crate::tracee::await_program(pid, crate::tracee::STOP_LIMIT) => {}
+            found => return found,
+        }
+    }
+    look()
 }
 
 fn inspect_prepared(

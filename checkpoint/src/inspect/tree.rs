@@ -52,13 +52,18 @@ fn is_kernel_thread(pid: i32) -> bool {
 
 /// Whether a process has ended with all its threads: it is a zombie or beyond.
 pub fn has_ended(pid: i32, status: &Status) -> bool {
-    matches!(status.state(), 'Z' | 'X') && is_alone(pid)
+    matches!(status.state(), 'Z' | 'X') && !lives(pid)
 }
 
 /// Whether a process has given its memory back and is about to be a zombie. On a busy machine, or with many pages,
 /// that takes a while (`exit_mm`, kernel/exit.c).
 pub fn is_ending(pid: i32, status: &Status) -> bool {
-    status.line("VmSize").is_none() && !is_kernel_thread(pid) && is_alone(pid)
+    let has_memory = |status: &Status| status.line("VmSize").is_some();
+    // The second look is for a new leader, as in `lives`.
+    !has_memory(status)
+        && !is_kernel_thread(pid)
+        && is_alone(pid)
+        && !Status::read(pid).is_ok_and(|now| has_memory(&now))
 }
 
 /// Whether a process has no thread beside its first.
@@ -69,7 +74,9 @@ pub fn is_alone(pid: i32) -> bool {
 /// Whether a process exists and has a thread that has not ended.
 pub fn lives(pid: i32) -> bool {
     // `stat` is cheaper to read than `status`.
-    Stat::read(pid).is_ok_and(|stat| !matches!(stat.field(3), Some("Z" | "X")) || !is_alone(pid))
+    let leader_lives = || Stat::read(pid).map(|stat| !matches!(stat.field(3), Some("Z" | "X")));
+    // The last other thread may have become the leader meanwhile, by execve(2).
+    leader_lives().is_ok_and(|lives| lives || !is_alone(pid) || leader_lives().unwrap_or(false))
 }
 
 /// The children of all threads of a process, zombies too.
@@ -106,7 +113,7 @@ pub fn relations(family: &[i32]) -> Vec<Relation> {
     let of_one = |&pid: &i32| {
         let stat = Stat::read(pid).ok()?;
         let number = |n| stat.number(n).map(|number| number as i32);
-        let ended = stat.field(3) == Some("Z") && proc::tids(pid).map_or(0, |tids| tids.len()) <= 1;
+        let ended = stat.field(3) == Some("Z") && !lives(pid);
         Some(Relation { pid, ppid: number(4)?, pgid: number(5)?, sid: number(6)?, ended })
     };
     family.iter().filter_map(of_one).collect()

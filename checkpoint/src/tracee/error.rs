@@ -73,7 +73,7 @@ impl TraceeError {
     /// From a ptrace-like call: `ESRCH` means that the task is gone.
     pub fn kernel(operation: &'static str, tid: i32, errno: Errno) -> Self {
         match errno {
-            Errno::ESRCH => TraceeError::Died { tid },
+            Errno::ESRCH | Errno::ECHILD => TraceeError::Died { tid },
             errno => TraceeError::Kernel { operation, tid, errno },
         }
     }

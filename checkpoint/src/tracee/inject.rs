@@ -34,7 +34,7 @@ fn await_stop(tid: i32, leads: bool) -> Result<Option<Stop>, TraceeError> {
         if leads {
             ptrace::await_any();
         }
-        match ptrace::wait(tid, !leads).map_err(|e| TraceeError::kernel("waitpid", tid, e))? {
+        match ptrace::wait_own(tid, !leads).map_err(|e| TraceeError::kernel("waitpid", tid, e))? {
             None if !naps.is_eager() && tasks::is_zombie(tid) => return Err(TraceeError::Died { tid }),
             None => naps.nap(),
             stop => return Ok(stop),
@@ -46,7 +46,8 @@ impl Tracee {
     /// Whether a thread is the leader of others. If the process is killed, such a thread's end is reported only after theirs have
     /// been waited for, so a wait for it alone would never end.
     pub(super) fn leads_others(&self, tid: i32) -> bool {
-        (self.is_part || self.threads.len() > 1) && tid == self.process()
+        // Beside threads that run, even the leader's number may change hands.
+        self.is_part || self.threads.len() > 1 && tid == self.process()
     }
 
     /// Length of the scratch area, bytes.

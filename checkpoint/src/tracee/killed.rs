@@ -9,10 +9,20 @@ use linux::ptrace;
 
 /// Whether a process is neither ending nor killed.
 pub fn goes_on(pid: i32) -> bool {
+    let executes = |tid: i32| thread_goes_on(tid) && is_in_exec(tid);
+    // A thread that executes a program kills all others, and then takes the leader's number.
     thread_goes_on(linux::proc::face(pid))
+        || tasks::list(pid).into_iter().flatten().filter(|&tid| tid != pid).any(executes)
+        || thread_goes_on(pid)
 }
 
-fn thread_goes_on(tid: i32) -> bool {
+/// Whether a thread waits in execve(2).
+pub fn is_in_exec(tid: i32) -> bool {
+    linux::proc::waits_in(tid, &[libc::SYS_execve, libc::SYS_execveat])
+}
+
+/// Whether a thread is neither ending nor killed.
+pub fn thread_goes_on(tid: i32) -> bool {
     /// `PF_EXITING` and `PF_SIGNALED` (include/linux/sched.h). A task has one of them before it closes its files.
     const EXITING: u64 = 0x404;
     let killed = 1 << (libc::SIGKILL - 1);
@@ -30,10 +40,21 @@ pub(crate) fn pass_end_on(pid: i32) -> bool {
         return false;
     }
     // The leader's end is reported last, and `pid` may be another thread.
-    let leader = Status::read(pid).ok().and_then(|status| status.decimal("Tgid")).map_or(pid, |it| it as i32);
+    let leader = leader_of(pid);
     let others = tasks::list(pid).into_iter().flatten().filter(|&tid| tid != leader);
     others.chain([leader]).filter(|&tid| !thread_goes_on(tid)).for_each(tasks::let_go);
     true
+}
+
+pub(super) fn leader_of(tid: i32) -> i32 {
+    Status::read(tid).ok().and_then(|status| status.decimal("Tgid")).map_or(tid, |it| it as i32)
+}
+
+/// Takes the ends of the traced threads beside this one, for which an execve(2) of their process waits (`de_thread`, fs/exec.c).
+pub(super) fn take_ends_beside(tid: i32) {
+    let leader = leader_of(tid);
+    let others = tasks::list(leader).into_iter().flatten().filter(|&other| other != leader);
+    others.filter(|&other| tasks::is_zombie(other)).for_each(|other| _ = ptrace::wait_own(other, false));
 }
 
 impl Tracee {

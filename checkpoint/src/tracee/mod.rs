@@ -23,6 +23,7 @@ pub mod cpu_clocks;
 pub mod cpu_usage;
 mod error;
 pub mod fds;
+mod freeze;
 mod inject;
 mod install;
 mod killed;
@@ -46,29 +47,28 @@ mod way_back;
 pub use alongside::Alongside;
 pub use batch::{Call, Jobs, Reply, must_each_of};
 pub use error::TraceeError;
+pub(crate) use freeze::await_program;
 pub(crate) use inject::set_call;
 pub use install::install_stubs;
-pub use killed::goes_on;
 pub(crate) use killed::pass_end_on;
+pub use killed::{goes_on, is_in_exec, thread_goes_on};
 pub use new_threads::NewThread;
 pub use offspring::Offspring;
-pub use one_thread::{Stopping, Turn, set_supervision};
+pub use one_thread::{Stopping, Turn, repeat_call, set_supervision};
 pub use pause::Pause;
 pub use seizing::{Seizing, Yielding};
 pub use stops::is_continued;
-pub use tasks::let_late_go;
+pub use tasks::{cannot_be_woken, let_late_go};
 pub use vdso::mark_copy as mark_copy_of_vdso;
 pub use way_back::forget_additions;
 
 use crate::image::RseqImage;
 use linux::ptrace::{self, Regs, Stop};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::marker::PhantomData;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
-use tasks::Seized;
-use vdso::Vdso;
 
 /// Bound on a process' threads.
 pub const MAX_THREADS: usize = 16_384;
@@ -78,8 +78,6 @@ pub const STOP_LIMIT: Duration = Duration::from_secs(5);
 pub const ALL_SIGNALS: u64 = u64::MAX;
 /// SIGKILL and SIGSTOP, which no mask has.
 const UNBLOCKABLE: u64 = 1 << (libc::SIGKILL - 1) | 1 << (libc::SIGSTOP - 1);
-/// Rounds of looking for new threads. After these, a process that makes threads without end is given up.
-const FREEZE_ROUNDS: usize = 1000;
 
 /// The state in which a thread was found.
 #[derive(Debug, Clone)]
@@ -188,27 +186,6 @@ impl Tracee {
         Tracee::freeze_within(pid, STOP_LIMIT, interrupted)
     }
 
-    /// Like [`Tracee::freeze_with`], but fails if a thread has not stopped after `patience`.
-    pub fn freeze_within(
-        pid: i32,
-        patience: Duration,
-        interrupted: &mut dyn FnMut(Turn),
-    ) -> Result<Tracee, TraceeError> {
-        let process = pid;
-        let pid = linux::proc::face(process);
-        let mut tracee = Tracee::of(pid, tasks::open_mem(pid)?);
-        tracee.leader = (pid != process).then_some(process);
-        let mut under_way = BTreeSet::new();
-        let frozen = tracee.seize_all(patience, interrupted, &mut under_way);
-        if frozen.is_err() {
-            pass_end_on(process);
-            interrupted(Turn::GivesUp);
-            // Threads that stand are let go with the tracee.
-            under_way.into_iter().for_each(tasks::let_go);
-        }
-        frozen.map(|()| tracee)
-    }
-
     /// A process of which nothing is known yet.
     fn of(pid: i32, mem: File) -> Tracee {
         Tracee {
@@ -230,100 +207,6 @@ impl Tracee {
             maps: None,
             not_send: PhantomData,
         }
-    }
-
-    /// Seizes and stops all threads. After an error, `under_way` has the threads that are seized and do not stand yet.
-    fn seize_all(
-        &mut self,
-        patience: Duration,
-        interrupted: &mut dyn FnMut(Turn),
-        under_way: &mut BTreeSet<i32>,
-    ) -> Result<(), TraceeError> {
-        let pid = self.pid;
-        let mut seized: BTreeSet<i32> = BTreeSet::new();
-        let mut leader_has_ended = false;
-        let mut vdso = None;
-        for _ in 0..FREEZE_ROUNDS {
-            let fresh = tasks::unseized(pid, &seized, self.threads.len() == seized.len())?;
-            if fresh.is_empty() {
-                self.threads.sort_by_key(|thread| (thread.found.tid != pid, thread.found.tid));
-                let maps = self.maps_as_told()?;
-                self.stub = self.find_stub(&String::from_utf8_lossy(&maps));
-                self.maps = self.stub.is_none().then_some(maps);
-                return Ok(());
-            }
-            let deadline = Instant::now() + patience;
-            let mut asked = Vec::with_capacity(fresh.len());
-            let (seizing, mut done) = (Seizing::begin(), 0);
-            let mut interrupt = |asked: &[i32]| {
-                for &tid in &asked[std::mem::replace(&mut done, asked.len())..] {
-                    ptrace::interrupt(tid).map_err(|e| TraceeError::kernel("PTRACE_INTERRUPT", tid, e))?;
-                    interrupted(Turn::Stops(tid));
-                }
-                Ok(())
-            };
-            // No thread is woken before all are seized: a woken thread and the seizing of the next one share a lock.
-            for tid in fresh {
-                match tasks::seize(pid, tid, &seizing, &mut || interrupt(&asked))? {
-                    Seized::Yes => {}
-                    Seized::Gone => continue,
-                    Seized::Ended => {
-                        seized.insert(tid);
-                        leader_has_ended |= tid == pid;
-                        continue;
-                    }
-                }
-                under_way.insert(tid);
-                seized.insert(tid);
-                asked.push(tid);
-            }
-            interrupt(&asked)?;
-            drop(seizing);
-            if seized.len() > MAX_THREADS {
-                return Err(TraceeError::Unfit { pid, what: "it has too many threads" });
-            }
-            // The leader comes last: its end is reported only after the other threads have been waited for.
-            asked.sort_unstable_by_key(|&tid| tid == pid);
-            let mut is_open = false;
-            for tid in asked {
-                let mut stopped = tasks::wait_for_stop(tid, deadline)?;
-                if let Some(None) = stopped
-                    && let Some(vdso) = *vdso.get_or_insert_with(|| Vdso::of(pid))
-                {
-                    stopped = vdso.let_out(tid, deadline, interrupted)?;
-                }
-                if stopped.is_some() && !is_open {
-                    // If the process was about to call execve(2), the memory opened before belongs to the program that
-                    // it has left. From here on, no thread can call execve(2) without ending this one.
-                    self.mem = tasks::open_mem(pid)?;
-                    is_open = true;
-                }
-                match stopped {
-                    None if tid == pid => leader_has_ended = true,
-                    None => {}
-                    Some(group) => {
-                        self.group_stop = self.group_stop.or(group);
-                        // Filters are suspended only when the thread stands: until then they must act. Suspending is
-                        // not allowed everywhere, and needed only where there are filters.
-                        let options = self.options | ptrace::O_SUSPEND_SECCOMP;
-                        let _ = ptrace::set_options(tid, options);
-                        let thread = Thread::read(&self.mem, tid)?;
-                        match thread.found.regs.rip() == 0 && linux::proc::is_io_worker(tid) {
-                            true => _ = ptrace::detach(tid, 0),
-                            false => self.threads.push(thread),
-                        }
-                    }
-                }
-                under_way.remove(&tid);
-            }
-            if leader_has_ended {
-                // This tracer must wait for the threads that end with the leader. Until then, the leader is no zombie
-                // for its parent.
-                tasks::await_ends(&seized);
-                return Err(TraceeError::Died { tid: pid });
-            }
-        }
-        Err(TraceeError::Unfit { pid, what: "it makes threads faster than they can be stopped" })
     }
 
     /// Freezes a process that was just made to be filled, like [`Tracee::freeze`].

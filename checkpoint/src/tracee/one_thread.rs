@@ -1,5 +1,6 @@
 //! A few system calls in one thread of a process whose others run on: from the vDSO, without a stub.
 
+use super::killed::{leader_of, thread_goes_on};
 use super::tasks::{self, Seized};
 use super::{Seizing, Thread, Tracee, TraceeError};
 use linux::ptrace;
@@ -35,6 +36,11 @@ pub fn set_supervision(supervision: Supervision) {
     SUPERVISION.set(supervision);
 }
 
+/// Has a thread leave the call in which it waits, and make it again, unseen by its program.
+pub fn repeat_call(tid: i32) -> Result<(), TraceeError> {
+    Tracee::hold_one(leader_of(tid), tid)?.thaw()
+}
+
 impl Tracee {
     /// Stops thread `tid` of a process, and no other. The result is for [`Tracee::call_without_stub`] and
     /// [`Tracee::thaw`] only.
@@ -45,7 +51,8 @@ impl Tracee {
 
     fn hold_one_with(pid: i32, tid: i32, interrupted: &mut dyn FnMut(Turn)) -> Result<Tracee, TraceeError> {
         let mut tracee = Tracee::of(pid, tasks::open_mem(pid)?);
-        let seizing = Seizing::begin();
+        tracee.is_part = true;
+        let (leader, seizing) = (leader_of(tid), Seizing::begin());
         match tasks::seize(pid, tid, &seizing, &mut || Ok(()))? {
             Seized::Yes => {}
             Seized::Gone | Seized::Ended => return Err(TraceeError::Died { tid }),
@@ -55,7 +62,7 @@ impl Tracee {
             interrupted(Turn::GivesUp);
         }
         if stopped.is_err() && tracee.threads.is_empty() {
-            tasks::let_go(tid);
+            tasks::let_all_go(leader, [tid].into());
         }
         stopped.map(|()| tracee)
     }
@@ -87,7 +94,10 @@ impl Tracee {
             let what = "it handles its own system calls (PR_SET_SYSCALL_USER_DISPATCH)";
             return Err(TraceeError::Unfit { pid: self.pid, what });
         }
-        let gate = self.gate(&self.maps()?)?;
+        // A process has no mappings to show while another thread's execve(2) ends this one.
+        let (tid, gate) = (self.tid(0), self.maps().and_then(|maps| self.gate(&maps)));
+        let gate =
+            gate.map_err(|error| if thread_goes_on(tid) { error } else { TraceeError::Died { tid } })?;
         self.call_at_gate(gate, nr, args)
     }
 }

@@ -6,6 +6,7 @@
 use super::naps::Naps;
 use super::{STOP_LIMIT, restart, tasks, transfers};
 use linux::ptrace::{self, Stop};
+use nix::errno::Errno;
 use std::collections::BTreeSet;
 use std::marker::PhantomData;
 use std::time::{Duration, Instant};
@@ -37,23 +38,19 @@ impl Pause {
     pub fn hold(&mut self, pids: &[i32], interrupted: &mut dyn FnMut(i32)) {
         self.complete = Some(Instant::now());
         for &pid in pids {
-            let tids = tasks::list(pid).unwrap_or_default();
-            // No thread can be seized while execve(2) waits for its file (`cred_guard_mutex`, fs/exec.c).
-            let executes = |&tid: &i32| {
-                let call = (!self.held.contains(&tid)).then(|| linux::proc::call_of(tid)).flatten();
-                matches!(call, Some((libc::SYS_execve | libc::SYS_execveat, _)))
-            };
-            if tids.iter().any(executes) {
-                continue;
-            }
-            for tid in tids {
+            for tid in tasks::list(pid).unwrap_or_default() {
                 let _seizing = super::Seizing::begin();
-                // A refusal: the thread has ended, or somebody else holds it.
-                if !self.held.contains(&tid) && ptrace::seize(tid, ptrace::O_TRACESYSGOOD).is_ok() {
-                    let _ = ptrace::interrupt(tid);
-                    interrupted(tid);
-                    self.held.insert(tid);
-                    self.complete = None;
+                match (!self.held.contains(&tid)).then(|| ptrace::try_seize(tid, ptrace::O_TRACESYSGOOD)) {
+                    Some(Ok(())) => {
+                        let _ = ptrace::interrupt(tid);
+                        interrupted(tid);
+                        self.held.insert(tid);
+                        self.complete = None;
+                    }
+                    // An execve(2) waits for its file.
+                    Some(Err(Errno::EAGAIN)) => break,
+                    // The thread has ended, or is held already.
+                    _ => {}
                 }
             }
         }
@@ -74,7 +71,7 @@ impl Pause {
 
 /// Lets a thread go if it stands. Returns whether it is not held any more.
 fn let_go(tid: i32, is_told: &dyn Fn(i64) -> bool) -> bool {
-    let signal = match ptrace::wait(tid, false) {
+    let signal = match ptrace::wait_own(tid, false) {
         Ok(None) => return false,
         Ok(Some(Stop::Gone(_))) | Err(_) => return true,
         Ok(Some(Stop::Signal(signal))) => signal,

@@ -1,5 +1,6 @@
 //! Stopping, reading and letting go of single tasks.
 
+use super::killed::{is_in_exec, take_ends_beside};
 use super::naps::Naps;
 use super::{ALL_SIGNALS, Seizing, ThreadState, TraceeError, restart};
 use crate::image::RseqImage;
@@ -7,7 +8,7 @@ use linux::bpf::threads;
 use linux::ptrace::{self, Regs, Stop};
 use nix::errno::Errno;
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
@@ -87,7 +88,10 @@ pub fn seize(
 ) -> Result<Seized, TraceeError> {
     /// Most refusals of a thread that nobody traces. Either it was let go just now, or tracing is not allowed.
     const MOST_REFUSALS: usize = 40;
-    LATE.with_borrow_mut(|late| late.remove(&tid));
+    LATE.with_borrow_mut(|late| {
+        late.remove(&tid);
+        late.iter_mut().filter(|(_, leader)| **leader == tid).for_each(|(other, leader)| *leader = *other);
+    });
     let deadline = Instant::now() + super::STOP_LIMIT;
     let mut refusals = 0;
     loop {
@@ -95,6 +99,12 @@ pub fn seize(
             Err(TraceeError::Traced { tracer, .. }) if is_ours(tracer) && Instant::now() < deadline => {
                 interrupt_others()?;
                 seizing.wait_for(Some(tid));
+            }
+            // The process executes a program.
+            Err(TraceeError::Kernel { errno: Errno::EAGAIN, .. })
+                if Instant::now() < deadline + CPU_LIMIT =>
+            {
+                take_ends_beside(tid)
             }
             // The tracer has let go just now. If it was a thread of ours, it may have ended already.
             Err(TraceeError::Traced { tracer, .. })
@@ -115,9 +125,10 @@ fn is_ours(tid: i32) -> bool {
 }
 
 fn seize_now(pid: i32, tid: i32) -> Result<Seized, TraceeError> {
-    let errno = match ptrace::seize(tid, ptrace::O_TRACESYSGOOD) {
+    let errno = match ptrace::try_seize(tid, ptrace::O_TRACESYSGOOD) {
         Ok(()) => return Ok(Seized::Yes),
         Err(Errno::ESRCH) => return Ok(Seized::Gone),
+        Err(Errno::EAGAIN) => return Err(TraceeError::kernel("PTRACE_SEIZE", tid, Errno::EAGAIN)),
         // A leader that has ended stays until the other threads have ended (EPERM, ptrace(2)).
         Err(_) if is_zombie(tid) => return Ok(Seized::Ended),
         Err(errno) => errno,
@@ -137,7 +148,7 @@ fn stop_again(tid: i32) -> Result<(), TraceeError> {
     let at = |operation| move |errno| TraceeError::kernel(operation, tid, errno);
     ptrace::interrupt(tid).map_err(at("PTRACE_INTERRUPT"))?;
     // A report that is due is taken. If it is a signal for the task, the task gets it.
-    let signal = match ptrace::wait(tid, false).map_err(at("waitpid"))? {
+    let signal = match ptrace::wait_own(tid, false).map_err(at("waitpid"))? {
         Some(Stop::Signal(signal)) => signal,
         _ => 0,
     };
@@ -155,7 +166,7 @@ pub fn wait_for_stop(tid: i32, deadline: Instant) -> Result<Option<Option<u8>>, 
     let (mut naps, mut looks) = (Naps::default(), 0u32);
     for _ in 0..MAX_STOPS {
         let stop = loop {
-            match ptrace::wait(tid, false) {
+            match ptrace::wait_own(tid, false) {
                 Ok(Some(stop)) => break stop,
                 Ok(None) if Instant::now() > deadline && !may_stop_yet(tid, deadline) => {
                     return Err(wont_stop(tid, began.elapsed()));
@@ -167,8 +178,13 @@ pub fn wait_for_stop(tid: i32, deadline: Instant) -> Result<Option<Option<u8>>, 
                         // Nothing more is reported of a leader whose other threads live on.
                         return Ok(None);
                     }
+                    if looks % LOOK_EVERY == 0 {
+                        see_through_exec(tid);
+                    }
                     naps.nap();
                 }
+                // An execve(2) has ended the task, or has given it the leader's number.
+                Err(Errno::ECHILD) => return Ok(None),
                 Err(errno) => return Err(TraceeError::kernel("waitpid", tid, errno)),
             }
         };
@@ -183,6 +199,17 @@ pub fn wait_for_stop(tid: i32, deadline: Instant) -> Result<Option<Option<u8>>, 
         }
     }
     Err(wont_stop(tid, began.elapsed()))
+}
+
+/// Helps an interrupted task to its stop, in case it executes a program beside other threads.
+fn see_through_exec(tid: i32) {
+    if cannot_be_woken(tid) && is_in_exec(tid) {
+        take_ends_beside(tid);
+    }
+    // Kernels since 2026 drop its interrupt then (`zap_other_threads`, kernel/signal.c). An error: it has ended.
+    if ptrace::sigmask(tid).is_err() {
+        let _ = ptrace::interrupt(tid);
+    }
 }
 
 /// Lets a task run on to its event stop. Any stop takes the place of the one that was asked for (ptrace_stop() in
@@ -218,6 +245,11 @@ pub fn is_zombie(tid: i32) -> bool {
     stat.is_ok_and(|stat| stat.field(3) == Some("Z"))
 }
 
+/// Whether a task is in a wait that no signal ends, or only a kill.
+pub fn cannot_be_woken(tid: i32) -> bool {
+    linux::proc::status::Stat::read(tid).is_ok_and(|stat| stat.field(3) == Some("D"))
+}
+
 /// Waits a moment for the end of a leader. A leader that is stopped is not waited for, as it does not end before it
 /// goes on.
 pub fn await_zombie(tid: i32) {
@@ -240,7 +272,7 @@ pub fn await_ends(tids: &BTreeSet<i32>) {
     };
     let (leaders, others): (Vec<i32>, Vec<i32>) = tids.iter().copied().partition(group);
     for tid in others.into_iter().chain(leaders) {
-        while !matches!(ptrace::wait(tid, false), Ok(Some(Stop::Gone(_))) | Err(_)) {
+        while !matches!(ptrace::wait_own(tid, false), Ok(Some(Stop::Gone(_))) | Err(_)) {
             if Instant::now() > deadline {
                 return;
             }
@@ -252,8 +284,7 @@ pub fn await_ends(tids: &BTreeSet<i32>) {
 /// Whether a task that has not stopped in time gets more time. A task that is able to run only waits for a CPU, where
 /// many want one. It is interrupted once more, which changes nothing if the first interrupt has reached it.
 fn may_stop_yet(tid: i32, deadline: Instant) -> bool {
-    let waits = linux::proc::status::Stat::read(tid).is_ok_and(|stat| stat.field(3) == Some("D"));
-    let may = !waits && Instant::now() < deadline + CPU_LIMIT;
+    let may = !cannot_be_woken(tid) && Instant::now() < deadline + CPU_LIMIT;
     if may {
         std::thread::sleep(Duration::from_millis(1));
     }
@@ -375,17 +406,29 @@ pub fn detach(tid: i32) -> Result<(), TraceeError> {
 }
 
 thread_local! {
-    /// Tasks that this thread was to let go, and that had not stopped by then.
-    static LATE: RefCell<BTreeSet<i32>> = const { RefCell::new(BTreeSet::new()) };
+    /// Tasks that this thread was to let go, and that had not stopped by then, each with the number that it would have after an execve(2).
+    static LATE: RefCell<BTreeMap<i32, i32>> = const { RefCell::new(BTreeMap::new()) };
 }
 
 /// Lets go of a traced task that may run. Only a task that stands can be let go, so it is asked to stop, and given a
 /// moment for that. A task that waits for longer stays traced until [`let_late_go`], or the next freeze ([`seize`]).
 pub fn let_go(tid: i32) {
+    let_all_go(tid, BTreeSet::new());
+}
+
+/// Like [`let_go`], for threads of a process and its leader. They may wait for each other, and execve(2) gives one the leader's number.
+pub fn let_all_go(leader: i32, mut tids: BTreeSet<i32>) {
     let deadline = Instant::now() + LET_GO_LIMIT;
-    while !let_go_now(tid) {
+    tids.remove(&leader);
+    loop {
+        tids.retain(|&tid| !let_go_now(tid));
+        if let_go_now(leader) && tids.is_empty() {
+            return;
+        }
         if Instant::now() >= deadline {
-            return LATE.with_borrow_mut(|late| _ = late.insert(tid));
+            return LATE.with_borrow_mut(|late| {
+                late.extend(tids.into_iter().chain([leader]).map(|tid| (tid, leader)))
+            });
         }
         std::thread::sleep(Duration::from_micros(100));
     }
@@ -394,7 +437,7 @@ pub fn let_go(tid: i32) {
 /// Lets go of the tasks that have stopped only after this thread had given them up. A tracer that lives on after a
 /// failed freeze must call this again and again.
 pub fn let_late_go() {
-    LATE.with_borrow_mut(|late| late.retain(|&tid| !let_go_now(tid)));
+    LATE.with_borrow_mut(|late| late.retain(|&tid, &mut leader| !(let_go_now(tid) && let_go_now(leader))));
 }
 
 /// Lets go of a task if it stands, and hides the stop from its call. Returns whether the task is not traced any more.
@@ -405,7 +448,7 @@ fn let_go_now(tid: i32) -> bool {
     }
     // The report of a stop may have been taken already, so the registers tell whether the task stands.
     let stands = ptrace::regs(tid).is_ok();
-    let signal = match ptrace::wait(tid, false) {
+    let signal = match ptrace::wait_own(tid, false) {
         Ok(Some(Stop::Gone(_))) | Err(_) => return true,
         Ok(Some(Stop::Signal(signal))) => signal,
         Ok(Some(Stop::Ending)) => return ptrace::cont(tid, 0).is_err(),

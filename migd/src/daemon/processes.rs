@@ -124,10 +124,15 @@ pub fn read(pid: i32, units: Units) -> Option<Stat> {
 }
 
 fn read_into(path: &str, units: Units, buffer: &mut Vec<u8>) -> Option<Stat> {
-    buffer.clear();
-    fs::File::open(path).ok()?.take(4096).read_to_end(buffer).ok()?;
+    let mut look = || {
+        buffer.clear();
+        fs::File::open(path).ok()?.take(4096).read_to_end(buffer).ok()?;
+        parse(buffer, units)
+    };
+    // A leader is dead for a moment when another thread takes its place by execve(2).
+    let stat = look().and_then(|stat| if stat.has_ended() { look().or(Some(stat)) } else { Some(stat) });
     // A witness descends from a job, and is no part of it.
-    parse(buffer, units).filter(|stat| stat.comm != checkpoint::deputy::WITNESS_NAME)
+    stat.filter(|stat| stat.comm != checkpoint::deputy::WITNESS_NAME)
 }
 
 /// Parses `/proc/PID/stat` (proc_pid_stat(5)). The name may hold anything, so it ends at the last `)`.

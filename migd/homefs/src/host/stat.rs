@@ -32,7 +32,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use checkpoint::tracee::{Seizing, goes_on, restart};
+use checkpoint::tracee::{Seizing, is_in_exec, restart, thread_goes_on};
 use linux::proc::status::Status;
 use linux::process_vm;
 use linux::ptrace::{self, Regs, Stop};
@@ -104,7 +104,7 @@ impl Stat {
         tracer_of(tid).is_none_or(|tracer| {
             // The tracer of a killed process waits for the ends of all threads, and these for their answers.
             self.is_interrupted()
-                && if tracer == 0 { !goes_on(tid) } else { !Seizing::is_under_way(tracer as i32, tid) }
+                && (tracer != 0 && !Seizing::is_under_way(tracer as i32, tid) || !thread_goes_on(tid))
         })
     }
 
@@ -127,7 +127,7 @@ pub fn at_end_of_call<T>(
     tid: i32,
     correct: impl FnOnce(Regs) -> Result<T, Errno>,
 ) -> Option<Result<T, Errno>> {
-    let signal = match ptrace::wait(tid, true) {
+    let signal = match ptrace::await_sole(tid) {
         Ok(Some(Stop::Signal(signal))) => signal,
         Ok(Some(Stop::Gone(_))) | Err(_) => return None,
         Ok(_) => 0,
@@ -157,7 +157,10 @@ pub fn is_own_thread(tid: i32) -> bool {
 /// Makes a thread that waits for an answer stop at the end of its call. `false`: the thread cannot be traced.
 pub fn hold(tid: i32) -> bool {
     let _seizing = Seizing::begin();
-    let held = tid > 0 && ptrace::seize(tid, 0).is_ok();
+    let mut tries = std::iter::repeat_with(|| ptrace::try_seize(tid, 0));
+    // Another thread's execve(2) either fails, or kills this one and waits for its end. The thread's own one waits for the answer.
+    let is_in_vain = || !thread_goes_on(tid) || is_in_exec(tid);
+    let held = tid > 0 && tries.find(|tried| *tried != Err(Errno::EAGAIN) || is_in_vain()) == Some(Ok(()));
     if held {
         // ESRCH: the thread is just being killed, and reports its end.
         let _ = ptrace::interrupt(tid);
@@ -272,7 +275,7 @@ impl HostView {
                     }
                 }
                 // The tracer may just have gone.
-                Hold::Yes if refusals < REFUSALS => refusals += 1,
+                Hold::Yes if refusals < REFUSALS && thread_goes_on(tid) => refusals += 1,
                 Hold::Later if !stat.is_stopped_by_others(tid) => thread::sleep(LOOK_AGAIN),
                 Hold::Yes | Hold::Later | Hold::No => return false,
             }

@@ -36,7 +36,7 @@ fn repair(tid: i32, reply: InterruptReply) -> Result<(), Errno> {
     if !is_held {
         return Ok(());
     }
-    let signal = match ptrace::wait(tid, true)? {
+    let signal = match ptrace::await_sole(tid)? {
         Some(Stop::Gone(_)) => return Ok(()),
         Some(Stop::Signal(signal)) => signal,
         _ => 0,

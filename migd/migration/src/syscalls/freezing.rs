@@ -85,7 +85,7 @@ impl Freezing<'_> {
             Turn::Stops(tid) => self.0.let_go(tid),
             // The kernel repeats a call only on its way through a stop. Without one, the program would get the code for that as an error.
             Turn::Runs(tid) => self.0.waiting().interrupted.iter_mut().for_each(|all| _ = all.remove(&tid)),
-            Turn::GivesUp => self.0.waiting().interrupted = None,
+            Turn::GivesUp => self.0.waiting().interrupted = Some(HashSet::new()),
         }
     }
 }

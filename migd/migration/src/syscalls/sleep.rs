@@ -101,10 +101,10 @@ impl<'a> Sleep<'a> {
         let Some(pinned) = self.shared.pin(self.call) else { return false };
         let (tid, (tell, told)) = (self.call.tid, std::sync::mpsc::channel());
         let hold = move || {
-            if ptrace::seize(tid, 0).and_then(|()| ptrace::interrupt(tid)).is_ok() {
+            if ptrace::try_seize(tid, 0).and_then(|()| ptrace::interrupt(tid)).is_ok() {
                 let _ = tell.send(());
                 let signal =
-                    if let Ok(Some(Stop::Signal(signal))) = ptrace::wait(tid, true) { signal } else { 0 };
+                    if let Ok(Some(Stop::Signal(signal))) = ptrace::await_sole(tid) { signal } else { 0 };
                 // An error: the thread was killed.
                 let _ = ptrace::detach(tid, signal);
             }

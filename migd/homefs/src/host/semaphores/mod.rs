@@ -12,7 +12,7 @@ use std::sync::{Arc, Once, OnceLock};
 use std::thread::{self, Thread};
 use std::time::Duration;
 
-use checkpoint::tracee::{Seizing, goes_on, restart};
+use checkpoint::tracee::{Seizing, restart, thread_goes_on};
 use linux::ptrace::{self, Regs, Stop};
 use linux::{proc, process_vm};
 use nix::errno::Errno;
@@ -86,7 +86,7 @@ impl HostView {
             }
             match tracer_of(tid).map_or(0, |tracer| tracer as i32) {
                 tracer if is_own_thread(tracer) && !Seizing::is_under_way(tracer, tid) => break,
-                _ if is_own_thread(tid) || !goes_on(tid) => break,
+                _ if is_own_thread(tid) || !thread_goes_on(tid) => break,
                 tracer if tracer == 0 || is_own_thread(tracer) => thread::sleep(LOOK_AGAIN),
                 tracer => {
                     WARNED.call_once(|| {
@@ -102,7 +102,7 @@ impl HostView {
     /// Makes the access of a thread that is held. Returns the stop in which the thread stands then.
     fn act_for(&self, read: &InHeader) -> Answer<Stop> {
         let tid = read.pid as i32;
-        let stop = ptrace::wait(tid, true)?.ok_or(Errno::ECHILD)?;
+        let stop = ptrace::await_sole(tid)?.ok_or(Errno::ECHILD)?;
         let mut regs = ptrace::regs(tid)?;
         let is_in_call = regs.orig_rax() as i64 >= 0;
         // The kernel may have read ahead, and the thread have gone on to any call.

@@ -22,7 +22,12 @@ pub fn sleep(tid: i32, regs: &mut Regs, is_woken: &dyn Fn() -> bool) -> Result<S
     begin(tid, *regs)?;
     let (mut has_entered, mut is_interrupted, mut own_result) = (false, false, None);
     let stop = loop {
-        match ptrace::wait(tid, is_interrupted || !has_entered)? {
+        let stop = if is_interrupted || !has_entered {
+            ptrace::await_sole(tid)
+        } else {
+            ptrace::wait_own(tid, false)
+        };
+        match stop? {
             Some(Stop::Syscall) => {
                 if has_entered && !is_interrupted {
                     (own_result, is_interrupted) = (Some(ptrace::regs(tid)?), true);
