@@ -33,7 +33,8 @@ pub fn marked(header: &InHeader, frame: &[u8], is_shared: impl Fn(u64) -> bool) 
     Some(frame)
 }
 
-fn named_offsets(number: libc::c_long, arguments: [u64; 6]) -> u32 {
+/// The flags that a call needs.
+pub fn named_offsets(number: libc::c_long, arguments: [u64; 6]) -> u32 {
     let with_address = |index: usize, flag| if arguments[index] == 0 { 0 } else { flag };
     match number {
         libc::SYS_preadv2 | libc::SYS_pwritev2 if arguments[3] as i64 == -1 => 0,

@@ -1,6 +1,6 @@
 //! Large reads and writes that a freeze meets half way. The program must get all of their bytes from one call.
 
-use crate::steps::{WAIT, await_step, expect_at, go_on, lab, start};
+use crate::steps::{WAIT, await_step, expect_at, go_on, lab, start, tour};
 use std::fs;
 use systest::lab::wait_for;
 use systest::require_labs;
@@ -68,4 +68,25 @@ fn slow_readers_get_all_bytes_through_moves_and_a_cut() {
         go_on(&lab, &step.to_string());
     }
     assert_eq!(running.end().ok(), "5000000\n5000000\n");
+}
+
+/// To a host's kernel, the writer has the lock of a file.
+#[test]
+fn a_fifo_is_removed_while_its_writer_waits() {
+    require_labs!();
+    let lab = lab();
+    let program = r#"
+import select
+wait("0")
+os.mkfifo("fifo")
+if os.fork() == 0: os._exit(os.write(os.open("fifo", os.O_WRONLY), bytes(range(250)) * 4000) != 1000000)
+reader = open("fifo", "rb")
+select.select([reader], [], [])
+os.unlink("fifo")
+print(reader.read() == bytes(range(250)) * 4000, os.wait()[1])
+wait("1")
+"#;
+    let running = start(&lab, program);
+    tour(&lab, &["node2", "node1"]);
+    assert_eq!(running.end().ok(), "True 0\n");
 }

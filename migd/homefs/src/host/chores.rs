@@ -1,4 +1,4 @@
-//! A thread for work that may take its time, and for which nobody waits.
+//! A thread for work that may take its time.
 
 use std::sync::OnceLock;
 use std::sync::mpsc::{Sender, channel};
@@ -10,16 +10,18 @@ type Chore = Box<dyn FnOnce() + Send>;
 pub struct Chores(OnceLock<Sender<Chore>>);
 
 impl Chores {
-    /// Has the thread do something. If it cannot be started, this chore is left undone.
-    pub fn soon(&self, chore: Chore) {
+    /// Has the thread do something. `false`: it cannot be started, and this chore is left undone.
+    pub fn soon(&self, chore: Chore) -> bool {
         if self.0.get().is_none() {
             let (give, take) = channel::<Chore>();
             let work = move || take.into_iter().for_each(|chore| chore());
             match linux::threads::spawn("chores", work) {
                 Ok(_) => _ = self.0.set(give),
-                Err(error) => tracing::warn!(%error, "files stay open at home, or are read from there"),
+                Err(error) => {
+                    tracing::warn!(%error, "work on a guest's files is left undone, as no thread can be started")
+                }
             }
         }
-        self.0.get().map(|give| give.send(chore));
+        self.0.get().is_some_and(|give| give.send(chore).is_ok())
     }
 }

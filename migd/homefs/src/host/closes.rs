@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::HostView;
+use super::page_writes::BESIDE_OTHERS;
 use crate::abi::{InHeader, Reader, op};
 
 /// The difference between the numbers of two requests (`FUSE_REQ_ID_STEP`).
@@ -101,6 +102,7 @@ impl HostView {
     pub(super) fn in_order(&self, header: &InHeader, body: &[u8], serve: impl FnOnce()) {
         self.order.newest.fetch_max(header.unique / STEP * STEP, Ordering::SeqCst);
         let is_close = matches!(header.opcode, op::RELEASE | op::RELEASEDIR);
+        let writes_pages = self.page_writes.asked(header, body);
         // An interruption has the number of its request.
         if !is_close && header.opcode != op::INTERRUPT {
             self.order.pass(header.unique);
@@ -115,6 +117,12 @@ impl HostView {
         // The supervisor asks for a file's handle by an IOCTL before it has home lock the file, or send through it.
         if is_word || matches!(header.opcode, op::WRITE | op::SETATTR | op::IOCTL) {
             self.order.await_earlier(header.unique, COMES_WITHIN);
+            if !writes_pages && self.page_writes.are_unsettled() {
+                self.attention.call_back();
+                // That wait would otherwise wait for this close.
+                self.order.pass(header.unique);
+                self.beside_readers(|is_served| is_served.then(|| self.await_pages(BESIDE_OTHERS)));
+            }
         }
         // A close may be that of a killed guest, whose locks have to stay if it starts again from a checkpoint.
         if is_word && !is_close && self.hooks.has_untold_closes() {
@@ -129,7 +137,15 @@ impl HostView {
 
     /// Waits until the closes that the kernel has told of have been sent, but not for long. To be called before a word that is no request.
     pub fn send_closes(&self) {
-        let (Some(device), begun) = (self.device(), Instant::now()) else { return };
+        self.await_requests();
+        if self.page_writes.are_unsettled() {
+            self.await_pages(BESIDE_OTHERS);
+        }
+    }
+
+    /// Waits until the kernel's requests so far have been read, and the closes among them sent. `false`: some are left after a moment.
+    pub(super) fn await_requests(&self) -> bool {
+        let (Some(device), begun) = (self.device(), Instant::now()) else { return true };
         let has_requests = || {
             let mut asked = [PollFd::new(device.as_fd(), PollFlags::POLLIN)];
             poll(&mut asked, PollTimeout::ZERO).is_ok() && asked[0].revents() == Some(PollFlags::POLLIN)
@@ -138,7 +154,9 @@ impl HostView {
             self.attention.call_back();
             std::thread::sleep(Duration::from_micros(20));
         }
+        let are_read = begun.elapsed() < COMES_WITHIN;
         self.order.await_earlier(self.order.newest.load(Ordering::SeqCst) + STEP, COMES_WITHIN);
+        are_read
     }
 
     /// Waits until home has made the closes that were sent so far, but not for long.

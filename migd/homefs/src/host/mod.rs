@@ -20,6 +20,7 @@ mod disk_cache;
 mod early_opens;
 mod ends;
 mod foresight;
+mod forked_buffers;
 mod free_reads;
 mod fresh;
 mod gates;
@@ -36,6 +37,7 @@ mod names;
 mod old_names;
 mod openings;
 mod owned;
+mod page_writes;
 mod passthrough;
 mod picks;
 mod places;
@@ -229,8 +231,9 @@ struct Request {
     question: Option<Question>,
     /// The names that the request asks for, makes or removes, with their folders; both names of a rename.
     names: Vec<(u64, Vec<u8>)>,
-    /// The request is on its way home.
-    sent: bool,
+    /// The time since which a request that may wait for long is on its way home.
+    sent: Option<Instant>,
+
     /// The bytes of a change that was answered before it is made.
     ahead: Option<u32>,
     /// The file that the request may change, and when the request was made.
@@ -285,11 +288,13 @@ pub struct HostView {
     previews: previews::Previews,
     readiness: readiness::Readiness,
     early_opens: Mutex<early_opens::EarlyOpens>,
+    forked_buffers: forked_buffers::ForkedBuffers,
     free_reads: free_reads::FreeReads,
     fresh: Fresh,
     gates: gates::Gates,
     mapped: mapped::Mapped,
     moved_folders: moved_folders::MovedFolders,
+    page_writes: page_writes::PageWrites,
     passthrough: passthrough::Passthrough,
     /// When the way home was last asked for.
     retreated: Mutex<Option<Instant>>,
@@ -375,11 +380,13 @@ impl HostView {
             previews: Default::default(),
             readiness: Default::default(),
             early_opens: Mutex::default(),
+            forked_buffers: Default::default(),
             free_reads: Default::default(),
             fresh: Fresh::default(),
             gates: Default::default(),
             mapped: Default::default(),
             moved_folders: Default::default(),
+            page_writes: Default::default(),
             passthrough: Default::default(),
             retreated: Mutex::default(),
             stale_pages: Default::default(),
@@ -446,10 +453,18 @@ impl HostView {
         self.requests.load(Ordering::Relaxed)
     }
 
+    /// The threads whose write to a stream has waited at home for at least this long.
+    pub fn waiting_writers(&self, time: Duration) -> Vec<i32> {
+        let waits =
+            |it: &&Request| it.opcode == op::WRITE && it.sent.is_some_and(|sent| sent.elapsed() >= time);
+        self.table().requests.values().filter(waits).map(|it| it.tid).collect()
+    }
+
     /// Runs `sync`, which writes pages of frozen guests back. They have to reach home, but not its disk.
     pub fn without_disk<T>(&self, sync: impl FnOnce() -> T) -> T {
         self.spares_disk.store(true, Ordering::Release);
         let done = sync();
+        self.await_pages(Duration::MAX);
         self.spares_disk.store(false, Ordering::Release);
         done
     }
@@ -569,10 +584,15 @@ impl HostView {
     /// Writes one whole frame to the device.
     fn write(&self, frame: &[u8]) -> io::Result<()> {
         let Some(device) = self.device() else { return Ok(()) };
+        if self.answer_forked(frame).is_some() {
+            return Ok(());
+        }
         self.end_free_reads_by(frame);
         let passed = self.passthrough.answered(frame);
         // The device takes a frame whole or not at all (fuse_dev_do_write): there is no rest to write.
-        match (&*device).write_all(passed.as_deref().unwrap_or(frame)) {
+        let written = (&*device).write_all(passed.as_deref().unwrap_or(frame));
+        self.page_writes.answered(frame);
+        match written {
             Ok(()) => Ok(()),
             Err(error) => match error.raw_os_error() {
                 // The request was aborted, the poller has gone, or the mount has.

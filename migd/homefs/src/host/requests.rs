@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 
@@ -29,6 +29,7 @@ impl HostView {
         self.requests.fetch_add(1, Ordering::Relaxed);
         self.remembered.asked(header.pid);
         self.passthrough.asked(&header, body);
+        self.forked_buffers.asked(&header, body);
         let own = self.stale_pages.answer(&header, body).or_else(|| self.heed_free_reads(&header, body));
         let gate = || self.gates.answer(&header, body).map(|answer| self.pass_gate(&header, &answer));
         let repeated = || self.place_moved_folder(&header, body).or_else(|| self.repeat_old_path(&header));
@@ -386,7 +387,7 @@ impl HostView {
             awaited: None,
             question: question_of,
             names,
-            sent: false,
+            sent: None,
             ahead: None,
             changes: header.changed_file(body),
             renames: self.listings.renames(),
@@ -432,7 +433,7 @@ impl HostView {
             && sent.is_ok()
             && let Some(request) = self.table().requests.get_mut(&header.unique)
         {
-            request.sent = true;
+            request.sent = Some(Instant::now());
         }
         sent
     }
@@ -563,7 +564,7 @@ impl HostView {
             }
             match table.requests.get(&unique) {
                 Some(request) if !table.may_wait(request) => return,
-                Some(request) if request.sent => Some(request.tid),
+                Some(request) if request.sent.is_some() => Some(request.tid),
                 _ => None,
             }
         };

@@ -34,6 +34,7 @@ mod start;
 mod stat_board;
 mod stops;
 mod vacancy;
+mod waiting_writers;
 mod wiring;
 
 pub use start::main;
@@ -530,6 +531,11 @@ impl Host {
         let Some(at) = self.guests.iter().position(|guest| guest.inside == inside) else { return };
         if at == 0 && !self.dismiss_keeper() {
             return self.ending = Some((inside, status));
+        }
+        if let Some(view) = self.wiring.view.get().filter(|_| self.guests.len() == 1)
+            && self.natives().is_empty()
+        {
+            view.await_pages(Duration::MAX);
         }
         // A guest that was killed on this node may start again from a checkpoint.
         if self.guests[at].top && (status != libc::SIGKILL || self.guests[at].is_killed) {

@@ -139,6 +139,7 @@ impl Host {
         }
         let (all, version) =
             (self.usage_of_all(), self.wiring.link.get().map_or(OLDEST, |link| link.version()));
+        self.let_writers_yield(all.iter().map(|(_, here, ..)| *here));
         if let Some(view) =
             self.wiring.view.get().filter(|_| self.released && !all.is_empty() && version >= WITH_EFFORT)
         {
