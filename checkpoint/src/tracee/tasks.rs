@@ -1,6 +1,6 @@
 //! Stopping, reading and letting go of single tasks.
 
-use super::killed::{is_in_exec, take_ends_beside};
+use super::killed::{is_in_exec, leader_of, take_ends_beside};
 use super::naps::Naps;
 use super::{ALL_SIGNALS, Seizing, ThreadState, TraceeError, restart};
 use crate::image::RseqImage;
@@ -431,6 +431,16 @@ pub fn let_all_go(leader: i32, mut tids: BTreeSet<i32>) {
             });
         }
         std::thread::sleep(Duration::from_micros(100));
+    }
+}
+
+/// Has a task leave its call and stop, without waiting for that. [`let_late_go`] lets it go on, unless a freeze has taken it over.
+pub fn stop_soon(tid: i32) {
+    let (leader, _seizing) = (leader_of(tid), Seizing::begin());
+    if ptrace::try_seize(tid, ptrace::O_TRACESYSGOOD).is_ok() {
+        // An error: the task has been killed.
+        let _ = ptrace::interrupt(tid);
+        LATE.with_borrow_mut(|late| late.insert(tid, leader));
     }
 }
 

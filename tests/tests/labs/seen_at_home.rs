@@ -164,3 +164,27 @@ fn a_process_is_there_as_soon_as_its_pid_is_written() {
     go_on(&lab, "1");
     assert_eq!(job.end().ok(), "143\n".repeat(5));
 }
+
+#[test]
+fn a_signal_reaches_a_guest_that_cannot_be_frozen() {
+    require_labs!();
+    let lab = lab();
+    let program = r#"
+import signal
+signal.signal(signal.SIGUSR1, lambda *_: print("signalled"))
+os.mkfifo("fifo")
+wait("0")
+opens = [(os.POSIX_SPAWN_OPEN, 0, name, os.O_CREAT, 0o600) for name in ["spawned", "fifo"]]
+os.posix_spawn("/bin/true", ["true"], {}, file_actions=opens)
+os.wait()
+"#;
+    let running = start(&lab, program);
+    let pid = lab.await_job("node1", "away");
+    tour(&lab, &["node2"]);
+    await_step(&lab, "spawned");
+    lab.sh("node1", &format!("kill -USR1 {pid}")).ok();
+    let is_pending = || lab.sh("node2", "grep -q 'ShdPnd.*200$' /proc/[0-9]*/status").status == 0;
+    wait_for("the signal", || is_pending().then_some(()));
+    lab.sh("node1", ": >/srv/jobs/fifo").ok();
+    assert_eq!(running.end().ok(), "signalled\n");
+}

@@ -1,6 +1,6 @@
 //! Large reads and writes that a freeze meets half way. The program must get all of their bytes from one call.
 
-use crate::steps::{WAIT, await_step, expect_at, go_on, lab, start, tour};
+use crate::steps::{WAIT, await_step, children, expect_at, go_on, lab, start, tour};
 use std::fs;
 use systest::lab::wait_for;
 use systest::require_labs;
@@ -89,4 +89,40 @@ wait("1")
     let running = start(&lab, program);
     tour(&lab, &["node2", "node1"]);
     assert_eq!(running.end().ok(), "True 0\n");
+}
+
+/// Writers that append take turns at that lock, like all writers before Linux 6.2.
+#[test]
+fn writers_that_wait_for_each_other_move_and_get_signals() {
+    require_labs!();
+    let lab = lab();
+    let program = r#"
+import signal
+os.mkfifo("fifo")
+reader = os.open("fifo", os.O_RDWR)
+def child(byte):
+    if pid := os.fork(): return pid
+    signal.signal(signal.SIGUSR1, lambda *_: open(f"told{os.getpid()}", "w").close())
+    print(os.getpid(), file=open("pids", "a"), flush=True)
+    wait("away")
+    fifo = os.open("fifo", os.O_WRONLY | os.O_APPEND)
+    for _ in range(40): os.write(fifo, byte * 4096)
+    os._exit(0)
+all = [child(bytes([n])) for n in range(5)]
+wait("0")
+got = open(reader, "rb").read(5 * 40 * 4096)
+print({got.count(n) for n in range(5)}, {os.waitpid(pid, 0)[1] for pid in all})
+"#;
+    let running = start(&lab, program);
+    let writers = children(&lab, 5);
+    lab.migrate("away", "node2");
+    go_on(&lab, "away");
+    wait_for("writers that wait", || (lab.sh("node2", "pgrep -cr D python3").stdout == "4\n").then_some(()));
+    for pid in writers.iter().rev() {
+        lab.sh("node1", &format!("kill -USR1 {pid}")).ok();
+        await_step(&lab, &format!("told{pid}"));
+    }
+    lab.migrate("away", "home");
+    go_on(&lab, "0");
+    assert_eq!(running.end().ok(), "{163840} {0}\n");
 }

@@ -41,16 +41,19 @@ impl Host {
     }
 
     /// Queues the signal while all guests stand still. After an error, no process has got it.
-    fn queue_in_group(&self, group: i32, info: &SigInfo, spared: &[i32]) -> Result<(), TraceeError> {
+    fn queue_in_group(&mut self, group: i32, info: &SigInfo, spared: &[i32]) -> Result<(), TraceeError> {
         let mut tracees = self.freeze_all()?.into_tracees();
-        let mut results = Vec::new();
-        for tracee in tracees.iter_mut().filter(|tracee| self.is_meant(tracee.process(), group, spared)) {
-            results.push(tracee.install_stub(&[]).and_then(|()| deputy::requeue_signal(tracee, None, info)));
+        for tracee in &mut tracees {
+            if self.is_meant(tracee.process(), group, spared)
+                && let Err(error) =
+                    tracee.install_stub(&[]).and_then(|()| deputy::requeue_signal(tracee, None, info))
+            {
+                self.signal_plainly(tracee.process(), info, &error);
+            }
         }
-        results.extend(tracees.into_iter().rev().map(|tracee| tracee.thaw()));
-        for error in results.into_iter().filter_map(Result::err) {
+        for error in tracees.into_iter().rev().filter_map(|tracee| tracee.thaw().err()) {
             if !matches!(error, TraceeError::Died { .. }) {
-                tracing::error!(%error, group, "a signal could not be passed on");
+                tracing::error!(%error, group, "a guest was not thawed after a signal");
             }
         }
         Ok(())

@@ -587,6 +587,7 @@ impl Host {
 
     /// Freezes one guest by its supervisor, which alone can let go a call that waits in the guest's filter.
     fn freeze_one(&self, pid: i32) -> Result<Tracee, TraceeError> {
+        self.stop_writers(pid);
         syscalls::freeze(pid, self.supervisors.iter())
     }
 
@@ -602,6 +603,7 @@ impl Host {
             tracee.thaw().and(done)
         });
         self.wiring.frozen_alone.store(0, Ordering::Release);
+        checkpoint::tracee::let_late_go();
         done
     }
 

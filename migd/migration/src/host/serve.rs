@@ -51,14 +51,24 @@ impl Host {
     /// Queues a signal in the guest as if it had been sent to it here, with home's siginfo.
     pub(super) fn pass_signal(&mut self, pid: i32, tid: Option<i32>, info: &[u8]) {
         let (Some(guest), Ok(info)) = (self.with_deputy(pid), SigInfo::try_from(info)) else { return };
+        let mut is_queued = false;
         let queue = |tracee: &mut Tracee| {
             let thread = tid.and_then(|tid| crate::preflight::index_inside(tracee, tid));
-            deputy::requeue_signal(tracee, thread, &info)
+            deputy::requeue_signal(tracee, thread, &info).inspect(|()| is_queued = true)
         };
         match self.act_in(guest, queue) {
-            // A guest that has just ended needs no signal.
+            Err(error) if !is_queued => self.signal_plainly(guest, &info, &error),
             Ok(()) | Err(TraceeError::Died { .. }) => {}
-            Err(error) => tracing::error!(%error, "a signal could not be passed on"),
+            Err(error) => tracing::error!(%error, "a guest was not thawed after a signal"),
+        }
+    }
+
+    /// Signals a guest in which nothing can be queued. One of its threads may be waiting for a slow disk, or for the child of a vfork(2).
+    pub(super) fn signal_plainly(&mut self, guest: i32, info: &SigInfo, error: &TraceeError) {
+        // A guest that has just ended needs no signal.
+        if !matches!(error, TraceeError::Died { .. }) {
+            tracing::warn!(%error, "a guest gets a signal without its sender");
+            self.send_signal(guest, deputy::signal_number(info));
         }
     }
 

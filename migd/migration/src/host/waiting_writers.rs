@@ -5,7 +5,8 @@
 //! in the same way, deaf to signals. The kernel tells nobody of such a wait.
 
 use super::Host;
-use checkpoint::tracee::{cannot_be_woken, repeat_call};
+use checkpoint::tracee::{cannot_be_woken, repeat_call, stop_soon};
+use linux::proc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ impl Host {
         let may = self.pause.is_empty() && !self.wiring.lacks_memory.load(Ordering::Acquire);
         let Some(view) = self.wiring.view.get().filter(|_| may) else { return };
         let writers = view.waiting_writers(LONG);
-        let mut threads = pids.flat_map(|pid| linux::proc::tids(pid).unwrap_or_default());
+        let mut threads = pids.flat_map(|pid| proc::tids(pid).unwrap_or_default());
         if writers.is_empty() || !threads.any(cannot_be_woken) {
             return;
         }
@@ -28,5 +29,19 @@ impl Host {
                 tracing::debug!(tid, %error, "a writer keeps its lock for now");
             }
         }
+    }
+
+    /// Stops all writers that have or may want such a lock, before a freeze of the process `pid`. A thread of that process could not stop behind them.
+    pub(super) fn stop_writers(&self, pid: i32) {
+        let writers =
+            || self.wiring.view.get().map(|view| view.waiting_writers(Duration::ZERO)).unwrap_or_default();
+        let waits_for_lock = |tid: &i32| cannot_be_woken(*tid) && !proc::is_in_vfork(*tid);
+        let waiters = |pid| proc::tids(pid).unwrap_or_default().into_iter().filter(waits_for_lock);
+        if writers().is_empty() || waiters(pid).next().is_none() {
+            return;
+        }
+        let natives = self.natives().into_iter().map(|found| found.pid);
+        self.guests.iter().map(|guest| guest.pid).chain(natives).flat_map(waiters).for_each(stop_soon);
+        writers().into_iter().for_each(stop_soon);
     }
 }
