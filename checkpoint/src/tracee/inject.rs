@@ -1,6 +1,7 @@
 //! System calls run inside the frozen process, and the stub they run from.
 
 use super::naps::Naps;
+use super::restart::ERESTARTNOINTR;
 use super::stops::is_continued;
 use super::stub::{self, Journal, Phase};
 use super::way_back::{self, Gate};
@@ -326,9 +327,18 @@ impl Tracee {
             };
             match stop? {
                 Some(Stop::Syscall) if entered => {
-                    let regs =
+                    let mut regs =
                         ptrace::regs(tid).map_err(|e| TraceeError::kernel("reading registers", tid, e))?;
-                    return Ok(regs.rax() as i64);
+                    if nr != libc::SYS_clone3 || regs.rax() as i64 != ERESTARTNOINTR {
+                        return Ok(regs.rax() as i64);
+                    }
+                    // The kernel makes no task while a SIGSTOP is pending (`copy_process`, kernel/fork.c). The call is made again.
+                    regs.set_rip(regs.rip() - 2);
+                    regs.set_rax(nr as u64);
+                    regs.set_orig_rax(u64::MAX);
+                    ptrace::set_regs(tid, &regs)
+                        .map_err(|e| TraceeError::kernel("setting registers", tid, e))?;
+                    entered = false;
                 }
                 Some(Stop::Syscall) => {
                     entered = true;

@@ -13,7 +13,7 @@ use linux::path_call::PathCall;
 use linux::ptrace::Regs;
 
 const ERESTARTSYS: i64 = -512;
-const ERESTARTNOINTR: i64 = -513;
+pub(super) const ERESTARTNOINTR: i64 = -513;
 const ERESTARTNOHAND: i64 = -514;
 const ERESTART_RESTARTBLOCK: i64 = -516;
 const EINTR: i64 = -(libc::EINTR as i64);

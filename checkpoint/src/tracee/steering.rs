@@ -1,6 +1,7 @@
 //! Chooses the number of a task that an ordinary user's process makes. `set_tid` of clone3(2) needs
 //! CAP_CHECKPOINT_RESTORE in the caller, so the kernel's counter is set from outside.
 
+use super::restart::ERESTARTNOINTR;
 use super::{Tracee, TraceeError};
 use linux::ptrace::{self, Stop};
 use linux::standstill::Occupiers;
@@ -51,6 +52,12 @@ impl Tracee {
             tracing::warn!(pid, %error, "the number of the next task cannot be set");
             run()
         })?;
+        if stop == Some(Stop::Syscall)
+            && ptrace::regs(tid).is_ok_and(|regs| regs.rax() as i64 == ERESTARTNOINTR)
+        {
+            // The call is made again.
+            self.steering.wanted = Some(pid);
+        }
         if stop == Some(Stop::Clone) {
             let inherit = || -> Result<(), Errno> {
                 sched::set_attributes(ptrace::event_message(tid)? as i32, &sched::attributes(tid)?)

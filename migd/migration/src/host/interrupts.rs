@@ -36,10 +36,15 @@ fn repair(tid: i32, reply: InterruptReply) -> Result<(), Errno> {
     if !is_held {
         return Ok(());
     }
-    let signal = match ptrace::await_sole(tid)? {
-        Some(Stop::Gone(_)) => return Ok(()),
-        Some(Stop::Signal(signal)) => signal,
-        _ => 0,
+    let signal = loop {
+        ptrace::await_any();
+        match ptrace::wait_own(tid, false)? {
+            Some(Stop::Gone(_)) => return Ok(()),
+            Some(Stop::Signal(signal)) => break signal,
+            Some(_) => break 0,
+            // An execve(2) may drop the interrupt. If it changes the thread's number, the end of this tracer lets the thread go.
+            None => ptrace::interrupt(tid)?,
+        }
     };
     let mut regs = ptrace::regs(tid)?;
     // The thread may have got its answer meanwhile, and have gone on to a stat(2).
