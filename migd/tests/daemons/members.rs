@@ -22,6 +22,18 @@ fn two_nodes_of_one_name_are_told() {
     }
 }
 
+#[test]
+fn the_wait_for_a_move_of_another_home_ends_when_that_goes_down() {
+    let (folder, key) = folder_and_key();
+    let one = Node::start(folder.path(), "n1", free_port(), &key, None);
+    let two = Node::start(folder.path(), "n2", free_port(), &key, Some(one.port));
+    one.wait_for("up", &["n1", "n2"], Duration::from_secs(30));
+    two.signal(nix::sys::signal::Signal::SIGSTOP);
+    let pin = api::Request::Pin { what: "1".into(), node: Some("n1".into()) };
+    let answer = format!("{:?}", one.client().call(&pin.at("n2")));
+    assert!(answer.contains("NodeDown"), "{answer}");
+}
+
 /// Dials a daemon as a node with this version of the protocol and this time on its clock. Returns the daemon's answer.
 fn dial(node: &Node, key: &Path, version: u32, clock_ms: u64) -> Vec<u8> {
     let mut stream = TcpStream::connect(("127.0.0.1", node.port)).expect("connects");

@@ -101,9 +101,11 @@ fn each_way_to_read_sees_each_way_to_write() {
     require_labs!();
     let lab = lab();
     fs::write(lab.srv("node1", "rereads.c"), include_str!("../../programs/rereads.c")).expect("written");
-    lab.sh("node1", "cd /srv && cc -w rereads.c -o rereads && mkfifo orders answers").ok();
+    lab.sh("node1", "cd /srv && cc -w rereads.c -o rereads && mkfifo -m 666 orders answers && chmod 777 .")
+        .ok();
+    let script = "cd /srv; ./rereads home & exec 3<>file; mosrun -J away ./rereads; wait";
     let running =
-        lab.start("node1", "cd /srv; ./rereads home & exec 3<>file; mosrun -J away ./rereads; wait");
+        lab.start("node1", &format!("setpriv --reuid 1234 --regid 1234 --clear-groups sh -c '{script}'"));
     lab.await_job("node1", "away");
     lab.migrate("away", "node2");
     lab.sh("node1", "touch /srv/moved").ok();

@@ -10,7 +10,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::HostView;
-use crate::abi::{InHeader, OutHeader, Reader, WRITE_CACHE, op};
+use super::answers::AsksHome;
+use crate::abi::{InHeader, OutHeader, ROOT_ID, Reader, WRITE_CACHE, fopen, op};
 
 /// Longest wait while other guests run, which may write further pages all the time.
 pub const BESIDE_OTHERS: Duration = Duration::from_secs(5);
@@ -64,6 +65,14 @@ impl PageWrites {
 }
 
 impl HostView {
+    /// Whether the kernel's requests so far have all been noted, after a short wait.
+    fn has_read_all(&self) -> bool {
+        // A reader may have lost its CPU with the last request in its hands. Only the number of a later one shows that, whatever its answer.
+        let open = |root| AsksHome::ask(|| drop(self.stale_pages.open(root, ROOT_ID, fopen::KEEP_CACHE)));
+        let _ = self.names.root().map(open);
+        self.await_requests()
+    }
+
     /// Waits until home has the pages of all mappings that have ended, or is lost.
     pub fn await_pages(&self, limit: Duration) {
         let begun = Instant::now();
@@ -74,7 +83,7 @@ impl HostView {
         {
             if !are_answered {
                 std::thread::sleep(LOOK_EVERY);
-            } else if self.await_requests()
+            } else if self.has_read_all()
                 && let Some(mut state) = self.page_writes.state().filter(|state| state.count == count)
             {
                 return state.settled = count;

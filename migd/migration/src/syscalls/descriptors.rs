@@ -10,6 +10,7 @@ use linux::{file_identity, proc};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open};
 use nix::sys::stat::Mode;
+use nix::unistd::{setfsgid, setfsuid};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
@@ -153,14 +154,22 @@ fn has_made_up_source(call: &Call, guest: BorrowedFd<'_>, hooks: &dyn Supervisor
 
 /// Has the kernel check its length and its pages of a guest's file, as it does for read(2), and for no call that copies or counts the bytes.
 /// An error: the file is a stream, or cannot be read.
-pub fn renew(guest: BorrowedFd<'_>, descriptor: u64) -> Result<(), Errno> {
-    with_copy(guest, descriptor, |file| nix::sys::uio::pread(file, &mut [], 0).map(drop))
+pub fn renew(call: &Call, guest: BorrowedFd<'_>, descriptor: u64) -> Result<(), Errno> {
+    let (uid, gid) = person_of(call.tid);
+    with_copy(guest, descriptor, |file| {
+        // The host's answers are for the user who has opened the file. Another one would wait for home.
+        let own = (setfsgid(gid.into()), setfsuid(uid.into()));
+        let read = nix::sys::uio::pread(file, &mut [], 0);
+        setfsuid(own.1);
+        setfsgid(own.0);
+        read.map(drop)
+    })
 }
 
 /// Renews the file from which a call copies. Returns its descriptor, if it is a plain file of home's.
 fn renew_source(call: &Call, guest: BorrowedFd<'_>) -> Option<i32> {
     let fd = source_of(call);
-    (of_home(call).any(|other| other == fd) && renew(guest, fd as u64).is_ok()).then_some(fd)
+    (of_home(call).any(|other| other == fd) && renew(call, guest, fd as u64).is_ok()).then_some(fd)
 }
 
 fn source_of(call: &Call) -> i32 {

@@ -33,7 +33,7 @@ pub(super) fn request(
     match (request & 0xff00 == TERMINAL, is_stream) {
         (true, false) if u64::from(request) == libc::FIONREAD => {
             // A file that is open only for writing keeps the length that the kernel knows.
-            let _ = renew(guest, call.args[0]);
+            let _ = renew(call, guest, call.args[0]);
             Outcome::NATIVE
         }
         // For a plain file, the kernel answers with ENOTTY.
