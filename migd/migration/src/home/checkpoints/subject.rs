@@ -26,8 +26,12 @@ impl Subject {
             // Later children are orphans.
             subject = Subject { pid: *tree::children(subject.pid).first()?, outside: subject.pid };
         }
-        let tracer = Status::read(subject.pid).ok().and_then(|status| status.decimal("TracerPid"));
-        (subject.pid == first || tracer != Some(subject.outside as _)).then_some(subject)
+        // The restorer lets the processes go one after the other. One that it has not filled yet still has its command line.
+        let is_held = |pid| {
+            let tracer = Status::read(pid).ok().and_then(|status| status.decimal("TracerPid"));
+            tracer.is_some_and(|tracer| is_restorer(tracer as i32))
+        };
+        (subject.pid == first || !tree::descendants(first).into_iter().any(is_held)).then_some(subject)
     }
 
     /// Says which of these processes a restore would take out of its namespaces, if there is one.
