@@ -397,6 +397,7 @@ fn more_nodes_than_descriptors() {
         fs::remove_dir_all(dir.join("tree/1")).expect("remove");
         let script = "mkdir tree/1 && for f in $(seq 300); do echo new$f > tree/1/$f; done";
         Command::new("bash").args(["-c", script]).current_dir(dir).status().expect("bash");
+        m.arrive();
         assert_eq!(run("cat 1/7 1/207; ls 1 | wc -l"), "new7\nnew207\n300\n");
         let mut text = String::new();
         (&first).read_to_string(&mut text).expect("read");

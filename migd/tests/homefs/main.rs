@@ -58,7 +58,9 @@ fn temporary_folder() -> (Arc<TempDir>, PathBuf) {
     static GIVEN: Mutex<(Weak<TempDir>, usize)> = Mutex::new((Weak::new(), 0));
     let mut given = GIVEN.lock().expect("no panic holds it");
     let all = given.0.upgrade().unwrap_or_else(|| {
-        let all = tempfile::tempdir().expect("a temporary folder");
+        // `/tmp` is often a tmpfs, and some tests need the inode numbers and the times of the root's disk.
+        let all = tempfile::tempdir_in(std::env::var_os("TMPDIR").unwrap_or("/var/tmp".into()))
+            .expect("a temporary folder");
         for one in (0..MOST_TESTS).map(|number| all.path().join(number.to_string())) {
             fs::create_dir(&one)
                 .and_then(|()| fs::set_permissions(&one, PermissionsExt::from_mode(0o1777)))

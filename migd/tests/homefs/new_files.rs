@@ -8,7 +8,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, fchown, symlink};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use crate::support::{Join, Mounted, SENT, dice, mounted, native, tells_at_once, text};
+use crate::support::{Join, Mounted, SENT, dice, mounted, native, remembers_names, shows_changes, text};
 use homefs::abi::{self, op};
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use nix::sys::statfs::{EXT4_SUPER_MAGIC, statfs};
@@ -65,7 +65,7 @@ fn an_archive_is_unpacked_over_its_files(m: &Mounted) {
     text(native(&m.path(&m.scratch), "tar xf all.tar"));
     m.arrive();
     let asked = sent()(op::LOOKUP);
-    assert!(asked < 2 * 400, "{asked} names were asked for");
+    assert!(asked < 2 * 400 || !remembers_names(), "{asked} names were asked for");
     assert_eq!(text(native(&m.scratch, "tar df all.tar")), "");
 }
 
@@ -203,7 +203,7 @@ fn an_input_comes_with_its_open_and_holds_until_it_changes(m: &Mounted) {
         PLAIN(&m.path(folder.join(name))).expect("made");
         drop(sent());
         assert_eq!(io::read_to_string(input).expect("read"), if is_changed { "new" } else { "old" });
-        assert!(is_changed || !tells_at_once(m) || sent()(op::READ) == 0);
+        assert!(is_changed || !shows_changes(m) || sent()(op::READ) == 0);
     }
 }
 

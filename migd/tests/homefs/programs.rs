@@ -83,8 +83,12 @@ fn large_files_and_random_changes_over_tcp() {
             m,
             dir,
             "sparse",
-            "truncate -s 10M s; printf x | dd of=s bs=1 seek=5000000 conv=notrunc 2>/dev/null; cp --sparse=always s t; cmp s t; du -k t | cut -f1; fallocate -l 1M u; stat -c %s u; fallocate -p -o 0 -l 4096 u; stat -c %W s | grep -c ^[1-9]; /usr/bin/python3 -c \"import os; os.setxattr('u','user.a',b'b'); print(os.listxattr('u'),os.getxattr('u','user.a')); os.removexattr('u','user.a'); print(os.listxattr('u'))\"",
+            "truncate -s 10M s; printf x | dd of=s bs=1 seek=5000000 conv=notrunc 2>/dev/null; cp --sparse=always s t; cmp s t; du -k t | cut -f1; fallocate -l 1M u; stat -c %s u; fallocate -p -o 0 -l 4096 u; /usr/bin/python3 -c \"import os; os.setxattr('u','user.a',b'b'); print(os.listxattr('u'),os.getxattr('u','user.a')); os.removexattr('u','user.a'); print(os.listxattr('u'))\"",
         );
+        if linux::kernel::version() < (6, 6) {
+            return skips::skip("times of birth", "FUSE knows them from Linux 6.6 on");
+        }
+        same(m, dir, "birth", ": >file; stat -c %W file | grep -c ^[1-9]");
     });
 }
 

@@ -6,7 +6,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use crate::support::{Join, Mounted, SENT, dice, mounted, native, tells_at_once, text};
+use crate::support::{Join, Mounted, SENT, dice, mounted, native, remembers_names, shows_changes, text};
 use homefs::abi::op;
 
 const AS_USER: &str = "setpriv --reuid 1234 --regid 1234 --clear-groups";
@@ -121,7 +121,7 @@ fn known_folders_are_entered_and_opened_without_waiting(m: &Mounted) {
 fn patterns_bring_their_files_ahead(m: &Mounted) {
     let readers = ["cat *", "ls -f | grep f | xargs cat | sort", "sed -i s/e/E/ *", "gzip -n *"]
         .into_iter()
-        .filter(|_| tells_at_once(m));
+        .filter(|_| shows_changes(m));
     for script in ["stat -c '%n %s' *", "rm *"].into_iter().chain(readers) {
         let waits = compare(m, FILES, script)(&[op::LOOKUP, op::OPEN, op::FORESEE]);
         assert!(waits < 300, "{script}: {waits} waits");
@@ -201,7 +201,7 @@ fn facts_of_the_machine_take_one_wait(m: &Mounted) {
         assert!(sent(&[op::READ, op::GETATTR, op::STATX]) < 25, "{path}: {} reads", sent(&[op::READ]));
         sent(&[op::LOOKUP])
     };
-    assert!(read("/sys/devices/system/cpu/online") < 25);
+    assert!(read("/sys/devices/system/cpu/online") < 25 || !remembers_names());
     read(&format!("/proc/{}/mounts", std::process::id()));
 }
 

@@ -389,8 +389,13 @@ pub fn dice(mut seed: u64) -> impl FnMut(usize) -> usize {
     }
 }
 
-/// Whether the times of new files show every change here, so that home sends their contents ahead.
-pub fn tells_at_once(m: &Mounted) -> bool {
+/// Whether home learns of every change of new files here, and so sends their contents ahead.
+pub fn shows_changes(m: &Mounted) -> bool {
     let kind = nix::sys::statfs::statfs(&m.scratch).expect("a file system").filesystem_type().0;
-    linux::kernel::version() >= (6, 13) && [0xef53, 0x5846_5342, 0x9123_683e].contains(&kind)
+    [0xef53, 0x5846_5342, 0x9123_683e, libc::TMPFS_MAGIC].contains(&kind)
+}
+
+/// Whether this kernel can be told to ask again for a name, and so may remember it.
+pub fn remembers_names() -> bool {
+    linux::kernel::version() >= (6, 2)
 }

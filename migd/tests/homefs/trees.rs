@@ -5,7 +5,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-use crate::support::{Join, Mounted, SENT, dice, mounted, native, tells_at_once, text};
+use crate::support::{Join, Mounted, SENT, dice, mounted, native, remembers_names, shows_changes, text};
 use homefs::abi::op;
 
 const FOLDERS: usize = 1 + 5 + 25 + 125;
@@ -46,7 +46,7 @@ fn compare(m: &Mounted, folder: &Path, script: &str) -> usize {
 }
 
 fn walkers_wait_less_than_once_a_folder(m: &Mounted) {
-    let readers = ["grep -r ' 2' .", "tar c . | cksum"].into_iter().filter(|_| tells_at_once(m));
+    let readers = ["grep -r ' 2' .", "tar c . | cksum"].into_iter().filter(|_| shows_changes(m));
     for (n, script) in ["find . -name 'f1*'", "du -ab .", "ls -lR"].into_iter().chain(readers).enumerate() {
         let asked = compare(m, &tree(m, &format!("walked{n}")), script);
         assert!(asked < FOLDERS, "{script}: {asked} requests");
@@ -152,7 +152,7 @@ fn a_copy_waits_once_a_file(m: &Mounted) {
         asked();
         text(native(&m.path(&m.scratch), script));
         let asked = asked();
-        assert!(!tells_at_once(m) || asked < 2 * FILES + 3 * FOLDERS, "{script}: {asked} requests");
+        assert!(!shows_changes(m) || asked < 2 * FILES + 3 * FOLDERS, "{script}: {asked} requests");
         compare(m, &m.scratch.join(copy), all);
         assert_eq!(text(native(&m.scratch.join(copy), all)), text(native(&top, all)), "{script}");
     }
@@ -181,7 +181,7 @@ fn the_libraries_of_a_new_guest_come_at_once(m: &Mounted) {
             m.host.with_libraries(nix::unistd::gettid().as_raw(), names, open),
             SENT.lock().expect("no panic holds it").remove(&op::OPEN).unwrap_or(0),
         );
-        assert!(round > 0 || !tells_at_once(m) || asked < 10, "{asked} files were opened one by one");
+        assert!(round > 0 || !shows_changes(m) || asked < 10, "{asked} files were opened one by one");
         for (file, path) in files.iter().zip(&paths) {
             assert_eq!(std::io::read_to_string(file).ok(), fs::read_to_string(path).ok());
         }
@@ -196,7 +196,7 @@ fn a_library_and_its_link_are_asked_for_once(m: &Mounted) {
     text(native(&m.scratch, &each(make)));
     // One more for each folder.
     let asked = compare(m, &m.scratch, &each(": <$n/lib.so.$n"));
-    assert!(asked < 3 * COUNT || !tells_at_once(m), "{asked} requests");
+    assert!(asked < 3 * COUNT || !shows_changes(m), "{asked} requests");
     // These are opened in vain, and change before they are read.
     text(native(&m.scratch, &each(&make.replace("$n/", "x$n/").replace("mkdir $n", "mkdir x$n"))));
     compare(m, &m.scratch, &each("readlink x$n/lib.so.$n"));
@@ -233,7 +233,7 @@ fn the_trees_of_a_command_line_come_ahead(m: &Mounted) {
 
 /// Once the host has stopped, the kernel finds only the names that it has got before.
 fn look_ups_come_with_their_list(m: &Mounted) {
-    if linux::kernel::version() < (6, 2) {
+    if !remembers_names() {
         return skips::skip("trees", "this kernel remembers no names");
     }
     text(native(&m.scratch, "mkdir -p plus/{1..20}; touch plus/{1..20}/{1..20}"));

@@ -3,11 +3,12 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::IsTerminal;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::support::{Join, Mounted, SENT, mounted, tells_at_once};
+use crate::support::{Join, Mounted, SENT, mounted, shows_changes, text};
 use homefs::abi::op;
 use linux::in_person::Person;
 use nix::mount::{MsFlags, mount};
@@ -44,7 +45,7 @@ fn a_walk_asks_seldom(m: &Mounted) {
     sent(&[]);
     files.iter().for_each(|file| look(m, file));
     let of_names = [op::LOOKUP, op::STATX, op::FORESEE];
-    let of_contents = if tells_at_once(m) { &[op::OPEN, op::READ, op::RELEASE][..] } else { &[] };
+    let of_contents = if shows_changes(m) { &[op::OPEN, op::READ, op::RELEASE][..] } else { &[] };
     let asked = sent(&[&of_names, of_contents].concat());
     assert!(asked < files.len() / 2, "{asked} requests for {} files", files.len());
 }
@@ -58,13 +59,13 @@ fn a_second_walk_asks_seldom_too(m: &Mounted) {
         sent(&[op::OPEN])
     };
     let (_, again) = (walk(), walk());
-    assert!(!tells_at_once(m) || again < FOLDERS * FILES / 2, "{again} files were opened one by one");
+    assert!(!shows_changes(m) || again < FOLDERS * FILES / 2, "{again} files were opened one by one");
 }
 
 /// A compiler reads its headers again when it has worked for seconds. Nothing reports a write through memory meanwhile.
 fn files_stay_open_at_home_until_they_change_through_memory(m: &Mounted) {
     const WRITE: &str = "import mmap, os, sys; mmap.mmap(os.open(sys.argv[1], os.O_RDWR), 0)[:4] = b'FILE'";
-    if !tells_at_once(m) {
+    if !shows_changes(m) {
         return;
     }
     let files = fill(&m.scratch.join("headers"));
@@ -89,7 +90,7 @@ fn a_file_stays_open_at_home_after_the_question_whether_it_is_a_terminal(m: &Mou
     sent(&[]);
     (0..TIMES).for_each(|_| assert!(!File::open(m.path(&file)).expect("opened").is_terminal()));
     let opened = sent(&[op::OPEN]);
-    assert!(!tells_at_once(m) || opened < TIMES / 2, "home has opened it {opened} times");
+    assert!(!shows_changes(m) || opened < TIMES / 2, "home has opened it {opened} times");
 }
 
 fn changes_ahead_of_a_walk_are_seen(m: &Mounted) {
@@ -203,11 +204,49 @@ fn walks() {
         changes_ahead_of_a_walk_are_seen(m);
         a_user_gets_only_what_he_may_read(m);
         removed_files_that_nobody_asked_for_are_given_back(m);
-        match tells_at_once(m) {
+        match shows_changes(m) {
             true => copies_with_one_hash_are_read_without_home(m),
             false => {
                 skips::skip("walks", "the times of new files may miss a change here, so nothing is hashed")
             }
         }
+    });
+}
+
+/// The first access is a read, after which no write through that mapping changes the file's times.
+const WRITES_UNSEEN: &str = r#"
+import mmap, os, sys, time
+home, guest = sys.argv[1:]
+def read(root, name):
+    os.statvfs(guest)
+    with open(f"{root}/{name}", "rb") as file: return file.read()
+for number, name in enumerate(os.listdir(home)):
+    if number == 30: time.sleep(2)
+    for turn in range(3):
+        for _ in range(number % 3): assert read(guest, name) == read(home, name)
+        with open(f"{home}/{name}", "r+b") as file: memory = mmap.mmap(file.fileno(), 0)
+        for _ in range(number % 2 * 2): memory[0] += 1; assert read(guest, name) == memory[:], (name, "mapped")
+        memory[0] += 1; memory.close(); assert read(guest, name) == read(home, name), (name, "closed")
+"#;
+
+#[test]
+fn files_of_a_tmpfs_are_remembered_until_a_writer_comes() {
+    in_own_process!();
+    mounted(Join::Memory, |m| {
+        text(m.with_mounts_of_home(&m.scratch, "mkdir memory && mount -t tmpfs none memory"));
+        let folder = m.scratch.join("memory/files");
+        let at_home = format!("/proc/{}/fd/{}{}", std::process::id(), m.tree.as_raw_fd(), folder.display());
+        for large in fill(at_home.as_ref()).iter().step_by(5) {
+            fs::write(large, [1; 100_000]).expect("written");
+        }
+        let walk = || {
+            let files = fs::read_dir(m.path(&folder)).expect("listed");
+            files.for_each(|file| drop(fs::read(file.expect("an entry").path()).expect("read")));
+            sent(&[op::OPEN, op::READ])
+        };
+        let asked = [walk(), walk(), walk()];
+        assert!(asked[2] < FILES / 10, "{asked:?} requests");
+        let mut writer = std::process::Command::new("python3");
+        text(writer.args(["-c", WRITES_UNSEEN, &at_home]).arg(m.path(&folder)).output().expect("it runs"));
     });
 }

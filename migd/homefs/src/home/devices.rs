@@ -95,6 +95,11 @@ impl Device {
         !self.cached || !self.local
     }
 
+    /// Whether only a watch tells that a file may have been written through memory. An overlay does not know of such writers.
+    pub fn hides_writes(&self) -> bool {
+        self.changes_only_here && self.local && !self.tells_changes
+    }
+
     /// Whether a write can only fail because the disk is full, or broken.
     pub fn takes_writes(&self) -> bool {
         !self.writes_at_close() && !self.limits_users

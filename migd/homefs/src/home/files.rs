@@ -18,7 +18,7 @@ use super::devices::{Device, Found, Shown, put_attr};
 use super::exec::Body as Request;
 use super::handles::{Handle, HandleKind, Kind, Position, STREAM_FLAGS};
 use super::nodes::{Body, Node};
-use super::unchanged::will_tell;
+use super::unchanged::{Witness, stamp, will_tell};
 use super::{
     Brings, Call, Connection, Done, Shared, attributes, delegations, kernel_files, loans, mapped, names,
     removed, streams,
@@ -102,11 +102,33 @@ fn put_open_with(call: &mut Call<'_>, handle: &Handle, flags: u32) {
     call.thread.reply.u32(0);
 }
 
+/// The way in which any change of a file that has just been opened will show. A handle of the file needs a [`guard`] then.
+fn witness(call: &Call<'_>, node: &Node, file: BorrowedFd<'_>, found: &Found) -> Option<Witness> {
+    match found.device.hides_writes() {
+        true => call.shared.leases.spell(call.shared, node.id, file).map(Witness::Watch),
+        false => will_tell(file, found).then_some(Witness::Times),
+    }
+}
+
+fn guard(call: &Call<'_>, node: &Node, handle: &Arc<Handle>, witness: Option<Witness>) {
+    if let Some(Witness::Watch(_)) = witness {
+        call.shared.leases.guard(call.shared, node.id, handle);
+    }
+}
+
 /// Whether the pages that the host has of a file are still valid when the file is opened.
-fn still_holds(call: &Call<'_>, node: &Node, file: BorrowedFd<'_>) -> bool {
+fn still_holds(call: &Call<'_>, node: &Node, handle: &Arc<Handle>) -> bool {
+    let (holds, witness) = judge_pages(call, node, handle.file.as_fd());
+    guard(call, node, handle, witness);
+    holds
+}
+
+fn judge_pages(call: &Call<'_>, node: &Node, file: BorrowedFd<'_>) -> (bool, Option<Witness>) {
     let find = || call.shared.devices.find(file);
-    let tells = find().is_ok_and(|found| will_tell(file, &found));
-    find().is_ok_and(|found| node.seen.still_holds(call.connection.id, &found, tells))
+    let before = find().ok().and_then(|found| Some((stamp(&found), witness(call, node, file, &found)?)));
+    let Ok(found) = find() else { return (false, None) };
+    let witness = before.filter(|(old, _)| *old == stamp(&found)).map(|(_, witness)| witness);
+    (node.seen.still_holds(call.connection.id, &found, witness), witness)
 }
 
 /// `FOPEN_*` for a handle of the deputy that is opened to be mapped, or not.
@@ -135,7 +157,7 @@ fn open_brought(call: &mut Call<'_>, node: &Node, handle: &Handle, maps: bool) {
         let own = call
             .assume()
             .and_then(|()| call.shared.reopen(&handle.file, OFlag::O_RDONLY | OFlag::O_NONBLOCK));
-        own.into_iter().for_each(|file| _ = still_holds(call, node, file.as_fd()));
+        own.into_iter().for_each(|file| _ = judge_pages(call, node, file.as_fd()));
     }
 }
 
@@ -173,11 +195,11 @@ pub(super) fn open(call: &mut Call<'_>, body: Request) -> Answer<Done> {
     call.assume()?;
     let file = outwait_deputy(|| call.shared.reopen(node.fd()?, wanted(flags)))?;
     let cached = node.device.is_some_and(|d| d.cached) && !call.shared.is_mapped(file.as_fd());
-    let keep = if cached && still_holds(call, &node, file.as_fd()) { fopen::KEEP_CACHE } else { 0 };
     let handle = call
         .shared
         .handles
         .add(Some(call.connection.id), |id| new_handle(id, file, cached, wanted(flags), node.device))?;
+    let keep = if cached && still_holds(call, &node, &handle) { fopen::KEEP_CACHE } else { 0 };
     if cached && wanted(flags) & OFlag::O_ACCMODE == OFlag::O_RDONLY {
         name_to_host(call, node.id, &handle);
     }
@@ -233,15 +255,15 @@ fn stays(shared: &Shared) -> u32 {
 pub(super) fn open_ahead(call: &mut Call<'_>, node: &Node, found: &Found, flags: u32) -> Option<u64> {
     let (wanted, size) = (wanted(flags), found.st.stx_size as usize);
     let only_reads = !wanted.intersects(OFlag::O_ACCMODE | OFlag::O_TRUNC) && flags & FMODE_EXEC == 0;
-    if !only_reads || node.kind != libc::S_IFREG || size > SMALL || !found.device.tells_changes {
+    let may_show = found.device.tells_changes || found.device.hides_writes();
+    if !only_reads || node.kind != libc::S_IFREG || size > SMALL || !may_show {
         return None;
     }
     // O_NONBLOCK: somebody may have a lease of the kernel's on the file.
     let file = call.shared.reopen(node.fd().ok()?, wanted | OFlag::O_NONBLOCK).ok()?;
     assume_own();
-    if !will_tell(file.as_fd(), found) || call.shared.is_mapped(file.as_fd()) {
-        return None;
-    }
+    let witness =
+        witness(call, node, file.as_fd(), found).filter(|_| !call.shared.is_mapped(file.as_fd()))?;
     // One byte more would show that the file has grown.
     let mut contents = vec![0; size + 1];
     fcntl(&file, FcntlArg::F_SETFL(OFlag::O_NOATIME)).ok()?;
@@ -253,6 +275,7 @@ pub(super) fn open_ahead(call: &mut Call<'_>, node: &Node, found: &Found, flags:
         .handles
         .add(Some(call.connection.id), |id| new_handle(id, file, true, wanted, node.device))
         .ok()?;
+    guard(call, node, &handle, Some(witness));
     put_open_with(call, &handle, handle.open_flags | stays(call.shared));
     call.thread.reply.bytes(&contents);
     Some(handle.id)
@@ -271,12 +294,10 @@ pub(super) fn open_to_map(call: &mut Call<'_>, node: &Node, found: &Found, flags
     }
     let file = call.shared.reopen(node.fd().ok()?, OFlag::O_RDONLY | OFlag::O_NONBLOCK).ok()?;
     fcntl(&file, FcntlArg::F_SETFL(OFlag::empty())).ok()?;
-    if !will_tell(file.as_fd(), found) || call.shared.is_mapped(file.as_fd()) {
-        return None;
-    }
-    let keep = if still_holds(call, node, file.as_fd()) { fopen::KEEP_CACHE } else { 0 };
+    witness(call, node, file.as_fd(), found).filter(|_| !call.shared.is_mapped(file.as_fd()))?;
     let make = |id| new_handle(id, file, true, OFlag::O_RDONLY, node.device);
     let handle = call.shared.handles.add(Some(call.connection.id), make).ok()?;
+    let keep = if still_holds(call, node, &handle) { fopen::KEEP_CACHE } else { 0 };
     name_to_host(call, node.id, &handle);
     put_open_with(call, &handle, handle.open_flags | keep | fopen::UNREAD | stays(call.shared));
     Some(handle.id)

@@ -11,12 +11,13 @@
 //! through memory.
 
 mod busy_folders;
+mod quiet_files;
 mod watches;
 
 use std::ffi::CString;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use foldhash::{HashMap, HashSet};
@@ -25,11 +26,13 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use smallvec::SmallVec;
 
 use self::busy_folders::{BUSY, BusyFolder};
+pub(super) use self::quiet_files::Spell;
 use self::watches::{watch, watch_as};
 use super::attributes::put_stat;
 use super::changed::Looks;
 use super::delegations::Delegations;
 use super::devices::{Shown, put_attr};
+use super::handles::Handle;
 use super::nodes::{Body, Node};
 use super::thread::Thread;
 use super::watch_limit::{WatchLimit, new_inotify};
@@ -62,7 +65,7 @@ const MODE_AT: usize = 40 + 60;
 const LINKS_AT: usize = 40 + 64;
 
 /// One watch, from its beginning to the next change. The descriptor lasts as long as any number of its folder is watched.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Watch {
     serial: u64,
     descriptor: i32,
@@ -95,6 +98,8 @@ struct State {
     last_of: HashMap<u64, u64>,
     /// Changes up to this one may concern any folder.
     last_anywhere: u64,
+    /// The open files through which watched files are looked at for writers ([`quiet_files`]).
+    readers: HashMap<u64, Vec<Weak<Handle>>>,
     /// An event has ended nothing.
     has_passed_over: bool,
     /// These share the lock under which answers are sent, so that no recall overtakes its grant.
@@ -507,7 +512,8 @@ impl Leases {
         if ticket.is_about_pages {
             let Ok(node) = shared.nodes.get(header.nodeid) else { return false };
             let found = node.fd().and_then(|fd| shared.devices.find(fd.as_fd()));
-            return found.is_ok_and(|found| node.seen.is_same(connection.id, &found));
+            return found
+                .is_ok_and(|found| node.seen.is_same(connection.id, &found, state.spell_of(node.id)));
         }
         if header.opcode != op::LOOKUP {
             return true;
@@ -545,6 +551,7 @@ impl Leases {
         let (mut above, mut named) = (HashSet::default(), Vec::new());
         for &folder in &changed {
             state.busy.remove(&folder);
+            state.readers.remove(&folder);
             if let Some(Watch { descriptor: watch, .. }) = state.watches.remove(&folder)
                 && let Some(numbers) = state.folders.get_mut(&watch)
             {

@@ -56,6 +56,10 @@ impl Leases {
                     (libc::IN_MODIFY | libc::IN_ATTRIB, Ok(name)) => {
                         touched.extend(folders.map(|folder| (*folder, name.to_owned())));
                     }
+                    (libc::IN_OPEN, _) => {
+                        set.extend(folders.filter(|file| state.has_writer(**file)));
+                        state.has_passed_over = true;
+                    }
                     // Each answer that has the attributes of a folder in it rests on that one's own watch.
                     (FOLDER_SET | FOLDER_DATED, Ok(_)) => state.has_passed_over = true,
                     (FOLDER_SET | FOLDER_DATED | libc::IN_CLOSE_WRITE, Err(_)) => set.extend(folders),
@@ -103,6 +107,9 @@ pub(super) fn watch_as(number: u64, events: &OwnedFd, state: &mut State, folder:
         let changes = match folder.is_stream() {
             true if OF_STREAMS.contains(&fstatfs(&fd)?.filesystem_type().0) => CHANGES & !libc::IN_MODIFY,
             false if folder.device.is_some_and(|device| device.changes_only_here) => match folder.kind {
+                libc::S_IFREG if folder.device.is_some_and(|device| device.hides_writes()) => {
+                    CHANGES | libc::IN_CLOSE_WRITE | libc::IN_OPEN
+                }
                 // A write through memory makes no event, but the end of its mapping does.
                 libc::S_IFREG => CHANGES | libc::IN_CLOSE_WRITE,
                 _ => CHANGES,
