@@ -20,6 +20,7 @@ pub mod fuse_device;
 pub mod heap;
 pub mod huge_pages;
 pub mod in_person;
+pub mod in_root;
 pub mod inotify;
 pub mod kcmp;
 pub mod kernel;

@@ -81,12 +81,13 @@ pub use watches::WatchRequest;
 
 use super::messages::session::{IdentityQuestion, Question, Reply};
 use crate::priority;
-use caller::{has_thread, person_of, process_of, table_of};
+use caller::{has_thread, person_of, table_of};
 use checkpoint::image::cpu::CpuImage;
 use checkpoint::inspect::tree;
 use checkpoint::restore::has_protection_keys;
 use checkpoint::tracee::{Tracee, TraceeError};
 use freezing::Waiting;
+use linux::proc::process_of;
 use linux::proc::status::Status;
 use linux::process_vm as memory;
 use linux::seccomp::{self, ARCH_X86_64, Answer, Call};

@@ -253,6 +253,26 @@ fn a_program_with_its_owners_rights_is_started_at_home() {
 }
 
 #[test]
+fn paths_with_two_dots_are_found_while_files_are_renamed() {
+    require_labs!();
+    const CLIMBS: &str = r#"
+import ctypes, subprocess
+wait("0"); libc = ctypes.CDLL(None); watches = libc.inotify_init()
+for n in range(20):
+    os.mkdir(f"d{n}"); server = socket.socket(socket.AF_UNIX); server.bind(f"s{n}"); server.listen()
+    socket.socket(socket.AF_UNIX).connect(f"d{n}/../s{n}"); server.close()
+    assert libc.inotify_add_watch(watches, b"d%d/../d%d" % (n, n), 2) > 0
+wait("1"); os.mkdir("new"); subprocess.run(["new/../whoever", "-u"])
+"#;
+    let lab = crate::steps::lab();
+    lab.sh("node1", "install -m 4755 /usr/bin/id /srv/jobs/whoever").ok();
+    let running = crate::steps::start(&lab, CLIMBS);
+    let _renames = lab.start("node3", "cd /tmp; : >a; perl -e 'rename a, b and rename b, a while 1'");
+    crate::steps::tour(&lab, &["node2", "node3"]);
+    assert_eq!(running.end().ok(), "0\n");
+}
+
+#[test]
 fn limits_and_groups_of_a_child_come_home() {
     require_labs!();
     let lab = lab();

@@ -1,6 +1,6 @@
 //! Tests that no word of a process overtakes what the process has done before, whichever nodes it and its hearer are on.
 
-use crate::steps::lab;
+use crate::steps::{lab, start, tour};
 use std::fs;
 use systest::lab::wait_for;
 use systest::require_labs;
@@ -85,4 +85,24 @@ fn a_killed_guest_keeps_its_locks_until_it_writes_no_more() {
     });
     lab.verb("heal", &[]).ok();
     job.end().ok();
+}
+
+#[test]
+fn the_open_of_a_fifo_does_not_overtake_a_close_and_keeps_its_flags() {
+    require_labs!();
+    const REOPENS: &str = r#"
+import errno, fcntl
+os.mkfifo("fifo"); os.mkfifo("kept"); kept = []
+for step in "012":
+    kept.append(os.open("kept", os.O_RDWR | os.O_APPEND)); os.write(kept[-1], b"."); wait(step)
+    assert all(fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_APPEND for fd in kept), step
+    for turn in range(500):
+        os.close(os.open("fifo", os.O_RDONLY | os.O_NONBLOCK))
+        try: os.open("fifo", os.O_WRONLY | os.O_NONBLOCK); sys.exit(f"a reader in turn {turn}")
+        except OSError as error: assert error.errno == errno.ENXIO
+"#;
+    let lab = lab();
+    let running = start(&lab, REOPENS);
+    tour(&lab, &["node2", "node3", "node1"]);
+    running.end().ok();
 }

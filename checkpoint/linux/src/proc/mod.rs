@@ -135,6 +135,15 @@ pub fn fds(pid: i32) -> std::collections::BTreeSet<i32> {
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
 }
 
+/// The process of a thread; the thread itself if it is gone.
+pub fn process_of(tid: i32) -> i32 {
+    // Only the first thread of a process has a plain pidfd, which is ten times quicker to get than its status.
+    if crate::fd::pidfd_open_with(tid, 0).is_ok() {
+        return tid;
+    }
+    status::Status::read(tid).ok().and_then(|status| status.decimal("Tgid")).map_or(tid, |pid| pid as i32)
+}
+
 /// Whether a thread in an uninterruptible wait waits for a child that has borrowed its memory (vfork(2)).
 pub fn is_in_vfork(tid: i32) -> bool {
     waits_in(tid, &[libc::SYS_vfork, libc::SYS_clone, libc::SYS_clone3])
@@ -202,4 +211,13 @@ fn call_text(tid: i32) -> Option<String> {
     };
     let known = LAST.take().filter(|(last, _)| *last == tid).and_then(|(_, file)| read(file));
     known.or_else(|| read(fs::File::open(format!("/proc/{tid}/syscall")).ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_further_thread_is_no_process() {
+        let found = std::thread::spawn(|| super::process_of(nix::unistd::gettid().as_raw())).join();
+        assert_eq!(found.expect("ends"), std::process::id() as i32);
+    }
 }

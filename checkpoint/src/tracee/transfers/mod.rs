@@ -88,8 +88,7 @@ fn is_all_or_error(tid: i32, mem: &File, call: &Regs) -> Option<bool> {
 }
 
 fn is_stream(tid: i32, fd: i32) -> Option<bool> {
-    let pid = proc::status::Status::read(tid).ok()?.decimal("Tgid")?;
-    let socket = linux::fd::copy_of(pid as i32, fd).ok()?;
+    let socket = linux::fd::copy_of(proc::process_of(tid), fd).ok()?;
     Some(linux::socket::number(socket.as_fd(), libc::SOL_SOCKET, libc::SO_TYPE) == Ok(libc::SOCK_STREAM))
 }
 

@@ -11,7 +11,9 @@ use super::leases::Ticket;
 use super::thread::{Thread, Wait};
 use super::{Brings, Call, Connection, Done, Shared, attributes, directories, files, names, places, streams};
 use super::{early_opens, foresight, journal, new_files, semaphores, sockets, trails, tree_walk};
-use crate::abi::{Answer, IN_HEADER, InHeader, NOTIFY_CROWDED, Reader, Reply, SAME, bare_reply, op};
+use crate::abi::{
+    Answer, IN_HEADER, InHeader, NOTIFY_CROWDED, ROOT_ID, Reader, Reply, SAME, TOKEN_DIR_ID, bare_reply, op,
+};
 use crate::foresight::{Part, Wish};
 
 /// A request that has been taken in, and has yet to be done. That may take long.
@@ -220,7 +222,12 @@ pub(super) fn finish(
 ) {
     forget_wait(shared, connection, header);
     shared.nodes.keep_few_descriptors();
-    if tells_of_home(header.opcode) && !places::is_led(shared, connection, header) {
+    // The look for which answers wait begins in the root, before its thread is led.
+    let begins_look = || match (header.opcode, header.nodeid) {
+        (op::LOOKUP, ROOT_ID) => result.is_ok() && Reader(thread.reply.body()).u64() == Ok(TOKEN_DIR_ID),
+        request => request == (op::ACCESS, ROOT_ID),
+    };
+    if tells_of_home(header.opcode) && !begins_look() && !places::is_led(shared, connection, header) {
         shared.moves.settle();
     }
     let error = match result {

@@ -116,7 +116,7 @@ impl HostView {
         };
         // The supervisor asks for a file's handle by an IOCTL before it has home lock the file, or send through it.
         if is_word || matches!(header.opcode, op::WRITE | op::SETATTR | op::IOCTL) {
-            self.order.await_earlier(header.unique, COMES_WITHIN);
+            self.await_earlier_closes(header);
             if !writes_pages && self.page_writes.are_unsettled() {
                 self.attention.call_back();
                 // That wait would otherwise wait for this close.
@@ -133,6 +133,11 @@ impl HostView {
         if is_close {
             self.order.pass(header.unique);
         }
+    }
+
+    /// Waits until the closes before a request have been sent, but not for long.
+    pub(super) fn await_earlier_closes(&self, header: &InHeader) {
+        self.order.await_earlier(header.unique, COMES_WITHIN);
     }
 
     /// Waits until the closes that the kernel has told of have been sent, but not for long. To be called before a word that is no request.

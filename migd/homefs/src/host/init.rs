@@ -3,7 +3,6 @@
 
 use std::fs;
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd};
 
 use super::remembered::WITH_EXPIRY;
 use crate::abi::{Answer, InHeader, MAX_PAGES, MAX_WRITE, Reader, Reply};
@@ -65,17 +64,8 @@ pub fn reply(header: &InHeader, body: &[u8], out: &mut Reply) -> Answer<()> {
     Ok(())
 }
 
-/// Raises the read-ahead of the mount that `device` serves, after INIT is answered. Where the kernel
-/// does not tell which mount that is (before Linux 6.16), or `/sys` is not here, reads of large files
-/// are slower and nothing else.
-pub fn raise_read_ahead(device: BorrowedFd<'_>) -> io::Result<()> {
-    let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", device.as_raw_fd()))?;
-    let number = info.lines().find_map(|line| line.strip_prefix("fuse_connection:"));
-    let number: u32 = number
-        .and_then(|number| number.trim().parse().ok())
-        .ok_or_else(|| io::Error::from(io::ErrorKind::Unsupported))?;
-    // The number is the mount's device in the kernel's form (`fuse_ctl_add_conn`).
-    let (major, minor) = (number >> 20, number & 0xf_ffff);
-    let path = format!("/sys/class/bdi/{major}:{minor}/read_ahead_kb");
+/// Raises the read-ahead of the mount with this device number, after INIT is answered. Without `/sys`, reads of large files are slower.
+pub fn raise_read_ahead(device: u64) -> io::Result<()> {
+    let path = format!("/sys/class/bdi/{}:{}/read_ahead_kb", libc::major(device), libc::minor(device));
     fs::write(path, READ_AHEAD_KIB.to_string())
 }

@@ -82,6 +82,7 @@ use self::closed::Closed;
 use self::delegated::{Delegated, Moment};
 pub use self::disk_cache::DiskCache;
 use self::fresh::Fresh;
+pub use self::init::raise_read_ahead;
 use self::listings::Listings;
 use self::local_copies::{Own, Twins};
 use self::names::Names;

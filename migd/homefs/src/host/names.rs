@@ -5,6 +5,7 @@
 //! kernel learn of a change.
 
 use std::ffi::OsStr;
+use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Sender, channel};
@@ -12,7 +13,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use nix::errno::Errno;
-use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
+use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
 
 use super::HostView;
@@ -89,12 +90,11 @@ pub fn look(root: &Path, path: &[u8]) {
 fn look_up_to(root: &Path, path: &[u8], tries: usize) {
     let path = OsStr::from_bytes(path);
     let flags = OFlag::O_PATH | OFlag::O_CLOEXEC;
-    let how = OpenHow::new().flags(flags).resolve(ResolveFlag::RESOLVE_IN_ROOT);
     let asked = AsksHome::ask(|| {
         let Ok(root) = nix::fcntl::open(root, flags, Mode::empty()) else { return };
         for _ in 0..tries {
-            // These errors mean that something was moved at the same time.
-            if !matches!(openat2(&root, path, how), Err(Errno::EAGAIN | Errno::ESTALE)) {
+            // This error means that something was moved at the same time.
+            if linux::in_root::find(root.as_fd(), path.as_ref(), flags).err() != Some(Errno::ESTALE) {
                 return;
             }
         }

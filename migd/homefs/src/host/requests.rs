@@ -1,7 +1,6 @@
 //! The kernel's requests: answered here, or sent home.
 
 use std::io;
-use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread;
@@ -49,13 +48,7 @@ impl HostView {
             op::READDIR | op::READDIRPLUS => self.list(&header, body),
             op::INIT => {
                 self.remembered.set_minor(Reader(body.get(4..).unwrap_or_default()).u32().unwrap_or(0));
-                self.answer(&header, reply, |out| init::reply(&header, body, out));
-                if let Some(device) = self.device()
-                    && let Err(error) = init::raise_read_ahead(device.as_fd())
-                {
-                    tracing::debug!(%error, "the read-ahead of a guest's files stays as it is");
-                }
-                return;
+                return self.answer(&header, reply, |out| init::reply(&header, body, out));
             }
             op::DESTROY => return self.answer(&header, reply, |_| Ok(())),
             op::IOCTL => {
@@ -346,6 +339,10 @@ impl HostView {
             && let Some(answered) = self.open_early(header, body)
         {
             return answered;
+        }
+        // The open of a FIFO depends on the ends that are open.
+        if known.is_none() && header.opcode == op::OPEN {
+            self.await_earlier_closes(header);
         }
         let could_know =
             stat.is_some() && !is_behind && asked.as_ref().is_some_and(|it| self.answers.show(it));

@@ -122,7 +122,7 @@ impl Wiring {
 
     /// Whether the process of a thread was born here.
     pub fn is_native(&self, tid: i32) -> bool {
-        let pid = Status::read(tid).ok().and_then(|status| status.decimal("Tgid")).unwrap_or(0) as i32;
+        let pid = linux::proc::process_of(tid);
         self.is_guest(tid) && !lock(&self.guests).values().any(|&(ours, was_born)| ours == pid && !was_born)
     }
 
@@ -175,7 +175,7 @@ impl Wiring {
 
     /// Lets a guest run another program here, and tells home. `false`: not now.
     pub fn may_execute(&self, tid: i32, tell: impl FnOnce(i32) -> bool) -> bool {
-        let pid = Status::read(tid).ok().and_then(|status| status.decimal("Tgid")).unwrap_or(0) as i32;
+        let pid = linux::proc::process_of(tid);
         let mut guests = lock(&self.guests);
         let guest = guests.iter_mut().find(|(_, (ours, is_native))| *ours == pid && !*is_native);
         // A native always may: its parent may have to stand still in vfork(2) until then.

@@ -93,6 +93,9 @@ impl Host {
         if let Ok(at_home) = homefs::device_of(house.init()) {
             // Asking for the names of the guests' files would ask home, a file at a time.
             inspect::files::serve(at_home);
+            if let Err(error) = homefs::host::raise_read_ahead(at_home) {
+                tracing::debug!(%error, "the read-ahead of a guest's files stays as it is");
+            }
         }
         self.house = Some(house);
         Ok(())

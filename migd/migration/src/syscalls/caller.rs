@@ -1,18 +1,9 @@
 //! Facts about the thread that makes a call.
 
-use linux::fd::{pidfd_open, pidfd_open_with};
-use linux::proc::status::Status;
+use linux::fd::pidfd_open;
+use linux::proc::{process_of, status::Status};
 use nix::errno::Errno;
 use std::os::fd::OwnedFd;
-
-/// The process of a thread.
-pub fn process_of(tid: i32) -> i32 {
-    // Only the first thread of a process has a plain pidfd, which is ten times quicker to get than its status.
-    if pidfd_open_with(tid, 0).is_ok() {
-        return tid;
-    }
-    Status::read(tid).ok().and_then(|status| status.decimal("Tgid")).map_or(tid, |pid| pid as i32)
-}
 
 /// The effective user and group of a thread.
 pub fn person_of(tid: i32) -> (u32, u32) {
@@ -37,13 +28,4 @@ pub fn thread_of(pid: i32, inside: i32) -> Option<i32> {
 /// if the first thread has ended.
 pub fn table_of(tid: i32) -> Result<OwnedFd, Errno> {
     pidfd_open(tid).or_else(|_| pidfd_open(process_of(tid)))
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn a_further_thread_is_no_process() {
-        let found = std::thread::spawn(|| super::process_of(nix::unistd::gettid().as_raw())).join();
-        assert_eq!(found.expect("ends"), std::process::id() as i32);
-    }
 }

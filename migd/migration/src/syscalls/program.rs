@@ -180,12 +180,17 @@ fn is_homes(tid: i32, file: BorrowedFd<'_>) -> bool {
 fn find(tid: i32, path: &Path, how: OFlag, also: ResolveFlag) -> Result<OwnedFd, Errno> {
     let flags = libc::O_PATH | libc::O_DIRECTORY | libc::O_CLOEXEC;
     let (start, bound) = match path.starts_with(".") {
-        true => ("cwd", ResolveFlag::RESOLVE_BENEATH),
-        false => ("root", ResolveFlag::RESOLVE_IN_ROOT),
+        true => ("cwd", also | ResolveFlag::RESOLVE_BENEATH),
+        false => ("root", also | ResolveFlag::RESOLVE_IN_ROOT),
     };
     let start = File::options().read(true).custom_flags(flags).open(format!("/proc/{tid}/{start}"));
-    let how = OpenHow::new().flags(how | OFlag::O_PATH | OFlag::O_CLOEXEC).resolve(bound | also);
-    openat2(start.map_err(|_| Errno::ESRCH)?, path, how)
+    let start = start.map_err(|_| Errno::ESRCH)?;
+    match bound == ResolveFlag::RESOLVE_IN_ROOT {
+        true => linux::in_root::find(start.as_fd(), path, how),
+        false => {
+            openat2(start, path, OpenHow::new().flags(how | OFlag::O_PATH | OFlag::O_CLOEXEC).resolve(bound))
+        }
+    }
 }
 
 fn has_capabilities(program: BorrowedFd<'_>) -> bool {
