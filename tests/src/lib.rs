@@ -39,3 +39,13 @@ macro_rules! require_labs {
         }
     }};
 }
+
+/// Ends the test as skipped on a kernel before Linux 6.`minor`. `needed` names what the test needs of it.
+#[macro_export]
+macro_rules! require_linux {
+    (6, $minor:literal, $needed:expr) => {
+        if linux::kernel::version() < (6, $minor) {
+            return skips::skip_this(&format!("needs Linux 6.{} for {}", $minor, $needed));
+        }
+    };
+}

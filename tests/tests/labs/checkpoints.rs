@@ -387,12 +387,14 @@ print(len(signals))
 #[test]
 fn files_locks_and_signals_are_those_of_the_checkpoint_when_the_host_dies() {
     require_labs!();
+    systest::require_linux!(6, 7, "reads of a mapped file away");
     change_files_until(|lab| drop(lab.verb("kill", &["node3"]).ok()));
 }
 
 #[test]
 fn files_locks_and_signals_are_those_of_the_checkpoint_when_the_home_shepherd_dies() {
     require_labs!();
+    systest::require_linux!(6, 7, "reads of a mapped file away");
     change_files_until(|lab| drop(lab.sh("node1", "pkill -9 -f '[s]hepherd home'").ok()));
 }
 

@@ -19,10 +19,9 @@ def at_home(command):
 def new_file(name, is_own):
     if is_own:
         with open(name, "w") as file: file.write("old")
-    else: at_home("printf old >" + name)
+    # Before Linux 6.13, home leases no file in the tick of its last change.
+    else: at_home(f"printf old >{name}; sleep 0.02")
     return os.open(name, os.O_RDONLY)
-# Before Linux 6.13, home leases no file that has just changed.
-kinds = [True, False][:1 + (tuple(map(int, os.uname().release.split(".")[:2])) >= (6, 13))]
 wait("0")
 "#;
 
@@ -44,7 +43,7 @@ fn the_next_read_has_each_change() {
 changes = {"printf new 1<>F": b"new", "printf er >>F": b"older", "truncate -s 1 F": b"o",
            "ln F F.2; printf b 1<>F.2": b"bld", "mv F F.2; printf e 1<>F.2": b"eld"}
 for number, (change, wanted) in enumerate(changes.items()):
-    for is_own in kinds:
+    for is_own in True, False:
         for shell in at_home, os.system:
             name = f"{number}{is_own}{shell.__name__}"
             fd = new_file(name, is_own); make_free(fd); shell(change.replace("F", name))
@@ -61,7 +60,7 @@ fn stat_has_homes_numbers() {
     require_labs!();
     // stat(1) asks only for the attributes that it prints.
     const LOOKS: &str = r#"
-for is_own in kinds:
+for is_own in True, False:
     name = str(is_own); fd = new_file(name, is_own); right = at_home("stat --printf %d:%i " + name)
     shown = lambda found: f"{found.st_dev}:{found.st_ino}"
     for _ in range(40):
@@ -78,8 +77,8 @@ fn a_file_that_comes_along_is_free_too() {
     const BRINGS: &str = r#"
 installed = os.open("/etc/passwd", os.O_RDONLY)
 for step in "123":
-    fd = new_file("file" + step, kinds[-1]); right = os.fstat(fd)[1:3]; make_free(fd); wait(step)
-    for each in (installed, fd)[:len(kinds)]: make_free(each)
+    fd = new_file("file" + step, False); right = os.fstat(fd)[1:3]; make_free(fd); wait(step)
+    for each in installed, fd: make_free(each)
     at_home(f"printf {step} 1<>file{step}")
     assert (os.pread(fd, 1, 0).decode(), os.fstat(fd)[1:3]) == (step, right)
 "#;
@@ -89,9 +88,7 @@ for step in "123":
 #[test]
 fn the_kernel_remembers_missing_names_that_a_trail_has_brought() {
     require_labs!();
-    if linux::kernel::version() < (6, 2) {
-        return skips::skip_this("the kernel remembers no names before Linux 6.2");
-    }
+    systest::require_linux!(6, 2, "remembered names");
     const SEARCHES: &str = r#"
 def search():
     for name in "etc", "usr", "usr/lib", "usr/share", "usr/bin": os.access(f"/{name}/nonesuch", os.F_OK)

@@ -15,8 +15,8 @@ while True:
 fn lab() -> Option<Lab> {
     let has_it =
         std::fs::read_to_string("/proc/kallsyms").is_ok_and(|all| all.contains("fuse_passthrough_mmap"));
-    if !has_it || linux::kernel::version() < (6, 13) {
-        skips::skip_this("the kernel lacks FUSE passthrough, or times that show each change of a new file");
+    if !has_it || linux::kernel::version() < (6, 9) {
+        skips::skip_this("the kernel lacks FUSE passthrough");
         return None;
     }
     let is_machines_root =

@@ -107,9 +107,7 @@ fn lookers(options: &str) -> (Lab, Looker, Looker) {
 #[test]
 fn the_board_tells_what_home_would_and_each_change_at_once() {
     require_labs!();
-    if linux::kernel::version() < (6, 6) {
-        return skips::skip_this("FUSE knows times of birth from Linux 6.6 on");
-    }
+    systest::require_linux!(6, 6, "times of birth in FUSE");
     let (lab, mut home, mut away) = lookers("");
     away.await_board("rest/other/5");
     for _ in 0..3 {
@@ -164,6 +162,7 @@ fn the_board_tells_what_home_would_and_each_change_at_once() {
 #[test]
 fn a_guest_leaves_the_board_behind_and_gets_the_next_one() {
     require_labs!();
+    systest::require_linux!(6, 2, "paths without a request");
     let (lab, mut home, mut away) = lookers("");
     let way = ["node2", "home", "node2", "node3", "node2", "home", "node3"];
     for (number, (from, to)) in way.into_iter().zip(&way[1..]).enumerate() {
@@ -190,6 +189,7 @@ fn a_guest_leaves_the_board_behind_and_gets_the_next_one() {
 #[test]
 fn a_child_has_its_parents_board_and_goes_home_without_it() {
     require_labs!();
+    systest::require_linux!(6, 2, "paths without a request");
     let (lab, _, mut away) = lookers("");
     away.await_board("w0/d/f");
     let child = "(has_board(), open('go').read(), has_board(), look('w0/d/f')[0][6])";
@@ -253,6 +253,7 @@ fn a_mapping_for_reading_reaches_what_another_program_appends() {
 #[test]
 fn a_checkpoint_has_no_board() {
     require_labs!();
+    systest::require_linux!(6, 2, "paths without a request");
     let (lab, mut home, mut away) = lookers("-A 1h -C /srv/c");
     for _ in 0..2 {
         away.await_board("w0/d/f");

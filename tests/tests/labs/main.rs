@@ -49,6 +49,7 @@ mod memory_files;
 mod natives;
 mod new_pids;
 mod new_programs;
+mod older_kernels;
 mod open_files;
 mod order;
 mod owners;

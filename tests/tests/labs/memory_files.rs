@@ -64,6 +64,7 @@ fn they_go_ahead_and_arrive_with_all_changes() {
 #[test]
 fn one_that_is_locked_or_may_get_a_name_stays_the_same_file() {
     require_labs!();
+    systest::require_linux!(6, 7, "reads of a mapped file away");
     const KEEPER: &str = r#"
 import fcntl, mmap
 fds = [os.open(folder, os.O_TMPFILE | os.O_RDWR) for folder in (".", "/dev/shm")] + [os.open("gone", os.O_RDWR | os.O_CREAT)]

@@ -28,6 +28,7 @@ if __name__ == "__main__":
 #[test]
 fn pools_managers_and_databases_begin_away_and_go_along() {
     require_labs!();
+    systest::require_linux!(6, 7, "new shared mappings away");
     let lab = lab();
     let running = start(&lab, POOLS);
     tour(&lab, &["node2", "node3", "node1", "node2", "node1"]);
@@ -48,6 +49,7 @@ wait("again"); theirs = mapped("theirs"); wait("shares")
 #[test]
 fn a_second_writer_of_a_mapped_file_brings_the_job_home_first() {
     require_labs!();
+    systest::require_linux!(6, 7, "new shared mappings away");
     let lab = lab();
     let running = start(&lab, MAPS);
     tour(&lab, &["node2"]);
@@ -101,6 +103,7 @@ master, slave = os.openpty(); os.write(slave, b"terminal"); print(os.read(master
 #[test]
 fn pipes_seals_watchers_and_terminals_are_made_away() {
     require_labs!();
+    systest::require_linux!(6, 7, "new shared mappings away");
     let lab = lab();
     let running = start(&lab, PIPES);
     tour(&lab, &["node2", "node3", "node1", "node2"]);
@@ -129,6 +132,7 @@ os.wait()
 #[test]
 fn posix_locks_are_not_let_go_for_a_moment_on_any_way() {
     require_labs!();
+    systest::require_linux!(6, 7, "new shared mappings away");
     let lab = lab();
     let running = start(&lab, LOCKED);
     tour(&lab, &["node2"]);

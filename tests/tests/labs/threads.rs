@@ -59,9 +59,7 @@ ctypes.CDLL(None).pthread_exit(0)
 #[test]
 fn a_guest_whose_first_thread_has_ended_comes_home() {
     require_labs!();
-    if linux::kernel::version() < (6, 9) {
-        return skips::skip_this("needs pidfds of threads (Linux 6.9)");
-    }
+    systest::require_linux!(6, 9, "pidfds of threads");
     let lab = lab();
     let running = start(&lab, WITHOUT_THE_FIRST);
     tour(&lab, &["node2"]);
