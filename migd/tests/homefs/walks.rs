@@ -250,3 +250,31 @@ fn files_of_a_tmpfs_are_remembered_until_a_writer_comes() {
         text(writer.args(["-c", WRITES_UNSEEN, &at_home]).arg(m.path(&folder)).output().expect("it runs"));
     });
 }
+
+#[test]
+fn a_program_on_an_overlay_is_read_again_only_after_a_change() {
+    in_own_process!();
+    mounted(Join::Memory, |m| {
+        let mounts =
+            "mkdir up work bin && mount -t overlay none -o lowerdir=/usr/bin,upperdir=up,workdir=work bin";
+        if !m.with_mounts_of_home(&m.scratch, mounts).status.success() {
+            return skips::skip("a_program_on_an_overlay", "no overlay can be mounted here");
+        }
+        let read = || {
+            (fs::read(m.path(m.scratch.join("bin/bash"))).expect("read"), sent(&[op::READ, op::READ_UNLESS]))
+        };
+        let (mut wanted, asked) = read();
+        assert!(asked > 0);
+        // The kernel may drop pages at any time.
+        until("a read without home", || read().1 == 0);
+        for letter in ['a', 'b'] {
+            let change = format!(
+                "printf {letter} | dd of=bin/bash bs=1 seek=9 conv=notrunc && touch -r /usr/bin/bash bin/bash"
+            );
+            text(m.with_mounts_of_home(&m.scratch, &change));
+            m.arrive();
+            wanted[9] = letter as u8;
+            assert!(read().0 == wanted, "{letter}");
+        }
+    });
+}

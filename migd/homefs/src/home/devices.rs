@@ -61,6 +61,11 @@ const TELLING: [i64; 7] = [0xef53, 0x5846_5342, 0x9123_683e, 0xf2f5_2010, 0x7371
 /// Linux 6.13): ext4, xfs, btrfs.
 const TELLING_AT_ONCE: [i64; 3] = [0xef53, 0x5846_5342, 0x9123_683e];
 
+/// File systems whose time of last change shows each write(2) and cannot be set, but may miss a write through memory: overlayfs, zfs,
+/// bcachefs, ramfs, nfs, ceph, gpfs, lustre.
+const TELLING_WRITES: [i64; 8] =
+    [0x794c_7630, 0x2fc1_2fc1, 0xca45_1a4e, 0x8584_58f6, 0x6969, 0x00c3_6400, 0x4750_4653, 0x0bd0_0bd0];
+
 /// File systems that only this node changes: ext2 to ext4, xfs, btrfs, tmpfs, overlayfs, f2fs, squashfs.
 const CHANGED_ONLY_HERE: [i64; 7] =
     [0xef53, 0x5846_5342, 0x9123_683e, 0x0102_1994, 0x794c_7630, 0xf2f5_2010, 0x7371_7368];
@@ -77,6 +82,8 @@ pub struct Device {
     pub tells_changes: bool,
     /// Every change shows in the times at once, unless the file was already being written when they were looked at.
     pub tells_at_once: bool,
+    /// The times may miss only a write through memory.
+    pub tells_writes: bool,
     /// No other machine changes the files, so inotify(7) tells of every change.
     pub changes_only_here: bool,
     /// Attributes of the files are known without asking a server.
@@ -203,11 +210,12 @@ impl Devices {
         }
         let next = u16::try_from(state.indexes.len()).unwrap_or(u16::MAX);
         let index = *state.indexes.entry(dev).or_insert(next);
-        let Kind { cached, local, tells_changes, tells_at_once, changes_only_here } = kind;
+        let Kind { cached, local, tells_changes, tells_at_once, tells_writes, changes_only_here } = kind;
         let device = Device {
             index,
             cached,
             tells_changes,
+            tells_writes,
             tells_at_once,
             changes_only_here,
             local,
@@ -230,6 +238,7 @@ struct Kind {
     cached: bool,
     local: bool,
     tells_changes: bool,
+    tells_writes: bool,
     tells_at_once: bool,
     changes_only_here: bool,
 }
@@ -242,6 +251,7 @@ fn classify(fd: BorrowedFd<'_>) -> Answer<Kind> {
         local,
         tells_changes: TELLING.contains(&magic),
         tells_at_once: TELLING_AT_ONCE.contains(&magic) && linux::kernel::version() >= (6, 13),
+        tells_writes: TELLING_WRITES.contains(&magic),
         changes_only_here: CHANGED_ONLY_HERE.contains(&magic),
     }))
 }

@@ -18,7 +18,7 @@ use super::devices::{Device, Found, Shown, put_attr};
 use super::exec::Body as Request;
 use super::handles::{Handle, HandleKind, Kind, Position, STREAM_FLAGS};
 use super::nodes::{Body, Node};
-use super::unchanged::{Witness, stamp, will_tell};
+use super::unchanged::{Witness, is_settled_software, stamp, will_tell};
 use super::{
     Brings, Call, Connection, Done, Shared, attributes, delegations, kernel_files, loans, mapped, names,
     removed, streams,
@@ -106,7 +106,7 @@ fn put_open_with(call: &mut Call<'_>, handle: &Handle, flags: u32) {
 fn witness(call: &Call<'_>, node: &Node, file: BorrowedFd<'_>, found: &Found) -> Option<Witness> {
     match found.device.hides_writes() {
         true => call.shared.leases.spell(call.shared, node.id, file).map(Witness::Watch),
-        false => will_tell(file, found).then_some(Witness::Times),
+        false => (will_tell(file, found) || is_settled_software(file, found)).then_some(Witness::Times),
     }
 }
 
@@ -255,18 +255,20 @@ fn stays(shared: &Shared) -> u32 {
 pub(super) fn open_ahead(call: &mut Call<'_>, node: &Node, found: &Found, flags: u32) -> Option<u64> {
     let (wanted, size) = (wanted(flags), found.st.stx_size as usize);
     let only_reads = !wanted.intersects(OFlag::O_ACCMODE | OFlag::O_TRUNC) && flags & FMODE_EXEC == 0;
-    let may_show = found.device.tells_changes || found.device.hides_writes();
+    let may_show = found.device.tells_changes
+        || found.device.hides_writes()
+        || found.device.tells_writes && found.st.stx_uid == 0;
     if !only_reads || node.kind != libc::S_IFREG || size > SMALL || !may_show {
         return None;
     }
     // O_NONBLOCK: somebody may have a lease of the kernel's on the file.
     let file = call.shared.reopen(node.fd().ok()?, wanted | OFlag::O_NONBLOCK).ok()?;
     assume_own();
+    fcntl(&file, FcntlArg::F_SETFL(OFlag::O_NOATIME)).ok()?;
     let witness =
         witness(call, node, file.as_fd(), found).filter(|_| !call.shared.is_mapped(file.as_fd()))?;
     // One byte more would show that the file has grown.
     let mut contents = vec![0; size + 1];
-    fcntl(&file, FcntlArg::F_SETFL(OFlag::O_NOATIME)).ok()?;
     nix::sys::uio::pread(&file, &mut contents, 0).ok().filter(|&got| got == size)?;
     fcntl(&file, FcntlArg::F_SETFL(wanted)).ok()?;
     contents.truncate(size);

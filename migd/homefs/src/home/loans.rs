@@ -46,7 +46,8 @@ impl Loans {
     }
 }
 
-fn is_installed(path: &Path) -> bool {
+/// Whether a path is among installed software.
+pub fn is_installed(path: &Path) -> bool {
     INSTALLED.iter().any(|folder| path.starts_with(folder)) && path.iter().all(|part| part != "src")
 }
 

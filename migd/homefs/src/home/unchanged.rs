@@ -9,12 +9,13 @@
 
 use super::devices::Found;
 use super::leases::Spell;
+use crate::digests::is_compiled;
 use linux::file_lock::nobody_writes;
 use linux::rights::with_capabilities;
 use nix::sys::time::TimeSpec;
 use nix::time::{ClockId, clock_gettime};
 use std::fs;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsRawFd, BorrowedFd};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -45,16 +46,34 @@ fn settled_before() -> i64 {
     now.saturating_sub(settled_after())
 }
 
+fn is_settled(found: &Found) -> bool {
+    found.st.stx_mtime.tv_sec.max(found.st.stx_ctime.tv_sec) < settled_before()
+}
+
+/// Whether a file is judged by times that may miss a write through memory. Each start of a program would read all of its libraries again
+/// otherwise. That holds for compiled code and for root's installed files, which their tools replace or truncate.
+pub fn is_settled_software(file: BorrowedFd<'_>, found: &Found) -> bool {
+    let is_installed = || {
+        let path = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
+        path.is_ok_and(|path| path.starts_with("/etc") || super::loans::is_installed(&path))
+    };
+    let is_roots = found.st.stx_uid == 0 && found.st.stx_mode & 0o022 == 0;
+    // Only a disk's own file system knows the writers.
+    found.device.tells_writes
+        && is_settled(found)
+        && (is_roots && is_installed() || is_compiled(file))
+        && (found.device.writes_at_close() || with_capabilities(|| nobody_writes(file)))
+}
+
 /// Whether any change of an open file from now on shows in its times. That holds only for the times that were `found`.
 pub fn will_tell(file: BorrowedFd<'_>, found: &Found) -> bool {
-    let changed = found.st.stx_mtime.tv_sec.max(found.st.stx_ctime.tv_sec);
     let is_distinct = || {
         let libc::statx_timestamp { tv_sec, tv_nsec, .. } = found.st.stx_ctime;
         found.device.tells_at_once && tv_nsec != 0
             || clock_gettime(ClockId::CLOCK_REALTIME_COARSE).is_ok_and(|now| is_over(tv_sec, tv_nsec, now))
     };
     found.device.tells_changes
-        && (changed < settled_before() || is_distinct() && with_capabilities(|| nobody_writes(file)))
+        && (is_settled(found) || is_distinct() && with_capabilities(|| nobody_writes(file)))
 }
 
 /// Whether a change gets a later time than this one, if the kernel's coarse clock (`current_time`, fs/inode.c) shows `now`.
@@ -90,7 +109,7 @@ type Stamp = (u64, (i64, u32), (i64, u32));
 /// The way in which any change of a file will show.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Witness {
-    /// See [`will_tell`].
+    /// See [`will_tell`] and [`is_settled_software`].
     Times,
     /// This spell ends.
     Watch(Spell),
