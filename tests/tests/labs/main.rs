@@ -75,6 +75,7 @@ mod scheduling;
 mod seen_at_home;
 mod segments;
 mod semaphores;
+mod served_files;
 mod settings;
 mod shared_memory;
 mod shelves;

@@ -84,10 +84,12 @@ pub struct Device {
     pub tells_at_once: bool,
     /// The times may miss only a write through memory.
     pub tells_writes: bool,
+    /// The file system is a client of NFS.
+    pub is_nfs: bool,
     /// No other machine changes the files, so inotify(7) tells of every change.
     pub changes_only_here: bool,
     /// Attributes of the files are known without asking a server.
-    local: bool,
+    pub local: bool,
     /// Users may have limits there (quotas).
     limits_users: bool,
     /// The mount is a home file system of migd itself, which must not be entered.
@@ -210,13 +212,15 @@ impl Devices {
         }
         let next = u16::try_from(state.indexes.len()).unwrap_or(u16::MAX);
         let index = *state.indexes.entry(dev).or_insert(next);
-        let Kind { cached, local, tells_changes, tells_at_once, tells_writes, changes_only_here } = kind;
+        let Kind { cached, local, tells_changes, tells_at_once, tells_writes, is_nfs, changes_only_here } =
+            kind;
         let device = Device {
             index,
             cached,
             tells_changes,
             tells_writes,
             tells_at_once,
+            is_nfs,
             changes_only_here,
             local,
             limits_users,
@@ -239,6 +243,7 @@ struct Kind {
     local: bool,
     tells_changes: bool,
     tells_writes: bool,
+    is_nfs: bool,
     tells_at_once: bool,
     changes_only_here: bool,
 }
@@ -252,6 +257,7 @@ fn classify(fd: BorrowedFd<'_>) -> Answer<Kind> {
         tells_changes: TELLING.contains(&magic),
         tells_at_once: TELLING_AT_ONCE.contains(&magic) && linux::kernel::version() >= (6, 13),
         tells_writes: TELLING_WRITES.contains(&magic),
+        is_nfs: magic == libc::NFS_SUPER_MAGIC,
         changes_only_here: CHANGED_ONLY_HERE.contains(&magic),
     }))
 }

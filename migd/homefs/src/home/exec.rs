@@ -222,6 +222,7 @@ pub(super) fn finish(
 ) {
     forget_wait(shared, connection, header);
     shared.nodes.keep_few_descriptors();
+    shared.nodes.close_brief(header.nodeid);
     // The look for which answers wait begins in the root, before its thread is led.
     let begins_look = || match (header.opcode, header.nodeid) {
         (op::LOOKUP, ROOT_ID) => result.is_ok() && Reader(thread.reply.body()).u64() == Ok(TOKEN_DIR_ID),

@@ -6,6 +6,9 @@
 //! mistaken for it. On file systems without handles, the descriptors stay open.
 //!
 //! If a file was closed in this way, a descriptor holds its mount, as the file's own descriptor would.
+//!
+//! A client of NFS does not remove a file of which any descriptor is open. It renames it to `.nfs…` (`nfs_sillyrename`), so the folder
+//! cannot be removed. Such descriptors are *brief*: they are closed before each answer.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -14,6 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use foldhash::{HashMap, HashSet};
 use linux::file_handle::{self, FileHandle};
 use linux::rights::with_capabilities;
+use linux::statx::statx_fd;
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
@@ -30,6 +34,9 @@ pub struct Keeper {
     mounts: Mutex<HashMap<u64, Option<Arc<OwnedFd>>>>,
     /// The nodes whose descriptors are open.
     open: Mutex<HashSet<u64>>,
+    /// Those among them that are brief, and have not been tried yet.
+    brief: Mutex<Vec<u64>>,
+    closing: Mutex<()>,
     clock: AtomicU64,
     limit: AtomicUsize,
     /// An eighth of the descriptors that the process may have, and the number of open files beside those of the nodes.
@@ -46,6 +53,8 @@ impl Keeper {
         Arc::new(Keeper {
             mounts: Mutex::default(),
             open: Mutex::default(),
+            brief: Mutex::default(),
+            closing: Mutex::default(),
             clock: AtomicU64::new(0),
             limit: AtomicUsize::new(limit),
             eighth: (descriptors / 8) as usize,
@@ -96,6 +105,17 @@ impl Keeper {
         self.opened().iter().copied().collect()
     }
 
+    fn brief(&self) -> MutexGuard<'_, Vec<u64>> {
+        self.brief.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Has `close` called for each node with a brief descriptor. No other caller returns meanwhile.
+    pub fn close_brief(&self, close: impl Fn(u64)) {
+        let _closing = self.closing.lock().unwrap_or_else(PoisonError::into_inner);
+        let nodes = std::mem::take(&mut *self.brief());
+        nodes.into_iter().for_each(close);
+    }
+
     /// The number of further descriptors for nodes, if they run out as few can be closed.
     pub fn last_few(&self) -> Option<usize> {
         (self.open() > 5 * self.eighth).then_some(self.eighth)
@@ -142,6 +162,7 @@ pub struct Kept {
     file: Mutex<Option<Arc<OwnedFd>>>,
     handle: OnceLock<Option<FileHandle>>,
     used: AtomicU64,
+    is_brief: bool,
 }
 
 impl Kept {
@@ -154,12 +175,35 @@ impl Kept {
             mount,
             file: Mutex::new(Some(Arc::new(file))),
             handle: OnceLock::new(),
+            is_brief: false,
             used: AtomicU64::new(keeper.clock.fetch_add(1, Ordering::Relaxed)),
         }
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Arc<OwnedFd>>> {
         self.file.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Makes a new descriptor a brief one.
+    pub fn make_brief(&mut self) {
+        self.is_brief = true;
+        self.note_open();
+    }
+
+    fn note_open(&self) {
+        self.keeper.opened().insert(self.node);
+        if self.is_brief {
+            self.keeper.brief().push(self.node);
+        }
+    }
+
+    /// Lets files be found again in the mount of this folder. The caller's ids count, as a server may not let root in.
+    pub fn anchor_mount(&self) {
+        if let Some(open) = self.if_open()
+            && let Some(handle) = self.handle.get_or_init(|| file_handle::of(open.as_fd()).ok())
+        {
+            self.keeper.anchor(self.mount, &open, handle);
+        }
     }
 
     /// The descriptor, opened again if need be; `ESTALE` if the file has been removed.
@@ -178,21 +222,22 @@ impl Kept {
         let opened = with_capabilities(|| file_handle::open(anchor.as_fd(), handle, flags))
             .map_err(|e| Errno::from_raw(e.raw_os_error().unwrap_or(libc::EIO)))?;
         let opened = Arc::new(opened);
-        self.keeper.opened().insert(self.node);
+        self.note_open();
         *file = Some(Arc::clone(&opened));
         Ok(opened)
     }
 
     /// Whether `other`, which has the same inode number on the same mount, is the same file. If it is, and this
-    /// descriptor is closed, `other` takes its place. If it is another file, it comes back.
-    pub fn is(&self, other: OwnedFd) -> Result<(), OwnedFd> {
+    /// descriptor is closed, `other` takes its place. If it is another file, it comes back. `has_server`: a server gives out the numbers.
+    pub fn is(&self, other: OwnedFd, has_server: bool) -> Result<(), OwnedFd> {
         let mut file = self.lock();
-        if file.is_some() {
-            return Ok(()); // an open descriptor keeps the number from being used again
+        if let Some(open) = &*file {
+            // An open descriptor keeps the number from being used again, but a server does not know of it.
+            return if has_server && is_successor(&other, open) { Err(other) } else { Ok(()) };
         }
         match self.handle.get() {
             Some(Some(handle)) if file_handle::of(other.as_fd()).is_ok_and(|h| h == *handle) => {
-                self.keeper.opened().insert(self.node);
+                self.note_open();
                 *file = Some(Arc::new(other));
                 Ok(())
             }
@@ -218,7 +263,12 @@ impl Kept {
     /// Closes the descriptor if nobody uses it and it can be found again.
     pub fn close(&self) -> bool {
         let mut file = self.lock();
-        let Some(open) = file.as_ref().filter(|f| Arc::strong_count(f) == 1) else { return false };
+        let Some(open) = file.as_ref() else { return false };
+        if Arc::strong_count(open) > 1 {
+            // A brief one is tried again before its user's answer.
+            self.note_open();
+            return false;
+        }
         let handle = self.handle.get_or_init(|| file_handle::of(open.as_fd()).ok());
         let Some(handle) = handle else { return false };
         if self.keeper.anchor(self.mount, open, handle).is_none() {
@@ -228,6 +278,17 @@ impl Kept {
         self.keeper.opened().remove(&self.node);
         true
     }
+}
+
+/// Whether a file has got the inode number of one that is gone. FUSE may also give each name of one file its own handle.
+fn is_successor(new: &OwnedFd, old: &OwnedFd) -> bool {
+    let lives = || statx_fd(old.as_fd(), libc::AT_STATX_FORCE_SYNC).is_ok_and(|found| found.stx_nlink > 0);
+    // SMB and 9p have no handles.
+    let marks = |file: &OwnedFd| {
+        let found = statx_fd(file.as_fd(), libc::AT_STATX_DONT_SYNC).ok();
+        (file_handle::of(file.as_fd()).ok(), found.map(|found| (found.stx_nlink, found.stx_ctime.tv_nsec)))
+    };
+    marks(new) != marks(old) && !lives()
 }
 
 impl Drop for Kept {
@@ -258,6 +319,29 @@ mod tests {
             }
         }
         handles
+    }
+
+    #[test]
+    fn a_brief_descriptor_is_closed_as_soon_as_nobody_uses_it() {
+        let keeper = Keeper::new(8000);
+        let keep =
+            |node, path: &str| Kept::new(&keeper, node, 0, std::fs::File::open(path).expect("opens").into());
+        keep(1, ".").anchor_mount();
+        if !keep(2, "Cargo.toml").close() {
+            return skips::skip_this("needs open_by_handle_at(2)");
+        }
+        let mut file = keep(3, "Cargo.toml");
+        file.make_brief();
+        let left = || {
+            keeper.close_brief(|_| _ = file.close());
+            keeper.open()
+        };
+        for _ in 0..2 {
+            let used = file.fd().expect("found again");
+            assert_eq!(left(), 1);
+            drop(used);
+            assert_eq!(left(), 0);
+        }
     }
 
     #[test]

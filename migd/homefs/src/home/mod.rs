@@ -342,6 +342,15 @@ impl HomeView {
             _ if header.is_ahead() => work(connection).do_here(),
             // This takes less time than to wake a worker.
             op::RELEASE | op::RELEASEDIR if self.shared.closes_at_once(body) => work(connection).do_here(),
+            // On NFS or FUSE, a removal only hides a file that is still open. The FLUSH before has written the bytes.
+            op::RELEASE
+                if self.shared.nodes.get(header.nodeid).is_ok_and(|node| {
+                    node.kind == libc::S_IFREG
+                        && node.device.is_some_and(|device| device.cached && !device.local)
+                }) =>
+            {
+                work(connection).do_here()
+            }
             op::CLOSE_ALL => {
                 let handles = body.as_chunks().0.iter().map(|handle| u64::from_le_bytes(*handle));
                 handles.for_each(|handle| self.shared.close(&connection, handle));

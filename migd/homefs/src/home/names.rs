@@ -125,8 +125,11 @@ pub(super) fn enter(
     shared.nodes.enter_file(connection.id, Some(Key::of(found, view)), found.mount(), fd, make)
 }
 
-pub(super) fn file_node(id: u64, kept: Kept, view: u64, found: &Found) -> Node {
+pub(super) fn file_node(id: u64, mut kept: Kept, view: u64, found: &Found) -> Node {
     let (kind, device) = (found.kind(), Some(found.device));
+    if found.device.is_nfs && kind != libc::S_IFDIR {
+        kept.make_brief();
+    }
     Node { id, body: Body::File(kept), view, kind, device, seen: Seen::default(), place: Known::default() }
 }
 

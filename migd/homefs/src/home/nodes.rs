@@ -85,6 +85,11 @@ impl Node {
         }
     }
 
+    /// Whether the file lies on NFS.
+    pub fn is_on_nfs(&self) -> bool {
+        self.device.is_some_and(|device| device.is_nfs)
+    }
+
     /// Whether the node is a stream, which the host's kernel is told to be a regular file.
     pub fn is_stream(&self) -> bool {
         matches!(self.kind, libc::S_IFIFO | libc::S_IFCHR) || matches!(&self.body, Body::Handle(_, true))
@@ -212,7 +217,7 @@ impl Nodes {
         if let Some(entry) = known.and_then(|id| table.nodes.get_mut(&id))
             && let Body::File(kept) = &entry.node.body
         {
-            match kept.is(fd) {
+            match kept.is(fd, entry.node.device.is_some_and(|device| !device.local)) {
                 Ok(()) => {
                     entry.count(connection);
                     let id = entry.node.id;
@@ -255,6 +260,25 @@ impl Nodes {
         }
         table.nodes.insert(node.id, Entry { node, key: Some(key), lookups: vec![(connection, 1)] });
         Ok(())
+    }
+
+    /// Closes the brief descriptors (`fd_cache.rs`) before the answer to a request about the node `asked`.
+    pub fn close_brief(&self, asked: u64) {
+        let act = |id, act: fn(&Node, &Kept)| {
+            if let Ok(node) = self.get(id)
+                && let Body::File(kept) = &node.body
+            {
+                act(&node, kept);
+            }
+        };
+        self.keeper.close_brief(|id| {
+            act(asked, |node, kept| {
+                if node.kind == libc::S_IFDIR && node.is_on_nfs() {
+                    kept.anchor_mount()
+                }
+            });
+            act(id, |_, kept| _ = kept.close());
+        });
     }
 
     /// Closes some descriptors if there are many. A request may open that of a node which was found long ago.

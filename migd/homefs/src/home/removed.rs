@@ -12,7 +12,7 @@ use nix::errno::Errno;
 
 use super::Shared;
 use super::nodes::Body;
-use crate::abi::Answer;
+use crate::abi::{Answer, ROOT_ID};
 
 /// Smaller files stay, bytes. A guest may have one open by `O_PATH`, of which home is not told.
 const SMALLEST: u64 = 64 << 10;
@@ -23,6 +23,8 @@ const GIVEN_UP_WITHIN: Duration = Duration::from_millis(200);
 
 /// Closes the descriptors of some of these files. To be called once a second, with a count of the calls.
 pub(super) fn free(shared: &Shared, turn: u64) {
+    // A move opens descriptors outside of requests.
+    shared.nodes.close_brief(ROOT_ID);
     let turns = (shared.nodes.keeper.open() / AT_ONCE + 1).next_power_of_two() as u64;
     let mut found = Vec::new();
     let due = shared.nodes.keeper.nodes().into_iter().filter(|id| id % turns == turn % turns);
