@@ -52,3 +52,9 @@ pub fn of(link: &Path) -> io::Result<Identity> {
         rdev: libc::makedev(found.stx_rdev_major, found.stx_rdev_minor),
     })
 }
+
+/// Identity of the file that a process maps in this range. The numbers in `maps` are none: they give all subvolumes of a btrfs
+/// and all layers of an overlay one device, and each of these has its own inode numbers. Needs `CAP_CHECKPOINT_RESTORE`.
+pub fn of_mapped(pid: i32, (start, end): (u64, u64)) -> io::Result<Identity> {
+    of(format!("/proc/{pid}/map_files/{start:x}-{end:x}").as_ref())
+}

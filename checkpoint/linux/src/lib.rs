@@ -38,6 +38,7 @@ pub mod proc;
 pub mod process_vm;
 pub mod ptrace;
 pub mod pty;
+pub mod quota;
 pub mod read_ahead;
 pub mod recorder;
 pub mod reflink;

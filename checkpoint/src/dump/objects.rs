@@ -355,16 +355,21 @@ fn open_mapped(
         Err(error) if error.is_forbidden() && !vma.is_huge() => error,
         opened => return opened.map(|file| (file, None)),
     };
-    let (key, offset) = match &vma.backing {
-        Backing::SharedAnon { id, offset } => ((0, *id), *offset),
-        Backing::File(file) => ((file.dev, file.ino), file.offset),
+    let (key, offset, path) = match &vma.backing {
+        Backing::SharedAnon { id, offset } => ((0, *id), *offset, None),
+        Backing::File(file) => ((file.dev, file.ino), file.offset, Some(&file.path[..])),
         _ => return Err(error),
     };
-    let is_it = |file: &File| file.metadata().is_ok_and(|found| (found.dev(), found.ino()) == key);
-    let known = files.files.iter().position(|file| (file.stat.0, file.stat.1) == key);
+    // On subvolumes and overlays, `maps` names another device than stat(2).
+    let is_same =
+        |id: ObjectKey, link: &[u8]| id == key || id.1 == key.1 && Some(without_suffix(link)) == path;
+    let open_it = |name: String| {
+        let (link, file) = (linux::proc::link(pid, &name).unwrap_or_default(), open(pid, name).ok()?);
+        file.metadata().is_ok_and(|found| is_same((found.dev(), found.ino()), &link)).then_some(file)
+    };
+    let known = files.files.iter().position(|file| is_same((file.stat.0, file.stat.1), &file.link));
     let fd = files.fds.iter().find(|fd| Some(fd.file as usize) == known).map(|fd| format!("fd/{}", fd.fd));
-    let names = fd.into_iter().chain(["exe".to_string()]);
-    if let Some(opened) = names.filter_map(|name| open(pid, name).ok()).find(is_it) {
+    if let Some(opened) = fd.into_iter().chain(["exe".to_string()]).find_map(open_it) {
         return Ok((opened, None));
     }
     match vma.shared && vma.prot & libc::PROT_READ as u32 != 0 {

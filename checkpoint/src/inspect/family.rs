@@ -36,7 +36,7 @@ pub struct Family {
     here: OnceLock<[Option<PathBuf>; NAMESPACES.len()]>,
     clocks: OnceLock<(i32, Option<PathBuf>)>,
     open_outside: OnceLock<BTreeMap<(u64, u64), Holders>>,
-    mapped_outside: OnceLock<BTreeMap<(u64, u64), i32>>,
+    mapped_outside: OnceLock<Vec<Mapping>>,
     written_outside: OnceLock<BTreeMap<(u64, u64), i32>>,
 }
 
@@ -222,21 +222,26 @@ impl Family {
         })
     }
 
-    /// Files that processes outside map, by device and inode number as `maps` shows them. Each comes with one of the
-    /// processes, as of the first call. This program is left out.
-    pub fn files_mapped_outside(&self) -> &BTreeMap<(u64, u64), i32> {
-        self.mapped_outside.get_or_init(|| self.each_outside(files_mapped_by))
+    /// The processes outside that map a file, as of the first call. Its device and inode number are those of stat(2). This
+    /// program is left out.
+    pub fn mappers_outside(&self, (dev, ino): (u64, u64)) -> impl Iterator<Item = i32> {
+        let all = self.mapped_outside.get_or_init(|| {
+            let outside = self.outsiders().filter(|&other| !is_ours(other));
+            let mut all: Vec<Mapping> = outside.flat_map(Mapping::all_of).collect();
+            all.sort_unstable_by_key(|mapping| mapping.ino);
+            all
+        });
+        let from = &all[all.partition_point(|mapping| mapping.ino < ino)..];
+        from.iter().take_while(move |it| it.ino == ino).filter(move |it| it.may_lie_on(dev)).map(|it| it.pid)
     }
 
     /// Regular files that processes outside have open for writing, by device and inode number as stat(2) tells them.
     /// Each comes with one of the processes, as of the first call. This program is left out.
     pub fn files_written_outside(&self) -> &BTreeMap<(u64, u64), i32> {
-        self.written_outside.get_or_init(|| self.each_outside(files_written_by))
-    }
-
-    fn each_outside(&self, files_of: fn(i32) -> Vec<(u64, u64)>) -> BTreeMap<(u64, u64), i32> {
-        let outside = self.outsiders().filter(|&other| !is_ours(other));
-        outside.flat_map(|other| files_of(other).into_iter().map(move |id| (id, other))).collect()
+        self.written_outside.get_or_init(|| {
+            let outside = self.outsiders().filter(|&other| !is_ours(other));
+            outside.flat_map(|other| files_written_by(other).into_iter().map(move |id| (id, other))).collect()
+        })
     }
 
     /// The processes that share something with `pid`, each with the index in [`SHARED`].
@@ -308,13 +313,34 @@ fn named_files_of(pid: i32) -> Vec<((u64, u64), i32)> {
     dir.flatten().filter_map(identity).collect()
 }
 
-fn files_mapped_by(pid: i32) -> Vec<(u64, u64)> {
-    let Ok(text) = proc::read(pid, "maps") else { return Vec::new() };
-    let identity = |vma: &Vma| match &vma.backing {
-        Backing::File(file) => Some((file.dev, file.ino)),
-        _ => None,
-    };
-    maps::parse(&text).iter().filter_map(identity).collect()
+/// A mapping of a file, as `maps` shows it.
+#[derive(Debug)]
+struct Mapping {
+    pid: i32,
+    range: (u64, u64),
+    dev: u64,
+    ino: u64,
+}
+
+impl Mapping {
+    fn all_of(pid: i32) -> Vec<Mapping> {
+        let Ok(text) = proc::read(pid, "maps") else { return Vec::new() };
+        let of_file = |vma: &Vma| match &vma.backing {
+            Backing::File(file) => {
+                Some(Mapping { pid, range: (vma.start, vma.end), dev: file.dev, ino: file.ino })
+            }
+            _ => None,
+        };
+        maps::parse(&text).iter().filter_map(of_file).collect()
+    }
+
+    /// Whether stat(2) may tell this device for the file. The process runs, and may have moved the mapping since.
+    fn may_lie_on(&self, dev: u64) -> bool {
+        let is_twin = || {
+            file_identity::of_mapped(self.pid, self.range).is_ok_and(|it| it.ino == self.ino && it.dev != dev)
+        };
+        self.dev == dev || libc::major(dev) == 0 && !is_twin()
+    }
 }
 
 fn files_written_by(pid: i32) -> Vec<(u64, u64)> {

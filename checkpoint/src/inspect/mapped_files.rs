@@ -7,7 +7,6 @@ use super::family::Family;
 use crate::image::{Backing, MappedFile, Vma};
 use linux::file_identity;
 use std::collections::BTreeSet;
-use std::path::Path;
 
 /// The named file that writes to a mapping go to, if there is one.
 pub fn named_and_written(vma: &Vma) -> Option<&MappedFile> {
@@ -22,7 +21,7 @@ pub fn blockers(pid: i32, family: &Family, vmas: &[Vma], blockers: &mut Vec<Bloc
     let mut looked_at = BTreeSet::new();
     for vma in vmas {
         let Some(file) = named_and_written(vma) else { continue };
-        if !looked_at.insert((file.dev, file.ino)) {
+        if !looked_at.insert((file.dev, file.ino, &file.path)) {
             continue;
         }
         if let Some(use_of_it) = used_outside(pid, family, vma, file) {
@@ -38,14 +37,12 @@ pub fn blockers(pid: i32, family: &Family, vmas: &[Vma], blockers: &mut Vec<Bloc
 
 /// The use that a process outside the family makes of a mapped file, in words.
 pub(super) fn used_outside(pid: i32, family: &Family, vma: &Vma, file: &MappedFile) -> Option<String> {
-    if let Some(other) = family.files_mapped_outside().get(&(file.dev, file.ino)) {
+    let found = file_identity::of_mapped(pid, (vma.start, vma.end));
+    let id = found.map_or((file.dev, file.ino), |found| (found.dev, found.ino));
+    if let Some(other) = family.mappers_outside(id).next() {
         return Some(format!("process {other} maps as well"));
     }
-    // `maps` and stat(2) may name different devices (overlays, subvolumes). Files open for writing are listed by
-    // stat(2)'s.
-    let link = format!("/proc/{pid}/map_files/{:x}-{:x}", vma.start, vma.end);
-    let found = file_identity::of(Path::new(&link)).ok()?;
-    let other = family.files_written_outside().get(&(found.dev, found.ino))?;
+    let other = family.files_written_outside().get(&id)?;
     Some(format!("process {other} has open to be written"))
 }
 

@@ -39,7 +39,7 @@ pub fn common(family: &Family, mappings: &[(i32, &Vma)]) -> Vec<(u64, u64)> {
     // The look at all processes takes a while, and may miss one that leaves or comes home meanwhile.
     all.retain(|(key, file, was_served)| {
         *was_served
-            || family.files_mapped_outside().get(key).is_some_and(|&other| !family.is_newcomer(other))
+            || family.mappers_outside(*key).any(|other| !family.is_newcomer(other))
             || semaphore::is_served(file.as_fd())
     });
     all.iter().map(|(key, ..)| *key).collect()

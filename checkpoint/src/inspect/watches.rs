@@ -10,9 +10,9 @@ use nix::errno::Errno;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 /// Describes an epoll, with the present place of each target. An epoll knows a target by its number *and* open file: a
@@ -105,11 +105,12 @@ impl Finder {
     }
 
     fn path_of(&mut self, watch: &WatchImage) -> Option<Vec<u8>> {
-        let by_handle = self.mounts.open_watched(watch).and_then(|file| {
+        // Through a mount of another folder or subvolume, the file has a wrong path.
+        let mut by_handle = self.mounts.open_watched(watch).filter_map(|file| {
             let path = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok()?;
             Some(path.into_os_string().into_vec())
         });
-        by_handle.filter(|path| is_watched(path, watch)).or_else(|| {
+        by_handle.find(|path| is_watched(path, watch)).or_else(|| {
             let pid = self.pid;
             let candidates = self.candidates.get_or_insert_with(|| candidates(pid));
             candidates.iter().find(|path| is_watched(path, watch)).cloned()
@@ -126,15 +127,25 @@ impl Finder {
     }
 }
 
-/// Whether a file with this device and inode number is the watched one. Overlays show several devices for one file.
+/// Whether a file with this device and inode number may be the watched one. Overlays show several devices for one file.
 pub(crate) fn is_same(watch: &WatchImage, dev: u64, ino: u64) -> bool {
     ino == watch.ino && (dev == watch.dev || libc::major(dev) == 0)
 }
 
 /// Whether this path leads to the watched file.
 pub(crate) fn is_watched(path: &[u8], watch: &WatchImage) -> bool {
-    let found = || fs::symlink_metadata(OsStr::from_bytes(path));
-    path.first() == Some(&b'/') && found().is_ok_and(|found| is_same(watch, found.dev(), found.ino()))
+    let open = || {
+        File::options().read(true).custom_flags(libc::O_PATH | libc::O_NOFOLLOW).open(OsStr::from_bytes(path))
+    };
+    path.first() == Some(&b'/') && open().is_ok_and(|file| is_watched_file(file.as_fd(), watch))
+}
+
+/// Whether an open file is the watched one. Only their handles tell the files of two subvolumes apart.
+fn is_watched_file(file: BorrowedFd<'_>, watch: &WatchImage) -> bool {
+    let is_twin =
+        || file_handle::of(file).is_ok_and(|it| it.kind() == watch.handle.0 && it.bytes() != watch.handle.1);
+    nix::sys::stat::fstat(file)
+        .is_ok_and(|it| is_same(watch, it.st_dev, it.st_ino) && (it.st_dev == watch.dev || !is_twin()))
 }
 
 /// For each file system, files or directories on it, through which others are opened by their handles.
@@ -142,11 +153,13 @@ pub(crate) fn is_watched(path: &[u8], watch: &WatchImage) -> bool {
 pub(crate) struct Mounts(BTreeMap<u64, Vec<File>>);
 
 impl Mounts {
-    /// Opens the watched file (`O_PATH`) by its handle, through any mount of its file system.
-    pub fn open_watched(&mut self, watch: &WatchImage) -> Option<std::os::fd::OwnedFd> {
-        let handle = FileHandle::of_parts(watch.handle.0, &watch.handle.1)?;
+    /// Opens the watched file (`O_PATH`) by its handle, through each mount of its file system.
+    pub fn open_watched(&mut self, watch: &WatchImage) -> impl Iterator<Item = std::os::fd::OwnedFd> {
+        let handle = FileHandle::of_parts(watch.handle.0, &watch.handle.1);
         let mounts = self.0.entry(watch.dev).or_insert_with(|| mounts_of(watch.dev));
-        mounts.iter().find_map(|mount| file_handle::open(mount.as_fd(), &handle, libc::O_PATH).ok())
+        mounts
+            .iter()
+            .filter_map(move |mount| file_handle::open(mount.as_fd(), handle.as_ref()?, libc::O_PATH).ok())
     }
 }
 

@@ -296,7 +296,7 @@ fn find(watch: &WatchImage, mounts: &mut Mounts) -> Option<OwnedFd> {
             return Some(file);
         }
     }
-    mounts.open_watched(watch)
+    mounts.open_watched(watch).next()
 }
 
 /// Opens a removed file by the descriptor of a process that has it open.

@@ -2,6 +2,7 @@
 
 use crate::steps::{WAIT, lab, tour};
 use std::fs;
+use systest::lab::Lab;
 use systest::require_labs;
 
 /// `make_free` reads a file until that goes without a wait. `at_home` has a shell there run a command.
@@ -27,12 +28,16 @@ wait("0")
 
 /// Runs a program behind [`READER`], and moves it to these nodes at its steps.
 pub fn run(program: &str, nodes: &[&str]) {
-    let lab = lab();
+    run_in(&lab(), program, nodes);
+}
+
+/// [`run`] in a lab that the caller has prepared.
+pub fn run_in(lab: &Lab, program: &str, nodes: &[&str]) {
     fs::write(lab.srv("node1", "jobs/job.py"), format!("{WAIT}{READER}{program}")).expect("written");
     let job = "cd /srv/jobs; mkfifo back; { mosrun -J away /usr/bin/python3 job.py <back; echo $? >&2; } | sh >back";
     let running = lab.start("node1", job);
     lab.await_job("node1", "away");
-    tour(&lab, nodes);
+    tour(lab, nodes);
     assert_eq!(running.end().stderr, "0\n");
 }
 

@@ -84,6 +84,7 @@ mod spreading;
 mod staying;
 mod steps;
 mod storm;
+mod subvolumes;
 mod taken_names;
 mod terminal;
 mod threaded_execs;

@@ -4,7 +4,7 @@ use crate::free_reads::run;
 use systest::require_labs;
 
 /// `sent` has the bytes and the packets that home has sent so far. `settle` repeats an action until it needs few of them.
-const SENT: &str = r#"
+pub const SENT: &str = r#"
 import random, select, signal, tempfile
 def sent(): return [int(n) for n in at_home("awk '/eth0/ { printf $10 FS $11 }' /proc/net/dev").split()]
 def packets_of(action):

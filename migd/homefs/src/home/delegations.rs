@@ -15,6 +15,7 @@ use foldhash::{HashMap, HashSet};
 use linux::file_events::FileEvents;
 use linux::file_handle::{self, FileHandle};
 use linux::file_lock::nobody_else_has;
+use nix::errno::Errno;
 use nix::fcntl::{AtFlags, FcntlArg, OFlag, fcntl};
 use nix::sys::fanotify::MaskFlags;
 use nix::sys::stat::fstatat;
@@ -31,6 +32,8 @@ use crate::home_stat;
 
 /// Most watches. Beyond them, all delegations are recalled.
 const MOST: usize = 1024;
+/// Most groups of fanotify(7). Each costs every answer a system call.
+const MOST_GROUPS: usize = 4;
 /// Reads from one step of [`of_open_file`] to the next.
 const READS: u32 = 8;
 /// The events that guests may cause without a recall.
@@ -65,8 +68,10 @@ impl Grant {
 /// The delegated files, and the folders in which hosts know names of them.
 #[derive(Default)]
 pub struct Delegations {
-    /// The watches, with the node's permit for them. `Some(None)`: this job gets none.
-    events: Option<Option<(FileEvents, UnixDatagram)>>,
+    /// The groups of watches, each with the node's permit for it.
+    groups: Vec<(FileEvents, UnixDatagram)>,
+    /// The devices that a new group could not watch.
+    refused: HashSet<u16>,
     nodes: HashMap<FileHandle, u64>,
     handles: HashMap<u64, FileHandle>,
     /// Watches in the kernel, with those that could not be removed.
@@ -99,7 +104,7 @@ pub(super) fn of_open_file(call: &Call<'_>, node: &Node, request: &[u8]) -> Opti
     let is_fit = is_written
         && handle.open_flags & fopen::DIRECT_IO == 0
         && !shared.is_mapped(file)
-        && may_change_ahead(node.device, &handle, flags);
+        && may_change_ahead(call, node.device, &handle, flags);
     is_fit.then_some(())?;
     let grant = shared.leases.with_delegations(|all| {
         let was_watched = all.has(node.id);
@@ -134,31 +139,49 @@ fn events_of(node: &Node) -> MaskFlags {
     if node.kind == libc::S_IFDIR { OF_FOLDER } else { OF_FILE }
 }
 
-fn start(shared: &Arc<Shared>) -> Option<(FileEvents, UnixDatagram)> {
+/// Makes a group that watches this file.
+fn start(shared: &Arc<Shared>, node: &Node, file: BorrowedFd<'_>) -> Option<(FileEvents, UnixDatagram)> {
     let permit = watch_limit::permit_for_fanotify()?;
-    let events = linux::rights::with_capabilities(FileEvents::new)
-        .inspect_err(|error| tracing::debug!(%error, "no file is delegated"))
-        .ok()?;
+    let events = linux::rights::with_capabilities(|| {
+        FileEvents::new().and_then(|events| events.add(file, events_of(node)).map(|()| events))
+    })
+    .inspect_err(|error| tracing::debug!(%error, "the files of a device are not delegated"))
+    .ok()?;
     listings::follow(shared, events.as_fd()).ok()?;
     Some((events, permit))
 }
 
 impl Delegations {
-    fn events(&self) -> Option<&FileEvents> {
-        Some(&self.events.as_ref()?.as_ref()?.0)
+    fn groups(&self) -> impl Iterator<Item = &FileEvents> {
+        self.groups.iter().map(|(events, _)| events)
+    }
+
+    /// Has some group watch a file. One that watches a subvolume of btrfs takes no other device, and before Linux 6.8 none takes a
+    /// subvolume (`fanotify_set_mark_fsid`, fs/notify/fanotify/fanotify_user.c).
+    fn add_watch(&mut self, shared: &Arc<Shared>, node: &Node, file: BorrowedFd<'_>) -> Option<()> {
+        let add = |group: &FileEvents| group.add(file, events_of(node));
+        if let Some(added) = self.groups().map(add).find(|added| *added != Err(Errno::EXDEV)) {
+            return added.ok();
+        }
+        (self.groups.len() < MOST_GROUPS && !self.refused.contains(&node.device?.index())).then_some(())?;
+        let Some(group) = start(shared, node, file) else {
+            self.refused.insert(node.device?.index());
+            return None;
+        };
+        self.groups.push(group);
+        Some(())
     }
 
     fn watch(&mut self, shared: &Arc<Shared>, node: &Node, file: BorrowedFd<'_>) -> Option<Grant> {
         if !self.handles.contains_key(&node.id) {
             node.device
                 .filter(|device| device.changes_only_here && device.takes_writes() && node.view == 0)?;
-            self.events.get_or_insert_with(|| start(shared)).as_ref()?;
             if self.watches >= MOST {
                 self.recall_all(shared);
             }
             // A file has one node for each mount that leads to it, and only one of them can be delegated.
             let handle = file_handle::of(file).ok().filter(|handle| !self.nodes.contains_key(handle))?;
-            self.events()?.add(file, events_of(node)).ok()?;
+            self.add_watch(shared, node, file)?;
             self.watches += 1;
             self.nodes.insert(handle.clone(), node.id);
             self.handles.insert(node.id, handle);
@@ -207,7 +230,7 @@ impl Delegations {
     /// Recalls the delegations of files to which something has happened.
     pub fn tell(&mut self, shared: &Shared) {
         let mut ended = Vec::new();
-        for event in self.events().map(FileEvents::take).unwrap_or_default() {
+        for event in self.groups().flat_map(FileEvents::take).collect::<Vec<_>>() {
             let Some(file) = event.file else { return self.recall_all(shared) };
             let Some(&node) = self.nodes.get(&file) else { continue };
             if self
@@ -239,14 +262,17 @@ impl Delegations {
 
     fn remove_watch(&self, shared: &Shared, node: u64) -> Option<()> {
         let node = shared.nodes.get(node).ok()?;
-        self.events()?.remove(node.fd().ok()?.as_fd(), events_of(&node)).ok()
+        let file = node.fd().ok()?;
+        self.groups().find_map(|group| group.remove(file.as_fd(), events_of(&node)).ok())
     }
 
     /// Recalls all delegations.
     pub fn recall_all(&mut self, shared: &Shared) {
         if std::mem::take(&mut self.watches) > 0 {
             // Events of watches that stay are passed over.
-            let _ = self.events().map(FileEvents::clear);
+            for group in self.groups() {
+                let _ = group.clear();
+            }
             self.nodes.clear();
             self.handles.clear();
             self.recall(shared, &[0]);

@@ -114,6 +114,11 @@ impl Device {
         !self.writes_at_close() && !self.limits_users
     }
 
+    /// A number that tells the file systems and subvolumes of a job apart.
+    pub fn index(&self) -> u16 {
+        self.index
+    }
+
     /// The inode number the host is told.
     pub fn inode(&self, ino: u64) -> u64 {
         ino ^ u64::from(self.index) << INODE_BITS
@@ -205,7 +210,8 @@ impl Devices {
         let (name, options) = mounted_as(st.stx_dev_major, st.stx_dev_minor).unwrap_or_default();
         let refused = name == b"fuse.migd";
         let kind = if refused { Kind::default() } else { classify(fd)? };
-        let limits_users = limits_users(&options);
+        let limits_users =
+            limits_users(&options) || kind.cached && kind.local && linux::quota::is_enforced(fd);
         let mut state = self.lock();
         if state.mounts.len() >= MAX_MOUNTS {
             state.mounts.clear();

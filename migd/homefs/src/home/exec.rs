@@ -162,7 +162,11 @@ fn answer(
         call.brings.knows = shared.listings.begin(connection, header.nodeid);
     }
     call.thread.reply.clear();
+    let promise = super::late_failures::Promise::of(&header, &frame[IN_HEADER..]);
     let done = run_as_let_in(&mut call, Body { frame, at: IN_HEADER });
+    if let Some(promise) = promise {
+        promise.check(&call, done.as_ref().err().copied());
+    }
     if removes {
         super::removed::note(shared);
     }

@@ -214,7 +214,7 @@ pub(super) fn open(call: &mut Call<'_>, body: Request) -> Answer<Done> {
     put_open_with(call, &handle, handle.open_flags | keep | stays);
     let access = wanted(flags) & OFlag::O_ACCMODE;
     let takes_changes =
-        cached && access != OFlag::O_RDONLY && may_change_ahead(node.device, &handle, wanted(flags));
+        cached && access != OFlag::O_RDONLY && may_change_ahead(call, node.device, &handle, wanted(flags));
     if takes_changes {
         call.brings.grant = delegations::of_file(call, &node, handle.file.as_fd());
     }
@@ -541,14 +541,21 @@ pub(super) fn write(call: &mut Call<'_>, mut body: Request) -> Answer<Done> {
     }
     call.thread.reply.u32(put as u32);
     let device = call.shared.nodes.get(call.header.nodeid).ok().and_then(|node| node.device);
-    call.thread.reply.u32(u32::from(!from_cache && may_change_ahead(device, &handle, flags)));
+    let may_go_ahead = !from_cache && may_change_ahead(call, device, &handle, flags);
+    call.thread.reply.u32(may_go_ahead.into());
     Ok(Done::Reply)
 }
 
 /// Whether the host may answer the next changes of a file before they are made.
-pub(super) fn may_change_ahead(device: Option<Device>, handle: &Handle, flags: OFlag) -> bool {
+pub(super) fn may_change_ahead(
+    call: &Call<'_>,
+    device: Option<Device>,
+    handle: &Handle,
+    flags: OFlag,
+) -> bool {
     let waits = flags.intersects(OFlag::O_DSYNC | OFlag::O_SYNC | OFlag::O_DIRECT);
     !waits
+        && !call.shared.late_failures.has_lost_bytes()
         && device.is_some_and(|device| device.takes_writes())
         && fstatvfs(&handle.file).is_ok_and(|disk| has_room(&disk))
 }

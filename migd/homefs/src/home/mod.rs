@@ -48,6 +48,7 @@ mod job_files;
 mod journal;
 mod kernel_files;
 mod large_folders;
+mod late_failures;
 mod leases;
 mod listings;
 mod loans;
@@ -183,6 +184,7 @@ struct Shared {
     shown: Mutex<HashMap<i32, (u64, u64, u64)>>,
     moves: Moves,
     leases: leases::Leases,
+    late_failures: late_failures::LateFailures,
     listings: listings::Listings,
     tree_walk: Mutex<tree_walk::TreeWalk>,
     large_folders: Mutex<large_folders::LargeFolders>,
@@ -251,6 +253,7 @@ impl HomeView {
             shown: Mutex::default(),
             moves: Moves::new()?,
             leases: leases::Leases::default(),
+            late_failures: Default::default(),
             listings: listings::Listings::default(),
             pipe_room: pipe_room::PipeRoom::default(),
             signals: Default::default(),

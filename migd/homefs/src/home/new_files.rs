@@ -79,7 +79,6 @@ pub(super) fn create_ahead(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()>
     let (file, made) = match creation.named(call, &parent, &name) {
         Ok(file) => (file, Ok(())),
         Err(errno) => {
-            tracing::warn!(?name, %errno, "a file that a guest takes for made cannot be made");
             // The guest could not move with a descriptor that leads nowhere.
             (creation.nameless(&parent)?, Err(errno))
         }
@@ -122,6 +121,7 @@ fn takes_files(call: &mut Call<'_>, folder: &Node) -> Answer<bool> {
         && shared.identity.squash(user.0, user.1) == user
         && found.device.takes_writes()
         && has_room(&disk)
+        && !shared.late_failures.has_lost_bytes()
         && has_inodes
         && shared.has_descriptors())
 }
@@ -156,7 +156,7 @@ fn finish_create(
     names::put_entry(&mut call.thread.reply, id, &found);
     put_open(call, &handle);
     let (owner, _) = call.shared.identity.squash(call.header.uid, call.header.gid);
-    let is_owned = found.st.stx_uid == owner && may_change_ahead(Some(found.device), &handle, wanted);
+    let is_owned = found.st.stx_uid == owner && may_change_ahead(call, Some(found.device), &handle, wanted);
     if is_owned && (name.is_some() || call.connection.wire.version() >= WITH_LATE_DELEGATIONS) {
         call.brings.grant = delegations::of_file(call, &*call.shared.nodes.get(id)?, handle.file.as_fd())
             .and_then(|grant| {

@@ -202,7 +202,7 @@ pub(super) fn choose_pipes(images: &mut [ProcessImage]) {
     }
 }
 
-/// Paths of the handles of mapped files, by device and inode number (as in `maps`) and whether the file is
+/// Paths of the handles of mapped files, by device and inode number (as of stat(2)) and whether the file is
 /// written through memory.
 type Mapped = BTreeMap<(u64, u64, bool), Vec<u8>>;
 
@@ -239,7 +239,12 @@ fn carry_mapped(
         if !file.deleted && !writes || homefs::semaphore_at(&file.path).is_some() {
             continue;
         }
-        let key = (file.dev, file.ino, writes);
+        let failed = |error| {
+            let name = String::from_utf8_lossy(&file.path);
+            MoveError::Failed(format!("the mapped file {name} cannot be opened for the guest: {error}"))
+        };
+        let found = linux::file_identity::of_mapped(pid, (start, end)).map_err(failed)?;
+        let key = (found.dev, found.ino, writes);
         let path = match known.get(&key) {
             Some(path) => path.clone(),
             None => {
@@ -249,12 +254,7 @@ fn carry_mapped(
                 let opened = locked_as(view, &image.files, Path::new(&link))
                     .filter(|_| writes)
                     .map_or_else(open, Ok)
-                    .map_err(|error| {
-                        let name = String::from_utf8_lossy(&file.path);
-                        MoveError::Failed(format!(
-                            "the mapped file {name} cannot be opened for the guest: {error}"
-                        ))
-                    })?;
+                    .map_err(failed)?;
                 if writes
                     && segment.is_none()
                     && let Err(error) = home.guard_mapped(view, opened.as_fd())

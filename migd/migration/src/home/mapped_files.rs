@@ -72,11 +72,8 @@ impl Home {
         let is_unused = || {
             let Ok(found) = nix::sys::stat::fstat(&file) else { return false };
             let family = Family::of(away.pids());
-            // `maps` names other devices than stat(2) on overlays and subvolumes.
-            !family.files_written_outside().contains_key(&(found.st_dev, found.st_ino))
-                && family.files_mapped_outside().keys().all(|&(device, inode)| {
-                    inode != found.st_ino || device != found.st_dev && libc::major(found.st_dev) != 0
-                })
+            let id = (found.st_dev, found.st_ino);
+            !family.files_written_outside().contains_key(&id) && family.mappers_outside(id).next().is_none()
         };
         // The guard comes first, so that nobody gets in after the look.
         !linux::semaphore::is_served(file.as_fd())

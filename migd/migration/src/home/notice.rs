@@ -1,20 +1,25 @@
-//! Tells the user on the job's standard error that a process was lost with its node.
+//! Tells the user on the job's standard error what no process can tell, such as its loss with its node.
 //!
 //! A killed process says nothing itself, and a pipeline with a missing member would end as if all were well.
 
 use linux::fd::copy_of;
+use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::stat::{SFlag, fstat};
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
 /// Device and inode number of a file.
 pub type FileId = (u64, u64);
 
 /// How long to wait for a reader that takes nothing, ms.
 const TAKEN_WITHIN_MS: u16 = 1000;
+
+/// Most late failures that the user is told of.
+const FAILURES_TOLD: usize = 3;
 
 /// Parses the `DEV:INO` of a command line.
 pub fn parse(text: &str) -> Result<FileId, String> {
@@ -29,6 +34,26 @@ pub fn lost(pid: i32, stderr: Option<FileId>, why: &str, advice: Option<String>)
     let usual = "start it again; `mosctl nodes` tells which nodes are up; `mosrun -A 30s` keeps a job through such a loss";
     let next = advice.as_deref().unwrap_or(usual);
     tell(pid, stderr, &format!("is lost, and was ended\n  why:  {why}\n  next: {next}"));
+}
+
+/// A function that tells of each file of which a change has failed after its guest had gone on.
+pub fn of_late_failures(pid: i32, stderr: Option<FileId>) -> impl Fn(&Path, Errno) + Send + Sync {
+    let last: Mutex<(Option<PathBuf>, usize)> = Mutex::default();
+    move |path, error| {
+        let (before, count) = &mut *last.lock().unwrap_or_else(PoisonError::into_inner);
+        if before.replace(path.into()).as_deref() == Some(path) {
+            return;
+        }
+        tracing::warn!(pid, ?path, %error, "a change is lost");
+        *count += 1;
+        if *count <= FAILURES_TOLD {
+            let why = format!("{}; its host had answered before home made the change", error.desc());
+            let next = "remove the cause, and run the job again; the daemon's log names each such file";
+            let news = format!("has lost a change of {path:?}\n  why:  {why}\n  next: {next}");
+            // The thread acts for a guest.
+            linux::rights::with_capabilities(|| tell(pid, stderr, &news));
+        }
+    }
 }
 
 /// Advice for the user of a lost job that has a checkpoint at this path.

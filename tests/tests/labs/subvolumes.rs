@@ -1,0 +1,174 @@
+//! Tests jobs on btrfs. Its subvolumes have the same inode numbers, and `/proc` gives them all one device.
+
+use crate::free_reads::run_in;
+use crate::open_files::SENT;
+use crate::steps::{WAIT, await_step, go_on, lab, start, tour};
+use std::fs;
+use systest::lab::Lab;
+use systest::{require_labs, require_linux};
+
+/// A lab with the subvolume `a` and its snapshot `b` in `/srv/jobs`. Each has a mount of its own, as `/` and `/home` have on Fedora.
+/// Their files `1` to `3` begin with the subvolume's name.
+fn with_twins() -> Option<Lab> {
+    const TWINS: &str = r#"set -e; cd /srv/jobs; umask 0
+btrfs subvolume create top/a; chmod 777 top/a; mkdir top/a/folder; truncate -s 4096 top/a/1 top/a/2 top/a/3
+btrfs subvolume snapshot top/a top/b
+for name in a b; do mkdir $name; mount --bind top/$name $name; for n in 1 2 3; do printf $name 1<>$name/$n; done; done
+umount top"#;
+    let lab = lab();
+    let disk = "cd /srv/jobs; mkdir top; truncate -s 4G disk && mkfs.btrfs -q disk && mount -o loop disk top";
+    let made = lab.sh("node1", disk);
+    if made.status != 0 {
+        skips::skip_this(&format!("no btrfs: {}", made.stderr.trim()));
+        return None;
+    }
+    lab.sh("node1", TWINS).ok();
+    Some(lab)
+}
+
+/// Gives the subvolume `b` a quota.
+fn limit(lab: &Lab, size: &str) {
+    let counts = "cd /srv/jobs; btrfs quota enable b && btrfs quota rescan -w b";
+    lab.sh("node1", &format!("{counts} && btrfs qgroup limit {size} b")).ok();
+}
+
+/// Runs a program, and saves and restores it at its step `0`. `prefix` stands before each command.
+fn save_and_restore(lab: &Lab, prefix: &str, program: &str) {
+    fs::write(lab.srv("node1", "jobs/job.py"), format!("{WAIT}{program}")).expect("written");
+    let start =
+        format!("cd /srv/jobs; {prefix} setsid /usr/bin/python3 job.py >/dev/null 2>&1 & echo $! >pid; wait");
+    let running = lab.start("node1", &start);
+    await_step(lab, "0");
+    lab.sh("node1", &format!("cd /srv/jobs; {prefix} migckpt dump $(cat pid) --to image")).ok();
+    running.end();
+    go_on(lab, "0");
+    lab.sh("node1", &format!("cd /srv/jobs; {prefix} migckpt restore image")).ok();
+}
+
+#[test]
+fn mapped_files_with_one_inode_number_stay_two() {
+    require_labs!();
+    require_linux!(6, 7, "mapped files that stay away");
+    const MAPS: &str = r#"
+import mmap
+written = [mmap.mmap(os.open(f"{name}/1", os.O_RDWR), 0) for name in "ab"]
+removed = [mmap.mmap(os.open(f"{name}/2", os.O_RDONLY), 0, mmap.MAP_PRIVATE) for name in "ab"]
+os.unlink("a/2"); os.unlink("b/2")
+for step in 1, 2, 3, 4:
+    wait(str(step))
+    assert [memory[:1] for memory in written + removed] == [b"a", b"b"] * 2, step
+    for memory, name in zip(written, b"ab"): memory[step] = name
+assert at_home("head -qc5 a/1 b/1") == "aaaaabbbbb"
+"#;
+    let Some(lab) = with_twins() else { return };
+    run_in(&lab, MAPS, &["node2", "node1", "node2", "node3", "node1"]);
+}
+
+#[test]
+fn a_strangers_mapping_of_the_twin_holds_no_job_at_home() {
+    require_labs!();
+    require_linux!(6, 7, "mapped files that stay away");
+    const STRANGER: &str = r#"
+import mmap
+memory = [mmap.mmap(os.open(f"/srv/jobs/b/{n}", os.O_RDONLY), 0, prot=1) for n in "12"]; wait("stranger")
+"#;
+    const MAPS: &str = r#"
+import mmap
+reader = open("a/1"); own = mmap.mmap(os.open("a/1", os.O_RDWR), 0); wait("1"); wait("2"); wait("3")
+common = mmap.mmap(os.open("b/2", os.O_RDWR), 0)
+assert "maps as well" in at_home("migrate job:away node2 2>&1 | tr -d '\\n'")
+"#;
+    let Some(lab) = with_twins() else { return };
+    fs::write(lab.srv("node1", "stranger.py"), format!("{WAIT}{STRANGER}")).expect("written");
+    let _stranger = lab.start("node1", "/usr/bin/python3 /srv/stranger.py");
+    await_step(&lab, "stranger");
+    run_in(&lab, MAPS, &["node2", "node1", "node2", "node1"]);
+}
+
+#[test]
+fn no_write_is_lost_to_the_quota_of_a_subvolume() {
+    require_labs!();
+    const FILLS: &str = r#"
+written = 0
+try:
+    for n in range(100):
+        with open(f"b/folder/{n}", "wb", 0) as file: written += file.write(bytes(900_000))
+except OSError as error: assert "quota" in error.strerror, error
+stored = int(at_home("printf $(cat b/folder/* | wc -c)"))
+assert 0 < written == stored < 4_000_000, (written, stored)
+"#;
+    let Some(lab) = with_twins() else { return };
+    limit(&lab, "3M");
+    run_in(&lab, FILLS, &["node2"]);
+}
+
+#[test]
+fn a_write_that_meets_a_new_quota_is_named_and_the_next_ones_wait() {
+    require_labs!();
+    const FILLS: &str = r#"
+wait("0")
+with open("b/new", "wb", 0) as file: file.write(b"first"); wait("limit"); file.write(bytes(100_000))
+os.mkdir("round-trip"); print(open("b/new", "rb").read(9))
+try: open("b/1", "ab", 0).write(bytes(100_000))
+except OSError as error: print(error.strerror)
+"#;
+    let Some(lab) = with_twins() else { return };
+    let running = start(&lab, FILLS);
+    tour(&lab, &["node2"]);
+    await_step(&lab, "limit");
+    limit(&lab, "1K");
+    go_on(&lab, "limit");
+    let ran = running.end();
+    assert!(ran.stderr.contains("has lost a change of \"/srv/jobs/b/new\"\n  why:  Quota"), "{}", ran.stderr);
+    assert_eq!(ran.ok(), "b'first'\nDisk quota exceeded\n");
+}
+
+#[test]
+fn files_of_each_subvolume_are_delegated_and_recalled() {
+    require_labs!();
+    require_linux!(6, 8, "fanotify on subvolumes");
+    const READS: &str = r#"
+data = os.urandom(1 << 20)
+for name in "new", "a/new", "b/new", "a/next", "next":
+    with open(name, "w+b", 0) as file:
+        file.write(data); before = sent()[0]
+        assert os.pread(file.fileno(), 2 << 20, 0) == data and sent()[0] - before < 1 << 19, name
+        at_home(f"printf new 1<>{name}"); assert os.pread(file.fileno(), 3, 0) == b"new", name
+"#;
+    let Some(lab) = with_twins() else { return };
+    // Snapper has the use counted, without a limit.
+    lab.sh("node1", "btrfs quota enable /srv/jobs/b").ok();
+    run_in(&lab, &format!("{SENT}{READS}"), &["node2"]);
+}
+
+#[test]
+fn a_restored_program_watches_its_own_subvolume() {
+    require_labs!();
+    const WATCHES: &str = r#"
+import ctypes, struct
+libc = ctypes.CDLL(None); events = libc.inotify_init1(os.O_NONBLOCK)
+twins = [os.open(name, os.O_RDONLY) for name in ("a", "a/folder")]
+watches = {name: libc.inotify_add_watch(events, name, 4) for name in (b"b", b"b/folder", b"a/1")}
+wait("0")
+for name, number in watches.items(): os.utime(name); assert struct.pack("i", number) in os.read(events, 999)[-16:-12]
+"#;
+    let Some(lab) = with_twins() else { return };
+    save_and_restore(&lab, "", WATCHES);
+}
+
+#[test]
+fn an_ordinary_users_image_has_a_removed_file_once() {
+    require_labs!();
+    const MAPS: &str = r#"
+import mmap
+files = [os.open(f"{name}/3", os.O_RDWR) for name in "ab"]; os.unlink("a/3"); os.unlink("b/3")
+memories = [mmap.mmap(file, 0) for file in files]
+wait("0")
+for memory in memories: memory[1] = memory[0]
+assert [os.read(file, 2) for file in files] == [b"aa", b"bb"]
+"#;
+    let Some(lab) = with_twins() else { return };
+    let user = lab.user();
+    lab.sh("node1", &format!("chown {user}:$(id -g {user}) /srv/jobs/[ab]/3")).ok();
+    save_and_restore(&lab, &format!("setpriv --reuid {user} --regid $(id -g {user}) --clear-groups"), MAPS);
+}
