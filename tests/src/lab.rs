@@ -133,6 +133,11 @@ impl Lab {
             up.args(["--round-trip", &time]);
         }
         Ran::of(&mut up).ok();
+        if let Ok(script) = std::env::var("NODE_SETUP") {
+            for node in 1..=nodes {
+                lab.sh(&format!("node{node}"), &script).ok();
+            }
+        }
         lab
     }
 

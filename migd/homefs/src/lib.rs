@@ -39,6 +39,7 @@
 
 pub mod abi;
 mod appends;
+mod automounts;
 mod digests;
 mod foresight;
 pub mod home;

@@ -172,3 +172,14 @@ assert [os.read(file, 2) for file in files] == [b"aa", b"bb"]
     lab.sh("node1", &format!("chown {user}:$(id -g {user}) /srv/jobs/[ab]/3")).ok();
     save_and_restore(&lab, &format!("setpriv --reuid {user} --regid $(id -g {user}) --clear-groups"), MAPS);
 }
+
+#[test]
+fn a_guest_copies_away_and_goes_home_for_a_snapshot() {
+    require_labs!();
+    const SAVES: &str = r#"
+assert os.system("echo new >a/new; cp a/new a/copy") == 0; wait("1")
+assert os.system("btrfs -q subvolume snapshot a a/saved") == 0 and open("a/saved/copy").read() == "new\n"
+"#;
+    let Some(lab) = with_twins() else { return };
+    run_in(&lab, SAVES, &["node2", "node3"]);
+}

@@ -90,12 +90,23 @@ pub struct Device {
     pub changes_only_here: bool,
     /// Attributes of the files are known without asking a server.
     pub local: bool,
+    /// The file system is an autofs.
+    autofs: Option<Autofs>,
     /// Users may have limits there (quotas).
     limits_users: bool,
     /// The mount is a home file system of migd itself, which must not be entered.
     refused: bool,
     /// The only user whom the file system lets in: not even root may enter.
     pub only: Option<Person>,
+}
+
+/// The kinds of autofs (Documentation/filesystems/autofs.rst).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Autofs {
+    /// Its root is a trigger.
+    Direct,
+    /// The folders in its root are.
+    Indirect,
 }
 
 impl Device {
@@ -165,6 +176,16 @@ impl Found {
             stands_for: (st.stx_rdev_major, st.stx_rdev_minor),
         }
     }
+    /// Whether something may be mounted on the folder when a program enters it.
+    pub fn is_trigger(&self) -> bool {
+        let has = |attribute: i32| self.st.stx_attributes & attribute as u64 != 0;
+        self.kind() == libc::S_IFDIR
+            && match self.device.autofs {
+                Some(Autofs::Direct) => true,
+                Some(Autofs::Indirect) => !has(libc::STATX_ATTR_MOUNT_ROOT),
+                None => has(libc::STATX_ATTR_AUTOMOUNT),
+            }
+    }
     /// The file's type (`S_IFMT` bits).
     pub fn kind(&self) -> u32 {
         u32::from(self.st.stx_mode) & libc::S_IFMT
@@ -212,6 +233,9 @@ impl Devices {
         let kind = if refused { Kind::default() } else { classify(fd)? };
         let limits_users =
             limits_users(&options) || kind.cached && kind.local && linux::quota::is_enforced(fd);
+        let is_indirect = options.split(|byte| *byte == b',').any(|option| option == b"indirect");
+        let autofs =
+            (name == b"autofs").then_some(if is_indirect { Autofs::Indirect } else { Autofs::Direct });
         let mut state = self.lock();
         if state.mounts.len() >= MAX_MOUNTS {
             state.mounts.clear();
@@ -230,6 +254,7 @@ impl Devices {
             changes_only_here,
             local,
             limits_users,
+            autofs,
             refused,
             only,
         };

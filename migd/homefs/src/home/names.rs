@@ -4,7 +4,7 @@
 //! path is resolved by the host's kernel step by step, within the served tree.
 
 use std::ffi::CString;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
@@ -24,10 +24,13 @@ use super::nodes::{Body, Key, Node, NodeFd};
 use super::places::{Goal, Known};
 use super::unchanged::Seen;
 use super::{
-    Brings, Call, Connection, Intent, Shared, delegations, files, kernel_files, new_files, number, places,
-    sockets,
+    Brings, Call, Connection, Done, Intent, Shared, delegations, files, kernel_files, new_files, number,
+    places, sockets,
 };
-use crate::abi::{Answer, COVERED, ENTRY, FRESH, InHeader, OWNED, ROOT_ID, Reader, Reply, TOKEN_DIR_ID, op};
+use crate::abi::{
+    self, Answer, COVERED, ENTRY, FRESH, InHeader, OWNED, ROOT_ID, Reader, Reply, TOKEN_DIR_ID, op,
+};
+use crate::automounts;
 use crate::home_stat::INODE_BITS;
 
 /// A name as system calls want it.
@@ -44,37 +47,54 @@ pub(super) const BY_NAME: &str = "o";
 /// Most intents of threads that are kept; beyond them all are dropped.
 const MAX_INTENTS: usize = 4096;
 
-pub(super) fn lookup(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
+pub(super) fn lookup(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<Done> {
     let parent = call.shared.nodes.get(call.header.nodeid)?;
     let name = r.name()?;
     clear_intent(call);
     if parent.id == ROOT_ID && name == call.shared.token_name.as_bytes() {
-        return put_token_dir(call);
+        return put_token_dir(call).map(|()| Done::Reply);
     }
     if parent.id == TOKEN_DIR_ID {
-        return lookup_handle(call, name);
+        return lookup_handle(call, name).map(|()| Done::Reply);
     }
     if places::step(call, parent.id, name)? {
-        return Ok(());
+        return Ok(Done::Reply);
     }
     let name = CString::new(name).map_err(|_| Errno::EINVAL)?;
     call.assume()?;
     if kernel_files::is_fixed(call.shared, &parent, name.as_bytes()) {
-        return enter_for_a_second(call, &parent, &name);
+        return enter_for_a_second(call, &parent, &name).map(|()| Done::Reply);
     }
     let said = call.shared.said.load(Ordering::SeqCst);
-    let found = enter_name(call, &parent, &name).inspect_err(|errno| {
+    let (file, found) = find(call, &parent, &name, OFlag::empty()).inspect_err(|errno| {
         if *errno == Errno::EACCES {
             call.shared.moves.refuse(call.shared, parent.id, name.as_bytes());
         }
     })?;
+    if found.is_trigger() && call.connection.wire.version() >= automounts::WITH_AUTOMOUNTS {
+        let path = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).unwrap_or_default();
+        let mut frame = [&[0; abi::OUT_HEADER], path.as_os_str().as_encoded_bytes()].concat();
+        abi::put_header(&mut frame, call.header.unique, automounts::IS_TRIGGER);
+        call.connection.send(&frame);
+        return Ok(Done::Unanswered);
+    }
+    enter_found(call, &parent, &name, (file, found))?;
     bring_attributes(call, &found, said);
     if found.device.changes_only_here && found.kind() == libc::S_IFREG {
         let node = Reader(call.thread.reply.body()).u64()?;
         call.connection.trails.found(call.header.unique, node);
         call.brings.grant = delegations::of_name(call, &parent, &name, node, &found);
     }
-    Ok(())
+    Ok(Done::Reply)
+}
+
+/// Answers the second question about an automount ([`automounts`]).
+pub(super) fn lookup_trigger(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
+    let (parent, name) = (call.shared.nodes.get(call.header.nodeid)?, c_name(&mut r)?);
+    call.assume()?;
+    // The wish for a folder makes the kernel mount.
+    let flags = if call.header.opcode == automounts::ENTER { OFlag::O_DIRECTORY } else { OFlag::empty() };
+    enter_found(call, &parent, &name, find(call, &parent, &name, flags)?).map(drop)
 }
 
 /// Lets an entry serve the stat(2) that follows. `said`: [`Shared::said`] before the look at the file.
@@ -98,9 +118,21 @@ fn enter_for_a_second(call: &mut Call<'_>, folder: &Node, name: &CString) -> Ans
 
 /// Looks `name` up below `parent` and writes the entry.
 pub(super) fn enter_name(call: &mut Call<'_>, parent: &Node, name: &CString) -> Answer<Found> {
-    let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+    enter_found(call, parent, name, find(call, parent, name, OFlag::empty())?)
+}
+
+fn find(call: &Call<'_>, parent: &Node, name: &CString, flags: OFlag) -> Answer<(OwnedFd, Found)> {
+    let flags = flags | OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let fd = nix::fcntl::openat(parent.fd()?, name.as_c_str(), flags, Mode::empty())?;
-    let found = call.shared.devices.find(fd.as_fd())?;
+    call.shared.devices.find(fd.as_fd()).map(|found| (fd, found))
+}
+
+fn enter_found(
+    call: &mut Call<'_>,
+    parent: &Node,
+    name: &CString,
+    (fd, found): (OwnedFd, Found),
+) -> Answer<Found> {
     let id = enter(call.shared, call.connection, fd, parent.view, &found)?;
     if found.kind() == libc::S_IFDIR {
         call.shared.nodes.get(id)?.place.learn(parent.id, name.as_bytes());

@@ -11,9 +11,35 @@ use super::answers::Question;
 use super::delegated::Moment;
 use super::{HostView, Request, Table};
 use crate::abi::{self, OutHeader, Reader, fopen, op};
+use crate::automounts;
 use crate::home_stat::HomeStat;
 
 impl HostView {
+    /// Repeats a LOOKUP that has met an automount with this path.
+    fn ask_for_trigger(&self, unique: u64, path: Vec<u8>) -> io::Result<()> {
+        let asked = |request: &Request| Some((request.tid, request.user, request.names.first()?.clone()));
+        let Some((tid, (uid, gid), (nodeid, name))) = self.table().requests.get(&unique).and_then(asked)
+        else {
+            return Ok(());
+        };
+        let (wire, len) = (self.wire.clone(), (abi::IN_HEADER + name.len() + 1) as u32);
+        let ask = move |opcode| {
+            let header = abi::InHeader { len, opcode, unique, nodeid, uid, gid, pid: tid as u32 };
+            wire.send(&[&header.to_bytes()[..], &name, &[0]].concat())
+        };
+        // A read of the guest's memory may wait for an answer of home's, which this thread has to bring.
+        let ask_apart = ask.clone();
+        let look = move || {
+            // If home is lost, all requests fail.
+            let _ = ask_apart(if automounts::only_looks(tid, &path) {
+                automounts::LOOK_AT
+            } else {
+                automounts::ENTER
+            });
+        };
+        linux::threads::spawn("host-trigger", look).map(drop).or_else(|_| ask(automounts::ENTER))
+    }
+
     /// Takes a frame from home, or (`false`) an answer that home has given before.
     pub(super) fn take_answer(&self, frame: &[u8], is_new: bool) -> io::Result<()> {
         let Some((header, body)) = OutHeader::parse(frame) else {
@@ -91,6 +117,9 @@ impl HostView {
                     format!("home sent the notification {code}, which is not one of a home file system"),
                 )),
             };
+        }
+        if header.error == automounts::IS_TRIGGER {
+            return self.ask_for_trigger(header.unique, body.to_vec());
         }
         let has = |mark: u64| header.unique & mark != 0;
         let (leased, with_file, is_whole) = (has(abi::LEASED), has(abi::WITH_FILE), has(abi::WHOLE));
