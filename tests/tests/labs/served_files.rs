@@ -1,8 +1,20 @@
 //! Tests jobs whose files a server has, as on NFS. bindfs stands for one here, and `tests/nfs` has a real one.
 
 use crate::steps::{lab, start, tour};
-use systest::lab::wait_for;
+use systest::lab::{Lab, Running, wait_for};
 use systest::require_labs;
+
+/// Serves the folder `plain` as `served`. The file `server` has the server's PID.
+fn serve(lab: &Lab, options: &str) -> Option<Running> {
+    if lab.sh("node1", "command -v bindfs").status != 0 {
+        skips::skip_this("there is no bindfs here");
+        return None;
+    }
+    let folders = "cd /srv/jobs; mkdir -m 777 plain served; echo $$ >server";
+    let server = lab.start("node1", &format!("{folders}; exec bindfs -f {options} plain served"));
+    wait_for("the mount", || (lab.sh("node1", "mountpoint /srv/jobs/served").status == 0).then_some(()));
+    Some(server)
+}
 
 #[test]
 fn a_new_file_is_not_taken_for_a_removed_one_with_its_number() {
@@ -16,12 +28,7 @@ for turn in range(100):
     shutil.rmtree(f"served/{turn}" if turn % 2 else f"plain/{turn}")
 "#;
     let lab = lab();
-    if lab.sh("node1", "command -v bindfs").status != 0 {
-        return skips::skip_this("there is no bindfs here");
-    }
-    let _server =
-        lab.start("node1", "cd /srv/jobs && mkdir -m 777 plain served && exec bindfs -f plain served");
-    wait_for("the mount", || (lab.sh("node1", "mountpoint /srv/jobs/served").status == 0).then_some(()));
+    let Some(_server) = serve(&lab, "") else { return };
     let running = start(&lab, REMAKES);
     tour(&lab, &["node2"]);
     running.end().ok();
@@ -46,4 +53,36 @@ wait("1")
         return skips::skip_this("debugfs has no automount here");
     }
     crate::free_reads::run_in(&lab, ENTERS, &["node2", "node1"]);
+}
+
+#[test]
+fn guests_that_wait_for_a_dead_server_can_be_killed_and_hold_no_others_up() {
+    require_labs!();
+    const WAITS: &str = r#"
+import signal
+at_home("cd served; echo text >file; stat file . >/dev/null; cd ..; kill -STOP $(cat server)")
+commands = ["cat served/file", "ls served", "stat served/file", "df served"] + [f"cat served/{n}" for n in range(12)]
+waiting = [subprocess.Popen(command.split(), stdout=subprocess.DEVNULL) for command in commands]
+time.sleep(2); os.mkdir("beside")
+for child in waiting: child.terminate()
+assert {child.wait() for child in waiting} <= {0, -signal.SIGTERM}
+wait("1")
+patient = subprocess.Popen(["sh", "-c", "trap : TERM; echo; read line <served/file; echo $line"], stdout=subprocess.PIPE)
+patient.stdout.readline(); time.sleep(0.3); patient.terminate(); time.sleep(2.5); at_home("kill -CONT $(cat server)")
+assert patient.stdout.read() == b"text\n"
+"#;
+    // Without the client's cache, the wait begins at the mount point.
+    std::thread::scope(|scope| {
+        for seconds in [0, 999] {
+            scope.spawn(move || {
+                let lab = lab();
+                let Some(_server) =
+                    serve(&lab, &format!("-o entry_timeout={seconds},attr_timeout={seconds}"))
+                else {
+                    return;
+                };
+                crate::free_reads::run_in(&lab, WAITS, &["node2", "node3"]);
+            });
+        }
+    });
 }

@@ -87,7 +87,7 @@ impl Looks {
         nodes.dedup();
         shared.leases.have_changed(shared, &nodes);
         for node in nodes {
-            shared.tell_hosts(&notice(node));
+            shared.tell_hosts(&pages_notice(node));
         }
     }
 }
@@ -103,7 +103,7 @@ impl HomeView {
         // After an append, the position is the length that the host's kernel knows.
         let changed = changed.filter(|it| it.append.load(Ordering::Relaxed) || !only_writes(it));
         for node in changed.filter_map(|it| node_to_read_again(shared, &it).ok()?) {
-            connection.send(&notice(node));
+            connection.send(&pages_notice(node));
         }
     }
 }
@@ -112,7 +112,8 @@ fn only_writes(handle: &Handle) -> bool {
     fcntl(&handle.file, FcntlArg::F_GETFL).is_ok_and(|flags| flags & libc::O_ACCMODE == libc::O_WRONLY)
 }
 
-fn notice(node: u64) -> Vec<u8> {
+/// The notification that has a kernel drop its pages of a file.
+pub fn pages_notice(node: u64) -> Vec<u8> {
     let mut notice = Reply::empty();
     // From the beginning, to the end.
     [node, 0, 0].into_iter().for_each(|word| notice.u64(word));

@@ -196,10 +196,36 @@ fn dev_of(st: &Statx) -> u64 {
     u64::from(st.stx_dev_major) << 32 | u64::from(st.stx_dev_minor)
 }
 
+impl super::HomeView {
+    /// Whether a call for this file may wait for a server.
+    pub fn has_server(&self, file: BorrowedFd<'_>) -> bool {
+        let st = statx::statx(
+            file,
+            c"",
+            libc::AT_EMPTY_PATH | libc::AT_STATX_DONT_SYNC,
+            MNT_ID_UNIQUE | statx::MASK,
+        );
+        let device = st
+            .ok()
+            .and_then(|st| self.shared.devices.lock().mounts.get(&(st.stx_mnt_id, dev_of(&st))).copied());
+        device.is_none_or(|device| !device.local && !device.changes_only_here)
+    }
+}
+
 impl Devices {
     /// Attributes and file system of the open file `fd` (`O_PATH` will do). A file on a mount of migd's own gives
     /// `EACCES`. The mount is not asked for that: it might be waiting for us.
     pub fn find(&self, fd: BorrowedFd<'_>) -> Answer<Found> {
+        self.find_as(fd, false)
+    }
+
+    /// [`Devices::find`] for a look-up, in which the host's kernel holds the folder above. That folder must not wait for the server of
+    /// another file system, so the root of one may have old attributes. FUSE has none at first, not even an inode number.
+    pub fn find_entry(&self, fd: BorrowedFd<'_>) -> Answer<Found> {
+        self.find_as(fd, true)
+    }
+
+    fn find_as(&self, fd: BorrowedFd<'_>, is_entry: bool) -> Answer<Found> {
         let mask = statx::MASK | MNT_ID_UNIQUE;
         let empty = libc::AT_EMPTY_PATH;
         let ask = |flags| {
@@ -209,7 +235,7 @@ impl Devices {
         let (st, only) = match ask(libc::AT_STATX_DONT_SYNC) {
             Err(Errno::EACCES) => {
                 let only = Person::of_mount(fd).ok_or(Errno::EACCES)?;
-                (only.act(|| ask(0)).map_err(|_| Errno::EACCES)??, Some(only))
+                (only.act(|| ask(libc::AT_STATX_DONT_SYNC)).map_err(|_| Errno::EACCES)??, Some(only))
             }
             st => (st?, None),
         };
@@ -217,7 +243,14 @@ impl Devices {
         if device.refused {
             return Err(Errno::EACCES);
         }
-        let st = if device.local || only.is_some() { st } else { ask(0)? };
+        let is_known_root = st.stx_attributes & libc::STATX_ATTR_MOUNT_ROOT as u64 != 0
+            && u32::from(st.stx_mode) & libc::S_IFMT == libc::S_IFDIR
+            && st.stx_mode & 0o777 != 0;
+        let st = match only {
+            _ if device.local || is_entry && is_known_root && !device.changes_only_here => st,
+            Some(only) => only.act(|| ask(0)).map_err(|_| Errno::EACCES)??,
+            None => ask(0)?,
+        };
         Ok(Found { st, device })
     }
 
@@ -230,7 +263,7 @@ impl Devices {
         // Outside of the lock: a network file system may take its time to answer.
         let (name, options) = mounted_as(st.stx_dev_major, st.stx_dev_minor).unwrap_or_default();
         let refused = name == b"fuse.migd";
-        let kind = if refused { Kind::default() } else { classify(fd)? };
+        let kind = if refused { Kind::default() } else { classify(fd, &name)? };
         let limits_users =
             limits_users(&options) || kind.cached && kind.local && linux::quota::is_enforced(fd);
         let is_indirect = options.split(|byte| *byte == b',').any(|option| option == b"indirect");
@@ -279,8 +312,13 @@ struct Kind {
     changes_only_here: bool,
 }
 
-fn classify(fd: BorrowedFd<'_>) -> Answer<Kind> {
-    let magic = nix::sys::statfs::fstatfs(fd)?.filesystem_type().0 as i64;
+fn classify(fd: BorrowedFd<'_>, name: &[u8]) -> Answer<Kind> {
+    // statfs(2) asks the server.
+    let magic = match name.split(|byte| *byte == b'.').next() {
+        Some(b"nfs" | b"nfs4") => libc::NFS_SUPER_MAGIC,
+        Some(b"fuse") => libc::FUSE_SUPER_MAGIC,
+        _ => nix::sys::statfs::fstatfs(fd)?.filesystem_type().0,
+    };
     let known = CACHEABLE.iter().find(|(m, _)| *m == magic);
     Ok(known.map_or(Kind { local: true, ..Kind::default() }, |&(_, local)| Kind {
         cached: true,

@@ -87,6 +87,7 @@ use linux::thread_kick;
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
 
+pub(crate) use self::changed::pages_notice;
 use self::devices::Devices;
 pub use self::exec::Work;
 use self::fd_cache::Keeper;

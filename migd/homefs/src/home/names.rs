@@ -124,7 +124,7 @@ pub(super) fn enter_name(call: &mut Call<'_>, parent: &Node, name: &CString) -> 
 fn find(call: &Call<'_>, parent: &Node, name: &CString, flags: OFlag) -> Answer<(OwnedFd, Found)> {
     let flags = flags | OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let fd = nix::fcntl::openat(parent.fd()?, name.as_c_str(), flags, Mode::empty())?;
-    call.shared.devices.find(fd.as_fd()).map(|found| (fd, found))
+    call.shared.devices.find_entry(fd.as_fd()).map(|found| (fd, found))
 }
 
 fn enter_found(

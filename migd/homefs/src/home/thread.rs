@@ -149,16 +149,24 @@ struct PoolState {
     queue: VecDeque<Work>,
     threads: usize,
     idle: usize,
+    /// Pieces that threads have taken so far.
+    taken: u64,
+    /// A thread looks whether the others get on.
+    is_watched: bool,
     closed: bool,
 }
 
 /// Time after which an idle thread ends.
 const IDLE: Duration = Duration::from_secs(10);
+/// Time without progress after which a pool with a backlog gets a further thread: all others may wait for a dead file server.
+const STUCK: Duration = Duration::from_millis(20);
+/// Most threads of such a pool.
+const MOST_STUCK: usize = 1024;
 /// Stack of a worker, bytes: nothing here is deep.
 const STACK: usize = 256 << 10;
 
 impl Pool {
-    /// A pool of at most `limit` threads; `backlog` pieces of work may wait for one.
+    /// A pool of `limit` threads, or more if these are [`STUCK`]; `backlog` pieces of work may wait for one.
     pub fn new(name: &'static str, limit: usize, backlog: usize) -> Arc<Pool> {
         Arc::new(Pool {
             name,
@@ -199,9 +207,38 @@ impl Pool {
                 }
             }
         }
+        self.watch(&mut state);
         drop(state);
         self.work.notify_one();
         Ok(())
+    }
+
+    /// Has a further thread begin if work waits, and none is taken for long.
+    fn watch(self: &Arc<Self>, state: &mut PoolState) {
+        if state.is_watched
+            || state.queue.len() <= state.idle
+            || !(self.limit..MOST_STUCK).contains(&state.threads)
+        {
+            return;
+        }
+        let (pool, mut taken) = (Arc::clone(self), state.taken);
+        let watch = move || loop {
+            std::thread::sleep(STUCK);
+            let mut state = pool.state.lock().unwrap_or_else(PoisonError::into_inner);
+            if state.queue.is_empty() {
+                state.is_watched = false;
+                return;
+            }
+            if std::mem::replace(&mut taken, state.taken) == state.taken {
+                state.is_watched = false;
+                state.threads += 1;
+                pool.watch(&mut state);
+                drop(state);
+                return pool.serve();
+            }
+        };
+        state.is_watched =
+            std::thread::Builder::new().name(self.name.into()).stack_size(STACK).spawn(watch).is_ok();
     }
 
     /// Ends the threads once they have done what is queued.
@@ -223,6 +260,7 @@ impl Pool {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         loop {
             if let Some(work) = state.queue.pop_front() {
+                state.taken += 1;
                 drop(state);
                 self.room.notify_one();
                 work(&mut thread);

@@ -26,6 +26,7 @@ mod fresh;
 mod gates;
 mod giving_back;
 mod init;
+mod killed;
 mod libraries;
 mod listings;
 mod lists;
@@ -234,7 +235,8 @@ struct Request {
     names: Vec<(u64, Vec<u8>)>,
     /// The time since which a request that may wait for long is on its way home.
     sent: Option<Instant>,
-
+    /// [`HostView::release_killed`] has seen the request.
+    is_old: bool,
     /// The bytes of a change that was answered before it is made.
     ahead: Option<u32>,
     /// The file that the request may change, and when the request was made.
@@ -246,6 +248,8 @@ struct Request {
 #[derive(Default)]
 struct Table {
     requests: HashMap<u64, Request>,
+    /// Opens of killed threads that home has yet to answer, with their nodes.
+    given_up: HashMap<u64, u64>,
     /// Handles that home opened as streams, with the number of opens.
     streams: HashMap<u64, u32>,
     /// Handles whose position others share.
@@ -553,16 +557,16 @@ impl HostView {
     fn fail_all(&self) {
         let waiting: Vec<(u64, Request)> = self.table().requests.drain().collect();
         for (unique, request) in waiting {
-            self.refuse(unique, &request);
+            self.refuse(unique, &request, libc::ENOTCONN);
         }
     }
 
-    /// Answers a request that cannot be passed on to home.
-    fn refuse(&self, unique: u64, request: &Request) {
+    /// Answers a request with an error, in place of home.
+    fn refuse(&self, unique: u64, request: &Request, error: i32) {
         if let Some(awaited) = &request.awaited {
-            return awaited.answer(-libc::ENOTCONN, &[]);
+            return awaited.answer(-error, &[]);
         }
-        let answer = abi::bare_reply(unique, -libc::ENOTCONN);
+        let answer = abi::bare_reply(unique, -error);
         let answer = match &request.stat {
             Some(stat) => stat.answered(answer.to_vec(), None),
             None => Some(answer.to_vec()),

@@ -147,7 +147,7 @@ impl HostView {
         let Some(mut request) =
             self.take(header.unique, |table, request| note_open(table, request.opcode, header.error, body))
         else {
-            return Ok(());
+            return self.take_late(&header, body);
         };
         match (request.opcode, request.ahead) {
             (op::OPEN, Some(size)) => {

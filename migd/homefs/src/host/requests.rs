@@ -99,7 +99,7 @@ impl HostView {
         if let Err(error) = sent {
             tracing::debug!(%error, opcode = header.opcode, "home cannot be reached");
             if let Some(request) = self.take(header.unique, |_, _| ()) {
-                self.refuse(header.unique, &request);
+                self.refuse(header.unique, &request, libc::ENOTCONN);
             }
         }
     }
@@ -385,6 +385,7 @@ impl HostView {
             question: question_of,
             names,
             sent: None,
+            is_old: false,
             ahead: None,
             changes: header.changed_file(body),
             renames: self.listings.renames(),

@@ -1,4 +1,4 @@
-//! sync(2) and syncfs(2) for guests. These may take minutes, so a thread of their own makes them.
+//! sync(2), syncfs(2) and statfs(2) for guests. These may take minutes, so a thread of their own makes them.
 
 use super::peer::Host;
 use crate::messages::session::Reply;
@@ -6,6 +6,7 @@ use crate::syscalls::AT_HOME_ONLY;
 use homefs::HomeView;
 use nix::errno::Errno;
 use nix::unistd::{sync, syncfs};
+use std::os::fd::AsFd;
 use std::sync::{Arc, LazyLock};
 
 /// Most calls at a time. A job goes home for further ones.
@@ -28,4 +29,16 @@ pub(super) fn begin(view: &HomeView, handle: Option<u64>, host: Host, id: u64) -
         drop(counted);
     };
     linux::threads::spawn("flush", flush).map(drop).map_err(|_| AT_HOME_ONLY)
+}
+
+/// Begins to describe the file system of a handle if that has a server, and answers question `id` then. `None`: nothing has begun.
+pub(super) fn ask_server(view: &HomeView, handle: u64, host: Host, id: u64) -> Option<()> {
+    let file = view.handle_file(handle).filter(|file| view.has_server(file.as_fd()))?;
+    let ask = move || host.answer(id, describe(file).unwrap_or_else(Reply::refused));
+    linux::threads::spawn("statfs", ask).map(drop).ok()
+}
+
+/// The answer to statfs(2).
+pub(super) fn describe(file: impl AsFd) -> Result<Reply, Errno> {
+    Ok(Reply { result: 0, bytes: linux::file_system::describe(file.as_fd())?.to_vec() })
 }

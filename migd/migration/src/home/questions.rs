@@ -31,6 +31,11 @@ impl Home {
                     Ok(()) => return,
                     Err(errno) => Err(errno),
                 },
+                (Question::FileSystem(place), Some(view))
+                    if flush::ask_server(view, place, host.clone(), id).is_some() =>
+                {
+                    return;
+                }
                 (question, _) => self.reply(pid, question),
             };
             if let Some(reply) = reply.as_ref().ok().filter(|_| moves_bytes) {
@@ -66,9 +71,7 @@ impl Home {
             Question::Terminal { handle, request, value, bytes, caller } => {
                 terminal::answer(file(handle)?.as_fd(), (pid, caller), request, value, &bytes)
             }
-            Question::FileSystem(place) => {
-                Reply { result: 0, bytes: linux::file_system::describe(file(place)?.as_fd())?.to_vec() }
-            }
+            Question::FileSystem(place) => flush::describe(file(place)?)?,
             Question::Watch { request, person } => {
                 watches::answer(&view, &request, &self.users.rights(person)?)?
             }

@@ -143,6 +143,7 @@ impl Host {
             self.cpu_time.enforce_limits();
             if let Some(view) = self.wiring.view.get() {
                 view.give_up_unused();
+                view.release_killed();
                 view.is_in_the_way().inspect(|reason| view.retreat_now_and_then(reason));
             }
             self.release_addresses();
