@@ -147,7 +147,7 @@ pub(super) fn put_statx(out: &mut Reply, found: &Found, stream: bool) {
     out.u32(st.stx_uid);
     out.u32(st.stx_gid);
     out.u32(mode);
-    out.u64(found.device.inode(st.stx_ino));
+    out.u64(found.shown_inode());
     out.u64(if stream { 0 } else { st.stx_size });
     out.u64(if stream { 0 } else { st.stx_blocks });
     out.u64(st.stx_attributes_mask);

@@ -1,14 +1,16 @@
 //! The file systems on which home's files lie, and how their inode numbers are kept apart.
 //!
 //! The host's kernel sees one file system where home may have many mounts, so inode numbers of other devices than the
-//! root's are shifted apart: two files never seem to be one. A guest that asks is told home's own numbers
+//! root's are shifted apart, and so are those that a server gives twice. A guest that asks is told home's own numbers
 //! ([`HomeStat`]). The shifted ones are seen in `/proc/PID/maps` only.
 
+use std::hash::BuildHasher;
 use std::io::BufRead;
 use std::os::fd::BorrowedFd;
 use std::sync::{Mutex, PoisonError};
 
 use foldhash::HashMap;
+use foldhash::quality::FixedState;
 use linux::in_person::Person;
 use linux::statx::{self, Statx};
 use nix::errno::Errno;
@@ -18,6 +20,8 @@ use crate::home_stat::{HomeStat, INODE_BITS};
 
 /// `STATX_MNT_ID_UNIQUE` (Linux 6.8): a mount number that is never used again.
 const MNT_ID_UNIQUE: u32 = 0x4000;
+/// The first of the numbers by which inode numbers of servers are shifted, and their count.
+const SERVED: u64 = 1 << 14;
 /// Most mounts that are remembered. Beyond them the table starts anew; inode numbers stay as they are (see `indexes`).
 const MAX_MOUNTS: usize = 4096;
 
@@ -130,9 +134,9 @@ impl Device {
         self.index
     }
 
-    /// The inode number the host is told.
-    pub fn inode(&self, ino: u64) -> u64 {
-        ino ^ u64::from(self.index) << INODE_BITS
+    /// Whether a server has the files, or a program of FUSE.
+    fn has_server(&self) -> bool {
+        !self.local && !self.changes_only_here
     }
 }
 
@@ -155,9 +159,21 @@ pub struct Found {
     pub st: Statx,
     /// The file's file system.
     pub device: Device,
+    /// A hash of the file's handle, if a server has the file. A server may give several files one inode number: those of snapshots, of
+    /// subvolumes, or of the disks below one export.
+    handle: Option<u64>,
 }
 
 impl Found {
+    /// A number that no other file of the device has.
+    pub fn own_number(&self) -> u64 {
+        self.st.stx_ino ^ self.handle.unwrap_or(0)
+    }
+    /// The inode number that hosts are told.
+    pub fn shown_inode(&self) -> u64 {
+        let index = self.handle.map_or(self.device.index.into(), |hash| SERVED + hash % SERVED);
+        self.st.stx_ino ^ index << INODE_BITS
+    }
     /// `st_dev` in one number.
     pub fn dev(&self) -> u64 {
         dev_of(&self.st)
@@ -208,7 +224,7 @@ impl super::HomeView {
         let device = st
             .ok()
             .and_then(|st| self.shared.devices.lock().mounts.get(&(st.stx_mnt_id, dev_of(&st))).copied());
-        device.is_none_or(|device| !device.local && !device.changes_only_here)
+        device.is_none_or(|device| device.has_server())
     }
 }
 
@@ -247,11 +263,16 @@ impl Devices {
             && u32::from(st.stx_mode) & libc::S_IFMT == libc::S_IFDIR
             && st.stx_mode & 0o777 != 0;
         let st = match only {
-            _ if device.local || is_entry && is_known_root && !device.changes_only_here => st,
+            _ if device.local || is_entry && is_known_root && device.has_server() => st,
             Some(only) => only.act(|| ask(0)).map_err(|_| Errno::EACCES)??,
             None => ask(0)?,
         };
-        Ok(Found { st, device })
+        let handle = device.has_server().then(|| linux::file_handle::of(fd).ok()).flatten();
+        Ok(Found {
+            st,
+            device,
+            handle: handle.map(|handle| FixedState::with_seed(dev_of(&st)).hash_one(handle)),
+        })
     }
 
     fn device(&self, st: &Statx, fd: BorrowedFd<'_>, only: Option<Person>) -> Answer<Device> {
@@ -375,7 +396,7 @@ pub fn put_attr(out: &mut Reply, found: &Found, shown: Shown) {
         Shown::Stream => (libc::S_IFREG | (mode & 0o7777), 0, 0, 0),
         Shown::StreamEntry => (libc::S_IFREG | (mode & 0o7777), STREAM_SIZE, 0, 0),
     };
-    out.u64(found.device.inode(st.stx_ino));
+    out.u64(found.shown_inode());
     out.u64(size);
     out.u64(blocks);
     out.u64(st.stx_atime.tv_sec as u64);
@@ -422,8 +443,8 @@ mod tests {
         let proc = std::fs::File::open("/proc").expect("/proc");
         let a = devices.find(root.as_fd()).expect("statx /");
         let b = devices.find(proc.as_fd()).expect("statx /proc");
-        assert_eq!(a.device.inode(5), 5);
-        assert_ne!(a.device.inode(5), b.device.inode(5));
+        assert_eq!(a.shown_inode(), a.st.stx_ino);
+        assert_ne!(b.shown_inode(), b.st.stx_ino);
         assert!(!b.device.cached, "procfs must not be cached");
     }
 }

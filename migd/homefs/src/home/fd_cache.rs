@@ -280,13 +280,12 @@ impl Kept {
     }
 }
 
-/// Whether a file has got the inode number of one that is gone. FUSE may also give each name of one file its own handle.
+/// Whether a file has got the inode number of one that is gone. SMB and 9p have no handles that would tell.
 fn is_successor(new: &OwnedFd, old: &OwnedFd) -> bool {
     let lives = || statx_fd(old.as_fd(), libc::AT_STATX_FORCE_SYNC).is_ok_and(|found| found.stx_nlink > 0);
-    // SMB and 9p have no handles.
     let marks = |file: &OwnedFd| {
         let found = statx_fd(file.as_fd(), libc::AT_STATX_DONT_SYNC).ok();
-        (file_handle::of(file.as_fd()).ok(), found.map(|found| (found.stx_nlink, found.stx_ctime.tv_nsec)))
+        found.map(|found| (found.stx_nlink, found.stx_ctime.tv_nsec))
     };
     marks(new) != marks(old) && !lives()
 }

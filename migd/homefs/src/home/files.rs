@@ -407,8 +407,7 @@ impl Shared {
 
 /// The handle that suits a mapping of a regular file best. `inode` is the file's inode number as hosts are told it.
 pub(super) fn handle_of_inode(shared: &Shared, inode: u64) -> Option<Arc<Handle>> {
-    let inode_of =
-        |file: BorrowedFd<'_>| shared.devices.find(file).ok().map(|it| it.device.inode(it.st.stx_ino));
+    let inode_of = |file: BorrowedFd<'_>| shared.devices.find(file).ok().map(|it| it.shown_inode());
     let of_node = |node| inode_of(shared.nodes.get(node).ok()?.fd().ok()?.as_fd());
     let inode = provisional_node(inode).and_then(of_node).unwrap_or(inode);
     let fitness = |handle: &Handle| {

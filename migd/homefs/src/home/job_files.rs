@@ -178,7 +178,7 @@ impl HomeView {
         let file =
             nix::fcntl::open(format!("/proc/{pid}/exe").as_str(), flags, nix::sys::stat::Mode::empty())
                 .ok()?;
-        self.shared.devices.find(file.as_fd()).ok().map(|found| found.device.inode(found.st.stx_ino))
+        self.shared.devices.find(file.as_fd()).ok().map(|found| found.shown_inode())
     }
 
     /// Ends all handles at once.

@@ -39,7 +39,7 @@ impl Shared {
             handles.retain(|other| other.strong_count() > 0 && !other.ptr_eq(&handle));
             !handles.is_empty()
         });
-        mapped.entry(found.device.inode(found.st.stx_ino)).or_default().push(handle);
+        mapped.entry(found.shown_inode()).or_default().push(handle);
         drop(mapped);
         // The next opens need other flags than a host would give them.
         if let Some(node) = self.nodes.number(&Key::of(&found, 0)) {
@@ -55,7 +55,7 @@ impl Shared {
         }
         let Ok(found) = self.devices.find(file) else { return false };
         let mapped = self.mapped();
-        let mut handles = mapped.get(&found.device.inode(found.st.stx_ino)).into_iter().flatten();
+        let mut handles = mapped.get(&found.shown_inode()).into_iter().flatten();
         handles.any(|handle| handle.strong_count() > 0)
     }
 }

@@ -307,7 +307,7 @@ pub(super) fn take_named(call: &Call<'_>, node: &Node) -> Option<u64> {
     let meant = call.shared.devices.find(handle.file.as_fd()).ok()?;
     let identity = |found: &Found| match found.kind() {
         libc::S_IFCHR => (0, u64::from(found.st.stx_rdev_major), u64::from(found.st.stx_rdev_minor)),
-        _ => (1, found.dev(), found.st.stx_ino),
+        _ => (1, found.dev(), found.own_number()),
     };
     (identity(&found) == identity(&meant)).then_some(number)
 }

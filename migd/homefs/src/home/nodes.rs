@@ -33,14 +33,14 @@ pub struct Key {
     pub mount: u64,
     /// File system.
     pub dev: u64,
-    /// Inode.
+    /// [`Found::own_number`].
     pub ino: u64,
 }
 
 impl Key {
     /// The key of a file in a view.
     pub fn of(found: &Found, view: u64) -> Key {
-        Key { view, mount: found.mount(), dev: found.dev(), ino: found.st.stx_ino }
+        Key { view, mount: found.mount(), dev: found.dev(), ino: found.own_number() }
     }
 }
 

@@ -234,7 +234,7 @@ pub(super) struct Walk {
 
 /// Numbers that distinguish a directory from all others, and from itself in another mount: mount, device and inode.
 fn identity(found: &Found) -> (u64, u64, u64) {
-    (found.mount(), found.dev(), found.st.stx_ino)
+    (found.mount(), found.dev(), found.own_number())
 }
 
 fn key(found: &Found) -> Key {

@@ -202,9 +202,9 @@ pub(super) fn choose_pipes(images: &mut [ProcessImage]) {
     }
 }
 
-/// Paths of the handles of mapped files, by device and inode number (as of stat(2)) and whether the file is
-/// written through memory.
-type Mapped = BTreeMap<(u64, u64, bool), Vec<u8>>;
+/// Paths of the handles of mapped files, by device and inode number (as of stat(2)), by whether the file is
+/// written through memory, and by name: a file server may give two files one number.
+type Mapped = BTreeMap<(u64, u64, bool, Vec<u8>), Vec<u8>>;
 
 /// The open file through which a process has POSIX locks on a mapped one, as SQLite has on its index. A further open file
 /// would keep the guest from a wide lock (`wide_locks.rs`).
@@ -216,7 +216,9 @@ fn locked_as(view: &HomeView, files: &FilesImage, mapped: &Path) -> Option<Owned
             && linux::file_identity::of(mapped).is_ok_and(|it| (it.dev, it.ino) == (file.stat.0, file.stat.1))
     };
     match files.files.iter().find(suits)?.kind {
-        FileKind::Foreign { handle } => view.handle_file(handle),
+        FileKind::Foreign { handle } => {
+            view.handle_file(handle).filter(|file| !view.has_server(file.as_fd()))
+        }
         _ => None,
     }
 }
@@ -244,7 +246,7 @@ fn carry_mapped(
             MoveError::Failed(format!("the mapped file {name} cannot be opened for the guest: {error}"))
         };
         let found = linux::file_identity::of_mapped(pid, (start, end)).map_err(failed)?;
-        let key = (found.dev, found.ino, writes);
+        let key = (found.dev, found.ino, writes, file.path.clone());
         let path = match known.get(&key) {
             Some(path) => path.clone(),
             None => {

@@ -6,6 +6,7 @@ use super::{Home, MoveError};
 use checkpoint::deputy;
 use checkpoint::image::ProcessImage;
 use checkpoint::tracee::{Call, Tracee};
+use linux::file_handle;
 use linux::statx::statx_fd;
 use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd};
@@ -42,6 +43,8 @@ fn is_in(pid: i32, directory: &OwnedFd) -> bool {
     let own = File::options().read(true).custom_flags(libc::O_PATH).open(format!("/proc/{pid}/cwd"));
     let found = |file: &dyn AsFd| statx_fd(file.as_fd(), libc::AT_STATX_DONT_SYNC).ok();
     let same = |own: File| {
+        // A file server may give two directories one number.
+        (file_handle::of(own.as_fd()).ok() == file_handle::of(directory.as_fd()).ok()).then_some(())?;
         let (own, other) = (found(&own)?, found(directory)?);
         let is_same = |a: &libc::statx, b: &libc::statx| {
             let identity = |st: &libc::statx| (st.stx_mnt_id, st.stx_dev_major, st.stx_dev_minor, st.stx_ino);
