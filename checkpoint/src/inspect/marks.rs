@@ -144,8 +144,12 @@ pub fn compare(mark: &FileMark) -> Change {
     }
     let more = found.len() - mark.size;
     if mark.samples.is_empty() && mark.size > 0 {
-        // Without samples, only the length tells.
-        return if is_same && more > 0 { Change::Grown(more) } else { Change::Other };
+        // Without samples, only the attributes tell. A disk may get another number at each boot.
+        return match found.ino() == mark.id.1 {
+            true if is_unwritten => Change::None,
+            true if more > 0 => Change::Grown(more),
+            _ => Change::Other,
+        };
     }
     let is_as_it_was = mark.samples.is_empty()
         || open_quietly(&mark.path).is_ok_and(|file| mark.samples.iter().all(|part| has_part(&file, part)));

@@ -140,12 +140,15 @@ pub(crate) fn is_watched(path: &[u8], watch: &WatchImage) -> bool {
     path.first() == Some(&b'/') && open().is_ok_and(|file| is_watched_file(file.as_fd(), watch))
 }
 
-/// Whether an open file is the watched one. Only their handles tell the files of two subvolumes apart.
+/// Whether an open file is the watched one. Its handle tells subvolumes apart, and lasts if its disk gets another number.
 fn is_watched_file(file: BorrowedFd<'_>, watch: &WatchImage) -> bool {
-    let is_twin =
-        || file_handle::of(file).is_ok_and(|it| it.kind() == watch.handle.0 && it.bytes() != watch.handle.1);
-    nix::sys::stat::fstat(file)
-        .is_ok_and(|it| is_same(watch, it.st_dev, it.st_ino) && (it.st_dev == watch.dev || !is_twin()))
+    let Ok(found) = nix::sys::stat::fstat(file) else { return false };
+    match file_handle::of(file) {
+        Ok(handle) if found.st_dev != watch.dev && handle.kind() == watch.handle.0 => {
+            found.st_ino == watch.ino && handle.bytes() == watch.handle.1
+        }
+        _ => is_same(watch, found.st_dev, found.st_ino),
+    }
 }
 
 /// For each file system, files or directories on it, through which others are opened by their handles.

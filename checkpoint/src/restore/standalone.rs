@@ -242,10 +242,8 @@ impl FileSource for Here {
             let found = fs::metadata(format!("/proc/{}/fd/{fd}", tracee.pid())).map_err(|source| {
                 RestoreError::File { what: format!("looking at {}", name(file)), source }
             })?;
-            // On overlays and subvolumes `maps` and `stat` name different devices.
-            let same_device =
-                found.dev() == file.dev || libc::major(file.dev) == 0 || libc::major(found.dev()) == 0;
-            let is_right = found.ino() == file.ino && same_device || self.put_back.contains(&file.path);
+            // The device tells nothing: it may change at each boot, and `maps` names another one than `stat` on subvolumes.
+            let is_right = found.ino() == file.ino || self.put_back.contains(&file.path);
             if !(self.how.other_files || is_right) {
                 return Err(RestoreError::Unfit(format!("the mapped file {} has been replaced", name(file))));
             }

@@ -72,3 +72,17 @@ pub fn children(lab: &Lab, count: usize) -> Vec<i64> {
 pub fn node_of(lab: &Lab, pid: i64) -> Option<String> {
     Some(lab.processes("node1").iter().find(|process| process["pid"] == pid)?["node"].as_str()?.into())
 }
+
+/// Runs a program, and saves and restores it at its step `0`. `prefix` stands before each command, and the script `meanwhile` runs in between.
+pub fn save_and_restore(lab: &Lab, prefix: &str, program: &str, meanwhile: &str) {
+    fs::write(lab.srv("node1", "jobs/job.py"), format!("{WAIT}{program}")).expect("written");
+    let start =
+        format!("cd /srv/jobs; {prefix} setsid /usr/bin/python3 job.py >/dev/null 2>&1 & echo $! >pid; wait");
+    let running = lab.start("node1", &start);
+    await_step(lab, "0");
+    lab.sh("node1", &format!("cd /srv/jobs; {prefix} migckpt dump $(cat pid) --to image")).ok();
+    running.end();
+    lab.sh("node1", meanwhile).ok();
+    go_on(lab, "0");
+    lab.sh("node1", &format!("cd /srv/jobs; {prefix} migckpt restore image")).ok();
+}

@@ -1,8 +1,8 @@
-//! Tests jobs on btrfs. Its subvolumes have the same inode numbers, and `/proc` gives them all one device.
+//! Tests jobs on disks whose numbers mislead. The subvolumes of btrfs have the same inode numbers, and `/proc` gives them all one device.
 
 use crate::free_reads::run_in;
 use crate::open_files::SENT;
-use crate::steps::{WAIT, await_step, go_on, lab, start, tour};
+use crate::steps::{WAIT, await_step, go_on, lab, save_and_restore, start, tour};
 use std::fs;
 use systest::lab::Lab;
 use systest::{require_labs, require_linux};
@@ -30,19 +30,6 @@ umount top"#;
 fn limit(lab: &Lab, size: &str) {
     let counts = "cd /srv/jobs; btrfs quota enable b && btrfs quota rescan -w b";
     lab.sh("node1", &format!("{counts} && btrfs qgroup limit {size} b")).ok();
-}
-
-/// Runs a program, and saves and restores it at its step `0`. `prefix` stands before each command.
-fn save_and_restore(lab: &Lab, prefix: &str, program: &str) {
-    fs::write(lab.srv("node1", "jobs/job.py"), format!("{WAIT}{program}")).expect("written");
-    let start =
-        format!("cd /srv/jobs; {prefix} setsid /usr/bin/python3 job.py >/dev/null 2>&1 & echo $! >pid; wait");
-    let running = lab.start("node1", &start);
-    await_step(lab, "0");
-    lab.sh("node1", &format!("cd /srv/jobs; {prefix} migckpt dump $(cat pid) --to image")).ok();
-    running.end();
-    go_on(lab, "0");
-    lab.sh("node1", &format!("cd /srv/jobs; {prefix} migckpt restore image")).ok();
 }
 
 #[test]
@@ -153,7 +140,7 @@ wait("0")
 for name, number in watches.items(): os.utime(name); assert struct.pack("i", number) in os.read(events, 999)[-16:-12]
 "#;
     let Some(lab) = with_twins() else { return };
-    save_and_restore(&lab, "", WATCHES);
+    save_and_restore(&lab, "", WATCHES, "true");
 }
 
 #[test]
@@ -170,7 +157,12 @@ assert [os.read(file, 2) for file in files] == [b"aa", b"bb"]
     let Some(lab) = with_twins() else { return };
     let user = lab.user();
     lab.sh("node1", &format!("chown {user}:$(id -g {user}) /srv/jobs/[ab]/3")).ok();
-    save_and_restore(&lab, &format!("setpriv --reuid {user} --regid $(id -g {user}) --clear-groups"), MAPS);
+    save_and_restore(
+        &lab,
+        &format!("setpriv --reuid {user} --regid $(id -g {user}) --clear-groups"),
+        MAPS,
+        "true",
+    );
 }
 
 #[test]
@@ -182,4 +174,24 @@ assert os.system("btrfs -q subvolume snapshot a a/saved") == 0 and open("a/saved
 "#;
     let Some(lab) = with_twins() else { return };
     run_in(&lab, SAVES, &["node2", "node3"]);
+}
+
+#[test]
+fn an_image_opens_when_its_disk_has_got_another_number() {
+    require_labs!();
+    // A dump takes no samples of the files of a program that hears of reads.
+    const USES: &str = r#"
+import ctypes, mmap, struct
+log = open("d/log", "w+b", 0); log.write(b"text"); memory = mmap.mmap(log.fileno(), 0, mmap.MAP_PRIVATE)
+libc = ctypes.CDLL(None); events = libc.inotify_init(); libc.inotify_add_watch(events, b"d/folder", 0x101)
+wait("0"); open("d/folder/new", "w")
+assert memory[:] == b"text" and struct.unpack_from("2i", os.read(events, 99)) == (1, 0x100)
+"#;
+    let lab = lab();
+    let disk = "cd /srv/jobs; mkdir d; mkfs.ext4 -q disk 8M && mount -o loop disk d && mkdir -m 777 d/folder";
+    if lab.sh("node1", disk).status != 0 {
+        return skips::skip_this("needs loop devices");
+    }
+    let reboot = "cd /srv/jobs; mount -o remount,ro d && cp disk same && mount -o loop same d";
+    save_and_restore(&lab, "", USES, reboot);
 }
