@@ -276,8 +276,10 @@ fn run_as_let_in(call: &mut Call<'_>, body: Body) -> Answer<Done> {
 }
 
 fn run(call: &mut Call<'_>, body: Body) -> Answer<Done> {
-    let noting = journal::before(call, body.reader())?;
-    let done = dispatch(call, body);
+    let mut noting = journal::before(call, body.reader())?;
+    let removed =
+        noting.as_mut().filter(|_| call.header.opcode == op::UNLINK).and_then(|noting| noting.remove_aside());
+    let done = if removed.is_some() { Ok(Done::Reply) } else { dispatch(call, body) };
     noting.into_iter().for_each(|noting| noting.after(done.is_ok()));
     done
 }

@@ -39,6 +39,8 @@ struct Generation {
     /// The file comes first, and so is closed before the descriptors that its entries name.
     writer: Writer,
     places: Vec<OwnedFd>,
+    /// The files of which the checkpoint or the generation holds descriptors.
+    held: HashSet<FileId>,
     notes: usize,
     changed: Vec<Changed>,
     /// Numbers of changed files. `None`: the file was made in this generation, and needs no notes.
@@ -157,15 +159,16 @@ impl HomeView {
         self.shared.journal.lock().recorder = Some(recorder);
     }
 
-    /// Marks the present state of home's files: changes go to this new generation from now on.
-    pub fn mark(&self, writer: Writer) {
+    /// Marks the present state of home's files: changes go to this new generation from now on. `held`: the files that the
+    /// checkpoint holds.
+    pub fn mark(&self, writer: Writer, held: HashSet<FileId>) {
         let mut state = self.shared.journal.lock();
         if state.generations.len() == MOST_GENERATIONS {
             state.give_up(&io::Error::other("too many checkpoints have failed since"));
         }
         state.write(|last| last.lead_to(&writer));
         let (places, changed, numbers) = Default::default();
-        state.generations.push(Generation { writer, places, notes: 0, changed, numbers });
+        state.generations.push(Generation { writer, places, held, notes: 0, changed, numbers });
         self.shared.journal.is_kept.store(true, Ordering::Release);
     }
 

@@ -9,7 +9,7 @@ use crate::positions::WRITES_AT;
 use checkpoint::ranges::{self, Ranges};
 use checkpoint::series::journal::{Attributes, Contents, Entry, MOST_BYTES, Note, Touched, Undo, Version};
 use nix::errno::Errno;
-use nix::fcntl::{FallocateFlags, FcntlArg, OFlag, fcntl, openat, readlinkat};
+use nix::fcntl::{AT_FDCWD, FallocateFlags, FcntlArg, OFlag, fcntl, openat, readlinkat, renameat};
 use nix::sys::stat::Mode;
 
 use std::ffi::{OsStr, OsString};
@@ -68,6 +68,8 @@ pub struct Noting<'a> {
     has_pending: bool,
     /// The name that is being made, and whether its file is new.
     made: Option<(Name, bool)>,
+    /// The name that is being removed, if a checkpoint holds its file.
+    held: Option<Name>,
     /// The file that is being changed, and its number.
     touched: Option<(NodeFd, usize)>,
 }
@@ -85,7 +87,8 @@ pub fn before<'a>(call: &mut Call<'a>, body: Reader<'_>) -> Answer<Option<Noting
     };
     call.assume()?;
     let person = (call.header.uid, call.header.gid);
-    let mut noting = Noting { shared, state, person, has_pending: false, made: None, touched: None };
+    let mut noting =
+        Noting { shared, state, person, has_pending: false, made: None, held: None, touched: None };
     match noting.note(change).and_then(|()| noting.generation().writer.flush()) {
         Ok(()) => Ok(Some(noting)),
         Err(error) => {
@@ -232,7 +235,15 @@ impl Noting<'_> {
             Change::Remove(name) => {
                 let Some(file) = name.open() else { return Ok(()) };
                 self.add(Entry::Takes(self.path_to(&name)?, file.1.id), &[])?;
-                self.note_removal(&name, file)
+                let (id, is_regular) = (file.1.id, file.1.kind() == libc::S_IFREG);
+                self.note_removal(&name, file)?;
+                self.held = self
+                    .state
+                    .generations
+                    .iter()
+                    .any(|one| is_regular && one.held.contains(&id))
+                    .then_some(name);
+                Ok(())
             }
             Change::Rename { from, to, exchanges } => {
                 let (Some((_, moved)), other) = (from.open(), to.open()) else { return Ok(()) };
@@ -278,7 +289,7 @@ impl Noting<'_> {
         if (is_given || path.as_ref().is_some_and(is_lost))
             && self.generation().changed[number].touched.place.is_none()
         {
-            let place = self.keep(self.shared.reopen(&file, OFlag::O_PATH)?);
+            let place = self.keep(self.shared.reopen(&file, OFlag::O_PATH)?, &found);
             self.generation().changed[number].touched.place = Some(place);
         }
         self.tell_touched(number)?;
@@ -312,7 +323,8 @@ impl Noting<'_> {
     }
 
     /// Keeps a descriptor that an entry is to name.
-    fn keep(&mut self, place: OwnedFd) -> RawFd {
+    fn keep(&mut self, place: OwnedFd, found: &Attributes) -> RawFd {
+        self.generation().held.insert(found.id);
         let number = place.as_raw_fd();
         self.generation().places.push(place);
         number
@@ -348,12 +360,28 @@ impl Noting<'_> {
                 let is_small = found.links == 1 && found.size <= MOST_BYTES;
                 match is_small.then(|| self.open_to_read(&place)) {
                     Some(Ok(source)) => (Contents::Bytes, read_part(&source, (0, found.size))?),
-                    _ => (Contents::Place(self.keep(place)), Vec::new()),
+                    _ => (Contents::Place(self.keep(place, &found)), Vec::new()),
                 }
             }
             _ => (Contents::Bytes, Vec::new()),
         };
         self.add(Entry::Pending(self.of_name(name, Undo::Make(found, contents))?), &bytes)
+    }
+
+    /// Makes the removal of a file on NFS that a checkpoint holds. `None`: nothing was done.
+    ///
+    /// Such a file stays as `.nfs…` where it is removed, and the job could not remove its folder. So it is removed beside the journal.
+    pub fn remove_aside(&mut self) -> Option<()> {
+        let Name(folder, name) = self.held.take()?;
+        self.shared.devices.find(folder.as_fd()).ok().filter(|found| found.device.is_nfs)?;
+        let journal = self.generation().writer.descriptor().to_string();
+        let aside = PathBuf::from(readlinkat(&self.shared.descriptors, journal.as_str()).ok()?)
+            .with_file_name(".removed");
+        renameat(&folder, &name, AT_FDCWD, &aside).ok()?;
+        if let Err(error) = std::fs::remove_file(&aside) {
+            tracing::warn!(?aside, %error, "a file that a guest has removed stays");
+        }
+        Some(())
     }
 
     /// Ends the request.

@@ -421,7 +421,7 @@ impl Marking {
         let mut state = self.lock();
         if let Some(generation) = state.generation.take() {
             state.journal = Some(generation.descriptor());
-            view.mark(generation);
+            view.mark(generation, pins.as_ref().map(Pins::ids).unwrap_or_default());
         }
         state.pins = Some(pins);
     }
