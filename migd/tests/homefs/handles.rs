@@ -404,3 +404,27 @@ fn more_nodes_than_descriptors() {
         assert_eq!(text, "01\n");
     });
 }
+
+#[test]
+fn a_request_keeps_its_descriptor_while_others_are_closed() {
+    in_own_process!();
+    with_dir(|m, dir| {
+        let work = |name: &str| {
+            let (path, link) = (m.path(dir.join(name)), m.path(dir.join(format!("{name}-link"))));
+            fs::write(dir.join(name), name).expect("written");
+            // A chmod(2) of the wrong file could harm the machine.
+            for _ in 0..300 {
+                fs::hard_link(&path, &link).expect("link");
+                assert_eq!(fs::read_to_string(&link).expect("read"), name);
+                fs::remove_file(&link).expect("removed");
+            }
+        };
+        std::thread::scope(|scope| {
+            let workers = ["a", "b", "c"].map(|name| scope.spawn(move || work(name)));
+            while !workers.iter().all(|worker| worker.is_finished()) {
+                m.home.close_nodes();
+                std::thread::sleep(std::time::Duration::from_micros(20));
+            }
+        });
+    });
+}

@@ -75,7 +75,9 @@ pub(super) fn setattr(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
         if valid & fattr::FH != 0 {
             nix::unistd::ftruncate(&call.shared.handles.get(handle)?.file, size)?;
         } else {
-            files::outwait_deputy(|| nix::unistd::truncate(path(&node)?.as_c_str(), size))?;
+            files::outwait_deputy(|| {
+                by_path(&node, |path| Ok(nix::unistd::truncate(path.as_c_str(), size)?))
+            })?;
         }
     }
     if valid & (fattr::ATIME | fattr::MTIME) != 0 {
@@ -208,9 +210,10 @@ pub(super) fn check_access(call: &mut Call<'_>, node: &Node, mask: AccessFlags) 
     nix::unistd::faccessat(call.shared.descriptors.as_fd(), name.as_str(), mask, AtFlags::AT_EACCESS)
 }
 
-/// A path of the node, for calls that take no descriptor.
-fn path(node: &Node) -> Answer<CString> {
-    CString::new(format!("/proc/self/fd/{}", number(node.fd()?))).map_err(|_| Errno::EINVAL)
+/// Makes a call that takes no descriptor, with a path of the node.
+fn by_path<T>(node: &Node, call: impl FnOnce(&CString) -> std::io::Result<T>) -> Answer<T> {
+    let name = number(node.fd()?);
+    call(&CString::new(format!("/proc/self/fd/{}", name.as_str())).map_err(|_| Errno::EINVAL)?).map_err(errno)
 }
 
 fn errno(error: std::io::Error) -> Errno {
@@ -223,7 +226,7 @@ pub(super) fn setxattr(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     let name = CString::new(r.string()?).map_err(|_| Errno::EINVAL)?;
     let value = r.bytes(size)?;
     call.assume()?;
-    xattr::set(&path(&node)?, &name, value, flags as i32).map_err(errno)
+    by_path(&node, |path| xattr::set(path, &name, value, flags as i32))
 }
 
 pub(super) fn getxattr(call: &mut Call<'_>, node: &Node, mut r: Reader<'_>) -> Answer<()> {
@@ -231,15 +234,13 @@ pub(super) fn getxattr(call: &mut Call<'_>, node: &Node, mut r: Reader<'_>) -> A
     r.u32()?;
     let name = CString::new(r.string()?).map_err(|_| Errno::EINVAL)?;
     call.assume()?;
-    let path = path(node)?;
-    answer_sized(call, size, |out| xattr::get(&path, &name, out).map_err(errno))
+    answer_sized(call, size, |out| by_path(node, |path| xattr::get(path, &name, out)))
 }
 
 pub(super) fn listxattr(call: &mut Call<'_>, node: &Node, mut r: Reader<'_>) -> Answer<()> {
     let size = r.u32()? as usize;
     call.assume()?;
-    let path = path(node)?;
-    answer_sized(call, size, |out| xattr::list(&path, out).map_err(errno))
+    answer_sized(call, size, |out| by_path(node, |path| xattr::list(path, out)))
 }
 
 /// Answers a request for an extended attribute or for the list of them. A size of 0 asks for the length only (`struct
@@ -265,5 +266,5 @@ pub(super) fn removexattr(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> 
     let node = call.shared.nodes.get(call.header.nodeid)?;
     let name = CString::new(r.string()?).map_err(|_| Errno::EINVAL)?;
     call.assume()?;
-    xattr::remove(&path(&node)?, &name).map_err(errno)
+    by_path(&node, |path| xattr::remove(path, &name))
 }

@@ -533,10 +533,22 @@ impl Shared {
     }
 }
 
-/// The descriptor's name in `/proc/self/fd`.
-fn number(fd: impl AsFd) -> String {
+/// A descriptor's name in `/proc/self/fd`. It holds the descriptor: another thread may close that of a node which nobody holds
+/// ([`fd_cache`]), and its number then leads to any other file.
+struct Number<F> {
+    name: String,
+    _held: F,
+}
+
+impl<F> Number<F> {
+    fn as_str(&self) -> &str {
+        &self.name
+    }
+}
+
+fn number<F: AsFd>(fd: F) -> Number<F> {
     use std::os::fd::AsRawFd;
-    fd.as_fd().as_raw_fd().to_string()
+    Number { name: fd.as_fd().as_raw_fd().to_string(), _held: fd }
 }
 
 /// A request that is being done.
