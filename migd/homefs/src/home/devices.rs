@@ -107,9 +107,9 @@ pub struct Device {
 /// The kinds of autofs (Documentation/filesystems/autofs.rst).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Autofs {
-    /// Its root is a trigger.
+    /// The root of the mount is a trigger.
     Direct,
-    /// The folders in its root are.
+    /// The folders in the root of the mount are triggers.
     Indirect,
 }
 

@@ -34,7 +34,7 @@ pub struct Keeper {
     mounts: Mutex<HashMap<u64, Option<Arc<OwnedFd>>>>,
     /// The nodes whose descriptors are open.
     open: Mutex<HashSet<u64>>,
-    /// Those among them that are brief, and have not been tried yet.
+    /// The nodes with brief descriptors that nobody has tried to close yet.
     brief: Mutex<Vec<u64>>,
     closing: Mutex<()>,
     clock: AtomicU64,
