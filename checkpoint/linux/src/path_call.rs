@@ -88,6 +88,23 @@ impl PathCall {
     }
 }
 
+/// The paths of the call in which a thread waits for the caller, as the program has written them.
+pub fn named_paths(tid: i32) -> Vec<Vec<u8>> {
+    let Some((number, arguments)) = proc::call_of_asker(tid) else { return Vec::new() };
+    let places: &[usize] = match number {
+        libc::SYS_rename | libc::SYS_link => &[0, 1],
+        libc::SYS_renameat | libc::SYS_renameat2 | libc::SYS_linkat => &[1, 3],
+        libc::SYS_execve | libc::SYS_lchown | libc::SYS_setxattr | libc::SYS_lsetxattr => &[0],
+        libc::SYS_getxattr | libc::SYS_lgetxattr | libc::SYS_listxattr | libc::SYS_llistxattr => &[0],
+        libc::SYS_execveat | libc::SYS_utimensat => &[1],
+        _ => match form(number) {
+            Some((_, place, _)) => &[place],
+            None => &[],
+        },
+    };
+    places.iter().filter_map(|place| string_at(tid, arguments[*place])).collect()
+}
+
 /// The path at an address in a thread's memory, from the thread's root. A relative path begins at the `directory` that
 /// is open under this number, or at the working directory.
 pub fn path_at(tid: i32, directory: Option<i32>, at: u64) -> Option<PathBuf> {

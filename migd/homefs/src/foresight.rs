@@ -180,12 +180,14 @@ pub fn questions(r: &mut Reader<'_>) -> Answer<Vec<Asked>> {
     all.map(|_| Ok((r.u32()?, counted(r)?.to_vec()))).collect()
 }
 
-fn put_counted(out: &mut Reply, bytes: &[u8]) {
+/// Writes bytes, behind their number.
+pub fn put_counted(out: &mut Reply, bytes: &[u8]) {
     out.u32(bytes.len() as u32);
     out.bytes(bytes);
 }
 
-fn counted<'a>(r: &mut Reader<'a>) -> Answer<&'a [u8]> {
+/// Reads such bytes.
+pub fn counted<'a>(r: &mut Reader<'a>) -> Answer<&'a [u8]> {
     let length = r.u32()?;
     r.bytes(length as usize)
 }

@@ -42,6 +42,7 @@ mod appends;
 mod automounts;
 mod digests;
 mod foresight;
+mod glimpse;
 pub mod home;
 mod home_stat;
 pub mod host;

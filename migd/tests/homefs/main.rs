@@ -20,6 +20,7 @@ macro_rules! in_own_process {
 mod changes;
 mod figures;
 mod frames;
+mod glimpses;
 mod handles;
 mod jobcontrol;
 mod leases;

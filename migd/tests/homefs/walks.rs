@@ -146,7 +146,7 @@ fn removed_files_that_nobody_asked_for_are_given_back(m: &Mounted) {
     until("all but the first are closed", || held() <= 1);
 }
 
-fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+pub fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     let begun = Instant::now();
     while !is_so() {
         assert!(begun.elapsed() < Duration::from_secs(60), "{what}");

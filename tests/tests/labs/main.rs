@@ -52,6 +52,7 @@ mod new_programs;
 mod older_kernels;
 mod open_files;
 mod order;
+mod overlays;
 mod owners;
 mod package;
 mod page;

@@ -13,7 +13,7 @@ use nix::unistd::{AccessFlags, Gid, Uid};
 
 use super::devices::{Found, Shown, put_attr};
 use super::nodes::{Body, Node};
-use super::{Brings, Call, delegations, files, names, number, places};
+use super::{Brings, Call, delegations, early_changes, files, names, number, places};
 use crate::abi::{Answer, FRESH, OWNED, Reader, Reply, TOKEN_DIR_ID, fattr};
 use crate::home_stat::{self, HomeStat};
 
@@ -114,7 +114,8 @@ pub(super) fn setattr(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
 /// Whether only the rights of their callers decide about changes of files on the node's disk (`host/changers.rs`).
 fn takes_changes(node: &Node) -> bool {
     let disk = || nix::sys::statvfs::fstatvfs(node.fd()?);
-    node.device.is_some_and(|device| device.takes_writes()) && disk().is_ok_and(|disk| files::has_room(&disk))
+    node.device.is_some_and(|device| device.takes_writes())
+        && disk().is_ok_and(|disk| early_changes::has_room(&disk))
 }
 
 pub(super) fn statx(call: &mut Call<'_>, r: Reader<'_>) -> Answer<()> {

@@ -72,6 +72,7 @@ impl Looks {
         super::loans::attend(shared);
         self.turns += 1;
         super::removed::free(shared, self.turns);
+        shared.leases.find_silent_changes(shared, self.turns);
         let _looking = shared.looking.lock().unwrap_or_else(PoisonError::into_inner);
         // A file that a guest closes meanwhile must not stay open: its locks end with it.
         let mut changed: Vec<Weak<Handle>> = shared.handles.regular().iter().map(Arc::downgrade).collect();

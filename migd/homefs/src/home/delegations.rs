@@ -21,7 +21,7 @@ use nix::sys::fanotify::MaskFlags;
 use nix::sys::stat::fstatat;
 
 use super::devices::Found;
-use super::files::may_change_ahead;
+use super::early_changes::may_change_ahead;
 use super::nodes::Node;
 use super::{Call, Shared, early_opens, listings, watch_limit};
 use crate::abi::{

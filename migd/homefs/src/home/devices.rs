@@ -70,9 +70,12 @@ const TELLING_AT_ONCE: [i64; 3] = [0xef53, 0x5846_5342, 0x9123_683e];
 const TELLING_WRITES: [i64; 8] =
     [0x794c_7630, 0x2fc1_2fc1, 0xca45_1a4e, 0x8584_58f6, 0x6969, 0x00c3_6400, 0x4750_4653, 0x0bd0_0bd0];
 
-/// File systems that only this node changes: ext2 to ext4, xfs, btrfs, tmpfs, overlayfs, f2fs, squashfs.
-const CHANGED_ONLY_HERE: [i64; 7] =
-    [0xef53, 0x5846_5342, 0x9123_683e, 0x0102_1994, 0x794c_7630, 0xf2f5_2010, 0x7371_7368];
+/// File systems that only this node changes: ext2 to ext4, xfs, btrfs, tmpfs, overlayfs, f2fs, squashfs, zfs.
+const CHANGED_ONLY_HERE: [i64; 8] =
+    [0xef53, 0x5846_5342, 0x9123_683e, 0x0102_1994, 0x794c_7630, 0xf2f5_2010, 0x7371_7368, 0x2fc1_2fc1];
+
+/// The upper half of the inode numbers of `.zfs` and of the folders in it (`ZFSCTL_INO_ROOT`), where snapshots come and go without an event.
+const OF_SNAPSHOTS: u64 = 0xffff;
 
 /// A file system, as far as serving its files goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,6 +93,8 @@ pub struct Device {
     pub tells_writes: bool,
     /// The file system is a client of NFS.
     pub is_nfs: bool,
+    /// The file system is a dataset of ZFS.
+    pub is_zfs: bool,
     /// No other machine changes the files, so inotify(7) tells of every change.
     pub changes_only_here: bool,
     /// Attributes of the files are known without asking a server.
@@ -98,6 +103,8 @@ pub struct Device {
     autofs: Option<Autofs>,
     /// Users may have limits there (quotas).
     limits_users: bool,
+    /// Each write is to be on the disk when it returns (`mount -o sync`, and `noac` of NFS).
+    is_synchronous: bool,
     /// The mount is a home file system of migd itself, which must not be entered.
     refused: bool,
     /// The only user whom the file system lets in: not even root may enter.
@@ -124,9 +131,20 @@ impl Device {
         self.changes_only_here && self.local && !self.tells_changes
     }
 
-    /// Whether a write can only fail because the disk is full, or broken.
+    /// Whether a write may be answered early, as it can only fail because the disk is full, or broken.
     pub fn takes_writes(&self) -> bool {
-        !self.writes_at_close() && !self.limits_users
+        !self.writes_at_close() && !self.limits_users && !self.is_synchronous
+    }
+
+    /// Whether writes may be answered early because close(2) waits for home, and reports their failure: on NFS and overlayfs. Elsewhere
+    /// each write may wait for a server, and an early one would hold up the whole job meanwhile.
+    pub fn reports_at_close(&self) -> bool {
+        (self.is_nfs || self.changes_only_here && !self.local) && !self.is_synchronous
+    }
+
+    /// Whether root can change watched files without an event: by `zfs rollback` or `zfs receive`, or in the layers of an overlay.
+    pub fn hides_some_changes(&self) -> bool {
+        self.changes_only_here && (self.is_zfs || !self.local)
     }
 
     /// A number that tells the file systems and subvolumes of a job apart.
@@ -255,7 +273,8 @@ impl Devices {
             }
             st => (st?, None),
         };
-        let device = self.device(&st, fd, only)?;
+        let mut device = self.device(&st, fd, only)?;
+        device.changes_only_here &= !device.is_zfs || st.stx_ino >> 32 != OF_SNAPSHOTS;
         if device.refused {
             return Err(Errno::EACCES);
         }
@@ -287,9 +306,9 @@ impl Devices {
         let kind = if refused { Kind::default() } else { classify(fd, &name)? };
         let limits_users =
             limits_users(&options) || kind.cached && kind.local && linux::quota::is_enforced(fd);
-        let is_indirect = options.split(|byte| *byte == b',').any(|option| option == b"indirect");
+        let has = |wanted: &[u8]| options.split(|byte| *byte == b',').any(|option| option == wanted);
         let autofs =
-            (name == b"autofs").then_some(if is_indirect { Autofs::Indirect } else { Autofs::Direct });
+            (name == b"autofs").then_some(if has(b"indirect") { Autofs::Indirect } else { Autofs::Direct });
         let mut state = self.lock();
         if state.mounts.len() >= MAX_MOUNTS {
             state.mounts.clear();
@@ -307,7 +326,9 @@ impl Devices {
             is_nfs,
             changes_only_here,
             local,
+            is_zfs: name == b"zfs",
             limits_users,
+            is_synchronous: has(b"sync"),
             autofs,
             refused,
             only,

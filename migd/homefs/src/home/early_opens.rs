@@ -46,7 +46,7 @@ pub(super) fn file(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     let (file, opened) = open(call, &node, flags)?;
     node.seen.forget();
     let handle = files::new_handle(id, file, true, flags, node.device);
-    if opened.is_ok() && files::may_change_ahead(call, node.device, &handle, flags) {
+    if opened.is_ok() && super::early_changes::may_change_ahead(call, node.device, &handle, flags) {
         call.brings.marks |= OWNED;
     }
     call.shared.handles.add_reserved(call.connection.id, handle).and(opened)

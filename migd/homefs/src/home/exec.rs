@@ -7,6 +7,7 @@ use std::sync::{Arc, PoisonError};
 use linux::rights::assume_own;
 use nix::errno::Errno;
 
+use super::glimpses::Glimpse;
 use super::leases::Ticket;
 use super::thread::{Thread, Wait};
 use super::{Brings, Call, Connection, Done, Shared, attributes, directories, files, names, places, streams};
@@ -15,6 +16,7 @@ use crate::abi::{
     Answer, IN_HEADER, InHeader, NOTIFY_CROWDED, ROOT_ID, Reader, Reply, SAME, TOKEN_DIR_ID, bare_reply, op,
 };
 use crate::foresight::{Part, Wish};
+use crate::glimpse::{GLIMPSE, Wanted};
 
 /// A request that has been taken in, and has yet to be done. That may take long.
 #[must_use = "a guest waits for the answer"]
@@ -26,6 +28,7 @@ pub struct Work {
     wait: Option<Arc<Wait>>,
     /// The answers that are to come before this one.
     wish: Option<Wish>,
+    wanted: Option<Wanted>,
     _counted: Arc<()>,
 }
 
@@ -45,7 +48,7 @@ impl Work {
             wait
         });
         let (shared, _counted) = (Arc::clone(shared), Arc::clone(&connection.works));
-        Work { shared, connection, header, frame: frame.to_vec(), wait, wish: None, _counted }
+        Work { shared, connection, header, frame: frame.to_vec(), wait, wish: None, wanted: None, _counted }
     }
 
     /// Takes in a wish, with the request that is wrapped in it.
@@ -56,12 +59,13 @@ impl Work {
         frame: &[u8],
     ) -> Answer<Work> {
         let mut r = Reader(&frame[IN_HEADER..]);
-        let wish = match header.opcode {
-            op::FORESEE => Some(Wish::read(&mut r)?),
-            _ => r.bytes(12).map(|_| None)?,
+        let (wish, wanted) = match header.opcode {
+            op::FORESEE => (Some(Wish::read(&mut r)?), None),
+            GLIMPSE => (None, Some(Wanted::read(&mut r)?)),
+            _ => r.bytes(12).map(|_| (None, None))?,
         };
         let (header, frame) = InHeader::parse(r.0).map_or((header, frame), |(inner, _)| (inner, r.0));
-        Ok(Work { wish, ..Work::new(shared, connection, header, frame) })
+        Ok(Work { wish, wanted, ..Work::new(shared, connection, header, frame) })
     }
 
     /// Gives the request to a worker. If too many requests wait already, this call waits too.
@@ -91,7 +95,7 @@ impl Work {
     }
 
     fn run(self, thread: &mut Thread) {
-        let Work { shared, connection, header, frame, wait, wish, _counted } = self;
+        let Work { shared, connection, header, frame, wait, wish, wanted, _counted } = self;
         let (shared, connection) = (&shared, &connection);
         if shared.nodes.are_crowded() {
             shared.tell_hosts(Reply::empty().finish_notification(NOTIFY_CROWDED));
@@ -103,7 +107,7 @@ impl Work {
             held = foresee(&mut call, wish, &frame[IN_HEADER..]);
         }
         if header.opcode != op::FORESEE {
-            answer(shared, connection, header, frame, wait, thread);
+            answer(shared, connection, header, frame, wait, wanted, thread);
         }
         held.into_iter().for_each(|node| shared.nodes.forget(connection.id, node, 1));
     }
@@ -145,6 +149,7 @@ fn answer(
     header: InHeader,
     frame: Vec<u8>,
     wait: Option<Arc<Wait>>,
+    wanted: Option<Wanted>,
     thread: &mut Thread,
 ) {
     let ticket = match places::is_led(shared, connection, &header) {
@@ -163,7 +168,7 @@ fn answer(
     }
     call.thread.reply.clear();
     let promise = super::late_failures::Promise::of(&header, &frame[IN_HEADER..]);
-    let done = run_as_let_in(&mut call, Body { frame, at: IN_HEADER });
+    let done = run_as_let_in(&mut call, Body { frame, at: IN_HEADER }, wanted);
     if let Some(promise) = promise {
         promise.check(&call, done.as_ref().err().copied());
     }
@@ -262,25 +267,27 @@ fn forget_wait(shared: &Shared, connection: &Connection, header: &InHeader) {
 
 /// Runs a request. Where a file system lets only one user in, the requests of this user are done as him in every
 /// respect.
-fn run_as_let_in(call: &mut Call<'_>, body: Body) -> Answer<Done> {
+fn run_as_let_in(call: &mut Call<'_>, body: Body, wanted: Option<Wanted>) -> Answer<Done> {
     let node = call.shared.nodes.get(call.header.nodeid);
     let only = node.ok().and_then(|node| node.device?.only);
     let (uid, _) = call.shared.identity.squash(call.header.uid, call.header.gid);
     match only.filter(|only| only.uid == uid) {
         Some(only) => {
             call.assume()?;
-            only.act(|| run(call, body)).map_err(|_| Errno::EACCES)?
+            only.act(|| run(call, body, wanted)).map_err(|_| Errno::EACCES)?
         }
-        None => run(call, body),
+        None => run(call, body, wanted),
     }
 }
 
-fn run(call: &mut Call<'_>, body: Body) -> Answer<Done> {
+fn run(call: &mut Call<'_>, body: Body, wanted: Option<Wanted>) -> Answer<Done> {
     let mut noting = journal::before(call, body.reader())?;
     let removed =
         noting.as_mut().filter(|_| call.header.opcode == op::UNLINK).and_then(|noting| noting.remove_aside());
+    let glimpse = Glimpse::begin(call, wanted, body.reader());
     let done = if removed.is_some() { Ok(Done::Reply) } else { dispatch(call, body) };
     noting.into_iter().for_each(|noting| noting.after(done.is_ok()));
+    glimpse.into_iter().for_each(|glimpse| glimpse.finish(call, done));
     done
 }
 

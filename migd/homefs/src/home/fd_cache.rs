@@ -228,12 +228,12 @@ impl Kept {
     }
 
     /// Whether `other`, which has the same inode number on the same mount, is the same file. If it is, and this
-    /// descriptor is closed, `other` takes its place. If it is another file, it comes back. `has_server`: a server gives out the numbers.
-    pub fn is(&self, other: OwnedFd, has_server: bool) -> Result<(), OwnedFd> {
+    /// descriptor is closed, `other` takes its place. If it is another file, it comes back. `reuses`: the number may be given out again.
+    pub fn is(&self, other: OwnedFd, reuses: bool) -> Result<(), OwnedFd> {
         let mut file = self.lock();
         if let Some(open) = &*file {
-            // An open descriptor keeps the number from being used again, but a server does not know of it.
-            return if has_server && is_successor(&other, open) { Err(other) } else { Ok(()) };
+            // An open descriptor keeps the number from being used again, but not by a server, or after a rollback of ZFS.
+            return if reuses && is_successor(&other, open) { Err(other) } else { Ok(()) };
         }
         match self.handle.get() {
             Some(Some(handle)) if file_handle::of(other.as_fd()).is_ok_and(|h| h == *handle) => {

@@ -11,10 +11,10 @@ use linux::rights::assume_own;
 use linux::rw_flags;
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, FcntlArg, OFlag, fcntl, readlinkat};
-use nix::sys::statvfs::{Statvfs, fstatvfs};
 use nix::unistd::{AccessFlags, Whence};
 
 use super::devices::{Device, Found, Shown, put_attr};
+use super::early_changes::{may_change_ahead, may_write_ahead};
 use super::exec::Body as Request;
 use super::handles::{Handle, HandleKind, Kind, Position, STREAM_FLAGS};
 use super::nodes::{Body, Node};
@@ -540,29 +540,9 @@ pub(super) fn write(call: &mut Call<'_>, mut body: Request) -> Answer<Done> {
     }
     call.thread.reply.u32(put as u32);
     let device = call.shared.nodes.get(call.header.nodeid).ok().and_then(|node| node.device);
-    let may_go_ahead = !from_cache && may_change_ahead(call, device, &handle, flags);
+    let may_go_ahead = !from_cache && may_write_ahead(call, device, &handle, flags);
     call.thread.reply.u32(may_go_ahead.into());
     Ok(Done::Reply)
-}
-
-/// Whether the host may answer the next changes of a file before they are made.
-pub(super) fn may_change_ahead(
-    call: &Call<'_>,
-    device: Option<Device>,
-    handle: &Handle,
-    flags: OFlag,
-) -> bool {
-    let waits = flags.intersects(OFlag::O_DSYNC | OFlag::O_SYNC | OFlag::O_DIRECT);
-    !waits
-        && !call.shared.late_failures.has_lost_bytes()
-        && device.is_some_and(|device| device.takes_writes())
-        && fstatvfs(&handle.file).is_ok_and(|disk| has_room(&disk))
-}
-
-/// Whether a disk is far from full.
-pub(super) fn has_room(disk: &Statvfs) -> bool {
-    const ROOM: u64 = 1 << 30;
-    disk.blocks_available().saturating_mul(disk.fragment_size()) >= ROOM
 }
 
 /// Follows the guest's O_APPEND. A FUSE server is not told of fcntl(F_SETFL), but each write says whether O_APPEND is

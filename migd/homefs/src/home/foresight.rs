@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::ffi::CString;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::{Arc, PoisonError};
 
 use linux::dirents;
@@ -31,13 +31,13 @@ const MOST_SIBLINGS: usize = 32;
 /// Contents that a notice has for each file that was asked for, on average, bytes.
 pub const BYTES_FOR_A_FILE: usize = 4 << 10;
 /// Longest list of names that is sent, bytes.
-const LONGEST_LIST: usize = 32 << 10;
+pub const LONGEST_LIST: usize = 32 << 10;
 /// Longest list where a position counts entries, and so means another one after a change. It fits into one READDIR.
 const SHORT_LIST: usize = 4 << 10;
 /// Largest folder whose files are told of in the guest's order, bytes. That is some 100,000 files.
 const LONGEST_SORTED: usize = 4 << 20;
 /// Longest extended attribute that is sent, bytes.
-const LONGEST_ATTRIBUTE: usize = 256;
+pub const LONGEST_ATTRIBUTE: usize = 256;
 
 /// Records about one file or folder, and the handle that they give to the host.
 struct Answers {
@@ -178,13 +178,23 @@ pub(super) fn of_paths(call: &mut Call<'_>, wish: &Wish) {
 }
 
 /// Reads names from a position on, until they take more than `longest` bytes. Returns too whether they are the last ones.
-fn read_list(call: &mut Call<'_>, folder: &Node, position: u64, longest: usize) -> Answer<(Reply, bool)> {
+pub(super) fn read_list(
+    call: &mut Call<'_>,
+    folder: &Node,
+    position: u64,
+    longest: usize,
+) -> Answer<(Reply, bool)> {
     call.assume()?;
     let file = call.shared.reopen(folder.fd()?, OFlag::O_RDONLY | OFlag::O_DIRECTORY)?;
     lseek(&file, position as i64, Whence::SeekSet)?;
+    read_names(file.as_fd(), longest)
+}
+
+/// [`read_list`] for a folder that is open.
+pub(super) fn read_names(folder: BorrowedFd<'_>, longest: usize) -> Answer<(Reply, bool)> {
     let (mut list, mut batch) = (Reply::empty(), [0; 8 << 10]);
     while list.body_len() <= longest {
-        let got = dirents::read(file.as_fd(), &mut batch).map_err(|_| Errno::EIO)?;
+        let got = dirents::read(folder, &mut batch).map_err(|_| Errno::EIO)?;
         if got == 0 {
             return Ok((list, true));
         }

@@ -12,6 +12,7 @@
 
 mod busy_folders;
 mod quiet_files;
+mod silent_changes;
 mod watches;
 
 use std::ffi::CString;
@@ -100,6 +101,8 @@ struct State {
     last_anywhere: u64,
     /// The open files through which watched files are looked at for writers ([`quiet_files`]).
     readers: HashMap<u64, Vec<Weak<Handle>>>,
+    /// The watched files that may have [`silent_changes`], as they were at first.
+    stamps: HashMap<u64, Option<silent_changes::Stamp>>,
     /// An event has ended nothing.
     has_passed_over: bool,
     /// These share the lock under which answers are sent, so that no recall overtakes its grant.
@@ -232,6 +235,12 @@ impl Leases {
     /// Acts on the delegations. No answer is sent meanwhile.
     pub fn with_delegations<T>(&self, act: impl FnOnce(&mut Delegations) -> T) -> T {
         act(&mut self.lock().delegations)
+    }
+
+    /// Runs `act` while home says nothing that [`Shared::said`] has not counted yet.
+    pub fn between_words(&self, act: impl FnOnce()) {
+        let _state = self.lock();
+        act();
     }
 
     /// To be called before a request is done. `None`: its answer is not to be used again.
@@ -552,6 +561,7 @@ impl Leases {
         for &folder in &changed {
             state.busy.remove(&folder);
             state.readers.remove(&folder);
+            state.stamps.remove(&folder);
             if let Some(Watch { descriptor: watch, .. }) = state.watches.remove(&folder)
                 && let Some(numbers) = state.folders.get_mut(&watch)
             {

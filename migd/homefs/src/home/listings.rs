@@ -453,6 +453,12 @@ fn names_in(shared: &Shared, folder: &Node, longest: usize) -> Answer<Reply> {
 /// Whether the folder `above`, in which there is something called `name`, takes capital and small letters for the same.
 /// `EAGAIN`: only a name with letters could tell.
 pub(super) fn folds_case(above: &Node, name: &CStr) -> Answer<bool> {
+    // The root of a dataset has a name that is not in its list either.
+    if above.device.is_some_and(|device| device.is_zfs)
+        && nix::sys::stat::fstatat(above.fd()?, ".zfs", nix::fcntl::AtFlags::AT_SYMLINK_NOFOLLOW).is_ok()
+    {
+        return Ok(true);
+    }
     let swap = |byte: &u8| {
         if byte.is_ascii_lowercase() { byte.to_ascii_uppercase() } else { byte.to_ascii_lowercase() }
     };

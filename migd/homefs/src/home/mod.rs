@@ -8,6 +8,7 @@
 //! | `files`, `directories`, `streams` | open files of the three kinds |
 //! | `job_files` | open files that the shepherd hands over and takes back |
 //! | `new_files` | files that are made as they are opened |
+//! | `early_changes`, `late_failures` | changes that a host answers before they are made |
 //! | `early_opens` | files and folders that a guest takes for open already |
 //! | `mapped`, `sockets` | files that guests write through memory, and files of their sockets |
 //! | `semaphores` | POSIX semaphores that guests share with others |
@@ -19,6 +20,7 @@
 //! | `delegations` | files that only the guests change |
 //! | `loans` | installed files that a host reads from its own disk |
 //! | `foresight`, `tree_walk`, `large_folders`, `trails` | answers that a host gets before it asks |
+//! | `glimpses` | such answers from file systems that cannot be watched |
 //! | `listings` | folders of which a host knows all names |
 //! | `pipe_room` | writes to pipes that a host answers before they are made |
 //! | `previews` | reads of pipes that a host answers before they are made |
@@ -36,12 +38,14 @@ mod changed;
 mod delegations;
 mod devices;
 mod directories;
+mod early_changes;
 mod early_opens;
 mod ends;
 mod exec;
 mod fd_cache;
 mod files;
 mod foresight;
+mod glimpses;
 mod handles;
 mod identity;
 mod job_files;
@@ -359,7 +363,7 @@ impl HomeView {
                 let handles = body.as_chunks().0.iter().map(|handle| u64::from_le_bytes(*handle));
                 handles.for_each(|handle| self.shared.close(&connection, handle));
             }
-            op::FORESEE | op::WITH_NEIGHBOURS => {
+            op::FORESEE | op::WITH_NEIGHBOURS | crate::glimpse::GLIMPSE => {
                 return Work::wished(&self.shared, connection, header, frame).ok();
             }
             _ => return Some(work(connection)),

@@ -10,7 +10,8 @@ use nix::sys::statvfs::fstatvfs;
 use nix::unistd::AccessFlags;
 
 use super::devices::Found;
-use super::files::{has_room, may_change_ahead, new_handle, put_file, put_open, wanted};
+use super::early_changes::{has_room, may_change_ahead};
+use super::files::{new_handle, put_file, put_open, wanted};
 use super::nodes::{Key, Node};
 use super::{Call, attributes, delegations, names};
 use crate::abi::{Answer, NOTIFY_PERMIT, OWNED, Reader, Reply, WANTS_PERMIT, WITH_LATE_DELEGATIONS};

@@ -217,7 +217,7 @@ impl Nodes {
         if let Some(entry) = known.and_then(|id| table.nodes.get_mut(&id))
             && let Body::File(kept) = &entry.node.body
         {
-            match kept.is(fd, entry.node.device.is_some_and(|device| !device.local)) {
+            match kept.is(fd, entry.node.device.is_some_and(|device| !device.local || device.is_zfs)) {
                 Ok(()) => {
                     entry.count(connection);
                     let id = entry.node.id;

@@ -1,8 +1,8 @@
 //! Writes and other changes that are answered before home has made them.
 //!
 //! Home makes them in their order, and before anything that is sent later, so nobody can see that they were answered
-//! early. Home allows it for a file only where there is room, and where no user has a limit. A write that fails all the
-//! same is reported by the next write or fsync(2).
+//! early. Home decides for each file (`home/early_changes.rs`). A write that fails all the same is reported by the next write or
+//! fsync(2), or by a close that waits for home.
 //!
 //! For a pipe, home tells with each answer how many bytes fit (`home/pipe_room.rs`).
 
@@ -104,6 +104,11 @@ impl Ahead {
         self.under_way.load(Ordering::SeqCst) < MOST
     }
 
+    /// Whether home has made all changes.
+    pub fn is_idle(&self) -> bool {
+        self.under_way.load(Ordering::SeqCst) == 0
+    }
+
     /// Notes a change without contents, which is answered before home has made it.
     pub fn change(&self, node: u64) -> Early {
         self.count(&mut self.lock(), node, CHANGE);
@@ -186,7 +191,7 @@ impl Ahead {
         self.lock().failed.remove(&handle)
     }
 
-    /// Forgets a file that is closed. Returns whether its writes could be answered early: its close cannot fail then.
+    /// Forgets a file that is closed. Returns whether its writes could be answered early: a RELEASE has nothing to tell then.
     pub fn close(&self, handle: u64) -> bool {
         let mut state = self.lock();
         state.pipes.remove(&handle);

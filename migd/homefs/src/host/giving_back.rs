@@ -29,6 +29,7 @@ impl HostView {
             self.stale_pages.forget(node);
             self.listings.forget(node);
             self.removals.forget(node);
+            self.glimpses.forget(node);
             self.answers.forget(node, count)
         };
         let one = |node: u64, count: u64| match forgotten(node, count) {
@@ -61,15 +62,20 @@ impl HostView {
         // If home is lost, so are its files.
         let give_back = move || {
             view.close_at_home(files)?;
-            // `struct fuse_batch_forget_in`, and a `struct fuse_forget_one` for each node.
-            nodes.chunks(4096).try_for_each(|some| {
-                view.tell(
-                    op::BATCH_FORGET,
-                    [some.len() as u64].into_iter().chain(some.iter().flat_map(|&node| [node, 1])),
-                )
-            })
+            view.forget_once(&nodes)
         };
         self.closing.soon(Box::new(|| drop(give_back())));
+    }
+
+    /// Has home forget one look-up of each node.
+    pub(super) fn forget_once(&self, nodes: &[u64]) -> io::Result<()> {
+        // `struct fuse_batch_forget_in`, and a `struct fuse_forget_one` for each node.
+        nodes.chunks(4096).try_for_each(|some| {
+            self.tell(
+                op::BATCH_FORGET,
+                [some.len() as u64].into_iter().chain(some.iter().flat_map(|&node| [node, 1])),
+            )
+        })
     }
 
     /// Has the kernel forget all nodes that no guest uses. By itself, it does that only when this node is short of memory.

@@ -117,6 +117,13 @@ impl HostView {
     /// The entries that a request wants, if their list has come ahead.
     fn foreseen_list(&self, request: &ListRequest) -> Option<Vec<u8>> {
         let &ListRequest { ref header, handle, position, size } = request;
+        if position == 0
+            && let Some(entries) = self.glimpsed_list(header, handle)
+        {
+            self.removals.read(header.nodeid, &entries);
+            self.lists().ends_with(handle, &entries);
+            return Some(entries);
+        }
         // A folder that has come with the job may share its position with a process at home.
         (self.knows_folder(header) && self.closed.is_open(handle)).then_some(())?;
         let (entries, is_last) = self.answers.with_list(header, |list| {
@@ -150,6 +157,7 @@ impl HostView {
             reply.bytes(&left[..entry.size()]);
             (left, position) = (&left[entry.size()..], entry.next);
         }
+        self.glimpses.listed(header.nodeid, request.position, &entries[..entries.len() - left.len()]);
         match left {
             [] => self.lists().rests.remove(&header.nodeid),
             _ => self.lists().rests.insert(header.nodeid, Rest { handle, position, entries: left.to_vec() }),

@@ -25,6 +25,8 @@ mod free_reads;
 mod fresh;
 mod gates;
 mod giving_back;
+mod glimpses;
+mod guesses;
 mod init;
 mod killed;
 mod libraries;
@@ -321,6 +323,7 @@ pub struct HostView {
     tree_walk: Mutex<tree_walk::TreeWalk>,
     libraries: Mutex<Option<libraries::Libraries>>,
     picks: Mutex<picks::Picks>,
+    glimpses: glimpses::Glimpses,
     attention: attention::Attention,
     /// Every request is refused.
     refusing: AtomicBool,
@@ -409,6 +412,7 @@ impl HostView {
             tree_walk: Mutex::default(),
             libraries: Mutex::default(),
             picks: Mutex::default(),
+            glimpses: Default::default(),
             attention: Default::default(),
             refusing: AtomicBool::new(false),
             stopping: AtomicBool::new(false),

@@ -12,6 +12,7 @@ use super::delegated::Moment;
 use super::{HostView, Request, Table};
 use crate::abi::{self, OutHeader, Reader, fopen, op};
 use crate::automounts;
+use crate::glimpse::NOTIFY_GLIMPSE;
 use crate::home_stat::HomeStat;
 
 impl HostView {
@@ -48,6 +49,9 @@ impl HostView {
                 "home sent a frame that is no FUSE reply",
             ));
         };
+        if (header.unique, header.error) == (0, NOTIFY_GLIMPSE) {
+            return Ok(self.glimpses.take(Reader(body), self.fresh.heard())?);
+        }
         if header.unique == 0 {
             self.fresh.hear();
             return match header.error {
@@ -63,6 +67,7 @@ impl HostView {
                 }
                 abi::NOTIFY_POLL if body.len() == 8 => self.write(frame),
                 abi::NOTIFY_LOOK => {
+                    self.glimpses.has_moved();
                     self.names.look_soon(body, &self.weak, &self.wire);
                     Ok(())
                 }
@@ -147,6 +152,7 @@ impl HostView {
         let Some(mut request) =
             self.take(header.unique, |table, request| note_open(table, request.opcode, header.error, body))
         else {
+            self.glimpses.answered(header.unique, None, &self.answers);
             return self.take_late(&header, body);
         };
         match (request.opcode, request.ahead) {
@@ -185,6 +191,7 @@ impl HostView {
         // Guests do not hear of the end of a close.
         if is_new && request.opcode != op::RELEASE && !is_no_news {
             self.fresh.hear();
+            self.glimpses.answered(header.unique, Some(&request), &self.answers);
         }
         if is_new && matches!(request.opcode, op::READ | op::POLL) {
             self.await_new_names();

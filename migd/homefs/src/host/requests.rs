@@ -325,6 +325,7 @@ impl HostView {
                 .or_else(|| self.known(asked.as_ref()?, header, body))
                 .or_else(|| self.listed(header, asked.as_ref()?.name()?)),
         };
+        let known = known.or_else(|| self.glimpsed(header, body));
         if let (Some(answer), None, false) = (&known, &stat, self.refusing.load(Ordering::SeqCst)) {
             if header.opcode == op::GETATTR && !may_change {
                 self.consider_free_reads(header);
@@ -356,7 +357,9 @@ impl HostView {
         }
         let question = own.as_ref().map(|own| question(frame, &own.hash()));
         let may_walk = known.is_none() && self.may_know(header);
-        let question = question.or_else(|| may_walk.then(|| self.with_wish(header, frame))?);
+        let question = question.or_else(|| {
+            may_walk.then(|| self.with_glimpse(header, frame).or_else(|| self.with_wish(header, frame)))?
+        });
         let question = question.or_else(|| self.makers().with_wish(header, frame));
         let (opcode, node) = (header.opcode, header.nodeid);
         let question_of = asked.filter(|_| known.is_none());

@@ -27,7 +27,7 @@ use std::collections::BTreeSet;
 
 /// Version of these messages. Two shepherds speak the newest that both know ([`crate::transport::link::Link::version`]).
 /// So a new version adds messages at the ends of the lists, and changes none.
-pub const VERSION: u32 = 50;
+pub const VERSION: u32 = 51;
 /// The first version in which TCP sockets stay at home.
 pub const WITH_HOME_TCP: u32 = 49;
 /// The first version that has [`ToHost::SharesPositions`].

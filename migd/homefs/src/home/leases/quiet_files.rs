@@ -1,6 +1,6 @@
-//! Files of a tmpfs that nobody has open for writing.
+//! Files of a tmpfs or of ZFS that nobody has open for writing.
 //!
-//! Their times never show a write through memory, so watches stand in for them. A writer's close ends the file's watch. So does its open,
+//! Their times may not show a write through memory, so watches stand in for them. A writer's close ends the file's watch. So does its open,
 //! as long as a host has the file open and could answer by itself. The kernel counts a writer before it reports the open, and until it
 //! has reported the close (`do_dentry_open` and `__fput`).
 

@@ -9,7 +9,7 @@ use nix::errno::Errno;
 use nix::fcntl::AtFlags;
 use nix::sys::{stat::fstatat, statfs::fstatfs};
 
-use super::{BUSY, ITSELF, Leases, State, Watch, lets_everybody_in};
+use super::{BUSY, ITSELF, Leases, State, Watch, lets_everybody_in, silent_changes};
 use crate::abi::TOKEN_DIR_ID;
 use crate::home::Shared;
 use crate::home::nodes::{Body, Node};
@@ -128,6 +128,9 @@ pub(super) fn watch_as(number: u64, events: &OwnedFd, state: &mut State, folder:
     state.folders.entry(watch).or_default().push(number);
     state.watches_made += 1;
     state.watches.insert(number, Watch { serial: state.watches_made, descriptor: watch });
+    if number == folder.id && folder.device.is_some_and(|device| device.hides_some_changes()) {
+        state.stamps.insert(number, silent_changes::stamp(folder));
+    }
     if folder.kind == libc::S_IFDIR && number == folder.id {
         match folder.fd().is_ok_and(|fd| lets_everybody_in(fd.as_fd())) {
             true => state.guarded.remove(&folder.id),

@@ -1,0 +1,67 @@
+//! Tests jobs that work on an overlay, as in a container. Its writes are treated like those on NFS, and its layers like a rollback of ZFS.
+
+use crate::free_reads::run_in;
+use crate::open_files::SENT;
+use crate::steps::{await_step, go_on, lab, start, tour};
+use systest::lab::Lab;
+use systest::require_labs;
+
+/// A lab with the overlay `over`, whose layers are on the tmpfs `disk`.
+fn with_overlay() -> Option<Lab> {
+    const MOUNTS: &str = "set -e; cd /srv/jobs; umask 0; mkdir disk over; mount -t tmpfs -o size=2G none disk; cd disk; mkdir low up work
+mount -t overlay -o lowerdir=low,upperdir=up,workdir=work none ../over";
+    let lab = lab();
+    if lab.sh("node1", MOUNTS).status != 0 {
+        skips::skip_this("no overlay can be mounted here");
+        return None;
+    }
+    Some(lab)
+}
+
+#[test]
+fn writes_do_not_wait_for_home_unless_the_mount_is_synchronous() {
+    require_labs!();
+    const WRITES: &str = r#"
+at_home("mkdir sync; mount -t tmpfs -o size=2G,sync none sync")
+def packets(name):
+    log, before = open(name, "wb", 0), sent()[1]
+    for _ in range(2000): log.write(b"line\n")
+    assert at_home(f"printf $(grep -cx line {name})") == "2000"
+    return sent()[1] - before
+assert packets("over/log") < 1000 and packets("sync/log") >= 2000
+"#;
+    let Some(lab) = with_overlay() else { return };
+    run_in(&lab, &format!("{SENT}{WRITES}"), &["node2"]);
+}
+
+#[test]
+fn the_close_reports_a_write_that_has_failed() {
+    require_labs!();
+    const WRITES: &str = r#"
+import errno
+wait("0"); file = os.open("over/file", os.O_WRONLY | os.O_CREAT); os.write(file, bytes(4096)); wait("1")
+try: print(os.write(file, b"x" * 32 * 4096)); os.close(file)
+except OSError as error: print(errno.errorcode[error.errno])
+"#;
+    let Some(lab) = with_overlay() else { return };
+    let running = start(&lab, WRITES);
+    tour(&lab, &["node2"]);
+    await_step(&lab, "1");
+    lab.sh("node1", "mount -o remount,size=64k /srv/jobs/disk").ok();
+    go_on(&lab, "1");
+    let ran = running.end();
+    assert!(ran.stdout == "131072\nENOSPC\n" && ran.stderr.contains("over/file"), "{ran:?}");
+}
+
+#[test]
+fn a_change_in_a_layer_is_seen_without_an_event() {
+    require_labs!();
+    const LOOKS: &str = r#"
+at_home("echo >disk/low/file; sleep 0.2")
+for _ in range(9): assert os.stat("over/file").st_size == 1
+at_home("echo >>disk/low/file")
+while os.stat("over/file").st_size == 1: time.sleep(0.05)
+"#;
+    let Some(lab) = with_overlay() else { return };
+    run_in(&lab, LOOKS, &["node2"]);
+}
