@@ -26,9 +26,12 @@ pub fn get_range(file: BorrowedFd<'_>, range: &mut [u8; RANGE_BYTES]) -> Result<
 }
 
 /// Whether nobody has the file open for writing, or mapped so. `file` has to be open for reading only. A lease tells
-/// (`F_SETLEASE`, fcntl(2)), which is given back at once.
+/// (`F_SETLEASE`, fcntl(2)), which is given back at once. A thread that does not act for the file's owner uses its capabilities.
 pub fn nobody_writes(file: BorrowedFd<'_>) -> bool {
-    try_lease(file, libc::F_RDLCK).is_ok()
+    match try_lease(file, libc::F_RDLCK) {
+        Err(Errno::EACCES) => crate::rights::with_capabilities(|| try_lease(file, libc::F_RDLCK)).is_ok(),
+        tried => tried.is_ok(),
+    }
 }
 
 /// Whether this is the only open file description of its file, those of mappings included.

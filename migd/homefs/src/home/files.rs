@@ -262,9 +262,18 @@ pub(super) fn open_ahead(call: &mut Call<'_>, node: &Node, found: &Found, flags:
         return None;
     }
     // O_NONBLOCK: somebody may have a lease of the kernel's on the file.
-    let file = call.shared.reopen(node.fd().ok()?, wanted | OFlag::O_NONBLOCK).ok()?;
-    assume_own();
-    fcntl(&file, FcntlArg::F_SETFL(OFlag::O_NOATIME)).ok()?;
+    let open = |flags| call.shared.reopen(node.fd()?, wanted | OFlag::O_NONBLOCK | flags);
+    // Only the owner and root may spare the time of last access. A change of rights takes longer than the open.
+    let (caller, _) = call.shared.identity.squash(call.header.uid, call.header.gid);
+    let file = match found.st.stx_uid == caller {
+        true => open(OFlag::O_NOATIME).ok()?,
+        false => {
+            let file = open(OFlag::empty()).ok()?;
+            assume_own();
+            fcntl(&file, FcntlArg::F_SETFL(OFlag::O_NOATIME)).ok()?;
+            file
+        }
+    };
     let witness =
         witness(call, node, file.as_fd(), found).filter(|_| !call.shared.is_mapped(file.as_fd()))?;
     // One byte more would show that the file has grown.

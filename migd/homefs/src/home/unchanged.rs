@@ -11,7 +11,6 @@ use super::devices::Found;
 use super::leases::Spell;
 use crate::digests::is_compiled;
 use linux::file_lock::nobody_writes;
-use linux::rights::with_capabilities;
 use nix::sys::time::TimeSpec;
 use nix::time::{ClockId, clock_gettime};
 use std::fs;
@@ -62,7 +61,7 @@ pub fn is_settled_software(file: BorrowedFd<'_>, found: &Found) -> bool {
     found.device.tells_writes
         && is_settled(found)
         && (is_roots && is_installed() || is_compiled(file))
-        && (found.device.writes_at_close() || with_capabilities(|| nobody_writes(file)))
+        && (found.device.writes_at_close() || nobody_writes(file))
 }
 
 /// Whether any change of an open file from now on shows in its times. That holds only for the times that were `found`.
@@ -72,8 +71,7 @@ pub fn will_tell(file: BorrowedFd<'_>, found: &Found) -> bool {
         found.device.tells_at_once && tv_nsec != 0
             || clock_gettime(ClockId::CLOCK_REALTIME_COARSE).is_ok_and(|now| is_over(tv_sec, tv_nsec, now))
     };
-    found.device.tells_changes
-        && (is_settled(found) || is_distinct() && with_capabilities(|| nobody_writes(file)))
+    found.device.tells_changes && (is_settled(found) || is_distinct() && nobody_writes(file))
 }
 
 /// Whether a change gets a later time than this one, if the kernel's coarse clock (`current_time`, fs/inode.c) shows `now`.

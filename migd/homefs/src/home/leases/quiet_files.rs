@@ -8,7 +8,6 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::{Arc, Weak};
 
 use linux::file_lock::nobody_writes;
-use linux::rights::with_capabilities;
 
 use super::{Leases, State, Watch};
 use crate::home::Shared;
@@ -18,10 +17,6 @@ use crate::home::handles::Handle;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Spell(Watch, u64);
 
-fn is_quiet(file: BorrowedFd<'_>) -> bool {
-    with_capabilities(|| nobody_writes(file))
-}
-
 impl State {
     pub(super) fn spell_of(&self, node: u64) -> Option<Spell> {
         self.watches.get(&node).map(|watch| Spell(*watch, self.last_anywhere))
@@ -30,7 +25,7 @@ impl State {
     /// Whether a file that a host takes for quiet has a writer.
     pub(super) fn has_writer(&self, node: u64) -> bool {
         let reader = self.readers.get(&node).and_then(|all| all.iter().find_map(Weak::upgrade));
-        reader.is_some_and(|reader| !is_quiet(reader.file.as_fd()))
+        reader.is_some_and(|reader| !nobody_writes(reader.file.as_fd()))
     }
 }
 
@@ -38,7 +33,7 @@ impl Leases {
     /// The present spell of a file that has just been opened for reading. `None`: it is not watched, or has a writer.
     pub fn spell(&self, shared: &Shared, node: u64, file: BorrowedFd<'_>) -> Option<Spell> {
         let mut state = self.lock();
-        (state.watches.contains_key(&node) && is_quiet(file)).then_some(())?;
+        (state.watches.contains_key(&node) && nobody_writes(file)).then_some(())?;
         self.take_changes(shared, &mut state);
         state.spell_of(node)
     }
