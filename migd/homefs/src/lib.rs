@@ -49,6 +49,7 @@ pub mod host;
 mod positions;
 mod same_file;
 mod semaphore;
+mod terminal;
 
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -63,6 +64,7 @@ pub use host::{Hold, HostHooks, HostView, InterruptReply, device_of};
 pub use linux::fuse_device::handle_of;
 pub use same_file::{is_another_directory, is_another_file};
 pub use semaphore::{WITH_SEMAPHORES, semaphore_at};
+pub use terminal::{IS_TERMINAL, WITH_TERMINAL_TESTS};
 
 /// Raises this process' limit of open descriptors to the hard limit, since the views hold a descriptor for each file
 /// that they know. Returns the limit.

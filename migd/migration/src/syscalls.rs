@@ -62,7 +62,6 @@ mod vfork;
 mod watches;
 mod wide_locks;
 
-pub use device::IS_TERMINAL;
 pub use errands::{AT_HOME_ONLY, Errand, NO_DEPUTY};
 pub use freezing::{admit_trackers, freeze, is_told, pause};
 pub use home_sockets::{Sent, SocketRequest};

@@ -33,6 +33,7 @@ mod home_sockets;
 mod in_flight;
 mod installed_files;
 mod ipc;
+mod isatty;
 mod job_control;
 mod jobs;
 mod lab;

@@ -337,6 +337,7 @@ fn dispatch(call: &mut Call<'_>, body: Body) -> Answer<Done> {
         op::OPENDIR => directories::open(call, r),
         op::READDIR => directories::read(call, r),
         op::POLL => streams::poll(call, r),
+        op::IOCTL => streams::test_terminal(call, r.0),
         // Requests that are not served: GETLK, SETLK, SETLKW (made at home by the guest itself), BMAP, SYNCFS and
         // others.
         _ => Err(Errno::ENOSYS),

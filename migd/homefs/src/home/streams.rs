@@ -11,7 +11,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use linux::rights::assume_own;
-use linux::{rw_flags, socket_message};
+use linux::{rw_flags, socket_message, terminal_ioctl};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll as poll_now};
@@ -25,6 +25,7 @@ use super::terminal::{self, Wants};
 use super::thread::{Thread, Work};
 use super::{Brings, Call, Connection, Done, HomeView, Shared, files, pipe_room, previews};
 use crate::abi::{Answer, InHeader, MAX_WRITE, NOTIFY_POLL, POLL_SCHEDULE_NOTIFY, Reader, Reply, op};
+use crate::terminal::TerminalTest;
 
 /// Interval at which a background group is looked at, to see whether it has come to the foreground.
 const FOREGROUND_EVERY: Duration = Duration::from_millis(100);
@@ -438,6 +439,17 @@ pub(super) fn poll(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     };
     call.thread.reply.u32(ready.into());
     call.thread.reply.u32(0);
+    Ok(())
+}
+
+/// Makes a request by which a guest asks whether a stream is a terminal. The answer has the bytes of its result.
+pub(super) fn test_terminal(call: &mut Call<'_>, body: &[u8]) -> Answer<()> {
+    let test = TerminalTest::read(body).ok_or(Errno::ENOTTY)?;
+    let handle = call.shared.handles.get(test.handle)?;
+    handle.stream().ok_or(Errno::ENOTTY)?;
+    call.assume()?;
+    let (_, result) = terminal_ioctl::call(handle.file.as_fd(), test.request, 0, &[])?;
+    call.thread.reply.bytes(&result);
     Ok(())
 }
 

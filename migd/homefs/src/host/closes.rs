@@ -15,6 +15,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use super::HostView;
 use super::page_writes::BESIDE_OTHERS;
 use crate::abi::{InHeader, Reader, op};
+use crate::terminal::TerminalTest;
 
 /// The difference between the numbers of two requests (`FUSE_REQ_ID_STEP`).
 const STEP: u64 = 2;
@@ -115,7 +116,8 @@ impl HostView {
             _ => false,
         };
         // The supervisor asks for a file's handle by an IOCTL before it has home lock the file, or send through it.
-        if is_word || matches!(header.opcode, op::WRITE | op::SETATTR | op::IOCTL) {
+        let asks_for_handle = header.opcode == op::IOCTL && TerminalTest::read(body).is_none();
+        if is_word || asks_for_handle || matches!(header.opcode, op::WRITE | op::SETATTR) {
             self.await_earlier_closes(header);
             if !writes_pages && self.page_writes.are_unsettled() {
                 self.attention.call_back();

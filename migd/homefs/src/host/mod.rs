@@ -57,6 +57,7 @@ mod seat;
 mod semaphores;
 mod stale_pages;
 mod stat;
+mod terminals;
 mod tree_walk;
 mod walks;
 mod writes;
@@ -70,7 +71,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use foldhash::HashMap;
+use foldhash::{HashMap, HashSet};
 use linux::path_call::PathCall;
 use linux::{apart, thread_kick};
 use nix::fcntl::OFlag;
@@ -231,6 +232,8 @@ struct Request {
     stat: Option<Arc<Stat>>,
     /// The asker, for an access to a semaphore.
     awaited: Option<Arc<semaphores::Awaited>>,
+    /// The place and the length of the result, for a question whether a stream is a terminal.
+    terminal_test: Option<crate::terminal::TerminalTest>,
     /// The question, if home's answer may be used again.
     question: Option<Question>,
     /// The names that the request asks for, makes or removes, with their folders; both names of a rename.
@@ -254,6 +257,8 @@ struct Table {
     given_up: HashMap<u64, u64>,
     /// Handles that home opened as streams, with the number of opens.
     streams: HashMap<u64, u32>,
+    /// The streams among them that have turned out to be no terminals.
+    no_terminals: HashSet<u64>,
     /// Handles whose position others share.
     shared_positions: std::collections::BTreeSet<u64>,
     /// Each stat(2) whose thread has not been let go yet, and each thread at a gate, by the number of its request.
@@ -291,6 +296,7 @@ pub struct HostView {
     changing: changing::Changing,
     closed: Closed,
     closing: chores::Chores,
+    terminal_results: chores::Chores,
     delegated: Delegated,
     previews: previews::Previews,
     readiness: readiness::Readiness,
@@ -413,6 +419,7 @@ impl HostView {
             libraries: Mutex::default(),
             picks: Mutex::default(),
             glimpses: Default::default(),
+            terminal_results: Default::default(),
             attention: Default::default(),
             refusing: AtomicBool::new(false),
             stopping: AtomicBool::new(false),

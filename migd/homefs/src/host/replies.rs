@@ -200,6 +200,9 @@ impl HostView {
             awaited.answer(header.error, body);
             return Ok(());
         }
+        if let Some(test) = request.terminal_test {
+            return self.answer_terminal_test((header.unique, request.tid), test, header.error, body);
+        }
         if request.opcode == op::READ
             && let Some(own) = self.previews.answered(request.handle, header.unique, body)
         {

@@ -16,6 +16,7 @@ use super::stat::Stat;
 use super::{HostView, InterruptReply, Request, changing, init, remembered, writes};
 use crate::abi::{self, InHeader, Reader, Reply, op};
 use crate::home_stat;
+use crate::terminal::TerminalTest;
 use linux::fuse_device;
 
 /// Pause before the kernel is asked to say again that a signal is pending.
@@ -51,10 +52,13 @@ impl HostView {
                 return self.answer(&header, reply, |out| init::reply(&header, body, out));
             }
             op::DESTROY => return self.answer(&header, reply, |_| Ok(())),
-            op::IOCTL => {
-                return self
-                    .answer(&header, reply, |out| ioctl(body, out).map(|told| self.closed.leave(told)));
-            }
+            op::IOCTL => match TerminalTest::read(body) {
+                Some(test) => self.test_terminal(&header, frame, test),
+                None => {
+                    let tell = |out: &mut Reply| ioctl(body, out).map(|told| self.closed.leave(told));
+                    return self.answer(&header, reply, tell);
+                }
+            },
             op::RELEASE | op::RELEASEDIR if self.keep_closed(Reader(body).u64().unwrap_or(0)) => self
                 .write(&abi::bare_reply(header.unique, 0))
                 .and_then(|()| self.close_at_home(self.closed.surplus())),
@@ -385,6 +389,7 @@ impl HostView {
             own,
             stat: stat_of,
             awaited: None,
+            terminal_test: None,
             question: question_of,
             names,
             sent: None,
@@ -401,6 +406,7 @@ impl HostView {
                 *opens -= 1;
                 if *opens == 0 {
                     table.streams.remove(&handle);
+                    table.no_terminals.remove(&handle);
                     self.previews.forget(Some(handle));
                 }
             }
@@ -617,7 +623,7 @@ fn question(read: &[u8], hash: &[u8; 32]) -> Vec<u8> {
     frame
 }
 
-/// Answers the only ioctl that there is, which asks for the home handle of a file, and returns that. Others are `ENOTTY`, as
+/// Answers the private ioctl, which asks for the home handle of a file, and returns that. Others are `ENOTTY`, as
 /// on any plain file.
 fn ioctl(body: &[u8], out: &mut Reply) -> abi::Answer<u64> {
     let mut r = Reader(body);

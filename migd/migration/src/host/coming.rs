@@ -9,6 +9,7 @@ use super::standing::Readied;
 use crate::messages::rounds::{MAX_FOLLOWED, Piece};
 use crate::messages::session::Welcome;
 use crate::sandbox::{GuestHouse, Kin};
+use crate::syscalls::LeftAtHome;
 use crate::target::Ahead;
 use crate::target::arrivals::{Arrival, Arrivals, Told};
 use crate::target::intake::NO_ROOM;
@@ -37,7 +38,7 @@ pub(super) struct Coming {
     /// The guest was here before, and its memory still is.
     pub is_back: bool,
     /// The parts of the job that stay at home.
-    pub left_at_home: Arc<Mutex<crate::syscalls::LeftAtHome>>,
+    pub left_at_home: Arc<Mutex<LeftAtHome>>,
     /// Ranges of mapped files that are to be read as soon as they are mapped.
     in_use: BTreeMap<i32, Vec<(u64, u64)>>,
     /// The processes that were announced.
@@ -50,6 +51,11 @@ pub(super) struct Coming {
     pub readied: BTreeMap<i32, Readied>,
     /// The processes come as they were announced, and their tasks have filters.
     pub stands: bool,
+}
+
+/// The facts about home on which a guest's filter depends: those that home has `told` so far, and those of its version.
+pub(super) fn left_at_home(told: &Mutex<LeftAtHome>, link: &Link) -> LeftAtHome {
+    LeftAtHome { tests_terminals: link.version() >= homefs::WITH_TERMINAL_TESTS, ..super::lock(told).clone() }
 }
 
 impl Coming {

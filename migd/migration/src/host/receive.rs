@@ -1,6 +1,6 @@
 //! The target's side of a move: makes a place, builds processes in it, and releases them at the commit.
 
-use super::coming::Coming;
+use super::coming::{Coming, left_at_home};
 use super::file_sources::{ByPath, InHouse};
 use super::files::{Program, enter_directory, note_directory};
 use super::natives::Staff;
@@ -499,7 +499,7 @@ fn fill(
     late.context("making ready for memory that comes late")?;
     // Threads are made before the filter is installed, as all of them are to have it.
     rebuild.make_threads().context("making its threads")?;
-    let left = super::lock(&coming.left_at_home).clone();
+    let left = left_at_home(&coming.left_at_home, &coming.link.0);
     let listener = match listener {
         Some(_) if image.supplement.is_confined => bail!("it has a filter that does not keep its sandbox"),
         Some(listener) => listener,

@@ -6,10 +6,10 @@ use crate::messages::session::{
 };
 use crate::preflight::{Usage, further_runnable, is_fed};
 use crate::syscalls::affinity::Affinities;
-use crate::syscalls::{IS_TERMINAL, LockRequest, OwnAddresses, OwnLocks, SupervisorHooks};
+use crate::syscalls::{LockRequest, OwnAddresses, OwnLocks, SupervisorHooks};
 use checkpoint::deputy::{self, SigInfo};
 use checkpoint::tracee::{Tracee, TraceeError};
-use homefs::HostHooks;
+use homefs::{HostHooks, IS_TERMINAL};
 use linux::fd::pidfd_send_signal;
 use std::io;
 use std::os::fd::AsFd;

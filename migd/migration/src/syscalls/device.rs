@@ -3,6 +3,7 @@
 use super::descriptors::{Open, concerns_home, look_at, renew};
 use super::{Outcome, Shared, SupervisorHooks, errno_of, memory, table_of};
 use crate::terminal::{DESPITE_BACKGROUND, IN_BACKGROUND};
+use homefs::IS_TERMINAL;
 use linux::fd::pidfd_getfd;
 use linux::seccomp::{Answer, Call};
 use linux::statx::statx_fd;
@@ -14,8 +15,6 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 /// Type of terminal requests (bits 8 to 15).
 const TERMINAL: u32 = 0x5400;
-/// The requests by which C libraries find out whether a file is a terminal.
-pub const IS_TERMINAL: [libc::Ioctl; 3] = [libc::TCGETS, libc::TCGETS2, libc::TIOCGWINSZ];
 
 /// Decides what becomes of the request. `waits` tells whether the call still waits: only then can memory be
 /// trusted that was read before.
@@ -50,7 +49,7 @@ pub(super) fn request(
     }
 }
 
-/// The answer if a program asks whether a plain file is a terminal. Many do so for each file, and the kernel knows the answer.
+/// The answer to a terminal's request for a plain file. The kernel knows that answer.
 /// Nobody is asked for that: to close the copy of a file that is only read concerns nobody else, nor of any other file if
 /// `closes_quietly`.
 pub fn answer_for_plain_file(call: &Call, closes_quietly: bool) -> Option<Answer> {

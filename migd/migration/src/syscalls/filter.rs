@@ -253,8 +253,11 @@ impl Assembler<'_> {
                 self.tell_if_in(&[libc::S_IFCHR, libc::S_IFBLK], told);
                 return self.push(RET, 0, 0, ALLOW);
             }
-            When::DeviceRequest => {
+            When::DeviceRequest | When::DeviceRequestButTests => {
                 self.push(LD, 0, 0, low(1));
+                if when == When::DeviceRequestButTests {
+                    self.allow_if_in(&homefs::IS_TERMINAL.map(|request| request as u32));
+                }
                 self.allow_if_in(&LOCAL_REQUESTS);
                 self.push(AND, 0, 0, 0xff00);
                 self.tell_if_in(&REQUEST_TYPES, told);
@@ -448,7 +451,7 @@ mod tests {
 
     #[test]
     fn native_answers_are_not_told() {
-        let native = Native { parent: true, group: true, session: true, children: true, sockets: false };
+        let native = Native { parent: true, group: true, session: true, children: true, ..Native::default() };
         let program = program(OWN, STUB, native, &[0, 7]);
         let own = OWN as u64;
         for (nr, pid, wanted) in [
@@ -473,6 +476,17 @@ mod tests {
             (libc::SYS_execve, 0, NOTIFY),
         ] {
             assert_eq!(run(&program, ARCH_X86_64, nr, 0x40_1000, args(&[pid])), wanted, "{nr} {pid}");
+        }
+    }
+
+    #[test]
+    fn isatty_is_told_only_if_the_view_cannot_answer_it() {
+        for (terminal_tests, wanted) in [(true, ALLOW), (false, NOTIFY)] {
+            let program = program(OWN, STUB, Native { terminal_tests, ..Native::default() }, &[]);
+            let decide =
+                |request| run(&program, ARCH_X86_64, libc::SYS_ioctl, 0x40_1000, args(&[0, request]));
+            assert_eq!(homefs::IS_TERMINAL.map(decide), [wanted; 3]);
+            assert_eq!([libc::TCSETS, libc::TIOCGPGRP, libc::FIONREAD].map(decide), [NOTIFY; 3]);
         }
     }
 

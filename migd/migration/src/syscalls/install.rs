@@ -21,6 +21,14 @@ pub struct LeftAtHome {
     pub sockets: bool,
     /// The descriptors whose positions processes at home share.
     pub positions: Vec<u32>,
+    /// Home's view tells whether a file is a terminal, so that question need not be told ([`homefs::WITH_TERMINAL_TESTS`]).
+    pub tests_terminals: bool,
+}
+
+impl LeftAtHome {
+    fn native(&self, pid: i32, home: &Kin) -> Native {
+        Native { sockets: !self.sockets, terminal_tests: self.tests_terminals, ..Native::of(pid, home) }
+    }
 }
 
 /// Installs the filter in every thread of a frozen guest, and returns the listener. `home`: how the guest is
@@ -29,21 +37,14 @@ pub struct LeftAtHome {
 /// injected.
 pub fn install(tracee: &mut Tracee, home: &Kin, left: &LeftAtHome) -> Result<OwnedFd> {
     let (stub, _) = tracee.stub_range().context("the guest has no stub")?;
-    let native = Native { children: true, sockets: !left.sockets, ..Native::of(tracee.pid(), home) };
+    let native = Native { children: true, ..left.native(tracee.pid(), home) };
     put(tracee, &filter::program(home.pid, stub, native, &left.positions))
 }
 
 /// Like [`install`], for a guest that is in a sandbox of landlock(7) at home.
 pub fn install_confined(tracee: &mut Tracee, home: &Kin, left: &LeftAtHome) -> Result<OwnedFd> {
     tracee.suspend_filters()?;
-    put(
-        tracee,
-        &filter::of_confined(
-            home.pid,
-            Native { sockets: !left.sockets, ..Native::of(tracee.pid(), home) },
-            &left.positions,
-        ),
-    )
+    put(tracee, &filter::of_confined(home.pid, left.native(tracee.pid(), home), &left.positions))
 }
 
 fn put(tracee: &mut Tracee, program: &[filter::Instruction]) -> Result<OwnedFd> {
