@@ -1,6 +1,6 @@
 //! Tests children that are forked while their parent's memory is on its way.
 
-use crate::steps::{await_step, go_on, lab, start};
+use crate::steps::{await_step, go_on, lab, start, tour};
 use std::fs;
 use systest::require_labs;
 
@@ -57,4 +57,31 @@ fn they_keep_their_parents_pages_in_common_and_have_their_own() {
     go_on(&lab, "end");
     running.end().ok();
     assert!(unproven.is_empty(), "{unproven:?}");
+}
+
+/// Goes to another folder while it is away, and always has children there that want a deputy, as they write their PIDs.
+const IN_A_FOLDER: &str = r#"
+wait("0"); os.mkdir("build"); os.chdir("build")
+def child():
+    os.write(os.open("/srv/jobs/pid", os.O_WRONLY | os.O_CREAT), b"%d\n" % os.getpid()); time.sleep(0.02)
+    if os.getcwd() != "/srv/jobs/build": print(os.getcwd(), flush=True)
+    os._exit(0)
+while not os.path.exists("/srv/jobs/end.on"):
+    for _ in range(6): os.fork() or child()
+    for _ in range(6): os.wait()
+"#;
+
+#[test]
+fn a_child_that_gets_its_deputy_during_a_move_keeps_its_working_directory() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, IN_A_FOLDER);
+    tour(&lab, &["node2"]);
+    await_step(&lab, "pid");
+    // A move fails if a child ends in the wrong moment.
+    let moves = "for n in $(seq 30); do migrate $([ $((n % 3)) = 0 ] || echo --stop) job:away node$((2 + n % 2)); done; :";
+    let moved = lab.sh("node1", moves).ok();
+    go_on(&lab, "end");
+    assert_eq!(running.end().ok(), "");
+    assert!(moved.matches(" -> ").count() >= 10, "{moved}");
 }

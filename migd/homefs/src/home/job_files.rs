@@ -130,6 +130,12 @@ impl HomeView {
         self.shared.directories.lock().unwrap_or_else(PoisonError::into_inner).remove(&thread)?
     }
 
+    /// Notes that a new deputy works in its maker's directory, and not in its guest's. Until a host tells that one, the next host finds
+    /// it by its name.
+    pub fn doubt_directory(&self, deputy: i32) {
+        self.shared.set_directory(deputy, None);
+    }
+
     /// Whether a thread on this node still works in the directory that it had when a host last asked for it.
     pub fn works_where_shown(&self, thread: i32) -> bool {
         places::works_where_shown(&self.shared, thread)

@@ -182,8 +182,8 @@ struct Shared {
     /// Threads that are led to a directory ([`places`]), by connection and number.
     walks: Mutex<HashMap<(u64, u32), places::Walk>>,
     walks_count: AtomicUsize,
-    /// Working directories of threads of guests, as hosts have told them ([`op::DIRECTORY`]); `None`: the directory is
-    /// not home's.
+    /// Working directories of threads of guests, as hosts have told them ([`op::DIRECTORY`]); `None`: the directory has
+    /// to be found by its name. A thread without an entry works where its process on this node does.
     directories: Mutex<HashMap<i32, Option<OwnedFd>>>,
     /// Working directories that threads on this node had when hosts last asked for them: mount, device and inode.
     shown: Mutex<HashMap<i32, (u64, u64, u64)>>,
@@ -288,6 +288,10 @@ impl HomeView {
 
     /// Sets the process ids of the deputies of a subtree. A terminal may be used if one of them is in its foreground.
     pub fn set_family(&self, pids: Vec<i32>) {
+        // Another process may get the PID of one that has ended.
+        let mut directories = self.shared.directories.lock().unwrap_or_else(PoisonError::into_inner);
+        directories.retain(|thread, _| pids.contains(thread));
+        drop(directories);
         self.shared.identity.set_family(pids);
     }
 
@@ -507,10 +511,13 @@ impl Shared {
     /// Records what a host tells of a thread's working directory: its node, or 0 if the directory is not home's.
     fn learn_directory(&self, header: &InHeader) {
         let directory = self.nodes.get(header.nodeid).and_then(|node| self.reopen(node.fd()?, OFlag::O_PATH));
+        self.set_directory(header.pid as i32, directory.ok());
+    }
+
+    fn set_directory(&self, thread: i32, directory: Option<OwnedFd>) {
         let mut directories = self.directories.lock().unwrap_or_else(PoisonError::into_inner);
-        let thread = header.pid as i32;
-        if directories.len() < MAX_DIRECTORIES {
-            directories.insert(thread, directory.ok());
+        if directories.len() < MAX_DIRECTORIES || directories.contains_key(&thread) {
+            directories.insert(thread, directory);
         }
     }
 

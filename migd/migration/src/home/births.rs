@@ -36,6 +36,8 @@ impl Home {
                 tracing::warn!(pid = kin.pid, %error, "a process that was born away cannot be seen at home");
             } else if let Some(member) = away.member(kin.pid) {
                 self.witnesses.welcome(&mut member.deputy);
+                // The host may freeze the process for a move before it has heard of the deputy.
+                self.view.iter().for_each(|view| view.doubt_directory(kin.pid));
             }
         }
         // In its parent's group, a deputy would be in the foreground with a shell that has put it into the background.
