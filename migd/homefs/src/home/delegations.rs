@@ -20,7 +20,7 @@ use nix::fcntl::{AtFlags, FcntlArg, OFlag, fcntl};
 use nix::sys::fanotify::MaskFlags;
 use nix::sys::stat::fstatat;
 
-use super::devices::Found;
+use super::devices::{Device, Found};
 use super::early_changes::may_change_ahead;
 use super::nodes::Node;
 use super::{Call, Shared, early_opens, listings, watch_limit};
@@ -174,8 +174,9 @@ impl Delegations {
 
     fn watch(&mut self, shared: &Arc<Shared>, node: &Node, file: BorrowedFd<'_>) -> Option<Grant> {
         if !self.handles.contains_key(&node.id) {
-            node.device
-                .filter(|device| device.changes_only_here && device.takes_writes() && node.view == 0)?;
+            // A rollback of ZFS would not recall the file, and neither would its blocks, which are counted late.
+            let tells_all = |device: &Device| device.changes_only_here && !device.hides_some_changes();
+            node.device.filter(|device| tells_all(device) && device.takes_writes() && node.view == 0)?;
             if self.watches >= MOST {
                 self.recall_all(shared);
             }
