@@ -1,6 +1,6 @@
 //! Tests that no word of a process overtakes what the process has done before, whichever nodes it and its hearer are on.
 
-use crate::steps::{lab, start, tour};
+use crate::steps::{await_step, go_on, lab, start, tour};
 use std::fs;
 use systest::lab::wait_for;
 use systest::require_labs;
@@ -104,5 +104,33 @@ for step in "012":
     let lab = lab();
     let running = start(&lab, REOPENS);
     tour(&lab, &["node2", "node3", "node1"]);
+    running.end().ok();
+}
+
+/// Six processes make and remove files in one folder, and go on to the next one every 20 ms. So the kernel always has old names to be told of.
+const MAKERS: &str = r#"
+for n in range(3000): os.makedirs(f"in/{n}/below")
+wait("0")
+def work(own):
+    while not os.path.exists("end.on"):
+        folder = f"in/{int(time.time() * 50) % 3000}"
+        os.stat(f"{folder}/below"); open(f"{folder}/{own}", "w").close(); os.unlink(f"{folder}/{own}")
+    os._exit(0)
+for own in range(6): os.fork() or work(own)
+open("working", "w").close()
+assert [os.wait()[1] for _ in range(6)] == [0] * 6
+"#;
+
+#[test]
+fn a_call_that_is_to_be_repeated_does_not_hold_its_folder_up_in_a_freeze() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, MAKERS);
+    tour(&lab, &["node2"]);
+    await_step(&lab, "working");
+    for to in ["node3 --stop", "node2 --stop"].repeat(6) {
+        lab.migrate("away", to);
+    }
+    go_on(&lab, "end");
     running.end().ok();
 }

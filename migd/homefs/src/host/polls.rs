@@ -32,7 +32,7 @@ impl HostView {
         self.table().stats.insert(header.unique, Arc::clone(&waiting));
         self.attention.call_back();
         let answered = self.beside_readers(|is_served| {
-            let is_held = is_served && self.hold_for(tid, &waiting);
+            let is_held = is_served && self.hold_with_locks(tid, &waiting);
             let answered = self.write(ready);
             if is_held && let Some(Err(errno)) = at_end_of_call(tid, |regs| refuse(tid, regs)) {
                 tracing::debug!(tid, %errno, "a regular file stays in a guest's epoll");

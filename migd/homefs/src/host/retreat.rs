@@ -36,7 +36,7 @@ impl HostView {
         let refused = self.beside_readers(|_| {
             let is_held = (0..MOST_PAUSES).find_map(|_| {
                 thread::sleep(PAUSE);
-                let is_held = self.hold_for(tid, &waiting);
+                let is_held = self.hold_with_locks(tid, &waiting);
                 (is_held || waiting.is_stopped_by_others(tid)).then_some(is_held)
             });
             let refused = self.write(&abi::bare_reply(header.unique, -libc::ENOMEM));
@@ -57,7 +57,7 @@ impl HostView {
         self.table().stats.insert(header.unique, Arc::clone(&waiting));
         self.attention.call_back();
         let refused = self.beside_readers(|is_served| {
-            let is_held = is_served.then(|| self.hold_for(tid, &waiting))?;
+            let is_held = is_served.then(|| self.hold_with_locks(tid, &waiting))?;
             (is_held || waiting.is_stopped_by_others(tid)).then_some(())?;
             let refused = self.write(&abi::bare_reply(header.unique, -libc::ENOMEM));
             meanwhile();

@@ -263,10 +263,21 @@ impl HostView {
 
     /// Makes the thread stop at the end of its call. `false`: it will be stopped by others, or cannot be.
     pub(super) fn hold_for(&self, tid: i32, stat: &Stat) -> bool {
+        self.hold_thread(tid, stat, false)
+    }
+
+    /// [`HostView::hold_for`] for a call that may have a lock of the kernel's, as on a folder. It does not wait until a freeze comes to its
+    /// thread: the freeze stops one process after the other, and cannot stop one that waits for that lock.
+    pub(super) fn hold_with_locks(&self, tid: i32, stat: &Stat) -> bool {
+        self.hold_thread(tid, stat, true)
+    }
+
+    fn hold_thread(&self, tid: i32, stat: &Stat, has_locks: bool) -> bool {
         let (begun, mut refusals) = (Instant::now(), 0);
         while !self.stopping.load(Ordering::SeqCst) {
             match self.hooks.may_hold(tid) {
                 Hold::Yes if hold(tid) => return true,
+                Hold::Later if has_locks && hold(tid) => return true,
                 // Copying memory takes short freezes, of which the hooks know nothing.
                 Hold::Yes if is_traced_here(tid) && begun.elapsed() < INTERRUPTED_WITHIN => {
                     match stat.is_stopped_by_others(tid) {
