@@ -50,7 +50,7 @@ pub enum When {
     Device(u8),
     /// ioctl(2): if the request asks the terminal, the file system, the block device or the network behind a file.
     DeviceRequest,
-    /// The same, unless the request is one of [`homefs::IS_TERMINAL`].
+    /// ioctl(2): as [`Self::DeviceRequest`], unless the request is one of [`homefs::IS_TERMINAL`].
     DeviceRequestButTests,
 }
 
