@@ -225,6 +225,25 @@ fn a_child_that_stays_is_seen_and_reached_at_home() {
     assert_eq!(running.end().ok(), "ended 143\nstatus 0\n");
 }
 
+/// Each deputy costs home some milliseconds, and its end could be the reason for further ones.
+#[test]
+fn the_end_of_a_child_gives_no_deputies_to_short_programs() {
+    require_labs!();
+    let lab = lab();
+    let text = "for n in 1 2 3; do while [ ! -e stop ]; do sleep 0.1; done & done
+        sleep 1000 & echo $! > child; wait $!; : > ended; wait";
+    let running = start_away(&lab, "sh", text);
+    lab.sh("node1", "cd /srv/jobs; until [ -s child ]; do sleep 0.1; done; sleep 2; kill $(cat child)").ok();
+    wait_for("the child's end", || lab.srv("node1", "jobs/ended").exists().then_some(()));
+    let looks = "for n in $(seq 30); do pgrep -cP $(pgrep -d, -fx 'sh script'); sleep 0.05; done";
+    let seen = lab.sh("node1", looks).ok();
+    // The three loops have deputies. So has a program that takes a second on a busy machine.
+    let with_more = seen.lines().filter(|count| *count != "3").count();
+    assert!(with_more < 15 && is_away(&lab), "children at home: {seen:?}");
+    fs::write(lab.srv("node1", "jobs/stop"), b"").expect("written");
+    assert_eq!(running.end().ok(), "status 0\n");
+}
+
 #[test]
 fn a_child_outlives_a_job_that_is_away() {
     require_labs!();

@@ -13,6 +13,7 @@ mod coming;
 mod cpu_time;
 mod file_sources;
 mod files;
+mod forebears;
 mod groups;
 mod handles;
 mod interrupts;
@@ -546,7 +547,7 @@ impl Host {
         lock(&self.wiring.guests).remove(&inside);
         let guest = self.guests.remove(at);
         *self.told_ms.entry(guest.parent).or_default() += guest.cpu_ms;
-        self.tell_natives(true);
+        self.tell_natives(guest.top || !self.natives_can_wait());
         self.tell_cpu_time();
         if guest.top {
             self.offer_vacancy();

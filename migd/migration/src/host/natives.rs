@@ -2,7 +2,7 @@
 //! until it is told. It then makes deputies for them.
 //!
 //! Most natives live for a moment, as the programs that a script starts. Home hears only of those that stay or
-//! whose PID is written down for others, and of all that are left when a guest ends: home can make their deputies only
+//! whose PID is written down for others, and of all if a guest's end leaves any behind: home can make their deputies only
 //! as long as it has a relative of theirs.
 
 use super::{Event, Guest, Host, Wiring, lock};
@@ -258,6 +258,15 @@ impl Host {
                 || self.guests.iter().any(|guest| guest.inside == ppid)
         };
         natives.iter().filter(|found| !is_guest(found.kin.ppid)).map(|found| found.pid).collect()
+    }
+
+    /// Whether the guests that are left can still make the deputies of all natives.
+    pub(super) fn natives_can_wait(&self) -> bool {
+        let natives: Vec<Kin> = self.natives().iter().map(|found| found.kin).collect();
+        let is_parent =
+            |guest: &&Guest| !guest.is_killed && natives.iter().any(|kin| kin.ppid == guest.inside);
+        let parents = self.guests.iter().filter(is_parent).filter_map(|guest| Found::of(guest.pid));
+        super::forebears::can_wait(&natives, &parents.map(|found| found.kin).collect::<Vec<Kin>>())
     }
 
     /// Tells home of natives that stay. `all`: of the others too, as a relative is about to end at home.
