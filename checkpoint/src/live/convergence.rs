@@ -7,6 +7,8 @@
 use std::time::Duration;
 
 const PAGE: u64 = 4096;
+/// Fewer pages than the smallest program brings into a freeze if it is copied whole.
+const PAGES_OF_A_NEWCOMER: u64 = 64;
 
 /// Limits of the policy.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -55,12 +57,14 @@ pub struct Costs {
     pub fixed: Duration,
     /// Pages that cannot be tracked: all of them move in the freeze.
     pub untracked_pages: u64,
+    /// Processes that are not followed, as the short programs of a script: each is made and copied in the freeze.
+    pub newcomers: u64,
 }
 
 impl Costs {
     /// The costs with a link of this rate.
     pub fn of_link(link_bytes_per_sec: f64, fixed: Duration, untracked_pages: u64) -> Costs {
-        Costs { pages_per_sec: link_bytes_per_sec / PAGE as f64, fixed, untracked_pages }
+        Costs { pages_per_sec: link_bytes_per_sec / PAGE as f64, fixed, untracked_pages, newcomers: 0 }
     }
 
     fn freeze(&self, dirty_pages: f64) -> Duration {
@@ -75,7 +79,7 @@ impl Costs {
 pub enum Verdict {
     /// Run another round while the process runs.
     AnotherRound,
-    /// Freeze the process: the freeze will be short enough.
+    /// Freeze the process: the freeze will be short enough, or dirty pages are the smaller part of it.
     StopNow {
         /// Predicted length of the freeze.
         predicted_freeze: Duration,
@@ -92,6 +96,9 @@ impl Rule {
     pub fn judge(&self, rounds: &[Measured], costs: &Costs) -> Verdict {
         let Some(last) = rounds.last() else { return Verdict::AnotherRound };
         let predicted_freeze = costs.freeze(last.left as f64);
+        if last.left < costs.newcomers * PAGES_OF_A_NEWCOMER {
+            return Verdict::StopNow { predicted_freeze };
+        }
         if rounds.len() as u64 >= u64::from(self.max_rounds) {
             return self.at_the_cap(predicted_freeze);
         }
@@ -227,6 +234,15 @@ mod tests {
         let Verdict::DoesNotConverge { predicted_freeze } = verdict else { panic!("{verdict:?}") };
         assert!(predicted_freeze > Duration::from_secs(1));
         assert_eq!(rounds.len(), 1);
+    }
+
+    #[test]
+    fn a_script_has_one_round_unless_much_is_dirty() {
+        let costs = Costs { newcomers: 10, ..costs(4.0) };
+        let verdict =
+            |left| Rule::default().judge(&[Measured { pages: GIB, left, took: Duration::ZERO }], &costs);
+        assert!(matches!(verdict(300), Verdict::StopNow { .. }));
+        assert_eq!(verdict(3000), Verdict::AnotherRound);
     }
 
     #[test]

@@ -490,8 +490,16 @@ impl PreCopy {
     fn costs(&self) -> Costs {
         let largest = self.measured.iter().max_by_key(|round| round.pages);
         let rate = largest.map_or(1.0, |round| round.pages as f64 / round.took.as_secs_f64().max(1e-6));
-        // Everything else in a freeze takes the same time after each further round.
-        Costs { pages_per_sec: rate.max(1.0), fixed: Duration::ZERO, untracked_pages: self.untracked_pages }
+        let followed: BTreeSet<i32> = self.sources.iter().map(|followed| followed.source.pid()).collect();
+        let children = followed.iter().flat_map(|&pid| tree::children(pid));
+        Costs {
+            pages_per_sec: rate.max(1.0),
+            // Everything else in a freeze takes the same time after each further round.
+            fixed: Duration::ZERO,
+            untracked_pages: self.untracked_pages,
+            newcomers: children.filter(|child| !followed.contains(child) && tree::lives(*child)).count()
+                as u64,
+        }
     }
 
     /// Sends what is still missing of the frozen processes in `pids`. Returns the ranges of each that the
