@@ -125,7 +125,7 @@ pub(super) const BELIEVED: Duration = Duration::from_secs(1);
 /// Most names that are remembered.
 const MAX_NAMED: usize = 1 << 16;
 
-/// The name of a file as a process sees it: PID, path, and the file's device and inode number.
+/// The name of a file as a process sees it: PID (0: any guest), path, and the file's device and inode number.
 type Name = (i32, Vec<u8>, u64, u64);
 
 /// The times at which names were last found to lead to their files.
@@ -134,7 +134,8 @@ static NAMED: Mutex<BTreeMap<Name, Instant>> = Mutex::new(BTreeMap::new());
 /// Whether a name leads to its file ([`names_file`]), or did a moment ago ([`BELIEVED`]).
 pub(crate) fn named_lately(pid: i32, path: &[u8], dev: u64, ino: u64) -> bool {
     let lock = || NAMED.lock().unwrap_or_else(PoisonError::into_inner);
-    let key = (pid, path.to_vec(), dev, ino);
+    // All guests of a host have one root, and the programs of a script map the same libraries.
+    let key = (if super::files::is_served(dev) { 0 } else { pid }, path.to_vec(), dev, ino);
     if lock().get(&key).is_some_and(|at| at.elapsed() < BELIEVED) {
         return true;
     }

@@ -278,6 +278,7 @@ impl HostView {
             match self.hooks.may_hold(tid) {
                 Hold::Yes if hold(tid) => return true,
                 Hold::Later if has_locks && hold(tid) => return true,
+                Hold::Yes if is_own_thread(tid) => return false,
                 // Copying memory takes short freezes, of which the hooks know nothing.
                 Hold::Yes if is_traced_here(tid) && begun.elapsed() < INTERRUPTED_WITHIN => {
                     match stat.is_stopped_by_others(tid) {
