@@ -110,6 +110,8 @@ pub fn unique_name() -> String {
 
 /// `moslab`, ready for its arguments.
 pub fn moslab() -> Command {
+    // A pipe of whoever has started the tests would be a part of each job, and keep it from checkpoints.
+    linux::close_range::keep_from_programs().expect("descriptors can be marked");
     let mut command = Command::new(program("moslab"));
     command.stdin(Stdio::null()).env_remove("CARGO");
     command

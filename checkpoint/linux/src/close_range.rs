@@ -21,6 +21,13 @@ pub fn leave_table() -> Result<(), Errno> {
     Errno::result(got).map(drop)
 }
 
+/// Keeps all descriptors but the standard three from the programs that this process starts.
+pub fn keep_from_programs() -> Result<(), Errno> {
+    // SAFETY: no pointers, and nothing is closed.
+    let got = unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC) };
+    Errno::result(got).map(drop)
+}
+
 /// dup3(2) to a descriptor number that has no owner, or whose owner does not use it any more.
 pub fn place(from: i32, to: i32, cloexec: bool) -> Result<(), Errno> {
     let flags = if cloexec { libc::O_CLOEXEC } else { 0 };
