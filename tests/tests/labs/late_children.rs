@@ -85,3 +85,32 @@ fn a_child_that_gets_its_deputy_during_a_move_keeps_its_working_directory() {
     assert_eq!(running.end().ok(), "");
     assert!(moved.matches(" -> ").count() >= 10, "{moved}");
 }
+
+/// Always has young children in two folders that no path of theirs leads to: a removed one, and one below a closed folder.
+const WITHOUT_PATHS: &str = r#"
+wait("0"); os.makedirs("closed/inner"); os.mkdir("removed")
+folders = [os.open(name, os.O_RDONLY) for name in ("closed/inner", "removed")]
+os.chmod("closed", 0); os.rmdir("removed")
+def child(folder):
+    os.fchdir(folder); time.sleep(0.4)
+    os._exit(os.stat(".").st_ino != os.fstat(folder).st_ino)
+while not os.path.exists("/srv/jobs/end.on"):
+    for folder in folders: os.fork() or child(folder)
+    for folder in folders: assert os.wait()[1] == 0
+    open("/srv/jobs/turn", "w").close()
+"#;
+
+#[test]
+fn a_child_without_a_deputy_moves_in_a_folder_that_its_path_does_not_lead_to() {
+    require_labs!();
+    let lab = lab();
+    let running = start(&lab, WITHOUT_PATHS);
+    tour(&lab, &["node2"]);
+    for to in ["node3", "node2", "home", "node3", "home --stop", "node2", "node3 --stop"] {
+        let _ = fs::remove_file(lab.srv("node1", "jobs/turn"));
+        await_step(&lab, "turn");
+        lab.migrate("away", to);
+    }
+    go_on(&lab, "end");
+    assert_eq!(running.end().ok(), "");
+}

@@ -133,7 +133,17 @@ impl HomeView {
     /// Notes that a new deputy works in its maker's directory, and not in its guest's. Until a host tells that one, the next host finds
     /// it by its name.
     pub fn doubt_directory(&self, deputy: i32) {
-        self.shared.set_directory(deputy, None);
+        self.shared.directories.lock().unwrap_or_else(PoisonError::into_inner).entry(deputy).or_default();
+    }
+
+    /// Forgets the working directories that hosts have told. To be called before a host is ordered to freeze its guests.
+    ///
+    /// The host then tells the directory of each process. An older one leaves out those without a deputy.
+    pub fn await_directories(&self) {
+        let family = self.shared.identity.family();
+        let mut directories = self.shared.directories.lock().unwrap_or_else(PoisonError::into_inner);
+        directories.retain(|thread, _| family.contains(thread));
+        directories.values_mut().for_each(|directory| *directory = None);
     }
 
     /// Whether a thread on this node still works in the directory that it had when a host last asked for it.

@@ -289,9 +289,8 @@ impl HomeView {
     /// Sets the process ids of the deputies of a subtree. A terminal may be used if one of them is in its foreground.
     pub fn set_family(&self, pids: Vec<i32>) {
         // Another process may get the PID of one that has ended.
-        let mut directories = self.shared.directories.lock().unwrap_or_else(PoisonError::into_inner);
-        directories.retain(|thread, _| pids.contains(thread));
-        drop(directories);
+        let ended = self.shared.identity.family().into_iter().filter(|pid| !pids.contains(pid));
+        ended.for_each(|pid| drop(self.take_directory(pid)));
         self.shared.identity.set_family(pids);
     }
 
@@ -511,13 +510,10 @@ impl Shared {
     /// Records what a host tells of a thread's working directory: its node, or 0 if the directory is not home's.
     fn learn_directory(&self, header: &InHeader) {
         let directory = self.nodes.get(header.nodeid).and_then(|node| self.reopen(node.fd()?, OFlag::O_PATH));
-        self.set_directory(header.pid as i32, directory.ok());
-    }
-
-    fn set_directory(&self, thread: i32, directory: Option<OwnedFd>) {
+        let thread = header.pid as i32;
         let mut directories = self.directories.lock().unwrap_or_else(PoisonError::into_inner);
         if directories.len() < MAX_DIRECTORIES || directories.contains_key(&thread) {
-            directories.insert(thread, directory);
+            directories.insert(thread, directory.ok());
         }
     }
 

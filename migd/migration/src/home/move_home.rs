@@ -207,6 +207,7 @@ impl Phases for Homewards {
 
     fn freeze(&mut self, home: &mut Home) -> Vec<HomeEvent> {
         home.progress(self.course.id, "freezing", 0, 0);
+        home.view.iter().for_each(|view| view.await_directories());
         let tops = home.tops();
         self.course.freezes();
         let Place::Away(away) = std::mem::replace(&mut home.place, Place::Gone) else {

@@ -187,6 +187,7 @@ impl Phases for Over<'_> {
     fn freeze(&mut self, home: &mut Home) -> Vec<HomeEvent> {
         home.progress(self.course.id, "freezing", 0, 0);
         self.course.freezes();
+        home.view.iter().for_each(|view| view.await_directories());
         let tops = home.tops();
         self.course.tell_source(home, self.source, StepKind::Freeze { tops })
     }

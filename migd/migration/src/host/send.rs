@@ -22,6 +22,7 @@ use checkpoint::inspect::{proc_files, tree};
 use checkpoint::restore::NativeVdso;
 use checkpoint::tracee::TraceeError;
 use homefs;
+use linux::proc::status::Status;
 use std::collections::VecDeque;
 use std::io;
 use std::os::unix::ffi::OsStringExt;
@@ -348,9 +349,10 @@ impl SourceNode for FromHost<'_> {
     fn tell_directories(&self, tree: &FrozenTree) -> Result<(), MoveError> {
         let view = self.view()?;
         // The directory itself is told, whatever has become of its name.
-        let mut guests =
-            self.host.guests.iter().filter_map(|guest| Some((guest.inside, tree.face_of(guest.pid)?)));
-        let told = guests.try_for_each(|(inside, face)| view.tell_directory(inside, face));
+        let told = tree.tracees().try_for_each(|tracee| {
+            let inside = Status::read(tracee.process())?.inner_id().ok_or(io::ErrorKind::InvalidData)?;
+            view.tell_directory(inside, tracee.pid())
+        });
         told.map_err(|error| MoveError::while_("telling its working directory", error))
     }
 

@@ -247,6 +247,7 @@ impl Home {
         let marking = self.checkpoints.marking(epoch, &shelf, first);
         host.expect_stands(Arc::clone(&marking));
         host.queue.reset();
+        self.view.iter().for_each(|view| view.await_directories());
         let begun = Begun {
             epoch,
             id,
