@@ -102,9 +102,14 @@ while not os.path.exists("/srv/jobs/end.on"):
 
 #[test]
 fn a_child_without_a_deputy_moves_in_a_folder_that_its_path_does_not_lead_to() {
+    move_between_turns(WITHOUT_PATHS);
+}
+
+/// Moves a program in all directions, each time just after it has begun another turn.
+fn move_between_turns(program: &str) {
     require_labs!();
     let lab = lab();
-    let running = start(&lab, WITHOUT_PATHS);
+    let running = start(&lab, program);
     tour(&lab, &["node2"]);
     for to in ["node3", "node2", "home", "node3", "home --stop", "node2", "node3 --stop"] {
         let _ = fs::remove_file(lab.srv("node1", "jobs/turn"));
@@ -113,4 +118,20 @@ fn a_child_without_a_deputy_moves_in_a_folder_that_its_path_does_not_lead_to() {
     }
     go_on(&lab, "end");
     assert_eq!(running.end().ok(), "");
+}
+
+/// Always has a young child that holds a folder by `O_PATH`, as `cp` and `install` do, and then reads it.
+const WITH_A_PLACE: &str = r#"
+os.makedirs("folder/inner"); wait("0")
+while not os.path.exists("end.on"):
+    if os.fork() == 0:
+        place = os.open("folder", os.O_PATH); time.sleep(0.4)
+        os._exit(os.listdir(os.open(".", os.O_RDONLY, dir_fd=place)) != ["inner"])
+    assert os.wait()[1] == 0
+    open("turn", "w").close()
+"#;
+
+#[test]
+fn a_child_reads_a_folder_whose_place_it_has_brought_along() {
+    move_between_turns(WITH_A_PLACE);
 }

@@ -94,8 +94,8 @@ impl Looks {
 }
 
 impl HomeView {
-    /// Tells a host of all open files that have changed since the last look. Its guests are about to run.
-    pub fn tell_changed_files(&self, connection: u64) {
+    /// Tells a host of all open files that have changed since the last look.
+    pub(super) fn tell_changed_files(&self, connection: u64) {
         let shared = &self.shared;
         let Some(connection) = shared.connection(connection) else { return };
         let _looking = shared.looking.lock().unwrap_or_else(PoisonError::into_inner);

@@ -302,6 +302,13 @@ impl HomeView {
         }
     }
 
+    /// Ends the arrival of guests at a host. They are about to run.
+    pub fn let_guests_run(&self, connection: u64) {
+        // An open with `O_PATH` makes no request at its goal. The guest's next open of that folder would get the same handle.
+        places::end_all(&self.shared, connection);
+        self.tell_changed_files(connection);
+    }
+
     /// Adds a host, whose frames come by [`HomeView::deliver`] with the number returned.
     pub fn connect(&self, wire: Arc<dyn Wire>) -> u64 {
         let id = self.shared.next_connection.fetch_add(1, Ordering::SeqCst);
@@ -393,10 +400,7 @@ impl HomeView {
         intents.retain(|(c, _), _| *c != connection);
         self.shared.intents_count.store(intents.len(), Ordering::SeqCst);
         drop(intents);
-        let mut walks = self.shared.walks.lock().unwrap_or_else(PoisonError::into_inner);
-        walks.retain(|(c, _), _| *c != connection);
-        self.shared.walks_count.store(walks.len(), Ordering::SeqCst);
-        drop(walks);
+        places::end_all(&self.shared, connection);
         self.shared.nodes.forget_connection(connection);
         self.shared.handles.release_connection(connection);
     }

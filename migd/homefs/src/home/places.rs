@@ -432,6 +432,13 @@ pub(super) fn end(call: &Call<'_>) {
     }
 }
 
+/// Stops leading all threads of a host.
+pub(super) fn end_all(shared: &Shared, connection: u64) {
+    let mut walks = shared.walks.lock().unwrap_or_else(PoisonError::into_inner);
+    walks.retain(|(of, _), _| *of != connection);
+    shared.walks_count.store(walks.len(), Ordering::SeqCst);
+}
+
 /// Writes the entry of `name` below the node `parent` if that is the next step of the calling thread's way.
 pub(super) fn step(call: &mut Call<'_>, parent: u64, name: &[u8]) -> Answer<bool> {
     let Some((_, place)) = led(call) else { return Ok(false) };

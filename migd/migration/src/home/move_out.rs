@@ -296,7 +296,7 @@ impl Phases for Out {
         if let Some(((departure, _), view)) = self.departure.as_ref().zip(home.view.as_ref()) {
             departure.mark(view, &self.images);
         }
-        home.view.iter().for_each(|view| view.tell_changed_files(self.host.view_connection));
+        home.view.iter().for_each(|view| view.let_guests_run(self.host.view_connection));
         let deputies = self.images.iter().map(|image| (image.pid, false)).collect();
         let told = self.course.tell_target(&self.host, StepKind::Commit { deputies });
         // Progress is reported only after the order was sent, because the process stands still.

@@ -200,7 +200,7 @@ impl Phases for Over<'_> {
             }
             Place::Home | Place::Gone => Vec::new(),
         };
-        home.view.iter().for_each(|view| view.tell_changed_files(self.target.view_connection));
+        home.view.iter().for_each(|view| view.let_guests_run(self.target.view_connection));
         self.course.tell_target(self.target, StepKind::Commit { deputies })
     }
 
