@@ -129,5 +129,7 @@ fn node_to_read_again(shared: &Shared, handle: &Handle) -> Answer<Option<u64>> {
     }
     let found = shared.devices.find(file)?;
     let key = Key::of(&found, 0);
-    Ok(shared.nodes.number(&key).filter(|_| found.device.cached))
+    // A descriptor of `O_PATH` may be of any kind of file.
+    let has_pages = found.device.cached && u32::from(found.st.stx_mode) & libc::S_IFMT == libc::S_IFREG;
+    Ok(shared.nodes.number(&key).filter(|_| has_pages))
 }
