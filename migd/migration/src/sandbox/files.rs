@@ -20,7 +20,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::stat::Mode;
 use nix::unistd::{Whence, lseek};
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, IntoRawFd, OwnedFd, RawFd};
@@ -61,7 +61,12 @@ pub struct Sources<'a> {
 /// a question to home for each folder on the way, which is too much for thousands of files.
 pub fn have_names<'a>(tables: impl IntoIterator<Item = &'a FilesImage>) -> bool {
     const MOST: usize = 64;
-    tables.into_iter().map(|table| table.files.len()).sum::<usize>() <= MOST
+    let handle =
+        |file: &OpenFile| if let FileKind::Foreign { handle } = file.kind { Some(handle) } else { None };
+    // The processes of a script have most of their files in common, and each of these is opened once.
+    let handles: BTreeSet<u64> =
+        tables.into_iter().flat_map(|table| &table.files).filter_map(handle).collect();
+    handles.len() <= MOST
 }
 
 /// Files that were opened before the processes that inherit them.
@@ -404,9 +409,8 @@ fn flags_of(file: &OpenFile) -> OFlag {
 mod tests {
     use super::*;
 
-    #[test]
-    fn flags_that_would_change_the_file_are_left_out() {
-        let file = OpenFile {
+    fn file_of(handle: u64) -> OpenFile {
+        OpenFile {
             flags: (libc::O_WRONLY | libc::O_CREAT | libc::O_TRUNC | libc::O_APPEND) as u32,
             pos: 0,
             link: b"/tmp/x".to_vec(),
@@ -414,10 +418,21 @@ mod tests {
             owner: (0, 0, 0),
             write_hint: 0,
             locks: Vec::new(),
-            kind: FileKind::Foreign { handle: 1 },
+            kind: FileKind::Foreign { handle },
             shared: 0,
-        };
-        let flags = flags_of(&file);
+        }
+    }
+
+    #[test]
+    fn a_large_family_with_few_files_keeps_their_names() {
+        let table = |count| FilesImage { files: (0..count).map(file_of).collect(), ..FilesImage::default() };
+        assert!(have_names(&vec![table(3); 50]));
+        assert!(!have_names([&table(65)]));
+    }
+
+    #[test]
+    fn flags_that_would_change_the_file_are_left_out() {
+        let flags = flags_of(&file_of(1));
         assert!(flags.contains(OFlag::O_WRONLY | OFlag::O_APPEND));
         assert!(!flags.intersects(OFlag::O_CREAT | OFlag::O_TRUNC));
     }
