@@ -50,6 +50,32 @@ fn a_batch_of_scripts_with_tiny_programs_runs_on_all_nodes() {
     run_batch(0.0, "sh -c 'for n in $(seq 20); do [ -e enough ] || perl run.pl >/dev/null; done; echo $0'");
 }
 
+/// The script as a whole would come home for each `ps`, as it would for each `curl`.
+#[test]
+fn programs_of_a_script_that_needs_its_busy_home_are_placed_one_after_the_other() {
+    require_labs!();
+    let lab = Lab::up_with(2, &["--cpus-per-node", "0.5"]);
+    let work = "perl -e 'until ((times)[0] > 0.6) { $x += $_ for 1..1_000_000 }'";
+    fs::write(lab.srv("node1", "job"), format!("until [ -e enough ]; do {work} && ps -p $$ -o comm=; done"))
+        .expect("written");
+    let busy = lab.start("node1", "until [ -e /srv/enough ]; do :; done");
+    let job = lab.start("node1", "cd /srv && mosrun sh job | uniq");
+    await_placement(&lab, "node2");
+    lab.sh("node1", "touch /srv/enough").ok();
+    assert_eq!(job.end().ok(), "sh\n");
+    busy.end().ok();
+}
+
+fn await_placement(lab: &Lab, node: &str) {
+    wait_for(&format!("a run that is placed on {node}"), || {
+        let history = lab.sh("node1", "mosctl history --json").ok();
+        let moves: Vec<Value> = serde_json::from_str(&history).expect("a list");
+        moves
+            .into_iter()
+            .find(|one| one["cause"] == "placement" && one["phase"] == "done" && one["to"] == node)
+    });
+}
+
 /// Runs a command for each of 200 numbers, without `--spread`. `run.pl` computes for so many `seconds`, until some runs have been placed
 /// on both other nodes.
 fn run_batch(seconds: f64, command: &str) {
@@ -63,13 +89,7 @@ fn run_batch(seconds: f64, command: &str) {
         &format!("cd /srv && seq 200 >all && mosrun xargs -a all -P3 -n1 {command} | sort -n"),
     );
     for node in ["node2", "node3"] {
-        wait_for(&format!("a run that is placed on {node}"), || {
-            let history = lab.sh("node1", "mosctl history --json").ok();
-            let moves: Vec<Value> = serde_json::from_str(&history).expect("a list");
-            moves
-                .into_iter()
-                .find(|one| one["cause"] == "placement" && one["phase"] == "done" && one["to"] == node)
-        });
+        await_placement(&lab, node);
     }
     lab.sh("node1", "touch /srv/enough").ok();
     assert!(job.end().ok().lines().eq((1..=200).map(|number| number.to_string())));

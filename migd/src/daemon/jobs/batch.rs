@@ -1,7 +1,7 @@
 //! Finds the *batch* of a job: programs that it runs side by side, again and again, for up to some seconds each.
 //!
 //! The balancer would find each run when half of it is over, and the family as a whole has only one node. So the next runs
-//! are placed at their start, as with `mosrun --spread`.
+//! are placed at their start, as with `mosrun --spread`. So are programs that run one after the other in a script that needs its home.
 
 mod run;
 
@@ -141,7 +141,13 @@ impl Jobs {
         let others = self.lately().filter(is_beside).map(Run::of).collect();
         let run = Run::of(ended);
         let is_long = run.cpu_ms >= SHORT_MS && run.was_worth_a_move(self.transfer_ms(ended, terms));
-        self.judge(ended, (run, others), is_long, terms)
+        let is_alone_enough = self.is_kept_at_home(ended) && self.takes_short_ones(ended, terms);
+        self.judge(ended, (run, others), (is_long, is_alone_enough), terms)
+    }
+
+    /// Whether a run cannot leave with its family: an ancestor has been refused, or has come home for a call, as for each `curl` of a script.
+    fn is_kept_at_home(&self, run: &Process) -> bool {
+        self.line_of(run).skip(1).any(|one| one.with.is_none() && one.cantmove.is_some())
     }
 
     /// Like [`Jobs::shows_program`], for the children of the process' parent with their descendants.
@@ -156,7 +162,7 @@ impl Jobs {
         // A make of a folder would keep all of its compiles on one node.
         branches.values().all(Run::is_serial).then_some(())?;
         let run = branches.remove(&ended.kept.pid)?;
-        self.judge(ended, (run, branches.into_values().collect()), false, terms)
+        self.judge(ended, (run, branches.into_values().collect()), (false, false), terms)
     }
 
     /// The memory of the largest among the run that has ended and the others, if they are a batch.
@@ -164,15 +170,15 @@ impl Jobs {
         &self,
         ended: &Process,
         (run, mut runs): (Run, Vec<Run>),
-        is_long: bool,
+        (is_long, is_alone_enough): (bool, bool),
         terms: Terms,
     ) -> Option<u64> {
         runs.retain(|other| other.was_busy);
         runs.push(run);
         // The shortest runs end first, so those that go on count too.
         let counts = |run: &Run| run.is_known() && run.was_worth_a_move(self.transfer_ms(ended, terms));
-        let is_batch =
-            runs.len() > 1 && (is_long || self.takes_short_ones(ended, terms) && runs.iter().any(counts));
+        let is_batch = (runs.len() > 1 || is_alone_enough)
+            && (is_long || self.takes_short_ones(ended, terms) && runs.iter().any(counts));
         runs.iter().map(|run| run.bytes).max().filter(|_| is_batch)
     }
 

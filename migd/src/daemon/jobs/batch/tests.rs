@@ -65,6 +65,21 @@ fn short_programs_are_a_batch_if_their_family_has_stayed_on_a_crowded_home() {
 }
 
 #[test]
+fn programs_one_after_the_other_are_a_batch_if_their_script_needs_a_crowded_home() {
+    let found = |change, is_crowded| {
+        let mut jobs = after(JobSpec::default(), &[11], change);
+        jobs.find_batches(Terms { is_crowded, ..TERMS }, Instant::now());
+        batch(&jobs)
+    };
+    fn calls_others(one: &mut Process) {
+        one.cantmove = (one.kept.pid == 10).then(|| "came home for connect".into());
+    }
+    assert_eq!(found(calls_others, true), [20]);
+    assert_eq!(found(calls_others, false), [0; 0]);
+    assert_eq!(found(|_| (), true), [0; 0], "the script may leave as a whole");
+}
+
+#[test]
 fn a_run_that_mostly_waits_for_home_ends_its_batch() {
     let mut jobs = after(JobSpec::default(), &[11, 12], |_| ());
     let run = jobs.processes.get_mut(&20).expect("a run");
