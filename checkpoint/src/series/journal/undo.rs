@@ -81,8 +81,9 @@ impl Journal {
             _ => None,
         }));
         let descriptors = open("/proc/self/fd", OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
-        let (ids, places) = Default::default();
-        let mut undoing = Undoing { assume, descriptors, left_at: self.left_at, ids, wanted, places };
+        let (ids, earlier_ids, places) = Default::default();
+        let mut undoing =
+            Undoing { assume, descriptors, left_at: self.left_at, ids, earlier_ids, wanted, places };
         let mut undone = Undone { pipes: self.pipes, ..Undone::default() };
         for mut generation in self.generations.into_iter().rev() {
             undoing.settle(&mut generation);
@@ -116,7 +117,9 @@ struct Undoing<'a> {
     left_at: Option<i64>,
     /// The files that stand for removed ones.
     ids: HashMap<FileId, FileId>,
-    /// Regular ones among them that earlier notes or the caller need, whatever their names are.
+    /// The files that a removed one has been before, itself included. A new file with several names gets one for each removal.
+    earlier_ids: HashMap<FileId, Vec<FileId>>,
+    /// Regular ones among those that earlier notes or the caller need, whatever their names are.
     wanted: HashSet<FileId>,
     places: HashMap<FileId, OwnedFd>,
 }
@@ -161,7 +164,7 @@ impl Undoing<'_> {
         match &note.undo {
             Undo::Remove(id) => match look_at(path) {
                 Err(Errno::ENOENT) => Ok(()),
-                Ok(found) if id.is_some_and(|id| !self.is(&found, id)) => Err(by_others()),
+                Ok(found) if id.is_some_and(|id| !self.is_or_was(&found, id)) => Err(by_others()),
                 Ok(found) if found.kind() == libc::S_IFDIR => fs::remove_dir(path),
                 Ok(found) if self.left_at.is_some_and(|at| found.written.0 > at + LATER) => Err(by_others()),
                 _ => fs::remove_file(path),
@@ -189,9 +192,17 @@ impl Undoing<'_> {
         }
     }
 
-    /// Devices have other numbers on another node, and may have after a start of this one.
     fn is(&self, found: &Attributes, id: FileId) -> bool {
-        let (device, inode) = self.ids.get(&id).copied().unwrap_or(id);
+        self.has_id(found, self.ids.get(&id).copied().unwrap_or(id))
+    }
+
+    fn is_or_was(&self, found: &Attributes, id: FileId) -> bool {
+        self.is(found, id)
+            || self.earlier_ids.get(&id).into_iter().flatten().any(|&id| self.has_id(found, id))
+    }
+
+    /// Devices have other numbers on another node, and may have after a start of this one.
+    fn has_id(&self, found: &Attributes, (device, inode): FileId) -> bool {
         found.id.1 == inode && (found.id.0 == device || self.left_at.is_some())
     }
 
@@ -290,7 +301,8 @@ impl Undoing<'_> {
             kind => mknod(path, SFlag::from_bits_truncate(kind), mode, former.device)
                 .map(|()| open_place(path))??,
         };
-        self.ids.insert(id, Attributes::of(&place)?.id);
+        let earlier = self.ids.insert(id, Attributes::of(&place)?.id);
+        self.earlier_ids.entry(id).or_default().push(earlier.unwrap_or(id));
         self.places.remove(&id);
         let is_set = self.set_attributes(&place, former);
         if former.kind() == libc::S_IFREG && self.wanted.contains(&id) {
