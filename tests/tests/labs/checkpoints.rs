@@ -6,9 +6,6 @@ use systest::lab::{Lab, Running, wait_for};
 use systest::memory::Limit;
 use systest::{require_labs, skip, worker};
 
-/// Closes the descriptors that the test's runner has left open: a pipe to a stranger cannot be in a checkpoint.
-pub const CLOSE_OTHERS: &str = r#"for fd in $(ls /proc/$$/fd); do [ $fd -gt 2 ] && eval "exec $fd>&-"; done"#;
-
 /// A lab whose user has a folder `/srv/w`.
 fn lab(nodes: u32) -> Lab {
     let lab = Lab::up(nodes);
@@ -18,7 +15,7 @@ fn lab(nodes: u32) -> Lab {
 
 /// Starts a script of the user in that folder.
 fn start(lab: &Lab, script: &str) -> Running {
-    fs::write(lab.srv("node1", "script"), format!("{CLOSE_OTHERS}; cd /srv/w\n{script}")).expect("written");
+    fs::write(lab.srv("node1", "script"), format!("cd /srv/w\n{script}")).expect("written");
     lab.start_as(&lab.user(), "node1", "exec bash /srv/script")
 }
 
@@ -110,8 +107,7 @@ fn a_job_that_has_gone_on_from_a_checkpoint_gets_further_ones() {
     require_labs!();
     let lab = lab(2);
     fs::write(lab.srv("node1", "pipeline"), PIPELINE).expect("written");
-    let script = format!(
-        r#"{CLOSE_OTHERS}; cd /srv/w; n=0; what='bash /srv/pipeline'
+    let script = r#"cd /srv/w; n=0; what='bash /srv/pipeline'
         for to in a b c; do
             mosrun -J $to -A 200ms -N 99 -C $to $what >>out 2>>err </dev/null &
             until [ -e $to/*/000004.json ] || grep 'no checkpoints' -A1 err; do sleep 0.05; done
@@ -119,8 +115,7 @@ fn a_job_that_has_gone_on_from_a_checkpoint_gets_further_ones() {
             mosctl kill -s KILL job:$to >/dev/null; wait; while pgrep -f '[/]srv/pipeline$' >/dev/null; do sleep 0.05; done
             what="-R $to"
         done
-        mosrun -I c | grep -c migckpt; touch end; mosrun -R c && seq $(wc -l <out) | cmp - out"#
-    );
+        mosrun -I c | grep -c migckpt; touch end; mosrun -R c && seq $(wc -l <out) | cmp - out"#;
     fs::write(lab.srv("node1", "generations"), script).expect("written");
     assert_eq!(lab.sh_as(&lab.user(), "node1", "bash /srv/generations").ok(), "2\n0\n");
     assert_eq!(lab.sh("node1", "rm -r /srv/w/*; bash /srv/generations").ok(), "2\n0\n");
@@ -396,6 +391,43 @@ fn files_locks_and_signals_are_those_of_the_checkpoint_when_the_home_shepherd_di
     require_labs!();
     systest::require_linux!(6, 7, "reads of a mapped file away");
     change_files_until(|lab| drop(lab.sh("node1", "pkill -9 -f '[s]hepherd home'").ok()));
+}
+
+/// Runs a program that it has just made. Behind the checkpoint it removes that, and makes files by links, as git does.
+const BUILD: &str = r#"
+wait_at() { : >/srv/w/at-$1; until [ -e /srv/w/$1 ]; do sleep 0.05; done; }
+wait_at away; mkdir build; cd build
+mkfifo ../idle; cp /bin/bash program; cp /lib/x86_64-linux-gnu/libz.so.1 library
+LD_PRELOAD=$PWD/library ./program -c ': >../runs; read' <>../idle &
+until [ -e ../runs ]; do sleep 0.05; done
+wait_at go
+ls; kill $!; wait; rm program library
+mkdir objects; echo >objects/new; ln objects/new objects/kept; rm objects/new
+echo >one; ln one two; rm one two
+wait_at end
+"#;
+
+#[test]
+fn a_build_starts_again_although_it_has_removed_its_program_and_linked_new_files() {
+    require_labs!();
+    let lab = lab(2);
+    fs::write(lab.srv("node1", "build"), BUILD).expect("written");
+    let job = start(&lab, "mosrun -J b -A 1h -C c bash ../build >out");
+    await_file(&lab, "w/at-away");
+    lab.migrate("b", "node2");
+    as_user(&lab, "touch away").ok();
+    await_file(&lab, "w/at-go");
+    assert!(as_user(&lab, "mosctl checkpoint job:b && touch go").ok().contains("on node2"));
+    await_file(&lab, "w/at-end");
+    lab.verb("kill", &["node2"]).ok();
+    as_user(&lab, "touch end").ok();
+    let ran = job.end();
+    assert!(
+        ran.status == 0 && ran.stderr.contains("goes on") && !ran.stderr.contains("note:"),
+        "{}",
+        ran.stderr
+    );
+    assert_eq!(as_user(&lab, "cat out").ok(), "library\nprogram\n");
 }
 
 fn change_files_until(fault: fn(&Lab)) {

@@ -3,7 +3,6 @@
 //!
 //! `FAULT_MATRIX=N` runs all cells N times instead of a few once, and `FAULTS=Cut,Host` only the faults whose names begin so.
 
-use crate::checkpoints::CLOSE_OTHERS;
 use std::fs;
 use std::time::Duration;
 use systest::build::program;
@@ -207,9 +206,7 @@ fn meet(fault: Fault, round: u64) {
     )
     .ok();
     let (others, names) = if fault == Fault::HomeKilled { WHOLE } else { PIPED };
-    for (name, text) in
-        [("lines", LINES), ("Makefile", MAKEFILE), ("jobs", &format!("{CLOSE_OTHERS}{RUN}{others}"))]
-    {
+    for (name, text) in [("lines", LINES), ("Makefile", MAKEFILE), ("jobs", &format!("{RUN}{others}"))] {
         fs::write(lab.srv("node1", &format!("w/{name}")), text).expect("written");
     }
     let jobs = lab.start_as(&user, "node1", &format!("PATIENCE={} bash /srv/w/jobs", fault.patience()));

@@ -1,6 +1,5 @@
 //! Small reads of a pipe at home (`migd/homefs/src/home/previews.rs`). Each byte must reach one reader, once and in its order.
 
-use crate::checkpoints::CLOSE_OTHERS;
 use crate::steps::{WAIT, await_step, go_on, lab, tour};
 use std::fs;
 use systest::lab::{Lab, Running, wait_for};
@@ -10,8 +9,7 @@ use systest::require_labs;
 fn start(lab: &Lab, script: &str, program: &str) -> Running {
     fs::write(lab.srv("node1", "jobs/job.py"), format!("{WAIT}{program}")).expect("written");
     let script = script.replace("JOB", "/usr/bin/python3 job.py").replace("NUMBERS", "seq 1000000 1019999");
-    fs::write(lab.srv("node1", "script"), format!("{CLOSE_OTHERS}; cd /srv/jobs; {script}"))
-        .expect("written");
+    fs::write(lab.srv("node1", "script"), format!("cd /srv/jobs; {script}")).expect("written");
     let running = lab.start("node1", "bash /srv/script");
     lab.await_job("node1", "away");
     running

@@ -1,6 +1,5 @@
 //! Checkpoints in buckets, and jobs that outlive their home.
 
-use crate::checkpoints::CLOSE_OTHERS;
 use serde_json::Value;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -58,7 +57,7 @@ impl Site {
     fn script(&self, text: &str) -> String {
         let keys = "AWS_ENDPOINT=http://node3:9000 AWS_ACCESS_KEY_ID=key AWS_SECRET_ACCESS_KEY=secret";
         format!(
-            "{CLOSE_OTHERS}; cd {}; export {keys}; unset XDG_STATE_HOME http_proxy HTTP_PROXY\n{text}",
+            "cd {}; export {keys}; unset XDG_STATE_HOME http_proxy HTTP_PROXY\n{text}",
             self.shared.path().display()
         )
     }

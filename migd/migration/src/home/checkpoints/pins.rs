@@ -140,6 +140,9 @@ impl Pin {
         let opened = match (self.is_made_again(), undone.made_again.get(&self.id())) {
             (false, _) => in_person::open(&link(self.place.as_fd()), &options(flags)),
             (true, Some(place)) => in_person::open(&link(place.as_fd()), &options(flags)),
+            (true, None) if self.found.kind() == libc::S_IFLNK => {
+                owner.act(|| options(flags).custom_flags(libc::O_PATH | libc::O_NOFOLLOW).open(&self.path))?
+            }
             (true, None) => owner.act(|| options(flags).open(&self.path))?,
         };
         opened.map(OwnedFd::from).map_err(|error| self.named(error))
@@ -245,6 +248,17 @@ impl Pins {
         self.open.values().chain(self.mapped.values()).map(Pin::id).collect()
     }
 
+    /// These files, and those that the guests had mapped by their names.
+    pub fn ids_with_named(&self) -> HashSet<FileId> {
+        self.files.mapped.values().map(|file| (file.dev, file.ino)).chain(self.ids()).collect()
+    }
+
+    /// The inode number of the copy that stands for a mapped file, if the guests have removed that since.
+    fn inode_of_copy(&self, path: &[u8], undone: &Undone) -> Option<u64> {
+        let former = self.files.mapped.get(path)?;
+        Some(Attributes::of(undone.made_again.get(&(former.dev, former.ino))?).ok()?.id.1)
+    }
+
     /// The highest number of a handle.
     pub fn last_handle(&self) -> u64 {
         self.open.keys().copied().filter(|handle| handle & OF_NODE == 0).max().unwrap_or(0)
@@ -328,10 +342,10 @@ impl Pins {
                 }
             }
             for vma in &mut image.mm.vmas {
-                if let Backing::File(file) = &mut vma.backing
-                    && let Some(path) = paths.get(&file.path)
-                {
-                    file.path.clone_from(path);
+                let Backing::File(file) = &mut vma.backing else { continue };
+                match paths.get(&file.path) {
+                    Some(path) => file.path.clone_from(path),
+                    None => file.ino = self.inode_of_copy(&file.path, undone).unwrap_or(file.ino),
                 }
             }
             // A directory that a host has told since is not that of the checkpoint.

@@ -73,7 +73,8 @@ impl Home {
         if images[0].pid == self.args.pid && away.member(self.args.pid).is_none() {
             bail!("its first process has ended since the checkpoint");
         }
-        let mut undone = view.undo(changes.unwrap_or_else(|| view.changes_since(epoch))?, pins.ids())?;
+        let mut undone =
+            view.undo(changes.unwrap_or_else(|| view.changes_since(epoch))?, pins.ids_with_named())?;
         // A restore by hand must not take the changes back a second time.
         self.checkpoints.remove_journal();
         pins.compare(&mut undone)?;
