@@ -393,14 +393,15 @@ fn files_locks_and_signals_are_those_of_the_checkpoint_when_the_home_shepherd_di
     change_files_until(|lab| drop(lab.sh("node1", "pkill -9 -f '[s]hepherd home'").ok()));
 }
 
-/// Runs a program that it has just made. Behind the checkpoint it removes that, and makes files by links, as git does.
+/// Runs a program that it has just made, and a child in a removed folder. Behind the checkpoint it removes the program, and
+/// makes files by links, as git does.
 const BUILD: &str = r#"
 wait_at() { : >/srv/w/at-$1; until [ -e /srv/w/$1 ]; do sleep 0.05; done; }
 wait_at away; mkdir build; cd build
 mkfifo ../idle; cp /bin/bash program; cp /lib/x86_64-linux-gnu/libz.so.1 library
 LD_PRELOAD=$PWD/library ./program -c ': >../runs; read' <>../idle &
 until [ -e ../runs ]; do sleep 0.05; done
-wait_at go
+(mkdir gone; cd gone; rmdir ../gone; wait_at go)
 ls; kill $!; wait; rm program library
 mkdir objects; echo >objects/new; ln objects/new objects/kept; rm objects/new
 echo >one; ln one two; rm one two

@@ -130,6 +130,15 @@ impl HomeView {
         self.shared.directories.lock().unwrap_or_else(PoisonError::into_inner).remove(&thread)?
     }
 
+    /// Sets the directory that [`HomeView::take_directory`] gives.
+    pub fn set_directory(&self, thread: i32, directory: OwnedFd) {
+        self.shared
+            .directories
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(thread, Some(directory));
+    }
+
     /// Notes that a new deputy works in its maker's directory, and not in its guest's. Until a host tells that one, the next host finds
     /// it by its name.
     pub fn doubt_directory(&self, deputy: i32) {

@@ -26,7 +26,7 @@ use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -160,6 +160,8 @@ pub(super) struct Pins {
     pub open: BTreeMap<u64, Pin>,
     /// Mapped files that the images name by a handle.
     mapped: BTreeMap<Vec<u8>, Pin>,
+    /// Working directories, by the PIDs of their processes.
+    directories: BTreeMap<i32, Pin>,
     files: HomeFiles,
     pub owner: Owner,
 }
@@ -173,8 +175,8 @@ impl Pins {
         if view.has_semaphores() {
             return Err(io::Error::other("it shares a POSIX semaphore with another process"));
         }
-        let (open, mapped, files) = Default::default();
-        let mut pins = Pins { open, mapped, files, owner: owner.clone() };
+        let (open, mapped, directories, files) = Default::default();
+        let mut pins = Pins { open, mapped, directories, files, owner: owner.clone() };
         for &handle in &stands.handles {
             let pin =
                 view.kind_of(handle).and_then(|kind| view.with_file(handle, |file| Pin::of(file, kind)));
@@ -192,9 +194,9 @@ impl Pins {
             pins.mapped.insert(path.clone(), pin);
         }
         for (pid, directory) in stands.pids.iter().filter_map(|&pid| Some((pid, view.take_directory(pid)?))) {
-            pins.files
-                .directories
-                .insert(pid, fs::read_link(link(directory.as_fd()))?.into_os_string().into_vec());
+            pins.files.directories.insert(pid, bytes_of(fs::read_link(link(directory.as_fd()))?));
+            // A server may know a removed directory no more.
+            pins.directories.extend(Pin::of(directory.as_fd(), HandleKind::Place).map(|pin| (pid, pin)));
         }
         let updated = pins.open.values().chain(pins.mapped.values()).filter(|pin| is_for_update(pin.flags));
         let updated: HashSet<FileId> = updated.map(Pin::id).collect();
@@ -257,6 +259,18 @@ impl Pins {
     fn inode_of_copy(&self, path: &[u8], undone: &Undone) -> Option<u64> {
         let former = self.files.mapped.get(path)?;
         Some(Attributes::of(undone.made_again.get(&(former.dev, former.ino))?).ok()?.id.1)
+    }
+
+    /// Has the next fill put a process into its very directory if the path leads nowhere. Otherwise the path counts, as the
+    /// journal may have made the directory again.
+    pub fn tell_directories(&self, view: &HomeView) -> io::Result<()> {
+        let has_no_path = |(_, pin): &(&i32, &Pin)| stat(pin.path.as_os_str()).is_err();
+        for (&pid, pin) in
+            self.owner.act(|| self.directories.iter().filter(has_no_path).collect::<Vec<_>>())?
+        {
+            view.set_directory(pid, pin.place.try_clone()?.into());
+        }
+        Ok(())
     }
 
     /// The highest number of a handle.

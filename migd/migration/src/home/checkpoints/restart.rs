@@ -92,6 +92,7 @@ impl Home {
         for left in (0..TRIES).rev() {
             let Place::Away(away) = &mut self.place else { bail!("it has ended") };
             away.make_ready(&mut images, &shared)?;
+            pins.tell_directories(&view)?;
             match self.fill_from(&mut images, &mut stream) {
                 Err(error) if left > 0 => {
                     tracing::warn!(pid = self.args.pid, %error, "it has not started again yet")
