@@ -393,23 +393,23 @@ fn files_locks_and_signals_are_those_of_the_checkpoint_when_the_home_shepherd_di
     change_files_until(|lab| drop(lab.sh("node1", "pkill -9 -f '[s]hepherd home'").ok()));
 }
 
-/// Runs a program that it has just made, and a child in a removed folder. Behind the checkpoint it removes the program, and
-/// makes files by links, as git does.
+/// Runs a program that it has just made, and a child in a removed folder. Behind the checkpoint it removes the program,
+/// makes files by links, as git does, and takes its lock once more.
 const BUILD: &str = r#"
 wait_at() { : >/srv/w/at-$1; until [ -e /srv/w/$1 ]; do sleep 0.05; done; }
 wait_at away; mkdir build; cd build
 mkfifo ../idle; cp /bin/bash program; cp /lib/x86_64-linux-gnu/libz.so.1 library
 LD_PRELOAD=$PWD/library ./program -c ': >../runs; read' <>../idle &
 until [ -e ../runs ]; do sleep 0.05; done
-(mkdir gone; cd gone; rmdir ../gone; wait_at go)
+(flock 9; mkdir gone; cd gone; rmdir ../gone; wait_at go) 9>../lock
 ls; kill $!; wait; rm program library
 mkdir objects; echo >objects/new; ln objects/new objects/kept; rm objects/new
 echo >one; ln one two; rm one two
-wait_at end
+(flock 9; wait_at end) 9>../lock
 "#;
 
 #[test]
-fn a_build_starts_again_although_it_has_removed_its_program_and_linked_new_files() {
+fn a_build_starts_again_whatever_it_has_removed_linked_and_locked_since() {
     require_labs!();
     let lab = lab(2);
     fs::write(lab.srv("node1", "build"), BUILD).expect("written");
@@ -429,6 +429,23 @@ fn a_build_starts_again_although_it_has_removed_its_program_and_linked_new_files
         ran.stderr
     );
     assert_eq!(as_user(&lab, "cat out").ok(), "library\nprogram\n");
+}
+
+#[test]
+fn a_job_that_has_left_home_in_a_removed_folder_starts_again() {
+    require_labs!();
+    let lab = lab(2);
+    let script =
+        "mkdir gone; cd gone; rmdir ../gone; : >../left; until [ -e /srv/w/end ]; do sleep 0.05; done; ls -a";
+    let job = start(&lab, &format!("mosrun -J g -A 1h -C c bash -c '{script}' >out"));
+    await_file(&lab, "w/left");
+    lab.migrate("g", "node2");
+    wait_for("the checkpoint of the move", || (!listed(&lab).is_empty()).then_some(()));
+    lab.verb("kill", &["node2"]).ok();
+    as_user(&lab, "touch end").ok();
+    let ran = job.end();
+    assert!(ran.status == 0 && ran.stderr.contains("goes on"), "{}", ran.stderr);
+    assert_eq!(as_user(&lab, "cat out").ok(), "");
 }
 
 fn change_files_until(fault: fn(&Lab)) {

@@ -226,6 +226,16 @@ impl Handles {
         all.filter(|handle| matches!(handle.kind, Kind::Regular(_))).cloned().collect()
     }
 
+    /// The numbers of the handles that guests have opened away.
+    pub fn opened_away(&self) -> Vec<u64> {
+        self.lock()
+            .handles
+            .values()
+            .filter(|entry| !entry.handle.handed_over)
+            .map(|entry| entry.handle.id)
+            .collect()
+    }
+
     /// Adds a handle: opened once by `connection`, or handed over and not yet opened.
     pub fn add(&self, connection: Option<u64>, make: impl FnOnce(u64) -> Handle) -> Answer<Arc<Handle>> {
         let mut table = self.lock();

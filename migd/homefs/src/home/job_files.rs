@@ -130,6 +130,11 @@ impl HomeView {
         self.shared.directories.lock().unwrap_or_else(PoisonError::into_inner).remove(&thread)?
     }
 
+    /// The handles of the files that guests have opened away. No process outside of the job has their descriptions.
+    pub fn opened_away(&self) -> Vec<u64> {
+        self.shared.handles.opened_away()
+    }
+
     /// Sets the directory that [`HomeView::take_directory`] gives.
     pub fn set_directory(&self, thread: i32, directory: OwnedFd) {
         self.shared

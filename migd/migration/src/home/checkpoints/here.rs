@@ -19,6 +19,8 @@ use checkpoint::series::copies::{self, Copies};
 use checkpoint::series::{Chain, Part, Series, Taken};
 use homefs::HomeView;
 use linux::sched;
+use nix::fcntl::{OFlag, open};
+use nix::sys::stat::Mode;
 use std::io::{BufWriter, Write};
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, mpsc};
@@ -156,6 +158,12 @@ fn read_frozen(
 impl Departure {
     /// Marks home's files, before the guests run.
     pub fn mark(&self, view: &HomeView, images: &[ProcessImage]) {
+        // No host has told these directories, and no path leads to them.
+        for image in images.iter().filter(|image| image.fs.cwd_deleted) {
+            let flags = OFlag::O_PATH | OFlag::O_CLOEXEC;
+            let directory = open(format!("/proc/{}/cwd", image.pid).as_str(), flags, Mode::empty());
+            directory.into_iter().for_each(|directory| view.set_directory(image.pid, directory));
+        }
         self.marking.mark(view, &Stands::of(self.marking.epoch, images));
     }
 

@@ -315,6 +315,22 @@ impl Pins {
         Ok(())
     }
 
+    /// Ends the locks that the guests have taken since. They would be in the way of those that the checkpoint has.
+    fn end_later_locks(&self, view: &HomeView, held: &Held) {
+        if self.open.values().all(|pin| pin.locks.is_empty()) {
+            return;
+        }
+        for handle in view.opened_away().into_iter().chain(self.open.keys().copied()) {
+            let wanted = self.open.get(&handle).map_or(&[][..], |pin| &pin.locks);
+            if let Some(file) =
+                held.file(view, handle).filter(|file| locks_of_description(file.as_fd()) != wanted)
+            {
+                // A lock that stays is named when another one cannot be taken.
+                let _ = set_locks_of_description(file.as_fd(), &[]);
+            }
+        }
+    }
+
     /// Makes the images name open files that are as they were. `handles`: new handles for old ones that have one already.
     /// Returns the handles whose position processes at home share.
     pub fn bring_back(
@@ -324,6 +340,7 @@ impl Pins {
         mut handles: BTreeMap<u64, u64>,
         images: &mut [ProcessImage],
     ) -> io::Result<BTreeSet<u64>> {
+        self.end_later_locks(view, held);
         let (mut shared, mut paths) = (BTreeSet::new(), BTreeMap::new());
         for (&old, pin) in self.open.iter().filter(|(old, _)| !handles.contains_key(old)).collect::<Vec<_>>()
         {
