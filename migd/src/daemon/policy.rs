@@ -517,6 +517,15 @@ async fn has_passed(daemon: &Daemon, pid: i32, error: &ApiError) -> bool {
         && moves::look(daemon, pid, home).await.is_ok_and(|found| found.explanation.blockers.is_empty())
 }
 
+/// The parents at home that the balancer does not try to move for now, because of a blocker.
+pub fn refused_parents(state: &State, now: Instant) -> Vec<i32> {
+    let parents = state.jobs.processes.values().filter(|one| one.was_parent && one.with.is_none());
+    parents
+        .filter(|one| state.policy.refusals.why(&kin(one), now).is_some())
+        .map(|one| one.kept.pid)
+        .collect()
+}
+
 /// Remembers a blocker of a process. A node that can take none of our processes does not count as one.
 async fn not_migratable(daemon: &Arc<Daemon>, pid: i32, error: &ApiError) {
     let parent = {

@@ -252,6 +252,7 @@ fn sample(
             min_age_ms: state.policy.settings.min_age_ms,
             is_crowded: runnable > offer.cpus.max(1.0) + 0.5,
             has_room: runnable < offer.cpus.max(1.0) - 0.5,
+            refused: &super::policy::refused_parents(&state, now),
         };
         state.jobs.find_batches(terms, now);
         if state.settle_accounts(stats) {

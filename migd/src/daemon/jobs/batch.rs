@@ -24,7 +24,7 @@ const MOST_JUDGED: usize = 64;
 
 /// The circumstances of a look.
 #[derive(Debug, Clone, Copy)]
-pub struct Terms {
+pub struct Terms<'a> {
     /// The transfer rate of a move, bytes a second.
     pub bytes_per_sec: f64,
     /// The age before which the balancer moves no process, ms.
@@ -33,6 +33,8 @@ pub struct Terms {
     pub is_crowded: bool,
     /// Home has a CPU to spare.
     pub has_room: bool,
+    /// The parents that the balancer leaves alone for now, as they or their like could not be moved.
+    pub refused: &'a [i32],
 }
 
 /// The processes that count as runs of one program.
@@ -86,11 +88,12 @@ impl Batch {
 
 impl Jobs {
     /// Learns from the processes that had ended at the last look.
-    pub fn find_batches(&mut self, terms: Terms, now: Instant) {
+    pub fn find_batches(&mut self, terms: Terms<'_>, now: Instant) {
         let ended = self.departed.values().map(|(process, _)| process);
         // Ages are those of the look before this one.
         for run in ended.filter(|run| run.age_ms + LOOK_MS >= terms.min_age_ms).take(MOST_JUDGED) {
-            let named = self.shows_program(run, terms).map(|bytes| (Kind::Named(run.comm.clone()), bytes));
+            let named =
+                self.shows_program(run, terms, now).map(|bytes| (Kind::Named(run.comm.clone()), bytes));
             if let Some((kind, bytes)) =
                 named.or_else(|| Some((Kind::ChildrenOf(run.parent), self.shows_children(run, terms)?)))
                 && let Some(job) = self.jobs.get_mut(&run.kept.job).filter(|job| is_free(&job.spec))
@@ -124,7 +127,7 @@ impl Jobs {
     }
 
     /// Judges a process that has ended, with those of its name. If they are a batch, returns the memory of the largest, bytes.
-    fn shows_program(&self, ended: &Process, terms: Terms) -> Option<u64> {
+    fn shows_program(&self, ended: &Process, terms: Terms<'_>, now: Instant) -> Option<u64> {
         // The time that a script has used away includes that of its programs.
         let is_script = |one: &Process| {
             (one.with.is_some() || one.away_ms > 0 || one.kept.migrations > 0)
@@ -141,17 +144,21 @@ impl Jobs {
         let others = self.lately().filter(is_beside).map(Run::of).collect();
         let run = Run::of(ended);
         let is_long = run.cpu_ms >= SHORT_MS && run.was_worth_a_move(self.transfer_ms(ended, terms));
-        let is_alone_enough = self.is_kept_at_home(ended) && self.takes_short_ones(ended, terms);
+        let is_alone_enough = self.is_kept_at_home(ended, terms, now) && self.takes_short_ones(ended, terms);
         self.judge(ended, (run, others), (is_long, is_alone_enough), terms)
     }
 
     /// Whether a run cannot leave with its family: an ancestor has been refused, or has come home for a call, as for each `curl` of a script.
-    fn is_kept_at_home(&self, run: &Process) -> bool {
-        self.line_of(run).skip(1).any(|one| one.with.is_none() && one.cantmove.is_some())
+    ///
+    /// That ends with the ancestor's stay, as a script that has needed its home once gains more by leaving whole.
+    fn is_kept_at_home(&self, run: &Process, terms: Terms<'_>, now: Instant) -> bool {
+        let has_retreated = |one: &Process| one.retreats > 0 && one.stay_until > Some(now);
+        let mut at_home = self.line_of(run).skip(1).filter(|one| one.with.is_none());
+        at_home.any(|one| has_retreated(one) || terms.refused.contains(&one.kept.pid))
     }
 
     /// Like [`Jobs::shows_program`], for the children of the process' parent with their descendants.
-    fn shows_children(&self, ended: &Process, terms: Terms) -> Option<u64> {
+    fn shows_children(&self, ended: &Process, terms: Terms<'_>) -> Option<u64> {
         self.processes.get(&ended.parent).filter(|_| self.takes_short_ones(ended, terms))?;
         let mut branches: BTreeMap<i32, Run> = BTreeMap::new();
         for process in self.lately().filter(|one| one.kept.job == ended.kept.job) {
@@ -171,7 +178,7 @@ impl Jobs {
         ended: &Process,
         (run, mut runs): (Run, Vec<Run>),
         (is_long, is_alone_enough): (bool, bool),
-        terms: Terms,
+        terms: Terms<'_>,
     ) -> Option<u64> {
         runs.retain(|other| other.was_busy);
         runs.push(run);
@@ -183,14 +190,14 @@ impl Jobs {
     }
 
     /// The time for the memory of a new run, ms. A program is small at its start, and a forked worker as large as its parent.
-    fn transfer_ms(&self, run: &Process, terms: Terms) -> f64 {
+    fn transfer_ms(&self, run: &Process, terms: Terms<'_>) -> f64 {
         let origin = self.processes.get(&run.parent).filter(|parent| parent.comm == run.comm);
         origin.map_or(0.0, |parent| parent.rss_bytes as f64 / terms.bytes_per_sec * 1000.0)
     }
 
     /// Whether home is the place for the ancestors of a run: they have stayed although the balancer could have moved them, or
     /// they would find room there.
-    fn takes_short_ones(&self, run: &Process, terms: Terms) -> bool {
+    fn takes_short_ones(&self, run: &Process, terms: Terms<'_>) -> bool {
         let old = self.line_of(run).skip(1).find(|one| one.age_ms + LOOK_MS >= STAYED_MS);
         let has_batch = self.jobs.get(&run.kept.job).is_some_and(|job| !job.batch.is_empty());
         old.is_some_and(|one| if one.with.is_some() { terms.has_room } else { terms.is_crowded || has_batch })

@@ -3,7 +3,8 @@
 use super::super::Stat;
 use super::*;
 
-const TERMS: Terms = Terms { bytes_per_sec: 1e8, min_age_ms: 2000, is_crowded: false, has_room: false };
+const TERMS: Terms<'static> =
+    Terms { bytes_per_sec: 1e8, min_age_ms: 2000, is_crowded: false, has_room: false, refused: &[] };
 
 /// Takes in process 10 and its descendants, each with its parent.
 fn scan(jobs: &mut Jobs, descendants: impl Iterator<Item = (i32, i32)>, now: Instant) {
@@ -72,11 +73,20 @@ fn programs_one_after_the_other_are_a_batch_if_their_script_needs_a_crowded_home
         batch(&jobs)
     };
     fn calls_others(one: &mut Process) {
-        one.cantmove = (one.kept.pid == 10).then(|| "came home for connect".into());
+        one.retreats = (one.kept.pid == 10).into();
+        one.stay_until = Some(Instant::now() + Duration::from_secs(600));
+    }
+    fn has_called_once(one: &mut Process) {
+        calls_others(one);
+        one.stay_until = Some(Instant::now());
     }
     assert_eq!(found(calls_others, true), [20]);
     assert_eq!(found(calls_others, false), [0; 0]);
+    assert_eq!(found(has_called_once, true), [0; 0]);
     assert_eq!(found(|_| (), true), [0; 0], "the script may leave as a whole");
+    let mut jobs = after(JobSpec::default(), &[11], |_| ());
+    jobs.find_batches(Terms { is_crowded: true, refused: &[10], ..TERMS }, Instant::now());
+    assert_eq!(batch(&jobs), [20], "the script has a connection");
 }
 
 #[test]
