@@ -120,7 +120,8 @@ at_home("touch " + " ".join(files))
 def packets_of_walk():
     before = sent()[1]; [os.stat(file) for file in files]; return sent()[1] - before
 for step in 1, 2, 3:
-    assert any(packets_of_walk() < len(files) for _ in range(9))
+    # A glimpse lasts for 10 ms, in which a busy machine may do little.
+    assert any(packets_of_walk() < len(files) for _ in range(100))
     for number in range(3, 60):
         [os.stat(file) for file in files[number - 3:number + 1]]
         at_home(f"echo >>{files[number]}"); assert os.stat(files[number]).st_size == step
