@@ -152,6 +152,19 @@ pub fn answer_with_file(
     add_file(listener, request)
 }
 
+/// Puts `file` in the place of the descriptor `fd` of a waiting call's thread, as dup3(2) would. The call still waits.
+pub fn replace_file(
+    listener: BorrowedFd<'_>,
+    id: u64,
+    file: BorrowedFd<'_>,
+    fd: u32,
+    cloexec: bool,
+) -> Result<(), Errno> {
+    let (flags, srcfd) = (libc::SECCOMP_ADDFD_FLAG_SETFD as u32, file.as_raw_fd() as u32);
+    let newfd_flags = if cloexec { libc::O_CLOEXEC as u32 } else { 0 };
+    add_file(listener, libc::seccomp_notif_addfd { id, flags, srcfd, newfd: fd, newfd_flags })
+}
+
 /// Makes sure that a waiting call gets its answer. Before Linux 6.18, a signal or a tracer's stop that crosses the answer has
 /// the kernel drop it and repeat the call (`should_sleep_killable`, kernel/seccomp.c). A thread that has been woken once sleeps
 /// on in a way that only a kill ends, so it is woken for a descriptor that it cannot take.

@@ -261,6 +261,14 @@ pub fn file(socket: BorrowedFd<'_>) -> Result<OwnedFd, Errno> {
     Errno::result(unsafe { libc::ioctl(socket.as_raw_fd(), SIOCUNIXFILE) }).map(own)
 }
 
+/// The time after which a send (`SO_SNDTIMEO`) or a receive (`SO_RCVTIMEO`) stops waiting. `None`: it waits without end.
+pub fn time_out(socket: BorrowedFd<'_>, sends: bool) -> Option<std::time::Duration> {
+    let name = if sends { libc::SO_SNDTIMEO } else { libc::SO_RCVTIMEO };
+    let time = option(socket, libc::SOL_SOCKET, name, size_of::<libc::timeval>()).ok()?;
+    let [seconds, micros] = [time.first_chunk()?, time.last_chunk()?].map(|word| u64::from_ne_bytes(*word));
+    Some(std::time::Duration::new(seconds, micros as u32 * 1000)).filter(|time| !time.is_zero())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,6 +3,7 @@
 
 use super::{Deputy, SigInfo};
 use crate::tracee::{TraceeError, stub};
+use std::os::fd::OwnedFd;
 
 impl Deputy {
     /// Makes a call whose arguments are plain numbers.
@@ -47,6 +48,22 @@ impl Deputy {
             let Ok(fd) = u64::try_from(terminal) else { return Ok(terminal) };
             let result = deputy.inject(libc::SYS_ioctl, [fd, libc::TIOCSPGRP, at, 0, 0, 0])?;
             deputy.inject(libc::SYS_close, [fd, 0, 0, 0, 0, 0]).map(|_| result)
+        })
+    }
+
+    /// Makes a socket, and moves it into `made`. The socket has the deputy's user, control group and security label, by which
+    /// firewalls judge its packets.
+    pub fn make_socket(
+        &mut self,
+        arguments: [i32; 2],
+        made: &mut Option<OwnedFd>,
+    ) -> Result<Option<i64>, TraceeError> {
+        self.unparked(&[], |deputy, _| {
+            let [family, kind] = arguments.map(|number| number as u64);
+            let result = deputy.inject(libc::SYS_socket, [family, kind, 0, 0, 0, 0])?;
+            let Ok(fd) = u64::try_from(result) else { return Ok(result) };
+            *made = linux::fd::copy_of(deputy.pid(), fd as i32).ok();
+            deputy.inject(libc::SYS_close, [fd, 0, 0, 0, 0, 0])
         })
     }
 

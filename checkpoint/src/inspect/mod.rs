@@ -170,7 +170,7 @@ fn inspect_with(pid: i32, rules: Rules, whole: bool) -> Result<Inventory, Invent
 }
 
 /// Looks at a process and all its descendants, which are to be carried together. Parents come before their children.
-/// Processes that end meanwhile are left out. `relatives`: see [`sockets::staying::of_tcp`].
+/// Processes that end meanwhile are left out. `relatives`: see [`sockets::staying::of_internet`].
 pub fn inspect_tree(
     root: i32,
     rules: Rules,

@@ -2,7 +2,7 @@
 
 use super::home::outsiders::Shareable;
 use super::messages::session::{
-    WITH_CLOSED_TARGETS, WITH_CONFINEMENT, WITH_HOME_SOCKETS, WITH_HOME_TCP, WITH_USERS,
+    WITH_CLIENTS, WITH_CLOSED_TARGETS, WITH_CONFINEMENT, WITH_HOME_SOCKETS, WITH_HOME_TCP, WITH_USERS,
 };
 use super::rights::{self, Users};
 use super::sandbox::Kin;
@@ -173,14 +173,14 @@ pub struct Look {
     /// The processes have no blocker, no socket that stays at home, and no memory that others could have too. So their
     /// shepherd would learn nothing from a look of its own.
     pub is_plain: bool,
-    /// A process and its descriptor for each TCP socket that would stay at home.
-    pub connections: Vec<(i32, i32)>,
+    /// The sockets of TCP and UDP that would stay at home.
+    pub connections: Vec<staying::Staying>,
 }
 
 /// Looks at a process and its descendants, before a move or for `migrate --explain`. `relatives` are the other processes of their job.
 pub fn explain(pid: i32, to: &str, relatives: &[i32]) -> Result<Look, InventoryError> {
     let (found, blockers) = inspect(pid, relatives)?;
-    let connections: Vec<_> = staying::of_tcp(&tables_of(&found), relatives).into_values().collect();
+    let connections: Vec<_> = staying::of_internet(&tables_of(&found), relatives).into_values().collect();
     let is_plain = blockers.is_empty()
         && connections.is_empty()
         && staying::among(&tables_of(&found), true).is_empty()
@@ -207,10 +207,13 @@ fn tables_of(found: &Found) -> Vec<(i32, &FilesImage)> {
 /// If the processes have sockets that stay at home: the version of the protocol that their host needs.
 pub(crate) fn version_for_sockets(found: &Found, relatives: &[i32]) -> Option<u32> {
     let tables = tables_of(found);
-    if !staying::of_tcp(&tables, relatives).is_empty() {
-        return Some(WITH_HOME_TCP);
-    }
-    (!staying::among(&tables, true).is_empty()).then_some(WITH_HOME_SOCKETS)
+    version_for(staying::of_internet(&tables, relatives).values())
+        .or_else(|| (!staying::among(&tables, true).is_empty()).then_some(WITH_HOME_SOCKETS))
+}
+
+/// The version of the protocol that a host needs for these sockets, if there are any.
+pub(crate) fn version_for<'a>(sockets: impl Iterator<Item = &'a staying::Staying>) -> Option<u32> {
+    sockets.map(|one| if one.is_of_job { WITH_HOME_TCP } else { WITH_CLIENTS }).max()
 }
 
 /// Predicted time of a move of so much memory, ms. The freeze is a part of it.

@@ -64,12 +64,12 @@ mod wide_locks;
 
 pub use errands::{AT_HOME_ONLY, Errand, NO_DEPUTY};
 pub use freezing::{admit_trackers, freeze, is_told, pause};
-pub use home_sockets::{Sent, SocketRequest};
+pub use home_sockets::{NewSocket, Received, Sent, SocketRequest, Waited};
 pub use hooks::SupervisorHooks;
 pub use install::{LeftAtHome, install, install_confined};
 pub use ipc::IpcCall;
 pub use locks::LockRequest;
-pub use network::{AddressRequest, Endpoint};
+pub use network::{AddressRequest, Endpoint, is_carried_option, is_new_connection};
 pub use own_addresses::OwnAddresses;
 pub use own_locks::OwnLocks;
 pub use queues::QueueRequest;
@@ -507,7 +507,12 @@ impl Shared {
             What::Network if call.nr == libc::SYS_bind => {
                 self.once(call, || network::decide(call, name, guest, hooks))
             }
-            What::Network => network::decide(call, name, guest, hooks),
+            What::Network => match network::decide(call, name, guest, hooks) {
+                Outcome::Retreat(reason) if hooks.lacks_sockets() && is_new_connection(&reason) => {
+                    self.connect_through_home(call, name, guest).unwrap_or(Outcome::Retreat(reason))
+                }
+                outcome => outcome,
+            },
             What::Uring => urings::decide(self, call, name, guest),
             What::Flush => file_system::flush(call, guest, hooks),
             What::CopyBytes | What::Splice if seeks::copies_from_shared(call, guest, hooks) => {

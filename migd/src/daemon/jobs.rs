@@ -58,6 +58,9 @@ pub struct Job {
     /// The user with whose rights its checkpoints are written.
     #[serde(default)]
     pub owner: Option<migration::messages::control::Owner>,
+    /// The job has come home for a new connection. From then on, it leaves with a filter that lets it connect from away.
+    #[serde(default)]
+    pub is_client: bool,
     /// The programs that are placed at their start without `--spread`.
     #[serde(skip)]
     pub batch: batch::Batch,
@@ -145,7 +148,15 @@ impl Jobs {
         let locked = spec.locked || spec.home;
         self.jobs.insert(
             number,
-            Job { number, spec, uid, cpu_time: Default::default(), owner: None, batch: Default::default() },
+            Job {
+                number,
+                spec,
+                uid,
+                cpu_time: Default::default(),
+                owner: None,
+                is_client: false,
+                batch: Default::default(),
+            },
         );
         self.add(home, stat, uid, number, locked, command);
         number
@@ -567,13 +578,33 @@ impl Jobs {
         }
     }
 
+    /// Whether a process' job is a [client](Job::is_client).
+    pub fn is_client(&self, pid: i32) -> bool {
+        self.processes.get(&pid).and_then(|one| self.jobs.get(&one.kept.job)).is_some_and(|job| job.is_client)
+    }
+
+    /// Makes a client of a process' job. `false`: it is one already, or its checkpoints could not have its connections.
+    pub fn becomes_client(&mut self, pid: i32) -> bool {
+        let job = self.processes.get(&pid).and_then(|one| self.jobs.get_mut(&one.kept.job));
+        let Some(job) = job.filter(|job| !job.is_client && job.spec.checkpoints.is_none()) else {
+            return false;
+        };
+        (job.is_client, self.changed) = (true, true);
+        true
+    }
+
+    /// Records that a guest comes home for a call that it can make away the next time.
+    pub fn may_leave_again(&mut self, pid: i32) {
+        self.processes.get_mut(&pid).into_iter().for_each(|process| process.is_retreating = true);
+    }
+
     /// Records that a guest came home for a call that can only be made there. `uptime_ms`: the time since this node's
     /// start.
     pub fn retreated(&mut self, pid: i32, reason: &str, now: Instant, uptime_ms: u64) {
         let Some(process) = self.processes.get_mut(&pid) else { return };
         // A waiting call is told again after each stop on its way home.
         if std::mem::replace(&mut process.is_retreating, true) {
-            return process.stay_until = process.stay_until.max(Some(now + RETREAT_STAY));
+            return process.stay_until = process.stay_until.map(|until| until.max(now + RETREAT_STAY));
         }
         process.returns.seen(uptime_ms);
         let was_away = process.moved_at.map_or(Duration::ZERO, |at| now.saturating_duration_since(at));

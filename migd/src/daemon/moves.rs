@@ -378,7 +378,18 @@ async fn attempt(daemon: &Arc<Daemon>, id: u64, root: i32, wish: &Wish) -> Resul
     };
     let (dry_run, is_restless, is_plain) = (wish.dry_run, is_restless(daemon, id), is_plain == Some(true));
     let relatives = daemon.lock().jobs.relatives(wish.pid);
-    let order = HomeOrder::Move { id, target, dry_run, manner, timeout_ms, is_restless, is_plain, relatives };
+    let is_client = daemon.lock().jobs.is_client(wish.pid);
+    let order = HomeOrder::Move {
+        id,
+        target,
+        dry_run,
+        manner,
+        timeout_ms,
+        is_restless,
+        is_plain,
+        relatives,
+        is_client,
+    };
     // A shepherd that has just brought the process home is still there, and ends before it reads the order. Then
     // another one is started.
     const SHEPHERDS: usize = 3;

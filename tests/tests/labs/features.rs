@@ -42,6 +42,7 @@ const CLOCKS: &str = "checkpoint/tests/roundtrip/clocks.rs";
 const WAITS: &str = "checkpoint/tests/roundtrip/waits.rs";
 const TERMINALS: &str = "checkpoint/tests/roundtrip/terminals.rs";
 const SOCKETS: &str = "checkpoint/tests/roundtrip/sockets.rs";
+const CLIENTS: &str = "tests/tests/labs/clients.rs";
 const DESCRIBE: &str = "checkpoint/src/inspect/sockets/describe.rs";
 const OTHERS: &str = "checkpoint/tests/roundtrip/others.rs";
 const INET: &str = "checkpoint/tests/roundtrip/inet.rs";

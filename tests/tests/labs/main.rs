@@ -13,6 +13,7 @@ mod belongings;
 mod bench;
 mod casualties;
 mod checkpoints;
+mod clients;
 mod cpu_time;
 mod crowd;
 mod cuts;

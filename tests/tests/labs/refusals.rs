@@ -3,17 +3,18 @@
 use systest::lab::{Lab, Ran, wait_for};
 use systest::require_labs;
 
-/// A worker that has a TCP connection.
+/// A worker that has a TCP connection whose close waits, which home does not do for a guest.
 const CONNECTED: &str = r#"
-import os, socket, time
+import os, socket, struct, time
 client = socket.create_connection(("127.0.0.1", 4711))
+client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("2i", 1, 9))
 print("connected", flush=True)
 while not os.path.exists("/srv/stop"):
     time.sleep(0.001)
 "#;
 
 #[test]
-fn an_established_connection_is_refused_by_name_and_nothing_stops() {
+fn a_connection_that_lingers_is_refused_by_name_and_nothing_stops() {
     require_labs!();
     let lab = Lab::up_with(2, &["--cpus-per-node", "0"]);
     std::fs::write(lab.srv("node1", "connected.py"), CONNECTED).expect("written");

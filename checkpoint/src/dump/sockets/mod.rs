@@ -6,7 +6,7 @@ pub mod backlog;
 mod connecting;
 mod internet;
 pub mod moving;
-mod options;
+pub mod options;
 mod queue;
 
 use super::DumpError;

@@ -323,8 +323,11 @@ pub fn blockers(tables: &[(i32, &FilesImage)], family: &Family, rules: Rules) ->
     let ours: BTreeSet<u64> = found.iter().map(|&(_, ino, ..)| ino).collect();
     let mut out = Vec::new();
     let mut open = None;
-    let mut staying = if rules == Rules::Homed { sockets.staying(tables) } else { BTreeSet::new() };
-    staying.extend(staying::of_tcp(tables, &family.relatives).into_keys());
+    let mut staying = BTreeSet::new();
+    if rules == Rules::Homed {
+        staying = sockets.staying(tables);
+        staying.extend(staying::of_internet(tables, &family.relatives).into_keys());
+    }
     for (pid, ino, fd, what) in found.into_iter().filter(|(_, ino, ..)| !staying.contains(ino)) {
         if open.as_ref().is_none_or(|&(of, _)| of != pid) {
             open = pidfd_open(pid).ok().map(|pidfd| (pid, pidfd));

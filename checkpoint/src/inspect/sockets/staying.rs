@@ -1,16 +1,18 @@
 //! Sockets to other processes that stay open at home while their job is away, as pipes do.
 //!
 //! These are Unix streams, such as those between a parent and its workers, clients of a Unix datagram server such as the system log, and
-//! TCP sockets within a job.
+//! sockets of TCP and UDP that lead to other processes or machines.
 
-use super::internet::{Internet, OtherEnd, state};
+use super::internet::{Internet, OtherEnd, is_loopback, serves};
 use super::{Sockets, held_by, holders_outside, is_connected, is_datagram};
 use crate::image::FilesImage;
 use crate::inspect::family::Family;
 use linux::fd::copy_of;
 use linux::sock_diag::UnixSocket;
-use linux::socket;
+use linux::{socket, socket_address as address};
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd};
 
 /// The inode numbers of such Unix sockets in the tables of processes that move together. `with_common`: also of streams whose two ends
@@ -30,33 +32,96 @@ pub fn among(tables: &[(i32, &FilesImage)], with_common: bool) -> BTreeSet<u64> 
     sockets.staying(tables)
 }
 
-/// The TCP sockets that join these tables to `relatives`, the other processes of their job: connections of
-/// which a relative has an end, and listeners that a relative has too. Each inode number comes with a process and its descriptor.
-pub fn of_tcp(tables: &[(i32, &FilesImage)], relatives: &[i32]) -> BTreeMap<u64, (i32, i32)> {
-    let all = || {
-        tables.iter().flat_map(|&(pid, files)| {
-            super::of_table(files).into_iter().map(move |(ino, fd, _)| (pid, ino, fd))
+/// A socket of TCP or UDP that stays at home.
+#[derive(Debug, Clone, Copy)]
+pub struct Staying {
+    /// A process that has the socket.
+    pub pid: i32,
+    /// Its descriptor there.
+    pub fd: i32,
+    /// The socket joins the processes to the rest of their job, and has no time-outs.
+    pub is_of_job: bool,
+}
+
+/// A socket of TCP or UDP, with its own address and that of its peer.
+struct Ends {
+    holder: Staying,
+    kind: i32,
+    local: SocketAddr,
+    remote: Option<SocketAddr>,
+    listens: bool,
+}
+
+impl Ends {
+    /// `None`: the socket could not be used from away.
+    fn of(pid: i32, fd: i32) -> Option<Ends> {
+        let copy = copy_of(pid, fd).ok()?;
+        let number = |name| socket::number(copy.as_fd(), libc::SOL_SOCKET, name).ok();
+        let kind = number(libc::SO_TYPE)?;
+        let is_usual = is_usual_tcp(copy.as_fd()) || number(libc::SO_PROTOCOL) == Some(libc::IPPROTO_UDP);
+        Some(Ends {
+            holder: Staying { pid, fd, is_of_job: false },
+            kind: Some(kind).filter(|_| is_usual && kind != libc::SOCK_RAW)?,
+            local: address::read(&socket::name(copy.as_fd()).ok()?)?,
+            remote: socket::peer_name(copy.as_fd()).ok().and_then(|name| address::read(&name)),
+            listens: number(libc::SO_ACCEPTCONN) == Some(1),
         })
-    };
-    let is_tcp = |&(pid, _, fd): &(i32, u64, i32)| {
-        copy_of(pid, fd).is_ok_and(|copy| is_usual_tcp(copy.as_fd())) && has_no_time_outs(pid, fd)
-    };
-    let ours: BTreeMap<u64, (i32, i32)> = all()
-        .filter(|one| !relatives.is_empty() && is_tcp(one))
-        .map(|(pid, ino, fd)| (ino, (pid, fd)))
+    }
+
+    /// Whether the socket has an address that no house has. A listener does not count: its job would come home for each client.
+    fn is_beyond_loopback(&self) -> bool {
+        !self.listens && [Some(self.local), self.remote].into_iter().flatten().any(|at| !is_loopback(at.ip()))
+    }
+}
+
+/// The sockets of TCP and UDP that lead from these tables to other processes or machines, by inode number. These are connections,
+/// and listeners that one of `relatives`, the other processes of the job, has too.
+pub fn of_internet(tables: &[(i32, &FilesImage)], relatives: &[i32]) -> BTreeMap<u64, Staying> {
+    let ours: BTreeMap<u64, Ends> = tables
+        .iter()
+        .flat_map(|&(pid, files)| {
+            super::of_table(files).into_iter().filter_map(move |(ino, fd, _)| Some((ino, Ends::of(pid, fd)?)))
+        })
         .collect();
-    let Some(Ok(internet)) = (!ours.is_empty()).then(Internet::look) else { return BTreeMap::new() };
-    let stays = |relative: &&i32| tables.iter().all(|(pid, _)| pid != *relative);
-    let theirs: BTreeSet<u64> = relatives.iter().filter(stays).flat_map(|&pid| held_by(pid)).collect();
-    let joins = |ino: &u64| {
-        internet.get(*ino).is_some_and(|own| match internet.other_end(own) {
-            Some(OtherEnd::Socket(other)) => {
-                theirs.contains(&other) || theirs.contains(ino) && ours.contains_key(&other)
-            }
-            _ => own.state == state::LISTEN && theirs.contains(ino),
-        })
+    let is_apart = |relative: &&i32| !ours.is_empty() && tables.iter().all(|(pid, _)| pid != *relative);
+    let theirs: BTreeSet<u64> = relatives.iter().filter(is_apart).flat_map(|&pid| held_by(pid)).collect();
+    let pairs: BTreeSet<_> = ours.values().map(|one| (Some(one.local), one.remote)).collect();
+    // The look at all sockets takes milliseconds, also in a freeze.
+    let all = LazyCell::new(|| Internet::look().ok());
+    // A running process may have accepted a connection since its table was read.
+    let held = LazyCell::new(|| tables.iter().flat_map(|&(pid, _)| held_by(pid)).collect::<BTreeSet<u64>>());
+    // `None`: the socket goes along. Otherwise, whether it leads to a relative.
+    let stays = |ino: u64, own: &Ends| {
+        if own.kind == libc::SOCK_DGRAM {
+            let is_served = || own.remote.is_some_and(|to| serves(own.kind, to, &held) == Ok(true));
+            return (own.is_beyond_loopback() || is_served()).then_some(false);
+        }
+        let is_pair = pairs.contains(&(own.remote, Some(own.local)));
+        if own.listens || is_pair && theirs.contains(&ino) {
+            return theirs.contains(&ino).then_some(true);
+        }
+        let may_be_near =
+            own.remote.is_some() && !is_pair && !(theirs.is_empty() && own.is_beyond_loopback());
+        let all = may_be_near.then(|| all.as_ref()).flatten();
+        match all.and_then(|all| all.other_end(all.get(ino)?)) {
+            Some(OtherEnd::Socket(other)) if theirs.contains(&other) => Some(true),
+            Some(OtherEnd::Socket(other) | OtherEnd::Waiting(other)) if !held.contains(&other) => Some(false),
+            _ => own.is_beyond_loopback().then_some(false),
+        }
     };
-    ours.iter().filter(|(ino, _)| joins(ino)).map(|(&ino, &holder)| (ino, holder)).collect()
+    let mut found: BTreeMap<u64, bool> =
+        ours.iter().filter_map(|(&ino, own)| Some((ino, stays(ino, own)?))).collect();
+    // The two ends of a connection are never parted.
+    let ends: BTreeMap<_, bool> =
+        found.iter().map(|(ino, &of_job)| ((ours[ino].remote, Some(ours[ino].local)), of_job)).collect();
+    for (&ino, own) in ours.iter().filter(|(_, own)| own.kind == libc::SOCK_STREAM) {
+        ends.get(&(Some(own.local), own.remote)).inspect(|&&of_job| _ = found.entry(ino).or_insert(of_job));
+    }
+    let complete = |(ino, of_job): (u64, bool)| {
+        let Staying { pid, fd, .. } = ours[&ino].holder;
+        (ino, Staying { pid, fd, is_of_job: of_job && has_no_time_outs(pid, fd) })
+    };
+    found.into_iter().map(complete).collect()
 }
 
 /// Whether a socket is one of TCP whose reads wait for one byte, and whose close does not wait.
@@ -99,7 +164,7 @@ impl Sockets {
     }
 }
 
-/// Whether a socket waits without end, as home does for a guest.
+/// Whether a socket waits without end. Older hosts know no time-outs.
 fn has_no_time_outs(pid: i32, fd: i32) -> bool {
     const NONE: [u8; 16] = [0; size_of::<libc::timeval>()];
     copy_of(pid, fd).is_ok_and(|copy| {

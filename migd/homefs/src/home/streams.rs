@@ -8,7 +8,7 @@
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use linux::rights::assume_own;
 use linux::{rw_flags, socket_message, terminal_ioctl};
@@ -247,7 +247,7 @@ fn put_written(out: &mut Reply, written: usize, room: u32) {
     out.u32(room);
 }
 
-/// Repeats `attempt` until the result is not `EAGAIN`, and waits for readiness in between.
+/// Repeats `attempt` until the result is not `EAGAIN` or a socket's time-out is over, and waits for readiness in between.
 fn patiently(
     call: &mut Call<'_>,
     handle: &Handle,
@@ -260,6 +260,9 @@ fn patiently(
     };
     let mut spurious = 0;
     let mut told = false;
+    let socket = handle.stream().filter(|stream| stream.is_socket).map(|_| handle.file.as_fd());
+    let time_out = socket.and_then(|socket| linux::socket::time_out(socket, events == PollFlags::POLLOUT));
+    let begun = Instant::now();
     loop {
         if call.wait.as_ref().is_some_and(|w| w.is_cancelled()) {
             return Err(Errno::EINTR);
@@ -280,6 +283,9 @@ fn patiently(
         }
         // A terminal's foreground group may change during the wait.
         let patience = handle.stream().and_then(|s| s.terminal).map(|_| FOREGROUND_EVERY * 5);
+        let left = time_out.map(|time| time.checked_sub(begun.elapsed()).ok_or(Errno::EAGAIN)).transpose()?;
+        // poll(2) counts whole milliseconds.
+        let patience = patience.or(left.map(|left| left + Duration::from_millis(1)));
         match call.thread.wait_for(&handle.file, events, patience) {
             Ok(ready) if ready.is_empty() => {}
             Ok(_) => {

@@ -88,7 +88,7 @@ impl Home {
 
 impl Away {
     /// Has the deputy `pid` make a call. `EINTR`: the deputy is stopped, or killed.
-    fn have_done(
+    pub(super) fn have_done(
         &mut self,
         pid: i32,
         call: impl FnOnce(&mut Deputy) -> Result<Option<i64>, TraceeError>,

@@ -48,6 +48,7 @@ mod run;
 mod segments;
 mod semaphores;
 mod serve;
+mod socket_calls;
 mod sockets;
 mod stops;
 mod vacancy;
@@ -508,8 +509,9 @@ impl Home {
                 is_restless,
                 is_plain,
                 relatives,
+                is_client,
             }) => {
-                self.sockets.relatives = relatives;
+                (self.sockets.relatives, self.sockets.is_client) = (relatives, is_client);
                 let how = How { dry_run, manner, is_restless, is_plain };
                 return Ok(self.order_move(id, target, how, Duration::from_millis(timeout_ms)));
             }

@@ -131,7 +131,8 @@ impl Home {
     }
 
     /// Does what follows from a look that has found no blocker.
-    fn clear_way(&self, host: &Host, shareable: Shareable) -> Result<Cleared, MoveError> {
+    fn clear_way(&mut self, host: &Host, shareable: Shareable) -> Result<Cleared, MoveError> {
+        self.prepare_for_connections(host);
         self.announce_what_stays(host)?;
         self.clear_outsiders(shareable, host.link.version())
     }

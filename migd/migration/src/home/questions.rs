@@ -1,9 +1,9 @@
 //! Answers the questions of guests ([`Question`]).
 
 use super::peer::Host;
-use super::{Event, Home, Place, flush, locks, sockets, watches};
+use super::{Event, Home, Place, flush, locks, socket_calls, watches};
 use crate::messages::session::{IdentityQuestion, Question, Reply, ToHome};
-use crate::syscalls::{AddressRequest, LockRequest};
+use crate::syscalls::{AddressRequest, LockRequest, SocketRequest};
 use crate::{preflight, terminal};
 use checkpoint::image::cpu::CpuImage;
 use checkpoint::restore::has_protection_keys;
@@ -35,6 +35,12 @@ impl Home {
                     if flush::ask_server(view, place, host.clone(), id).is_some() =>
                 {
                     return;
+                }
+                (Question::Socket { handle, request: SocketRequest::Await { sends } }, Some(view)) => {
+                    match socket_calls::begin_wait(view, handle, sends, host.clone(), id) {
+                        Ok(()) => return,
+                        Err(errno) => Err(errno),
+                    }
                 }
                 (question, _) => self.reply(pid, question),
             };
@@ -109,10 +115,13 @@ impl Home {
             Question::Errand { owner, errand } => self.run_errand(pid, owner, &errand)?,
             Question::Widen { handle, owner, fd } => self.widen(handle, owner, fd)?,
             Question::Flush(_) | Question::Narrow { .. } => return Err(Errno::EBADF),
-            Question::Socket { handle, request } => sockets::answer(&view, file(handle)?.as_fd(), request)?,
+            Question::Socket { handle, request } => {
+                socket_calls::answer(&view, file(handle)?.as_fd(), request)?
+            }
             Question::Queue { request, person } => {
                 self.on_queue(pid, &self.users.rights(person)?, request)?
             }
+            Question::NewSocket(wanted) => self.make_socket(&view, &wanted)?,
             Question::HasStrangers(group) => Reply::number(self.has_strangers(group)),
             Question::Seek(seek) => {
                 Reply::number(view.seek(seek.handle, seek.position, seek.offset, seek.whence)?)

@@ -109,6 +109,7 @@ impl Home {
             is_restless: false,
             is_plain: false,
             relatives: Vec::new(),
+            is_client: false,
         };
         self.put_off.push_back(Event::Order(order));
     }

@@ -45,6 +45,9 @@ pub enum HomeOrder {
         /// The other processes of the job.
         #[serde(default)]
         relatives: Vec<i32>,
+        /// The job has come home for a new connection before.
+        #[serde(default)]
+        is_client: bool,
     },
     /// Call a migration off. If it is not committed, it fails, and the process runs on where it was.
     Cancel {

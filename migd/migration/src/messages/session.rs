@@ -27,7 +27,9 @@ use std::collections::BTreeSet;
 
 /// Version of these messages. Two shepherds speak the newest that both know ([`crate::transport::link::Link::version`]).
 /// So a new version adds messages at the ends of the lists, and changes none.
-pub const VERSION: u32 = 51;
+pub const VERSION: u32 = 52;
+/// The first version in which sockets to other machines and programs stay at home, and that has [`Question::NewSocket`].
+pub const WITH_CLIENTS: u32 = 52;
 /// The first version in which TCP sockets stay at home.
 pub const WITH_HOME_TCP: u32 = 49;
 /// The first version that has [`ToHost::SharesPositions`].
@@ -611,6 +613,8 @@ pub enum Question {
     MakesPolledUring(linux::uring::Layout),
     /// An lseek(2) of a file whose position is shared.
     Seek(crate::syscalls::Seek),
+    /// Makes a socket that takes the place of a guest's own. The answer has the path of the new handle.
+    NewSocket(crate::syscalls::NewSocket),
 }
 
 impl Question {
@@ -618,6 +622,7 @@ impl Question {
     pub fn first_version(&self) -> u32 {
         match self {
             Question::Socket { request, .. } => request.first_version(),
+            Question::NewSocket(_) => WITH_CLIENTS,
             Question::MakesPolledUring(_) => 37,
             Question::Widen { .. } | Question::Narrow { .. } => 32,
             Question::Queue { .. } => WITH_QUEUES,
@@ -645,7 +650,8 @@ impl Question {
                 | Question::Address(AddressRequest::Release(_))
                 | Question::Errand { .. }
                 | Question::Queue { .. }
-        ) || matches!(self, Question::Socket { request, .. } if request.moves_bytes())
+                | Question::NewSocket(_)
+        ) || matches!(self, Question::Socket { request, .. } if request.happens_once())
     }
 }
 
@@ -666,6 +672,7 @@ pub struct Reply {
     /// The result, or a negative errno.
     pub result: i64,
     /// The bytes to be written where the argument points.
+    #[serde(with = "serde_bytes")]
     pub bytes: Vec<u8>,
 }
 

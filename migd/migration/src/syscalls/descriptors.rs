@@ -49,11 +49,30 @@ pub fn look_at(guest: BorrowedFd<'_>, descriptor: u64) -> Result<Open, Outcome> 
 
 /// Ends a call with a new descriptor of the handle that has this path. The `flags` are those of open(2).
 pub fn give(call: &Call, listener: BorrowedFd<'_>, handle: &[u8], flags: i32) -> Result<(), Errno> {
+    with_opened(call, listener, handle, flags, &|listener, file| {
+        seccomp::answer_with_file(listener, call.id, file, flags & libc::O_CLOEXEC != 0)
+    })
+}
+
+/// Like [`give`], but the new descriptor takes the place of the call's first argument, and the call still waits.
+pub fn replace(call: &Call, listener: BorrowedFd<'_>, handle: &[u8], flags: i32) -> Result<(), Errno> {
+    with_opened(call, listener, handle, flags, &|listener, file| {
+        seccomp::replace_file(listener, call.id, file, call.args[0] as u32, flags & libc::O_CLOEXEC != 0)
+    })
+}
+
+fn with_opened(
+    call: &Call,
+    listener: BorrowedFd<'_>,
+    handle: &[u8],
+    flags: i32,
+    act: &(dyn Fn(BorrowedFd<'_>, BorrowedFd<'_>) -> Result<(), Errno> + Sync),
+) -> Result<(), Errno> {
     let path = [format!("/proc/{}/root", call.tid).as_bytes(), handle].concat();
     apart::ask(|| {
         let listener = copy_of(std::process::id() as i32, listener.as_raw_fd())?;
         let file = open(path.as_slice(), OFlag::from_bits_retain(flags) | OFlag::O_CLOEXEC, Mode::empty())?;
-        seccomp::answer_with_file(listener.as_fd(), call.id, file.as_fd(), flags & libc::O_CLOEXEC != 0)
+        act(listener.as_fd(), file.as_fd())
     })
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Home stands in for each address that a guest takes: a program at home can neither take it as well, nor connect to it
 //! in vain (`home/addresses.rs`). What concerns others is done at home: a connection to another machine, or to a program of
-//! home's.
+//! home's ([`super::home_sockets`]).
 
 use super::own_addresses::{self, Name};
 use super::{Outcome, SupervisorHooks, errno_of, memory, person_of, unix_sockets};
@@ -78,8 +78,19 @@ pub fn is_plainly_native(call: &Call) -> bool {
 
 /// Whether the option that a setsockopt(2) names goes along in a move.
 pub fn carries_option(call: &Call) -> bool {
-    let [_, level, name, ..] = call.args.map(|arg| arg as u32);
-    super::policy::CARRIED_OPTIONS.iter().any(|&(of, names)| of == level && names.contains(&name))
+    is_carried_option(call.args[1] as i32, call.args[2] as i32)
+}
+
+/// Whether an option goes along in a move.
+pub fn is_carried_option(level: i32, name: i32) -> bool {
+    super::policy::CARRIED_OPTIONS
+        .iter()
+        .any(|&(of, names)| of == level as u32 && names.contains(&(name as u32)))
+}
+
+/// Whether a reason for a retreat is that of [`reach`], which names a call and an address outside of the job.
+pub fn is_new_connection(reason: &str) -> bool {
+    reason.split_once(" to ").is_some_and(|(_, to)| to.parse::<SocketAddr>().is_ok())
 }
 
 /// The address in the arguments of a call that sends or connects: where it is, and its length.

@@ -17,7 +17,7 @@ use linux::seccomp::{self, Call};
 use std::os::fd::BorrowedFd;
 
 /// Calls that have no `EINTR` of their own, and whose functions in glibc have this form.
-const CALLS: [i64; 8] = [
+const CALLS: [i64; 13] = [
     libc::SYS_kill,
     libc::SYS_tgkill,
     libc::SYS_setpgid,
@@ -26,6 +26,11 @@ const CALLS: [i64; 8] = [
     libc::SYS_setpriority,
     libc::SYS_socket,
     libc::SYS_listen,
+    libc::SYS_getsockname,
+    libc::SYS_getpeername,
+    libc::SYS_getsockopt,
+    libc::SYS_setsockopt,
+    libc::SYS_shutdown,
 ];
 /// The function, with zeros for its call's number and for the place of `errno`.
 const FUNCTION: [u8; RETRY] =

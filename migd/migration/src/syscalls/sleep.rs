@@ -36,6 +36,17 @@ impl Bell {
     }
 }
 
+impl Shared {
+    /// Runs `wait`, during which this thread does not count as an asker. Otherwise many that wait would keep the holder of a lock
+    /// from asking for anything.
+    pub(super) fn aside<T>(&self, wait: impl FnOnce() -> T) -> T {
+        self.askers.fetch_sub(1, Ordering::AcqRel);
+        let result = wait();
+        self.askers.fetch_add(1, Ordering::AcqRel);
+        result
+    }
+}
+
 /// The time between the questions for one call.
 pub(super) struct Sleep<'a> {
     shared: &'a Shared,
@@ -54,20 +65,22 @@ impl<'a> Sleep<'a> {
         Sleep { shared, call, pause: FIRST_PAUSE, bell, found: 0, since: None }
     }
 
+    /// Whether the call still waits for its answer.
+    pub fn goes_on(&self) -> bool {
+        self.shared.waiting().calls.get(&self.call.tid) == Some(&self.call.id)
+    }
+
     /// How long the call would have slept at home. `None`: it has not had to.
     pub fn time(&self) -> Option<Duration> {
         self.since.map(|since| since.elapsed())
     }
 
-    /// Makes a pause of which the program notices nothing. The thread does not count as an asker meanwhile: otherwise many
-    /// that wait would keep the holder of a lock from asking for anything.
+    /// Makes a pause of which the program notices nothing.
     pub fn pause(&mut self) {
-        self.shared.askers.fetch_sub(1, Ordering::AcqRel);
-        match &mut self.bell {
+        self.shared.aside(|| match &mut self.bell {
             Some((bell, heard)) => *heard = bell.wait(*heard, self.pause),
             None => thread::sleep(self.pause),
-        }
-        self.shared.askers.fetch_add(1, Ordering::AcqRel);
+        });
         self.pause = (self.pause * 2).min(LONGEST_PAUSE);
     }
 
@@ -80,6 +93,11 @@ impl<'a> Sleep<'a> {
 
     /// Makes a pause for a call that would sleep at home. An error: a signal has ended the call, with `interrupted`.
     pub fn nap(&mut self, interrupted: Answer) -> Result<(), Outcome> {
+        self.lie_down(interrupted).map(|()| self.pause())
+    }
+
+    /// Like [`Sleep::nap`], for a caller that makes the pause in another way.
+    pub fn lie_down(&mut self, interrupted: Answer) -> Result<(), Outcome> {
         self.since.get_or_insert_with(Instant::now);
         self.shared.waiting().asleep.insert(self.call.id, interrupted);
         let status = Status::read(self.call.tid).map_err(|_| Outcome::Nothing)?;
@@ -92,7 +110,6 @@ impl<'a> Sleep<'a> {
         if std::mem::replace(&mut self.found, common) & common != 0 && self.interrupt(interrupted) {
             return Err(Outcome::Answered);
         }
-        self.pause();
         Ok(())
     }
 

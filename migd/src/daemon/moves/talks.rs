@@ -17,7 +17,7 @@ const WORK_MS: u64 = 3;
 /// Fewer of them say nothing.
 const FEWEST: u64 = 8;
 
-/// Fails if the processes exchange messages with the rest of their job so often that they would lose by leaving it.
+/// Fails if the processes exchange messages with others so often that they would lose by leaving home.
 pub async fn check(units: Units, found: &Look) -> Result<(), Blocker> {
     if found.connections.is_empty() {
         return Ok(());
@@ -26,7 +26,7 @@ pub async fn check(units: Units, found: &Look) -> Result<(), Blocker> {
         let segments = found
             .connections
             .iter()
-            .filter_map(|&(pid, fd)| socket::segments(copy_of(pid, fd).ok()?.as_fd()));
+            .filter_map(|one| socket::segments(copy_of(one.pid, one.fd).ok()?.as_fd()));
         let cpu_ms =
             found.explanation.pids.iter().filter_map(|&pid| Some(processes::read(pid, units)?.cpu_ms)).sum();
         segments.fold([0, 0, cpu_ms], |sum, [got, sent]| {
@@ -42,8 +42,9 @@ pub async fn check(units: Units, found: &Look) -> Result<(), Blocker> {
             return Ok(());
         }
     }
-    Err(Blocker {
-        kind: "tree".into(),
-        what: "it talks to other processes of its job by TCP all the time".into(),
-    })
+    let (kind, others) = match found.connections.iter().any(|one| one.is_of_job) {
+        true => ("tree", "other processes of its job"),
+        false => ("fd", "other programs"),
+    };
+    Err(Blocker { kind: kind.into(), what: format!("it talks to {others} by TCP all the time") })
 }

@@ -1,8 +1,8 @@
 //! Rows of the feature table about sockets.
 
 use super::{
-    DESCRIBE, Feature, HOME_SOCKETS, INET, INTERNET, Instead, LOOPBACK, NATIVES, OTHERS, Refused, SOCKETS,
-    Yes,
+    CLIENTS, DESCRIBE, Feature, HOME_SOCKETS, INET, INTERNET, Instead, LOOPBACK, NATIVES, OTHERS, Refused,
+    SOCKETS, Yes,
 };
 
 pub const FEATURES: &[Feature] = &[
@@ -63,8 +63,8 @@ pub const FEATURES: &[Feature] = &[
     (
         "UDP connected to other processes and machines",
         Yes(OTHERS, "a_client_of_udp"),
-        Refused(DESCRIBE, "{name} socket bound to {local}"),
-        "",
+        Yes(CLIENTS, "a_client_sees_the_same_away_as_at_home"),
+        "migrate: it stays open at home; not with `-A`",
     ),
     (
         "TCP sockets that listen, or are only bound",
@@ -91,13 +91,13 @@ pub const FEATURES: &[Feature] = &[
         "TCP connections to other processes of the job, and listeners that they have too",
         Instead("saved with the whole tree"),
         Yes(HOME_SOCKETS, "a_worker_with_tcp_to_its_parent_leaves_and_sends_all_of_each_message"),
-        "migrate: they stay open at home; not with `-A`, or with a time-out",
+        "migrate: they stay open at home; not with `-A`",
     ),
     (
         "TCP connections to other processes and machines",
         Refused(INTERNET, "connected to another machine"),
-        Refused(DESCRIBE, "established TCP connection to {remote}"),
-        "with `--tcp-keep` they stay open until the image is restored (`connections_of_tcp_are_kept`), with `--tcp-close` they end, and the program is told of a reset (`connections_of_tcp_end`); refused always: TLS of the kernel, signed segments, memberships of multicast groups, UDP_CORK, UDP_ENCAP, errors to be told",
+        Yes(CLIENTS, "no_move_loses_a_byte_or_repeats_a_connection"),
+        "migrate: they stay open at home, and [new ones](internals/sockets.md#clients) are made there; not with `-A`. migckpt: with `--tcp-keep` they stay open until the image is restored (`connections_of_tcp_are_kept`), with `--tcp-close` they end, and the program is told of a reset (`connections_of_tcp_end`); refused always: TLS of the kernel, signed segments, memberships of multicast groups, UDP_CORK, UDP_ENCAP, errors to be told",
     ),
     ("other sockets", Refused(DESCRIBE, "socket"), Refused(DESCRIBE, "socket"), ""),
 ];

@@ -1,0 +1,194 @@
+//! Makes the calls of guests on sockets that are at home ([`SocketRequest`]).
+
+use super::peer::Host;
+use crate::messages::session::Reply;
+use crate::syscalls::{AT_HOME_ONLY, Received, Sent, SocketRequest, Waited, is_carried_option};
+use checkpoint::image::sockets::SocketOption;
+use checkpoint::inspect::sockets::is_internet;
+use homefs::HomeView;
+use linux::{socket, socket_message};
+use nix::errno::Errno;
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::socket::{MsgFlags, recv};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::time::Duration;
+
+/// Most bytes that a guest receives in one answer.
+const MOST_RECEIVED: usize = 256 << 10;
+/// Room for any datagram of UDP.
+const DATAGRAM: usize = 1 << 16;
+/// Room for the value of any option that may be read.
+const OPTION: usize = 512;
+/// The longest wait for a socket. The host looks for the caller's signals between two of them.
+const LONGEST_WAIT: Duration = Duration::from_millis(30);
+/// Options that can only be read, and need no rights.
+const READABLE: [(i32, i32); 10] = [
+    (libc::SOL_SOCKET, libc::SO_TYPE),
+    (libc::SOL_SOCKET, libc::SO_DOMAIN),
+    (libc::SOL_SOCKET, libc::SO_PROTOCOL),
+    (libc::SOL_SOCKET, libc::SO_ACCEPTCONN),
+    (libc::SOL_SOCKET, libc::SO_PEERCRED),
+    (libc::SOL_SOCKET, libc::SO_ERROR),
+    (libc::IPPROTO_TCP, libc::TCP_INFO),
+    (libc::IPPROTO_TCP, libc::TCP_ULP),
+    (libc::IPPROTO_IP, libc::IP_MTU),
+    (libc::IPPROTO_IPV6, libc::IPV6_MTU),
+];
+
+/// Carries out a guest's request.
+pub(super) fn answer(view: &HomeView, file: BorrowedFd<'_>, request: SocketRequest) -> Result<Reply, Errno> {
+    let is_stream = socket::number(file, libc::SOL_SOCKET, libc::SO_TYPE)? == libc::SOCK_STREAM;
+    let is_udp = || !is_stream && is_internet(file);
+    let send = |sent: &Sent| match view.send(file, &sent.bytes, sent.owner, sent.person) {
+        // The signal that goes with this error is left to the kernel.
+        Err(Errno::EPIPE) if is_stream => Err(AT_HOME_ONLY),
+        length => length.map(|length| Reply::number(length as i64)),
+    };
+    let bytes = match request {
+        SocketRequest::Name => socket::name(file)?,
+        SocketRequest::PeerName => socket::peer_name(file)?,
+        SocketRequest::Option(name) => get(file, libc::SOL_SOCKET, name, size_of::<libc::ucred>())?,
+        SocketRequest::OptionOf { level, name, room } => get(file, level, name, room as usize)?,
+        SocketRequest::SetOption { level, name, value } => {
+            set(file, &SocketOption { level, name, value: value.to_ne_bytes().into() })
+                .map(|()| Vec::new())?
+        }
+        SocketRequest::SetBytes(option) => set(file, &option).map(|()| Vec::new())?,
+        SocketRequest::Shutdown(how) => socket::shutdown(file, how).map(|()| Vec::new())?,
+        // The name of a Unix socket would be looked up with this process' rights.
+        SocketRequest::Connect(to) if is_internet(file) => connect(file, &to).map(|()| Vec::new())?,
+        SocketRequest::SendTo { bytes, to } if is_udp() => {
+            return socket_message::send(file, &bytes, &to, &[], None)
+                .map(|length| Reply::number(length as i64));
+        }
+        SocketRequest::Send(sent) if !is_stream || is_sent_whole(file, sent.bytes.len()) => {
+            return send(&sent);
+        }
+        SocketRequest::SendPart { sent, is_all } if is_stream || is_all => return send(&sent),
+        SocketRequest::Receive { most, peeks } if is_stream => receive(file, most as usize, peeks)?.bytes,
+        SocketRequest::ReceivePart { most } if is_stream => {
+            let part = receive_part(file, most, false)?;
+            return Ok(Reply { result: part.has_more.into(), bytes: part.bytes });
+        }
+        SocketRequest::ReceiveFrom { most, peeks } if is_stream => {
+            return Ok(receive_part(file, most, peeks)?.into());
+        }
+        SocketRequest::ReceiveFrom { most, peeks } if is_udp() => {
+            return Ok(receive_datagram(file, most, peeks)?.into());
+        }
+        _ => return Err(AT_HOME_ONLY),
+    };
+    Ok(Reply { result: 0, bytes })
+}
+
+fn get(file: BorrowedFd<'_>, level: i32, name: i32, room: usize) -> Result<Vec<u8>, Errno> {
+    match READABLE.contains(&(level, name)) || is_carried_option(level, name) {
+        true => socket::option(file, level, name, room.min(OPTION)),
+        false => Err(AT_HOME_ONLY),
+    }
+}
+
+/// Sets an option, unless that needs rights, or would change how this process must receive or close.
+pub(super) fn set(
+    file: BorrowedFd<'_>,
+    &SocketOption { level, name, ref value }: &SocketOption,
+) -> Result<(), Errno> {
+    let numbers = value.as_chunks().0.iter().map(|word| u32::from_ne_bytes(*word));
+    let is_allowed = match (level, name) {
+        (libc::SOL_SOCKET, libc::SO_RCVLOWAT | libc::SO_PASSCRED) => false,
+        (libc::IPPROTO_TCP, libc::TCP_CONGESTION | libc::TCP_INQ) => false,
+        (libc::SOL_SOCKET, libc::SO_LINGER) => numbers.take(2).any(|number| number == 0),
+        (libc::SOL_SOCKET, libc::SO_PRIORITY) => numbers.take(1).all(|priority| priority <= 6),
+        _ => is_carried_option(level, name),
+    };
+    if is_allowed { socket::set_option(file, level, name, value) } else { Err(AT_HOME_ONLY) }
+}
+
+/// Begins to connect, or tells how an earlier attempt has ended.
+fn connect(file: BorrowedFd<'_>, to: &[u8]) -> Result<(), Errno> {
+    let flags = OFlag::from_bits_retain(fcntl(file, FcntlArg::F_GETFL)?);
+    fcntl(file, FcntlArg::F_SETFL(flags | OFlag::O_NONBLOCK))?;
+    let connected = socket::connect(file, to);
+    fcntl(file, FcntlArg::F_SETFL(flags)).and(connected)
+}
+
+/// Answers question `id` when a socket is ready, or after a short while.
+pub(super) fn begin_wait(
+    view: &HomeView,
+    handle: u64,
+    sends: bool,
+    host: Host,
+    id: u64,
+) -> Result<(), Errno> {
+    let file = view.handle_file(handle).ok_or(Errno::EBADF)?;
+    let wait = move || {
+        let time_out = socket::time_out(file.as_fd(), sends);
+        let limit = time_out.map_or(LONGEST_WAIT, |time| time.clamp(Duration::from_millis(1), LONGEST_WAIT));
+        let mut asked =
+            [PollFd::new(file.as_fd(), if sends { PollFlags::POLLOUT } else { PollFlags::POLLIN })];
+        let is_ready = poll(&mut asked, PollTimeout::try_from(limit).unwrap_or(PollTimeout::ZERO)) != Ok(0);
+        // An unread queue of errors stays ready, although a call finds nothing.
+        if asked[0].revents() == Some(PollFlags::POLLERR) {
+            std::thread::sleep(limit / 4);
+        }
+        drop(file);
+        host.answer(id, Waited { is_ready, time_out }.into());
+    };
+    linux::threads::spawn("socket", wait).map(drop).map_err(|_| Errno::EAGAIN)
+}
+
+/// Whether a Unix stream takes all of so many bytes or none, as they fit into one buffer (`unix_stream_sendmsg`, net/unix/af_unix.c).
+fn is_sent_whole(file: BorrowedFd<'_>, length: usize) -> bool {
+    length <= 32 << 10
+        && socket::number(file, libc::SOL_SOCKET, libc::SO_SNDBUF)
+            .is_ok_and(|room| length as i32 <= room / 2 - 64)
+}
+
+/// The next message, which stays in the socket. Descriptors, credentials and their like are for the kernel at home to give.
+fn peek(file: BorrowedFd<'_>, room: usize) -> Result<Received, Errno> {
+    // A look would move the program's own offset for looks.
+    if socket::number(file, libc::SOL_SOCKET, libc::SO_PEEK_OFF).is_ok_and(|offset| offset >= 0) {
+        return Err(AT_HOME_ONLY);
+    }
+    let next = socket_message::peek(file, room, 0)?;
+    if !next.descriptors.is_empty() || next.credentials.is_some() || !next.other.is_empty() {
+        return Err(AT_HOME_ONLY);
+    }
+    Ok(Received { bytes: next.data, from: next.from, has_more: false, datagram: None })
+}
+
+/// Takes the bytes that [`peek`] has found.
+fn take(file: BorrowedFd<'_>, next: &mut Received) -> Result<(), Errno> {
+    recv(file.as_raw_fd(), &mut next.bytes, MsgFlags::MSG_DONTWAIT).map(|got| next.bytes.truncate(got))
+}
+
+/// The next bytes of a stream.
+fn receive(file: BorrowedFd<'_>, most: usize, peeks: bool) -> Result<Received, Errno> {
+    let mut next = peek(file, most.min(MOST_RECEIVED + 1))?;
+    // A program that gets less than its room may take the stream for empty.
+    if next.bytes.len() > MOST_RECEIVED {
+        return Err(AT_HOME_ONLY);
+    }
+    if !peeks && !next.bytes.is_empty() {
+        take(file, &mut next)?;
+    }
+    Ok(next)
+}
+
+/// Like [`receive`], for a host that asks for the rest. A look cannot be made in parts.
+fn receive_part(file: BorrowedFd<'_>, most: u32, peeks: bool) -> Result<Received, Errno> {
+    let part = receive(file, if peeks { most as usize } else { MOST_RECEIVED.min(most as usize) }, peeks)?;
+    let is_full = !peeks && part.bytes.len() == MOST_RECEIVED;
+    Ok(Received { has_more: is_full && socket::queued(file, false).is_ok_and(|left| left > 0), ..part })
+}
+
+fn receive_datagram(file: BorrowedFd<'_>, most: u32, peeks: bool) -> Result<Received, Errno> {
+    let mut next = peek(file, DATAGRAM)?;
+    if !peeks {
+        take(file, &mut next)?;
+    }
+    next.datagram = Some(next.bytes.len() as u32);
+    next.bytes.truncate(most as usize);
+    Ok(next)
+}

@@ -1,0 +1,211 @@
+//! Tests jobs that are clients of other machines, and of programs at home.
+
+use crate::steps::{await_step, expect_at, go_on, lab, start, tour};
+use std::fs;
+use systest::lab::{Lab, Running, wait_for};
+use systest::require_labs;
+
+/// Starts the servers of `servers.py` on a node, and makes node1 ask them for names. Returns the address by which node1 reaches them.
+fn serve(lab: &Lab, node: &str) -> (Running, String) {
+    let address = lab.sh("node1", &format!("getent hosts {node} | cut -d' ' -f1")).ok();
+    let address = if node == "node1" { "127.0.0.1" } else { address.trim() };
+    fs::write(lab.srv(node, "servers.py"), include_str!("../../programs/servers.py")).expect("written");
+    fs::write(lab.srv("node1", "jobs/client.py"), include_str!("../../programs/client.py")).expect("written");
+    let servers = lab.start(node, &format!("exec python3 /srv/servers.py {address}"));
+    let names =
+        format!("cd /srv; umask 22; echo nameserver {address} >names; mount --bind names /etc/resolv.conf");
+    lab.sh("node1", &names).ok();
+    wait_for("the servers", || lab.srv(node, "serves").exists().then_some(()));
+    (servers, address.into())
+}
+
+/// Starts a program that has `client`, and that has come home once for a connection before its step `0`.
+fn start_client(lab: &Lab, address: &str, program: &str) -> Running {
+    let first = "import client; wait('first'); socket.create_connection(client.ECHO).close()";
+    let running = start(lab, &format!("sys.argv.append('{address}'); {first}\n{program}"));
+    await_step(lab, "first");
+    lab.migrate("away", "node2");
+    go_on(lab, "first");
+    expect_at(lab, "0", "node1");
+    running
+}
+
+const COMPARES: &str = r#"
+def everything(): return client.everything(), socket.getaddrinfo("some.test", 80)
+wanted = everything(); wait("0")
+got = everything(); wait("end")
+print([pair for pair in zip(wanted[0], got[0]) if pair[0] != pair[1]], got == wanted)
+"#;
+
+#[test]
+fn a_client_sees_the_same_away_as_at_home() {
+    require_labs!();
+    for node in ["node3", "node1"] {
+        let lab = lab();
+        let (_servers, address) = serve(&lab, node);
+        let running = start_client(&lab, &address, COMPARES);
+        tour(&lab, &["node2"]);
+        expect_at(&lab, "end", "node2");
+        go_on(&lab, "end");
+        assert_eq!(running.end().ok(), "[] True\n", "with servers on {node}");
+    }
+}
+
+/// Threads check each byte of connections that they hold, and that they make anew. The server counts the new ones.
+const TALKS: &str = r#"
+import hashlib, itertools, random, select, threading
+data, made = hashlib.shake_128().digest(2 << 20), 0
+def exchange(one, count):
+    message, got = data[count % 999:][:[1, 9000, 70000, 700000][count % 4]], b""
+    writer = threading.Thread(target=one.sendall if count % 3 else lambda it: os.write(one.fileno(), it), args=[message])
+    writer.start()
+    ways = [one.recv, lambda most: os.read(one.fileno(), most), lambda most: one.recv(most, socket.MSG_WAITALL)]
+    while len(got) < len(message):
+        most = min(len(message) - len(got), random.choice([5, 333, 4000, 16401] * 3 + [1 << 20]))
+        if count % 5 == 0: select.select([one], [], [])
+        if count % 7 == 0: assert message[len(got):].startswith(one.recv(9, socket.MSG_PEEK))
+        got += random.choice(ways)(most) or sys.exit("the connection has ended")
+    writer.join(); assert got == message, count
+def holds(count, one=socket.create_connection(client.ECHO)): exchange(one, count)
+def connects(count):
+    global made
+    with socket.create_connection(client.COUNTS) as one: made += 1; assert int(one.recv(99)) == made
+    with socket.create_connection(client.ECHO) as one: exchange(one, count)
+def asks(count):
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as one: one.connect(client.ECHO); one.send(b"%d" % count); assert int(one.recv(99)) == count
+def repeat(step):
+    for count in itertools.count():
+        if os.path.exists("talks.on"): return
+        step(count); time.sleep(0.002)
+        with open(step.__name__, "a") as file: file.write(".")
+threading.excepthook = lambda failed: (threading.__excepthook__(failed), os._exit(1))
+wait("0")
+for step in holds, connects, asks: threading.Thread(target=repeat, args=[step]).start()
+"#;
+
+/// `STORM_MOVES=N` makes N moves.
+#[test]
+fn no_move_loses_a_byte_or_repeats_a_connection() {
+    require_labs!();
+    let lab = lab();
+    let (_servers, address) = serve(&lab, "node3");
+    let mut running = start_client(&lab, &address, TALKS);
+    go_on(&lab, "0");
+    let count = |name| fs::metadata(lab.srv("node1", &format!("jobs/{name}"))).map_or(0, |file| file.len());
+    let counts = || ["holds", "connects", "asks"].map(count);
+    let moves = std::env::var("STORM_MOVES").ok().and_then(|it| it.parse().ok()).unwrap_or(12);
+    for node in ["node2", "node3", "node1", "node3"].into_iter().cycle().take(moves) {
+        lab.migrate("away", node);
+        let before = counts();
+        let has_gone_on = || counts().iter().zip(before).all(|(now, before)| *now > before + 1);
+        wait_for("further messages", || (has_gone_on() || !running.runs()).then_some(()));
+        if !running.runs() {
+            break;
+        }
+        expect_at(&lab, "0", node);
+    }
+    go_on(&lab, "talks");
+    running.end().ok();
+}
+
+/// Home cannot make these sockets anew, as the job would still have the old ones.
+const ENTANGLED: &str = r#"
+import select
+def duplicated(one): return one.dup()
+def bound(one): one.bind(("", 0)); return one
+def watched(one): events.register(one, select.EPOLLIN); return one
+events = select.epoll()
+for step, entangle in enumerate([duplicated, bound, watched]):
+    wait(str(step))
+    with socket.socket() as one, entangle(one) as other:
+        one.connect(client.TELLS)
+        print(other.recv(99).decode() == str(one.getsockname()), len(events.poll(9 * (entangle is watched))))
+wait("end")
+"#;
+
+#[test]
+fn a_socket_with_other_uses_is_connected_at_home() {
+    require_labs!();
+    let lab = lab();
+    let (_servers, address) = serve(&lab, "node3");
+    let running = start_client(&lab, &address, ENTANGLED);
+    for step in ["0", "1", "2"] {
+        expect_at(&lab, step, "node1");
+        lab.migrate("away", "node2");
+        go_on(&lab, step);
+    }
+    expect_at(&lab, "end", "node1");
+    go_on(&lab, "end");
+    assert_eq!(running.end().ok(), "True 0\nTrue 0\nTrue 1\n");
+}
+
+#[test]
+fn a_connection_is_its_users_and_ends_with_its_job() {
+    require_labs!();
+    let lab = lab();
+    let (_servers, address) = serve(&lab, "node3");
+    let program = "wait('0'); all = [socket.create_connection(client.ECHO) for _ in 'ab']; wait('1'); all.pop().close(); wait('2')";
+    let running = start_client(&lab, &address, program);
+    let owners = || lab.sh("node1", "awk '$3 ~ /:1B59$/ && $4 == \"01\" { print $8 }' /proc/net/tcp").ok();
+    let user = lab.sh("node1", &format!("id -u {}", lab.user())).ok();
+    tour(&lab, &["node2", "node3"]);
+    expect_at(&lab, "2", "node3");
+    wait_for("one connection", || (owners() == user).then_some(()));
+    lab.sh("node1", "mosctl kill job:away").ok();
+    running.end();
+    wait_for("no connection", || owners().is_empty().then_some(()));
+}
+
+/// Programs that nobody here has written fetch a file by a name that they have to look up.
+const REAL: &str = r#"
+import shutil, subprocess
+url = "http://some.test:8000/file"
+commands = [["curl", "-s", url], ["wget", "-qO-", url], ["node", "-e", f"http.get('{url}', got => got.pipe(process.stdout))"],
+            ["perl", "-MHTTP::Tiny", "-e", f"print HTTP::Tiny->new->get('{url}')->{{content}}"]]
+def fetch(): return [subprocess.run(one, stdout=-1, env={}, check=True).stdout for one in commands if shutil.which(one[0])]
+wanted = fetch(); wait("0"); got = fetch(); wait("end")
+print(got == wanted, {len(one) for one in got})
+"#;
+
+#[test]
+fn real_clients_stay_away() {
+    require_labs!();
+    let lab = lab();
+    let (_servers, address) = serve(&lab, "node3");
+    let _web = lab.start(
+        "node3",
+        "cd /srv; head -c 5000000 /dev/urandom >file; exec python3 -m http.server 2>/dev/null",
+    );
+    wait_for("the web server", || {
+        lab.sh("node3", "cat /proc/net/tcp*").stdout.contains(":1F40 ").then_some(())
+    });
+    let running = start_client(&lab, &address, REAL);
+    tour(&lab, &["node2"]);
+    expect_at(&lab, "end", "node2");
+    go_on(&lab, "end");
+    assert_eq!(running.end().ok(), "True {5000000}\n");
+}
+
+#[test]
+fn the_balancer_moves_clients_unless_they_talk_all_the_time() {
+    require_labs!();
+    let lab = Lab::up_with(2, &["--cpus-per-node", "0.2"]);
+    lab.sh("node1", "mkdir -m 777 /srv/jobs").ok();
+    let (_servers, address) = serve(&lab, "node2");
+    let _busy = lab.start("node1", "while :; do :; done");
+    let talk = |work| {
+        format!(
+            "one = socket.create_connection(('{address}', 7001))\nwhile True: sum(range({work})); one.send(b'.'); one.recv(1)"
+        )
+    };
+    let is_away = || lab.job("node1", "away").is_some_and(|job| job["node"] == "node2");
+    let is_refused =
+        || lab.verb("logs", &["node1"]).stdout.contains("talks to other programs by TCP all the time");
+    for (work, is_decided) in [(3_000_000, &is_away as &dyn Fn() -> bool), (10_000, &is_refused)] {
+        let running = start(&lab, &talk(work));
+        wait_for("a decision", || is_decided().then_some(()));
+        lab.sh("node1", "mosctl kill job:away").ok();
+        running.end();
+        wait_for("its end", || lab.processes("node1").is_empty().then_some(()));
+    }
+}
