@@ -28,6 +28,8 @@ pub const WITH_ORDERS: u32 = 43;
 pub const WITH_LATE_DELEGATIONS: u32 = 45;
 /// The first version that has [`WANTS_PREVIEW`] and [`op::TAKEN`].
 pub const WITH_PREVIEWS: u32 = 45;
+/// The first version whose hosts use a preview for recv(2) too, so that sockets of TCP can have one.
+pub const WITH_SOCKET_PREVIEWS: u32 = 52;
 
 /// Largest WRITE (and READ) this file system negotiates, bytes.
 pub const MAX_WRITE: u32 = 1 << 20;

@@ -57,8 +57,8 @@ use std::io;
 
 pub use digests::keep_digests_in;
 pub use home::{
-    HandleHold, HandleKind, HomeView, OF_NODE, StandIns, directory_path, inode_path, keep_trails_in,
-    named_path, removed_path, socket_root, token_path,
+    HandleHold, HandleKind, HomeView, OF_NODE, StandIns, directory_path, handle_at, inode_path,
+    keep_trails_in, named_path, removed_path, socket_root, token_path,
 };
 pub use host::{Hold, HostHooks, HostView, InterruptReply, device_of};
 pub use linux::fuse_device::handle_of;

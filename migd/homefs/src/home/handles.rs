@@ -81,11 +81,13 @@ pub struct Stream {
     pub master: bool,
     /// The stream is a socket.
     pub is_socket: bool,
+    /// The stream is a socket of TCP.
+    pub is_tcp: bool,
     /// Device and inode number, if the stream is a pipe or a FIFO.
     pub pipe: Option<(u64, u64)>,
     /// The size that the pipe had before it was enlarged for a write; 0: it was not.
     pub usual_capacity: AtomicU32,
-    /// Only the guests can read the pipe.
+    /// Only the guests can read the pipe or socket.
     pub has_previews: AtomicBool,
 }
 

@@ -101,7 +101,7 @@ use self::identity::Identity;
 pub use self::job_files::HandleHold;
 use self::moved::Moves;
 use self::nodes::Nodes;
-pub use self::paths::{directory_path, inode_path, named_path, removed_path, token_path};
+pub use self::paths::{directory_path, handle_at, inode_path, named_path, removed_path, token_path};
 use self::poller::Poller;
 pub use self::sockets::{StandIns, socket_root};
 use self::thread::{Pool, Thread, Wait};

@@ -38,6 +38,11 @@ pub fn token_path(token: &[u8; 16], handle: u64) -> PathBuf {
     path
 }
 
+/// The handle that has this [path](token_path) in a guest's file system.
+pub fn handle_at(path: &[u8]) -> Option<u64> {
+    std::str::from_utf8(path).ok()?.strip_prefix("/.migd-")?.split_once('/')?.1.parse().ok()
+}
+
 /// The path, in the guest's file system, of any handle that there is of the regular file with this inode number, as
 /// hosts are told it. It serves a mapping, which has its file open but no descriptor of it.
 pub fn inode_path(token: &[u8; 16], inode: u64) -> PathBuf {

@@ -77,10 +77,15 @@ pub(super) fn state_of(file: &OwnedFd, found: &Found) -> Stream {
     let terminal = character && !master && nix::unistd::isatty(file).unwrap_or(false);
     let terminal = terminal.then(|| u64::from(encode_dev(major, minor)));
     let pipe = (found.kind() == libc::S_IFIFO).then(|| nix::sys::stat::fstat(file).ok()).flatten();
+    let is_socket = found.kind() == libc::S_IFSOCK;
+    let number = |name| linux::socket::number(file.as_fd(), libc::SOL_SOCKET, name);
     Stream {
         terminal,
         master,
-        is_socket: found.kind() == libc::S_IFSOCK,
+        is_socket,
+        is_tcp: is_socket
+            && [libc::SO_TYPE, libc::SO_PROTOCOL].map(number)
+                == [Ok(libc::SOCK_STREAM), Ok(libc::IPPROTO_TCP)],
         pipe: pipe.map(|pipe| (pipe.st_dev, pipe.st_ino)),
         ..Stream::default()
     }

@@ -1,10 +1,10 @@
-//! Serves small reads of a pipe from the bytes that home has shown behind those of the last read (`home/previews.rs`).
+//! Serves small reads of a pipe or socket from the bytes that home has shown behind those of the last read (`home/previews.rs`).
 //!
 //! Home takes them out of the pipe like an early write: before anything that the host sends later. A preview may be dropped at any
 //! moment. It serves only reads that it fills, as the pipe may have more by now.
 
 use std::io;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use foldhash::HashMap;
@@ -30,6 +30,11 @@ struct Pipe {
     wish: Option<(u64, usize)>,
     /// Another read was under way with the last one, and may have taken the same bytes.
     is_crossed: bool,
+}
+
+enum Begun {
+    Served(Vec<u8>),
+    Asks { wants_preview: bool },
 }
 
 /// The streams that guests read, by their handles.
@@ -58,6 +63,11 @@ impl Previews {
         Some(&answer[..size])
     }
 
+    /// Whether a stream has bytes that no guest has read yet.
+    pub fn has_bytes(&self, handle: u64) -> bool {
+        self.lock().get(&handle).is_some_and(|pipe| pipe.taken < pipe.bytes.len())
+    }
+
     /// Drops the preview of a stream that is closed, or of all if guests may have read elsewhere.
     pub fn forget(&self, handle: Option<u64>) {
         self.lock().retain(|of, pipe| handle.is_some_and(|it| it != *of) || pipe.under_way > 0);
@@ -70,35 +80,69 @@ impl HostView {
         let body = &frame[IN_HEADER..];
         let (handle, size) =
             (Reader(body).u64()?, bytes_of(body).map_or(0, |it| (it.end - it.start) as usize));
-        let may = self.wire.version() >= WITH_PREVIEWS
-            && !fills_pages(body)
-            && !self.refusing.load(Ordering::SeqCst);
-        let telling = self.previews.telling.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut frame = frame.to_vec();
+        match self.begin_read(handle, header.unique, size, !fills_pages(body)) {
+            Begun::Served(bytes) => {
+                let mut reply = Reply::empty();
+                reply.bytes(&bytes);
+                return self.write(reply.finish(header.unique, 0));
+            }
+            Begun::Asks { wants_preview: false } => {}
+            Begun::Asks { wants_preview: true } => {
+                let flags = Reader(body.get(FLAGS_AT..).unwrap_or_default()).u32()? | WANTS_PREVIEW;
+                frame[IN_HEADER + FLAGS_AT..][..4].copy_from_slice(&flags.to_le_bytes());
+            }
+        }
+        self.forward(header, &frame, body)
+    }
+
+    /// Gives a recv(2) its next `size` bytes from the preview, or has `ask` fetch up to so many. `ask` learns whether a preview may
+    /// follow these. A call that `peeks` is never served here.
+    pub fn receive(
+        &self,
+        handle: u64,
+        size: usize,
+        peeks: bool,
+        ask: &mut dyn FnMut(bool) -> Vec<u8>,
+    ) -> Vec<u8> {
+        /// The kernel's requests have lower numbers.
+        static NUMBER: AtomicU64 = AtomicU64::new(u64::MAX);
+        let number = NUMBER.fetch_sub(1, Ordering::Relaxed);
+        match self.begin_read(handle, number, size, !peeks && size > 0) {
+            Begun::Served(bytes) => bytes,
+            Begun::Asks { wants_preview } => {
+                let mut bytes = ask(wants_preview);
+                self.previews.answered(handle, number, &bytes);
+                bytes.truncate(size);
+                bytes
+            }
+        }
+    }
+
+    /// Serves a read, or notes that home is asked for it.
+    fn begin_read(&self, handle: u64, unique: u64, size: usize, may: bool) -> Begun {
+        let may = may && self.wire.version() >= WITH_PREVIEWS && !self.refusing.load(Ordering::SeqCst);
+        let _telling = self.previews.telling.lock().unwrap_or_else(PoisonError::into_inner);
         let mut all = self.previews.lock();
         let has_room = all.len() <= MOST;
         let pipe = all.entry(handle).or_default();
-        if let Some(bytes) = pipe.bytes.get(pipe.taken..pipe.taken + size).filter(|_| may) {
-            let mut reply = Reply::empty();
-            reply.bytes(bytes);
+        if let Some(bytes) = pipe.bytes.get(pipe.taken..pipe.taken + size).filter(|_| may).map(<[u8]>::to_vec)
+        {
             pipe.taken += size;
             drop(all);
             // If home is lost, the guest learns of it when the preview ends.
             let _ = self.tell_taken(handle, size as u64);
-            drop(telling);
             self.readiness.sent(op::TAKEN);
-            return self.write(reply.finish(header.unique, 0));
+            return Begun::Served(bytes);
         }
         let was_crossed = std::mem::replace(&mut pipe.is_crossed, pipe.under_way > 0);
         pipe.bytes = Vec::new();
         pipe.under_way += 1;
-        let mut frame = frame.to_vec();
-        if may && has_room && !was_crossed && !pipe.is_crossed {
-            let flags = Reader(body.get(FLAGS_AT..).unwrap_or_default()).u32()? | WANTS_PREVIEW;
-            frame[IN_HEADER + FLAGS_AT..][..4].copy_from_slice(&flags.to_le_bytes());
-            pipe.wish = Some((header.unique, size));
+        let wants_preview = may && has_room && !was_crossed && !pipe.is_crossed;
+        if wants_preview {
+            pipe.wish = Some((unique, size));
         }
-        drop((all, telling));
-        self.forward(header, &frame, body)
+        Begun::Asks { wants_preview }
     }
 
     /// Adds bytes to the last word for home if that is of this kind, or sends a new one.

@@ -3,6 +3,8 @@
 //! poll(2) and select(2) ask about each of their descriptors, before and after they wait. So a loop that has an idle standard
 //! input among its own pipes would wait for home in each turn. An answer is given again until home's next word, as in `fresh.rs`,
 //! or until a guest uses a stream. Home is always asked to tell of the next change, which is such a word.
+//!
+//! A stream with a preview has input, whatever home has said since. Only epoll(7) must always ask, as it may wait for the next edge.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -30,6 +32,8 @@ struct Poll {
     events: Option<u32>,
     /// The time of the answer to that request.
     told: Option<Instant>,
+    /// The time of the last answer, also of one that was a word.
+    heard: Option<Instant>,
 }
 
 /// See the module.
@@ -58,7 +62,8 @@ impl Readiness {
         let Some(poll) = all.values_mut().find(|poll| poll.asked.0 == unique) else { return false };
         let events = Reader(answer).u32().ok();
         let repeats = std::mem::replace(&mut poll.events, events) == events && events.is_some();
-        poll.told = repeats.then(Instant::now);
+        poll.heard = Some(Instant::now());
+        poll.told = poll.heard.filter(|_| repeats);
         repeats
     }
 }
@@ -69,6 +74,15 @@ impl HostView {
         self.fresh.heard() + self.readiness.uses.load(SeqCst)
     }
 
+    /// Whether a thread asks only for input, by poll(2) or select(2), and the stream's preview has some.
+    fn has_previewed_input(&self, tid: i32, body: &[u8]) -> bool {
+        const CALLS: [i64; 4] = [libc::SYS_poll, libc::SYS_ppoll, libc::SYS_select, libc::SYS_pselect6];
+        let events = Reader(&body[FLAGS_AT + 4..]).u32().unwrap_or(u32::MAX);
+        events & (libc::POLLOUT | libc::POLLWRNORM) as u32 == 0
+            && Reader(body).u64().is_ok_and(|handle| self.previews.has_bytes(handle))
+            && linux::proc::call_of(tid).is_some_and(|(number, _)| CALLS.contains(&number))
+    }
+
     /// Answers the POLL of a stream, or sends it home.
     pub(super) fn poll_stream(&self, header: &InHeader, frame: &[u8]) -> io::Result<()> {
         let body = &frame[IN_HEADER..];
@@ -76,13 +90,17 @@ impl HostView {
             return self.forward(header, frame, body);
         };
         question[FLAGS_AT] |= POLL_SCHEDULE_NOTIFY as u8;
+        let has_input = self.has_previewed_input(header.pid as i32, body);
         let mut all = self.readiness.lock();
         if all.len() >= MOST {
             all.clear();
         }
         let (poll, era) = (all.entry(question).or_default(), self.era());
         let is_right = poll.asked.1 == era && poll.told.is_some_and(|at| at.elapsed() < LASTS);
-        if let Some(events) = poll.events.filter(|_| is_right) {
+        let has_input = has_input && poll.heard.is_some_and(|at| at.elapsed() < LASTS);
+        if let Some(events) =
+            poll.events.filter(|events| is_right || has_input && events & libc::POLLIN as u32 != 0)
+        {
             drop(all);
             let mut reply = Reply::empty();
             reply.u64(events.into());

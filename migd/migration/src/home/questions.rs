@@ -115,9 +115,7 @@ impl Home {
             Question::Errand { owner, errand } => self.run_errand(pid, owner, &errand)?,
             Question::Widen { handle, owner, fd } => self.widen(handle, owner, fd)?,
             Question::Flush(_) | Question::Narrow { .. } => return Err(Errno::EBADF),
-            Question::Socket { handle, request } => {
-                socket_calls::answer(&view, file(handle)?.as_fd(), request)?
-            }
+            Question::Socket { handle, request } => socket_calls::answer(&view, handle, request)?,
             Question::Queue { request, person } => {
                 self.on_queue(pid, &self.users.rights(person)?, request)?
             }

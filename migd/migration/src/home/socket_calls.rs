@@ -37,7 +37,16 @@ const READABLE: [(i32, i32); 10] = [
 ];
 
 /// Carries out a guest's request.
-pub(super) fn answer(view: &HomeView, file: BorrowedFd<'_>, request: SocketRequest) -> Result<Reply, Errno> {
+pub(super) fn answer(view: &HomeView, handle: u64, request: SocketRequest) -> Result<Reply, Errno> {
+    view.with_file(handle, |file| carry_out(view, handle, file, request)).ok_or(Errno::EBADF)?
+}
+
+fn carry_out(
+    view: &HomeView,
+    handle: u64,
+    file: BorrowedFd<'_>,
+    request: SocketRequest,
+) -> Result<Reply, Errno> {
     let is_stream = socket::number(file, libc::SOL_SOCKET, libc::SO_TYPE)? == libc::SOCK_STREAM;
     let is_udp = || !is_stream && is_internet(file);
     let send = |sent: &Sent| match view.send(file, &sent.bytes, sent.owner, sent.person) {
@@ -71,10 +80,14 @@ pub(super) fn answer(view: &HomeView, file: BorrowedFd<'_>, request: SocketReque
             let part = receive_part(file, most, false)?;
             return Ok(Reply { result: part.has_more.into(), bytes: part.bytes });
         }
-        SocketRequest::ReceiveFrom { most, peeks } if is_stream => {
-            return Ok(receive_part(file, most, peeks)?.into());
+        SocketRequest::ReceiveFrom { most, peeks, wants_preview } if is_stream => {
+            let mut part = receive_part(file, most, peeks)?;
+            if wants_preview && part.bytes.len() == most as usize {
+                part.bytes.append(&mut view.preview(handle, most as usize).unwrap_or_default());
+            }
+            return Ok(part.into());
         }
-        SocketRequest::ReceiveFrom { most, peeks } if is_udp() => {
+        SocketRequest::ReceiveFrom { most, peeks, .. } if is_udp() => {
             return Ok(receive_datagram(file, most, peeks)?.into());
         }
         _ => return Err(AT_HOME_ONLY),

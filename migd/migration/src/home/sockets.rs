@@ -64,6 +64,7 @@ impl Home {
             socket_calls::set(socket.as_fd(), option).map_err(|_| AT_HOME_ONLY)?;
         }
         let handle = view.add_handle(socket, HandleKind::Stream).map_err(|_| AT_HOME_ONLY)?;
+        view.allow_previews(handle);
         self.sockets.version = Some(WITH_CLIENTS);
         Ok(Reply { result: 0, bytes: view.handle_path(handle).into_os_string().into_vec() })
     }

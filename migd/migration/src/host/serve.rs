@@ -337,6 +337,10 @@ impl SupervisorHooks for Hooks {
         self.is_confined
     }
 
+    fn view(&self) -> Option<&homefs::HostView> {
+        self.wiring.view.get().map(|view| &**view)
+    }
+
     fn lacks_sockets(&self) -> bool {
         lock(&self.wiring.left_at_home).sockets
     }

@@ -14,6 +14,7 @@ use super::sleep::Sleep;
 use super::{Outcome, Shared, descriptors, errno_of, memory, own_locks};
 use crate::messages::session::{Question, Reply, WITH_CLIENTS};
 use checkpoint::image::sockets::SocketOption;
+use linux::proc;
 use linux::seccomp::{Answer, Call};
 use nix::errno::Errno;
 use std::os::fd::BorrowedFd;
@@ -68,7 +69,11 @@ fn request_of(call: &Call, version: u32) -> Option<SocketRequest> {
 impl Shared {
     /// Decides about a call whose socket is an open file of home's.
     pub(super) fn on_home_socket(&self, call: &Call, name: &str, guest: BorrowedFd<'_>) -> Outcome {
-        let handle = match descriptors::handle_of(guest, call.args[0]) {
+        // To ask the file itself takes two further threads.
+        let named = proc::link(call.tid, &format!("fd/{}", call.args[0] as i32))
+            .ok()
+            .and_then(|path| homefs::handle_at(&path));
+        let handle = match named.map_or_else(|| descriptors::handle_of(guest, call.args[0]), Ok) {
             Ok(handle) => handle,
             Err(outcome) => return outcome,
         };

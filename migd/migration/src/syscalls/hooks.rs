@@ -57,6 +57,10 @@ pub trait SupervisorHooks: Send + Sync {
     fn is_confined(&self) -> bool {
         false
     }
+    /// The house's view of home's files.
+    fn view(&self) -> Option<&homefs::HostView> {
+        None
+    }
     /// Whether sockets of the job have stayed at home.
     fn lacks_sockets(&self) -> bool {
         false

@@ -119,15 +119,9 @@ impl Transfer<'_> {
         self.sends() || self.flags & libc::MSG_WAITALL != 0
     }
 
+    /// The request that sends the next bytes.
     fn request(&self) -> Result<SocketRequest, Errno> {
-        let (tid, most) = (self.call.tid, (self.length - self.done) as u32);
-        if !self.sends() {
-            return Ok(match self.flags & libc::MSG_PEEK != 0 {
-                peeks if self.tells_senders => SocketRequest::ReceiveFrom { most, peeks },
-                true => SocketRequest::Receive { most, peeks: true },
-                false => SocketRequest::ReceivePart { most },
-            });
-        }
+        let tid = self.call.tid;
         let mut bytes = Vec::new();
         for (address, length) in rest_of(&self.buffers, self.done, MOST) {
             let start = bytes.len();
@@ -150,12 +144,6 @@ impl Transfer<'_> {
 
     /// Takes in home's answer to [`Transfer::request`].
     fn advance(&mut self, reply: Reply) -> Result<Next, Errno> {
-        if !self.sends() {
-            return self.take(match self.tells_senders {
-                true => Received::of(reply).ok_or(Errno::EIO)?,
-                false => Received { has_more: reply.result == 1, bytes: reply.bytes, ..Received::default() },
-            });
-        }
         let sent = (self.length - self.done).min(reply.result as u64);
         if self.call.nr == libc::SYS_sendmmsg {
             let told =
@@ -205,6 +193,36 @@ impl Transfer<'_> {
 }
 
 impl Shared {
+    fn send_part(&self, handle: u64, transfer: &Transfer<'_>) -> Result<Reply, Errno> {
+        match self.ask_socket(handle, transfer.request()?) {
+            Err(Errno::ENOSYS) => self.ask_socket(handle, transfer.request()?.whole()),
+            reply => reply,
+        }
+    }
+
+    fn receive_part(&self, handle: u64, transfer: &Transfer<'_>) -> Result<Received, Errno> {
+        let (most, peeks) = ((transfer.length - transfer.done) as u32, transfer.flags & libc::MSG_PEEK != 0);
+        let Some(view) = self.hooks.view().filter(|_| transfer.tells_senders) else {
+            let request = if peeks {
+                SocketRequest::Receive { most, peeks }
+            } else {
+                SocketRequest::ReceivePart { most }
+            };
+            let reply = match self.ask_socket(handle, request.clone()) {
+                Err(Errno::ENOSYS) => self.ask_socket(handle, request.whole()),
+                reply => reply,
+            }?;
+            return Ok(Received { has_more: reply.result == 1, bytes: reply.bytes, ..Received::default() });
+        };
+        let mut got = Ok(Received::default());
+        let bytes = view.receive(handle, most as usize, peeks, &mut |wants_preview| {
+            let reply = self.ask_socket(handle, SocketRequest::ReceiveFrom { most, peeks, wants_preview });
+            got = reply.and_then(|reply| Received::of(reply).ok_or(Errno::EIO));
+            got.as_mut().map(|got| std::mem::take(&mut got.bytes)).unwrap_or_default()
+        });
+        got.map(|got| Received { bytes, ..got })
+    }
+
     /// Carries out a transfer. `None`: it must be made at home.
     ///
     /// A call that has moved bytes must never be repeated. So it is answered here, as long as `sleep` tells a freeze of them.
@@ -216,13 +234,10 @@ impl Shared {
             if pinned.is_none() {
                 return Some(Outcome::Nothing);
             }
-            let reply = match transfer.request().and_then(|request| self.ask_socket(handle, request)) {
-                Err(Errno::ENOSYS) => {
-                    transfer.request().and_then(|request| self.ask_socket(handle, request.whole()))
-                }
-                reply => reply,
+            let next = match transfer.sends() {
+                true => self.send_part(handle, &transfer).and_then(|reply| transfer.advance(reply)),
+                false => self.receive_part(handle, &transfer).and_then(|got| transfer.take(got)),
             };
-            let next = reply.and_then(|reply| transfer.advance(reply));
             if matches!(next, Ok(Next::Part | Next::Wait)) {
                 sleep.has_moved(transfer.done);
             }
