@@ -180,7 +180,9 @@ pub struct Look {
 /// Looks at a process and its descendants, before a move or for `migrate --explain`. `relatives` are the other processes of their job.
 pub fn explain(pid: i32, to: &str, relatives: &[i32]) -> Result<Look, InventoryError> {
     let (found, blockers) = inspect(pid, relatives)?;
-    let connections: Vec<_> = staying::of_internet(&tables_of(&found), relatives).into_values().collect();
+    let mut connections = staying::of_internet(&tables_of(&found), relatives, false);
+    let mut seen = std::collections::BTreeSet::new();
+    connections.retain(|one| seen.insert(one.ino));
     let is_plain = blockers.is_empty()
         && connections.is_empty()
         && staying::among(&tables_of(&found), true).is_empty()
@@ -207,13 +209,13 @@ fn tables_of(found: &Found) -> Vec<(i32, &FilesImage)> {
 /// If the processes have sockets that stay at home: the version of the protocol that their host needs.
 pub(crate) fn version_for_sockets(found: &Found, relatives: &[i32]) -> Option<u32> {
     let tables = tables_of(found);
-    version_for(staying::of_internet(&tables, relatives).values())
+    version_for(&staying::of_internet(&tables, relatives, false))
         .or_else(|| (!staying::among(&tables, true).is_empty()).then_some(WITH_HOME_SOCKETS))
 }
 
 /// The version of the protocol that a host needs for these sockets, if there are any.
-pub(crate) fn version_for<'a>(sockets: impl Iterator<Item = &'a staying::Staying>) -> Option<u32> {
-    sockets.map(|one| if one.is_of_job { WITH_HOME_TCP } else { WITH_CLIENTS }).max()
+pub(crate) fn version_for(sockets: &[staying::Staying]) -> Option<u32> {
+    sockets.iter().map(|one| if one.is_of_job { WITH_HOME_TCP } else { WITH_CLIENTS }).max()
 }
 
 /// Predicted time of a move of so much memory, ms. The freeze is a part of it.

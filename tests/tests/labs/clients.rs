@@ -71,7 +71,8 @@ def connects(count):
     global made
     with socket.create_connection(client.COUNTS) as one: made += 1; assert int(one.recv(99)) == made
     with socket.create_connection(client.ECHO) as one: exchange(one, count)
-def asks(count):
+def asks(count, old=socket.socket(socket.AF_INET, socket.SOCK_DGRAM)):
+    old.sendto(b"%d" % count, client.ECHO); assert old.recvfrom(99) == (b"%d" % count, client.ECHO)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as one: one.connect(client.ECHO); one.send(b"%d" % count); assert int(one.recv(99)) == count
 def repeat(step):
     for count in itertools.count():
@@ -79,7 +80,7 @@ def repeat(step):
         step(count); time.sleep(0.002)
         with open(step.__name__, "a") as file: file.write(".")
 threading.excepthook = lambda failed: (threading.__excepthook__(failed), os._exit(1))
-wait("0")
+asks(0); wait("0")
 for step in holds, connects, asks: threading.Thread(target=repeat, args=[step]).start()
 "#;
 
@@ -140,7 +141,7 @@ fn a_socket_with_other_uses_is_connected_at_home() {
 }
 
 #[test]
-fn a_connection_is_its_users_and_ends_with_its_job() {
+fn a_connection_is_its_users_is_in_no_checkpoint_and_ends_with_its_job() {
     require_labs!();
     let lab = lab();
     let (_servers, address) = serve(&lab, "node3");
@@ -150,10 +151,60 @@ fn a_connection_is_its_users_and_ends_with_its_job() {
     let user = lab.sh("node1", &format!("id -u {}", lab.user())).ok();
     tour(&lab, &["node2", "node3"]);
     expect_at(&lab, "2", "node3");
+    let refused = lab.sh("node1", "mosctl checkpoint job:away --to /srv/jobs/saved");
+    assert!(refused.status != 0 && refused.stderr.contains("has a connection"), "{refused:?}");
     wait_for("one connection", || (owners() == user).then_some(()));
     lab.sh("node1", "mosctl kill job:away").ok();
     running.end();
     wait_for("no connection", || owners().is_empty().then_some(()));
+}
+
+const SIGNALLED: &str = r#"
+import signal
+one = socket.create_connection(client.ECHO); signal.signal(signal.SIGALRM, lambda *_: None)
+def calls(): one.setsockopt(6, socket.TCP_NODELAY, 1); one.getsockopt(6, socket.TCP_NODELAY); one.getsockname(); one.getpeername()
+wait("0"); calls(); signal.setitimer(signal.ITIMER_REAL, 0.0003, 0.0003)
+for _ in range(500): calls()
+signal.setitimer(signal.ITIMER_REAL, 0); wait("end")
+"#;
+
+#[test]
+fn no_signal_ends_a_question_about_a_socket() {
+    require_labs!();
+    let lab = lab();
+    let (_servers, address) = serve(&lab, "node3");
+    let running = start_client(&lab, &address, SIGNALLED);
+    tour(&lab, &["node2"]);
+    go_on(&lab, "end");
+    running.end().ok();
+}
+
+/// The server's queue is full, until the file `go` is there.
+const LATE_SERVER: &str = "import os, socket, time
+server = socket.create_server(('', 7100), backlog=0); first = socket.create_connection(('localhost', 7100)); open('/srv/full', 'w')
+while not os.path.exists('/srv/go'): time.sleep(0.01)
+for _ in range(3): server.accept()[0].send(b'in')";
+const WAITS_TO_CONNECT: &str = r#"
+import select
+wait("0"); early = socket.socket(); early.setblocking(False); early.connect_ex((client.HOST, 7100)); open("connects", "w")
+late = socket.create_connection((client.HOST, 7100)); select.select([early], [], []); print(early.recv(9), late.recv(9))
+"#;
+
+#[test]
+fn a_job_moves_while_it_waits_for_a_connection() {
+    require_labs!();
+    let lab = lab();
+    let (_servers, address) = serve(&lab, "node3");
+    let _server = lab.start("node3", &format!("exec python3 -c \"{LATE_SERVER}\""));
+    wait_for("a full queue", || lab.srv("node3", "full").exists().then_some(()));
+    let running = start_client(&lab, &address, WAITS_TO_CONNECT);
+    tour(&lab, &["node2"]);
+    await_step(&lab, "connects");
+    for node in ["node3", "home", "node2"] {
+        lab.migrate("away", node);
+    }
+    fs::write(lab.srv("node3", "go"), "").expect("written");
+    assert_eq!(running.end().ok(), "b'in' b'in'\n");
 }
 
 /// Programs that nobody here has written fetch a file by a name that they have to look up.

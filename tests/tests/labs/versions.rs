@@ -74,6 +74,29 @@ fn pools_and_memfds_pass_through_an_older_host() {
 }
 
 #[test]
+#[ignore = "needs a migd of a protocol before 52 in OLDER_MIGD"]
+fn a_connection_to_others_is_kept_from_an_older_host() {
+    require_labs!();
+    let lab = lab_with_older_host();
+    let program = "def connect(): return socket.create_connection(('node1', 7700))
+wait('0'); connect().close(); wait('1'); one = connect(); wait('2'); wait('3')";
+    let running = steps::start(&lab, program);
+    for step in ["0", "1"] {
+        steps::expect_at(&lab, step, "node1");
+        lab.migrate("away", "node2");
+        steps::go_on(&lab, step);
+    }
+    steps::expect_at(&lab, "2", "node1");
+    for next in ["node3", "home"] {
+        let refused = lab.sh("node1", "migrate job:away node2");
+        assert!(refused.status == 4 && refused.stderr.contains("older migd"), "{refused:?}");
+        lab.migrate("away", next);
+    }
+    ["2", "3"].into_iter().for_each(|step| steps::go_on(&lab, step));
+    running.end().ok();
+}
+
+#[test]
 #[ignore = "needs a migd of a protocol before 47 in OLDER_MIGD"]
 fn a_worker_with_a_semaphore_is_kept_from_an_older_host() {
     require_labs!();

@@ -326,7 +326,7 @@ pub fn blockers(tables: &[(i32, &FilesImage)], family: &Family, rules: Rules) ->
     let mut staying = BTreeSet::new();
     if rules == Rules::Homed {
         staying = sockets.staying(tables);
-        staying.extend(staying::of_internet(tables, &family.relatives).into_keys());
+        staying.extend(staying::of_internet(tables, &family.relatives, false).iter().map(|one| one.ino));
     }
     for (pid, ino, fd, what) in found.into_iter().filter(|(_, ino, ..)| !staying.contains(ino)) {
         if open.as_ref().is_none_or(|&(of, _)| of != pid) {

@@ -11,7 +11,7 @@ use linux::fd::copy_of;
 use linux::sock_diag::UnixSocket;
 use linux::{socket, socket_address as address};
 use std::cell::LazyCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd};
 
@@ -35,6 +35,8 @@ pub fn among(tables: &[(i32, &FilesImage)], with_common: bool) -> BTreeSet<u64> 
 /// A socket of TCP or UDP that stays at home.
 #[derive(Debug, Clone, Copy)]
 pub struct Staying {
+    /// Its inode number.
+    pub ino: u64,
     /// A process that has the socket.
     pub pid: i32,
     /// Its descriptor there.
@@ -45,7 +47,7 @@ pub struct Staying {
 
 /// A socket of TCP or UDP, with its own address and that of its peer.
 struct Ends {
-    holder: Staying,
+    socket: Staying,
     kind: i32,
     local: SocketAddr,
     remote: Option<SocketAddr>,
@@ -54,13 +56,13 @@ struct Ends {
 
 impl Ends {
     /// `None`: the socket could not be used from away.
-    fn of(pid: i32, fd: i32) -> Option<Ends> {
+    fn of(ino: u64, pid: i32, fd: i32) -> Option<Ends> {
         let copy = copy_of(pid, fd).ok()?;
         let number = |name| socket::number(copy.as_fd(), libc::SOL_SOCKET, name).ok();
         let kind = number(libc::SO_TYPE)?;
         let is_usual = is_usual_tcp(copy.as_fd()) || number(libc::SO_PROTOCOL) == Some(libc::IPPROTO_UDP);
         Some(Ends {
-            holder: Staying { pid, fd, is_of_job: false },
+            socket: Staying { ino, pid, fd, is_of_job: false },
             kind: Some(kind).filter(|_| is_usual && kind != libc::SOCK_RAW)?,
             local: address::read(&socket::name(copy.as_fd()).ok()?)?,
             remote: socket::peer_name(copy.as_fd()).ok().and_then(|name| address::read(&name)),
@@ -74,54 +76,59 @@ impl Ends {
     }
 }
 
-/// The sockets of TCP and UDP that lead from these tables to other processes or machines, by inode number. These are connections,
-/// and listeners that one of `relatives`, the other processes of the job, has too.
-pub fn of_internet(tables: &[(i32, &FilesImage)], relatives: &[i32]) -> BTreeMap<u64, Staying> {
-    let ours: BTreeMap<u64, Ends> = tables
-        .iter()
-        .flat_map(|&(pid, files)| {
-            super::of_table(files).into_iter().filter_map(move |(ino, fd, _)| Some((ino, Ends::of(pid, fd)?)))
-        })
-        .collect();
+/// The sockets of TCP and UDP that lead from these tables to other processes or machines. These are connections, and listeners that
+/// one of `relatives`, the other processes of the job, has too. `with_senders`: also sockets of UDP that may send to anybody.
+pub fn of_internet(tables: &[(i32, &FilesImage)], relatives: &[i32], with_senders: bool) -> Vec<Staying> {
+    let mut ours = Vec::new();
+    for &(pid, files) in tables {
+        ours.extend(super::of_table(files).into_iter().filter_map(|(ino, fd, _)| Ends::of(ino, pid, fd)));
+    }
     let is_apart = |relative: &&i32| !ours.is_empty() && tables.iter().all(|(pid, _)| pid != *relative);
-    let theirs: BTreeSet<u64> = relatives.iter().filter(is_apart).flat_map(|&pid| held_by(pid)).collect();
-    let pairs: BTreeSet<_> = ours.values().map(|one| (Some(one.local), one.remote)).collect();
+    let theirs = held_by_all(&mut relatives.iter().filter(is_apart).copied());
+    let mut places = HashMap::new();
+    for (place, one) in ours.iter().enumerate() {
+        places.insert((one.kind, one.local, one.remote), place);
+    }
+    let other_end = |own: &Ends| places.get(&(own.kind, own.remote?, Some(own.local))).map(|&place| &ours[place]);
     // The look at all sockets takes milliseconds, also in a freeze.
     let all = LazyCell::new(|| Internet::look().ok());
     // A running process may have accepted a connection since its table was read.
-    let held = LazyCell::new(|| tables.iter().flat_map(|&(pid, _)| held_by(pid)).collect::<BTreeSet<u64>>());
+    let held = LazyCell::new(|| held_by_all(&mut tables.iter().map(|(pid, _)| *pid)));
     // `None`: the socket goes along. Otherwise, whether it leads to a relative.
-    let stays = |ino: u64, own: &Ends| {
+    let stays = |own: &Ends| {
+        let is_shared = |one: &Ends| theirs.contains(&one.socket.ino);
         if own.kind == libc::SOCK_DGRAM {
-            let is_served = || own.remote.is_some_and(|to| serves(own.kind, to, &held) == Ok(true));
-            return (own.is_beyond_loopback() || is_served()).then_some(false);
+            let is_peer = |other: &Ends| other.kind == own.kind && other.remote.is_some_and(|to| to.port() == own.local.port());
+            let leads_out = || match own.remote {
+                Some(to) => serves(own.kind, to, &held) == Ok(true),
+                None => with_senders && own.local.ip().is_unspecified() && own.local.port() != 0 && !ours.iter().any(is_peer),
+            };
+            return (own.is_beyond_loopback() || leads_out()).then_some(false);
         }
-        let is_pair = pairs.contains(&(own.remote, Some(own.local)));
-        if own.listens || is_pair && theirs.contains(&ino) {
-            return theirs.contains(&ino).then_some(true);
+        let pair = other_end(own);
+        // The two ends of a connection are never parted.
+        if (own.listens || pair.is_some()) && (is_shared(own) || pair.is_some_and(is_shared)) {
+            return Some(true);
         }
-        let may_be_near =
-            own.remote.is_some() && !is_pair && !(theirs.is_empty() && own.is_beyond_loopback());
-        let all = may_be_near.then(|| all.as_ref()).flatten();
-        match all.and_then(|all| all.other_end(all.get(ino)?)) {
+        let is_known = pair.is_some() || own.remote.is_none() || theirs.is_empty() && own.is_beyond_loopback();
+        let all = (!is_known).then(|| all.as_ref()).flatten();
+        match all.and_then(|all| all.other_end(all.get(own.socket.ino)?)) {
             Some(OtherEnd::Socket(other)) if theirs.contains(&other) => Some(true),
             Some(OtherEnd::Socket(other) | OtherEnd::Waiting(other)) if !held.contains(&other) => Some(false),
             _ => own.is_beyond_loopback().then_some(false),
         }
     };
-    let mut found: BTreeMap<u64, bool> =
-        ours.iter().filter_map(|(&ino, own)| Some((ino, stays(ino, own)?))).collect();
-    // The two ends of a connection are never parted.
-    let ends: BTreeMap<_, bool> =
-        found.iter().map(|(ino, &of_job)| ((ours[ino].remote, Some(ours[ino].local)), of_job)).collect();
-    for (&ino, own) in ours.iter().filter(|(_, own)| own.kind == libc::SOCK_STREAM) {
-        ends.get(&(Some(own.local), own.remote)).inspect(|&&of_job| _ = found.entry(ino).or_insert(of_job));
+    let mut found = Vec::new();
+    for (own, of_job) in ours.iter().filter_map(|own| Some((own.socket, stays(own)?))) {
+        found.push(Staying { is_of_job: of_job && has_no_time_outs(own.pid, own.fd), ..own });
     }
-    let complete = |(ino, of_job): (u64, bool)| {
-        let Staying { pid, fd, .. } = ours[&ino].holder;
-        (ino, Staying { pid, fd, is_of_job: of_job && has_no_time_outs(pid, fd) })
-    };
-    found.into_iter().map(complete).collect()
+    found
+}
+
+fn held_by_all(pids: &mut dyn Iterator<Item = i32>) -> BTreeSet<u64> {
+    let mut all = BTreeSet::new();
+    all.extend(pids.flat_map(held_by));
+    all
 }
 
 /// Whether a socket is one of TCP whose reads wait for one byte, and whose close does not wait.

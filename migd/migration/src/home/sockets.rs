@@ -84,18 +84,16 @@ impl Home {
     /// Has the sockets of frozen processes that stay be treated like pipes to others.
     pub(super) fn leave_sockets(&self, images: &mut [ProcessImage]) -> Result<(), MoveError> {
         let tables: Vec<_> = images.iter().map(|image| (image.pid, &image.files)).collect();
-        let Staying { relatives, version, .. } = &self.sockets;
-        let unix = staying::among(&tables, version.is_some());
-        let internet = staying::of_internet(&tables, relatives);
+        let Staying { relatives, version, is_client } = &self.sockets;
+        let mut staying = staying::among(&tables, version.is_some());
+        let internet = staying::of_internet(&tables, relatives, *is_client && *version >= Some(WITH_CLIENTS));
         // Workers connect just after their start, when the balancer moves them. The next attempt knows of these sockets.
-        if !unix.is_empty() && version.is_none() || *version < preflight::version_for(internet.values()) {
+        if !staying.is_empty() && version.is_none() || *version < preflight::version_for(&internet) {
             return Err(MoveError::Unsettled);
         }
-
+        staying.extend(internet.iter().map(|one| one.ino));
         for file in images.iter_mut().flat_map(|image| &mut image.files.files) {
-            if matches!(file.kind, FileKind::Socket { .. })
-                && (unix.contains(&file.stat.1) || internet.contains_key(&file.stat.1))
-            {
+            if matches!(file.kind, FileKind::Socket { .. }) && staying.contains(&file.stat.1) {
                 file.kind = FileKind::Pipe { internal: false };
             }
         }

@@ -9,6 +9,8 @@
 //! failed: sets errno; ret
 //! retry:  cmp eax, -EINTR; je start; jmp failed                          was padding
 //! ```
+//!
+//! In functions that are compiled from C, the padding lies just before `failed`, and needs no jump there.
 
 use super::memory;
 use linux::proc::status::Status;
@@ -16,7 +18,7 @@ use linux::process_vm::write_through;
 use linux::seccomp::{self, Call};
 use std::os::fd::BorrowedFd;
 
-/// Calls that have no `EINTR` of their own, and whose functions in glibc have this form.
+/// Calls that have no `EINTR` of their own, and whose functions in glibc have one of these forms.
 const CALLS: [i64; 13] = [
     libc::SYS_kill,
     libc::SYS_tgkill,
@@ -53,11 +55,19 @@ const fn distance(at: usize, target: usize) -> u8 {
 const CODE: [u8; 7] =
     [0x83, 0xf8, -libc::EINTR as u8, 0x74, distance(RETRY + 4, 0), 0xeb, distance(RETRY + 6, FAILED)];
 
-fn is_unchanged(code: &[u8; LENGTH], nr: i64) -> bool {
+/// A compiled function from its call to the end of its padding, and the code for that padding.
+const COMPILED: &[u8] = b"\x0f\x05\x48\x3d\0\xf0\xff\xff\x77\x06\xc3\x0f\x1f\x44\0\0";
+const SHORT_CODE: [u8; 5] = [0x83, 0xf8, -libc::EINTR as u8, 0x74, distance(FAILED + 4, 0)];
+
+/// The offset of a function's padding, and the code that belongs there. `None`: the function has another form, or is changed.
+fn change_of(code: &[u8; LENGTH], nr: i64) -> Option<(usize, &'static [u8])> {
     let mut wanted = FUNCTION;
     wanted[1..5].copy_from_slice(&(nr as u32).to_le_bytes());
     wanted[ERRNO..ERRNO + 4].copy_from_slice(&code[ERRNO..ERRNO + 4]);
-    code[..RETRY] == wanted && PADDINGS.contains(&&code[RETRY..])
+    if code[..RETRY] == wanted && PADDINGS.contains(&&code[RETRY..]) {
+        return Some((RETRY, &CODE));
+    }
+    code.strip_prefix(&wanted[..5])?.starts_with(COMPILED).then_some((FAILED, &SHORT_CODE))
 }
 
 /// Changes the function from which a waiting call comes. `None`: that is not needed, or not possible.
@@ -67,12 +77,13 @@ pub fn add(call: &Call, listener: BorrowedFd<'_>) -> Option<()> {
     memory::read(call.tid, start, &mut code).ok()?;
     // A move might carry one page with its change, and the other without.
     let is_in_one_page = start >> 12 == (start + LENGTH as u64) >> 12;
-    if !is_in_one_page || !is_unchanged(&code, call.nr) || Status::read(call.tid).ok()?.mask("SigCgt")? == 0 {
+    let (retry, code) = change_of(&code, call.nr)?;
+    if !is_in_one_page || Status::read(call.tid).ok()?.mask("SigCgt")? == 0 {
         return None;
     }
     let memory = std::fs::File::options().write(true).open(format!("/proc/{}/mem", call.tid)).ok();
     let memory = memory.filter(|_| seccomp::is_waiting(listener, call.id))?;
     // Other threads run the function meanwhile. A single byte switches them over.
-    write_through(&memory, start + RETRY as u64, &CODE).ok()?;
-    write_through(&memory, start + JUMP as u64, &[distance(JUMP, RETRY)]).ok()
+    write_through(&memory, start + retry as u64, code).ok()?;
+    write_through(&memory, start + JUMP as u64, &[distance(JUMP, retry)]).ok()
 }

@@ -178,6 +178,9 @@ impl Pins {
         let (open, mapped, directories, files) = Default::default();
         let mut pins = Pins { open, mapped, directories, files, owner: owner.clone() };
         for &handle in &stands.handles {
+            if view.with_file(handle, checkpoint::inspect::sockets::is_internet) == Some(true) {
+                return Err(io::Error::other("it has a connection to another process or machine"));
+            }
             let pin =
                 view.kind_of(handle).and_then(|kind| view.with_file(handle, |file| Pin::of(file, kind)));
             let pin = pin.ok_or_else(|| io::Error::other("one of its files is closed at home"))??;
