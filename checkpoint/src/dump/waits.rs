@@ -25,6 +25,7 @@ use linux::proc::status::Status;
 use linux::proc::timer_list::{self, Timer};
 use linux::process_vm;
 use linux::ptrace::Regs;
+use linux::sorting::Sorting;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Limit on the product of threads and timers that are matched. Beyond it, no timer is matched.
@@ -449,7 +450,7 @@ fn assign(waiting: &[&Waiting], gone: &[Timer], looked_ns: u64, frozen_ns: u64) 
         return BTreeMap::new();
     }
     let mut waiting = waiting.to_vec();
-    waiting.sort_by_key(|thread| thread.estimate_ns);
+    waiting.order_by(|thread| thread.estimate_ns);
     let late = lateness(&waiting, gone);
     let fits = |thread: &Waiting, timer: &Timer| {
         let last = looked_ns.saturating_add(thread.whole_ns).saturating_add(TOLERANCE_NS);

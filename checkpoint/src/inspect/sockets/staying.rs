@@ -89,7 +89,8 @@ pub fn of_internet(tables: &[(i32, &FilesImage)], relatives: &[i32], with_sender
     for (place, one) in ours.iter().enumerate() {
         places.insert((one.kind, one.local, one.remote), place);
     }
-    let other_end = |own: &Ends| places.get(&(own.kind, own.remote?, Some(own.local))).map(|&place| &ours[place]);
+    let other_end =
+        |own: &Ends| places.get(&(own.kind, own.remote?, Some(own.local))).map(|&place| &ours[place]);
     // The look at all sockets takes milliseconds, also in a freeze.
     let all = LazyCell::new(|| Internet::look().ok());
     // A running process may have accepted a connection since its table was read.
@@ -98,10 +99,17 @@ pub fn of_internet(tables: &[(i32, &FilesImage)], relatives: &[i32], with_sender
     let stays = |own: &Ends| {
         let is_shared = |one: &Ends| theirs.contains(&one.socket.ino);
         if own.kind == libc::SOCK_DGRAM {
-            let is_peer = |other: &Ends| other.kind == own.kind && other.remote.is_some_and(|to| to.port() == own.local.port());
+            let is_peer = |other: &Ends| {
+                other.kind == own.kind && other.remote.is_some_and(|to| to.port() == own.local.port())
+            };
             let leads_out = || match own.remote {
                 Some(to) => serves(own.kind, to, &held) == Ok(true),
-                None => with_senders && own.local.ip().is_unspecified() && own.local.port() != 0 && !ours.iter().any(is_peer),
+                None => {
+                    with_senders
+                        && own.local.ip().is_unspecified()
+                        && own.local.port() != 0
+                        && !ours.iter().any(is_peer)
+                }
             };
             return (own.is_beyond_loopback() || leads_out()).then_some(false);
         }
@@ -110,7 +118,8 @@ pub fn of_internet(tables: &[(i32, &FilesImage)], relatives: &[i32], with_sender
         if (own.listens || pair.is_some()) && (is_shared(own) || pair.is_some_and(is_shared)) {
             return Some(true);
         }
-        let is_known = pair.is_some() || own.remote.is_none() || theirs.is_empty() && own.is_beyond_loopback();
+        let is_known =
+            pair.is_some() || own.remote.is_none() || theirs.is_empty() && own.is_beyond_loopback();
         let all = (!is_known).then(|| all.as_ref()).flatten();
         match all.and_then(|all| all.other_end(all.get(own.socket.ino)?)) {
             Some(OtherEnd::Socket(other)) if theirs.contains(&other) => Some(true),

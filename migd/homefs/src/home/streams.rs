@@ -11,6 +11,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use linux::rights::assume_own;
+use linux::sorting::Sorting;
 use linux::{rw_flags, socket_message, terminal_ioctl};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
@@ -415,7 +416,7 @@ fn send(
     (uid, gid): (u32, u32),
 ) -> Answer<usize> {
     let ((uid, gid), mut family) = (shared.identity.squash(uid, gid), shared.identity.family());
-    family.sort_by_key(|&pid| pid != owner);
+    family.order_by(|&pid| pid != owner);
     let mut results = family
         .into_iter()
         .map(|pid| socket_message::send(socket, data, &[], &[], Some([pid as u32, uid, gid])));

@@ -3,6 +3,7 @@
 //! Most folders have few files, so a guest that waited for each folder would spend its time waiting. Each folder that came
 //! ahead and is used pays for three more. Home answers the questions that the guest asks of a third of the files.
 
+use linux::sorting::Sorting;
 use std::cmp::Reverse;
 use std::time::Instant;
 
@@ -154,7 +155,7 @@ impl TreeWalk {
     }
 
     fn add_questions(&mut self, wish: &mut Wish) {
-        self.habits.sort_by_key(|(_, count)| Reverse(*count));
+        self.habits.order_by(|(_, count)| Reverse(*count));
         for (asked, count) in &self.habits {
             // Each folder is looked up too.
             let of_files = count.saturating_sub(if asked.0 == op::LOOKUP { self.folders } else { 0 });

@@ -6,6 +6,7 @@ use crate::messages::session::{Program, ToHome, WITH_PROGRAMS};
 use crate::messages::settings::Setting;
 use checkpoint::deputy::Appearance;
 use linux::proc::{self, status::Stat};
+use linux::sorting::Sorting;
 use std::sync::{Arc, mpsc};
 
 /// Fields of `/proc/PID/stat` that change with the appearance: group, session, and the place of the command line.
@@ -61,7 +62,7 @@ impl Host {
         if changed.is_empty() {
             return;
         }
-        changed.sort_by_key(|(inside, .., (pgid, _))| inside != pgid);
+        changed.order_by(|(inside, .., (pgid, _))| inside != pgid);
         let (wiring, names_programs) = (Arc::clone(&self.wiring), self.names_programs());
         let (done, telling) = mpsc::channel::<()>();
         let earlier = self.telling.replace(telling);

@@ -15,6 +15,7 @@ use anyhow::{Context, bail};
 use checkpoint::image::ProcessImage;
 use checkpoint::restore::prefill::{self, Prefill};
 use checkpoint::tracee::{Alongside, Tracee};
+use linux::sorting::Sorting;
 use std::os::fd::OwnedFd;
 
 use std::sync::{Arc, Mutex};
@@ -62,7 +63,7 @@ impl Coming {
             bail!("no memory has come of some processes");
         }
         // The filter depends on the groups. One whose number cannot be had here goes to its first member.
-        tasks.sort_by_key(|(kin, _)| kins.iter().position(|other| other == kin));
+        tasks.order_by(|(kin, _)| kins.iter().position(|other| other == kin));
         sandbox::join_groups(&mut tasks);
         for (kin, tracee) in tasks {
             if !self.is_back {
