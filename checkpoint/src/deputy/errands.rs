@@ -51,19 +51,25 @@ impl Deputy {
         })
     }
 
-    /// Makes a socket, and moves it into `made`. The socket has the deputy's user, control group and security label, by which
-    /// firewalls judge its packets.
+    /// Makes a socket that never waits, connects it unless `to` is empty, and moves it into `made`. The result is that of connect(2).
+    /// Firewalls and servers judge the socket by the deputy's user, control group and security label.
     pub fn make_socket(
         &mut self,
         arguments: [i32; 2],
+        to: &[u8],
         made: &mut Option<OwnedFd>,
     ) -> Result<Option<i64>, TraceeError> {
-        self.unparked(&[], |deputy, _| {
+        self.unparked(to, |deputy, at| {
             let [family, kind] = arguments.map(|number| number as u64);
-            let result = deputy.inject(libc::SYS_socket, [family, kind, 0, 0, 0, 0])?;
-            let Ok(fd) = u64::try_from(result) else { return Ok(result) };
+            let fd =
+                deputy.inject(libc::SYS_socket, [family, kind | libc::SOCK_NONBLOCK as u64, 0, 0, 0, 0])?;
+            let Ok(fd) = u64::try_from(fd) else { return Ok(0) };
             *made = linux::fd::copy_of(deputy.pid(), fd as i32).ok();
-            deputy.inject(libc::SYS_close, [fd, 0, 0, 0, 0, 0])
+            let result = match made.is_some() && !to.is_empty() {
+                true => deputy.inject(libc::SYS_connect, [fd, at, to.len() as u64, 0, 0, 0])?,
+                false => 0,
+            };
+            deputy.inject(libc::SYS_close, [fd, 0, 0, 0, 0, 0]).map(|_| result)
         })
     }
 

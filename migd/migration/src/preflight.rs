@@ -14,6 +14,7 @@ use checkpoint::inspect::{self, InventoryError, Rules};
 use checkpoint::tracee::Tracee;
 use linux::proc::status::{Stat, Status};
 use linux::time_namespace::{Offsets, clocks_ns};
+use std::collections::BTreeSet;
 use std::fs;
 use std::time::Duration;
 
@@ -181,7 +182,7 @@ pub struct Look {
 pub fn explain(pid: i32, to: &str, relatives: &[i32]) -> Result<Look, InventoryError> {
     let (found, blockers) = inspect(pid, relatives)?;
     let mut connections = staying::of_internet(&tables_of(&found), relatives, false);
-    let mut seen = std::collections::BTreeSet::new();
+    let mut seen = BTreeSet::new();
     connections.retain(|one| seen.insert(one.ino));
     let is_plain = blockers.is_empty()
         && connections.is_empty()
@@ -209,13 +210,18 @@ fn tables_of(found: &Found) -> Vec<(i32, &FilesImage)> {
 /// If the processes have sockets that stay at home: the version of the protocol that their host needs.
 pub(crate) fn version_for_sockets(found: &Found, relatives: &[i32]) -> Option<u32> {
     let tables = tables_of(found);
-    version_for(&staying::of_internet(&tables, relatives, false))
-        .or_else(|| (!staying::among(&tables, true).is_empty()).then_some(WITH_HOME_SOCKETS))
+    version_for(&tables, &staying::among(&tables, true), &staying::of_internet(&tables, relatives, false))
 }
 
-/// The version of the protocol that a host needs for these sockets, if there are any.
-pub(crate) fn version_for(sockets: &[staying::Staying]) -> Option<u32> {
-    sockets.iter().map(|one| if one.is_of_job { WITH_HOME_TCP } else { WITH_CLIENTS }).max()
+/// The version of the protocol that a host needs for these sockets of the tables, if there are any.
+pub(crate) fn version_for(
+    tables: &[(i32, &FilesImage)],
+    unix: &BTreeSet<u64>,
+    internet: &[staying::Staying],
+) -> Option<u32> {
+    let of_unix = (!unix.is_empty())
+        .then(|| if staying::have_time_outs(tables, unix) { WITH_CLIENTS } else { WITH_HOME_SOCKETS });
+    internet.iter().map(|one| if one.is_of_job { WITH_HOME_TCP } else { WITH_CLIENTS }).max().max(of_unix)
 }
 
 /// Predicted time of a move of so much memory, ms. The freeze is a part of it.

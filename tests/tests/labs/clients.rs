@@ -183,6 +183,7 @@ fn no_signal_ends_a_question_about_a_socket() {
 const LATE_SERVER: &str = "import os, socket, time
 server = socket.create_server(('', 7100), backlog=0); first = socket.create_connection(('localhost', 7100)); open('/srv/full', 'w')
 while not os.path.exists('/srv/go'): time.sleep(0.01)
+server.listen(9)
 for _ in range(3): server.accept()[0].send(b'in')";
 const WAITS_TO_CONNECT: &str = r#"
 import select
@@ -205,6 +206,60 @@ fn a_job_moves_while_it_waits_for_a_connection() {
     }
     fs::write(lab.srv("node3", "go"), "").expect("written");
     assert_eq!(running.end().ok(), "b'in' b'in'\n");
+}
+
+/// Servers of root's tell each client its user, and whether its process is one of the job's. Only root may enter `closed`.
+const UNIX_SERVERS: &str = r#"
+import os, select, socket, struct
+os.chdir("/srv"); os.umask(0); os.mkdir("closed", 0o700)
+def bound(name, kind=socket.SOCK_STREAM): one = socket.socket(socket.AF_UNIX, kind); one.bind(name); return one
+servers, dead, log = [bound(name) for name in ("server", "\0server", "closed/server")], bound("dead"), bound("log", socket.SOCK_DGRAM)
+[one.listen() for one in servers]; kept = []; open("serves", "w")
+while True:
+    for ready in select.select(servers + [log], [], [])[0]:
+        if ready is log: open("logged", "ab", 0).write(log.recv(99)); continue
+        kept.append(ready.accept()[0])
+        pid, user, _ = struct.unpack("3i", kept[-1].getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+        kept[-1].send(b"%d %d" % (pid, user))
+"#;
+const UNIX_CLIENT: &str = r#"
+import errno, select, struct
+def connect(name, kind=socket.SOCK_STREAM):
+    one = socket.socket(socket.AF_UNIX, kind); one.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("2q", 0, 200000))
+    return errno.errorcode.get(one.connect_ex(name), one)
+def facts(name):
+    one = connect(name); select.select([one], [], [])
+    return one.recv(99, socket.MSG_WAITALL) == b"%d %d" % (os.getpid(), os.getuid()), one.getpeername(), one.getsockname(), one.get_inheritable()
+def everything():
+    connect("/srv/log", socket.SOCK_DGRAM).send(b"line;")
+    return [facts(name) for name in ("/srv/server", "../server", "\0server")], [connect(name) for name in ("/srv/dead", "/srv/log", "/srv/jobs/job.py")]
+wanted = everything(); wait("0"); facts("/srv/server"); wait("1")
+held = connect("/srv/server"); print(everything() == wanted, wanted[0][0][0], *wanted[1])
+wait("2"); wait("3"); print(held.recv(99) == b"%d %d" % (os.getpid(), os.getuid()))
+try: held.recv(1)
+except BlockingIOError: wait("away")
+print(connect("/srv/closed/server"))
+"#;
+
+#[test]
+fn a_server_at_home_takes_a_client_of_its_unix_socket_for_what_it_is() {
+    require_labs!();
+    let lab = lab();
+    fs::write(lab.srv("node1", "servers.py"), UNIX_SERVERS).expect("written");
+    let _servers = lab.start("node1", "exec python3 /srv/servers.py");
+    wait_for("the servers", || lab.srv("node1", "serves").exists().then_some(()));
+    let running = start(&lab, UNIX_CLIENT);
+    for (step, at, to) in
+        [("0", "node1", "node2"), ("1", "node1", "node2"), ("2", "node2", "home"), ("3", "node1", "node3")]
+    {
+        expect_at(&lab, step, at);
+        lab.migrate("away", to);
+        go_on(&lab, step);
+    }
+    expect_at(&lab, "away", "node3");
+    go_on(&lab, "away");
+    assert_eq!(running.end().ok(), "True True ECONNREFUSED EPROTOTYPE EACCES\nTrue\nEACCES\n");
+    assert_eq!(fs::read_to_string(lab.srv("node1", "logged")).expect("the log"), "line;line;");
 }
 
 /// Programs that nobody here has written fetch a file by a name that they have to look up.

@@ -154,12 +154,8 @@ impl Sockets {
     }
 
     pub(super) fn staying(&self, tables: &[(i32, &FilesImage)]) -> BTreeSet<u64> {
-        let all = || {
-            tables.iter().flat_map(|&(pid, files)| {
-                super::of_table(files).into_iter().map(move |(ino, fd, _)| (pid, ino, fd))
-            })
-        };
-        let ours: BTreeSet<u64> = all().map(|(_, ino, _)| ino).collect();
+        let ours: BTreeSet<u64> =
+            tables.iter().flat_map(|(_, files)| super::of_table(files)).map(|(ino, ..)| ino).collect();
         let is_client = |ino| {
             let server =
                 self.unix(ino).filter(|own| is_datagram(own) && own.name.is_empty()).and_then(|own| own.peer);
@@ -172,21 +168,22 @@ impl Sockets {
             |end: u32| self.outside.get(&end.into()).is_some_and(|&pid| !family.is_newcomer(pid));
         let is_common =
             |ino| self.stream(ino).is_some_and(|own| is_outside(own.ino) || own.peer.is_some_and(is_outside));
-        let stays = |&(pid, ino, fd): &(i32, u64, i32)| {
-            (self.is_stream_to_others(ino, &ours) || is_common(ino) || is_client(ino))
-                && has_no_time_outs(pid, fd)
-        };
-        all().filter(stays).map(|(_, ino, _)| ino).collect()
+        let stays = |&ino: &u64| self.is_stream_to_others(ino, &ours) || is_common(ino) || is_client(ino);
+        ours.iter().copied().filter(stays).collect()
     }
+}
+
+/// Whether any of these sockets of the tables has a time-out.
+pub fn have_time_outs(tables: &[(i32, &FilesImage)], sockets: &BTreeSet<u64>) -> bool {
+    tables.iter().any(|&(pid, files)| {
+        super::of_table(files)
+            .into_iter()
+            .any(|(ino, fd, _)| sockets.contains(&ino) && !has_no_time_outs(pid, fd))
+    })
 }
 
 /// Whether a socket waits without end. Older hosts know no time-outs.
 fn has_no_time_outs(pid: i32, fd: i32) -> bool {
-    const NONE: [u8; 16] = [0; size_of::<libc::timeval>()];
-    copy_of(pid, fd).is_ok_and(|copy| {
-        let is_off = |name| {
-            socket::option(copy.as_fd(), libc::SOL_SOCKET, name, NONE.len()).is_ok_and(|time| time == NONE)
-        };
-        is_off(libc::SO_RCVTIMEO) && is_off(libc::SO_SNDTIMEO)
-    })
+    copy_of(pid, fd)
+        .is_ok_and(|copy| [false, true].map(|sends| socket::time_out(copy.as_fd(), sends)) == [None; 2])
 }

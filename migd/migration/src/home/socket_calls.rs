@@ -102,20 +102,26 @@ fn get(file: BorrowedFd<'_>, level: i32, name: i32, room: usize) -> Result<Vec<u
     }
 }
 
-/// Sets an option, unless that needs rights, or would change how this process must receive or close.
-pub(super) fn set(
-    file: BorrowedFd<'_>,
-    &SocketOption { level, name, ref value }: &SocketOption,
-) -> Result<(), Errno> {
+pub(super) fn set(file: BorrowedFd<'_>, option: &SocketOption) -> Result<(), Errno> {
+    if is_settable(option) {
+        socket::set_option(file, option.level, option.name, &option.value)
+    } else {
+        Err(AT_HOME_ONLY)
+    }
+}
+
+/// Whether an option needs no rights, and does not change how this process must receive or close.
+pub(super) fn is_settable(&SocketOption { level, name, ref value }: &SocketOption) -> bool {
     let numbers = value.as_chunks().0.iter().map(|word| u32::from_ne_bytes(*word));
-    let is_allowed = match (level, name) {
-        (libc::SOL_SOCKET, libc::SO_RCVLOWAT | libc::SO_PASSCRED) => false,
-        (libc::IPPROTO_TCP, libc::TCP_CONGESTION | libc::TCP_INQ) => false,
+    match (level, name) {
+        (libc::SOL_SOCKET, libc::SO_RCVLOWAT) | (libc::IPPROTO_TCP, libc::TCP_CONGESTION | libc::TCP_INQ) => {
+            false
+        }
+        (libc::SOL_SOCKET, libc::SO_PASSCRED) => numbers.take(1).all(|is_on| is_on == 0),
         (libc::SOL_SOCKET, libc::SO_LINGER) => numbers.take(2).any(|number| number == 0),
         (libc::SOL_SOCKET, libc::SO_PRIORITY) => numbers.take(1).all(|priority| priority <= 6),
         _ => is_carried_option(level, name),
-    };
-    if is_allowed { socket::set_option(file, level, name, value) } else { Err(AT_HOME_ONLY) }
+    }
 }
 
 /// Begins to connect, or tells how an earlier attempt has ended.

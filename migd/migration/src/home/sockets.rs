@@ -11,6 +11,7 @@ use checkpoint::image::{FileKind, ProcessImage};
 use checkpoint::inspect::sockets::staying;
 use homefs::{HandleKind, HomeView};
 use linux::proc::status::Status;
+use linux::sorting::Sorting;
 use nix::errno::Errno;
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStringExt;
@@ -42,25 +43,38 @@ impl Home {
         }
     }
 
-    /// Has a deputy of the guest's user make a socket.
+    /// Has the guest's deputy make a socket, or else another one of the same user.
     pub(super) fn make_socket(&mut self, view: &HomeView, wanted: &NewSocket) -> Result<Reply, Errno> {
-        let is_usual = [libc::AF_INET, libc::AF_INET6].contains(&wanted.family)
-            && [libc::SOCK_STREAM, libc::SOCK_DGRAM].contains(&wanted.kind);
+        let NewSocket { family, kind, ref options, ref to, person, owner } = *wanted;
+        let is_usual = [libc::AF_INET, libc::AF_INET6, libc::AF_UNIX].contains(&family)
+            && [libc::SOCK_STREAM, libc::SOCK_DGRAM].contains(&kind)
+            && to.len() <= size_of::<libc::sockaddr_un>()
+            && options.iter().all(socket_calls::is_settable);
         let Place::Away(away) = &mut self.place else { return Err(Errno::EINTR) };
         // No checkpoint could have the socket.
         if !is_usual || self.checkpoints.are_planned() {
             return Err(AT_HOME_ONLY);
         }
-        let owner = |pid| Some(Status::read(pid).ok()?.credentials(0)?.owner());
-        let deputies: Vec<i32> = away.members.iter().map(|member| member.deputy.pid()).collect();
+        let fits = |pid| {
+            Status::read(pid).ok().and_then(|it| it.credentials(0)).is_some_and(|it| it.owner() == person)
+        };
+        let free = away.members.iter().filter(|member| !member.image.supplement.is_confined);
+        let mut deputies: Vec<i32> = free.map(|member| member.deputy.pid()).collect();
+        deputies.order_by(|&pid| pid != owner);
         let mut made = None;
         // A deputy that is stopped makes none.
-        let socket = deputies.into_iter().filter(|&pid| owner(pid) == Some(wanted.person)).find_map(|pid| {
-            away.have_done(pid, |deputy| deputy.make_socket([wanted.family, wanted.kind], &mut made)).ok()?;
-            made.take()
+        let found = deputies.into_iter().filter(|&pid| fits(pid)).find_map(|pid| {
+            let reply =
+                away.have_done(pid, |deputy| deputy.make_socket([family, kind], to, &mut made)).ok()?;
+            Some((made.take()?, reply))
         });
-        let socket = socket.ok_or(AT_HOME_ONLY)?;
-        for option in &wanted.options {
+        let socket = match found.ok_or(AT_HOME_ONLY)? {
+            (socket, Reply { result: 0, .. }) => socket,
+            // The server's queue is full, and the call may have to wait.
+            (_, Reply { result, .. }) if result == -i64::from(libc::EAGAIN) => return Err(AT_HOME_ONLY),
+            (_, refused) => return Ok(refused),
+        };
+        for option in options {
             socket_calls::set(socket.as_fd(), option).map_err(|_| AT_HOME_ONLY)?;
         }
         let handle = view.add_handle(socket, HandleKind::Stream).map_err(|_| AT_HOME_ONLY)?;
@@ -88,7 +102,7 @@ impl Home {
         let mut staying = staying::among(&tables, version.is_some());
         let internet = staying::of_internet(&tables, relatives, *is_client && *version >= Some(WITH_CLIENTS));
         // Workers connect just after their start, when the balancer moves them. The next attempt knows of these sockets.
-        if !staying.is_empty() && version.is_none() || *version < preflight::version_for(&internet) {
+        if *version < preflight::version_for(&tables, &staying, &internet) {
             return Err(MoveError::Unsettled);
         }
         staying.extend(internet.iter().map(|one| one.ino));

@@ -240,8 +240,13 @@ impl SupervisorHooks for Hooks {
         if question.first_version() > self.version() {
             return Ok(Reply::refused(nix::errno::Errno::ENOSYS));
         }
-        let is_word =
-            matches!(question, Question::Errand { .. } | Question::Socket { .. } | Question::Queue { .. });
+        let is_word = matches!(
+            question,
+            Question::Errand { .. }
+                | Question::Socket { .. }
+                | Question::Queue { .. }
+                | Question::NewSocket(_)
+        );
         self.wiring.view.get().filter(|_| is_word).inspect(|view| view.send_closes());
         if is_word && self.wiring.has_untold_closes() {
             tell_closes(&self.wiring);

@@ -88,9 +88,9 @@ pub fn is_carried_option(level: i32, name: i32) -> bool {
         .any(|&(of, names)| of == level as u32 && names.contains(&(name as u32)))
 }
 
-/// Whether a reason for a retreat is that of [`reach`], which names a call and an address outside of the job.
+/// Whether a reason for a retreat names a call that reaches a socket outside of the job.
 pub fn is_new_connection(reason: &str) -> bool {
-    reason.split_once(" to ").is_some_and(|(_, to)| to.parse::<SocketAddr>().is_ok())
+    reason.split_once(" to ").is_some_and(|(call, to)| call == "connect" || to.parse::<SocketAddr>().is_ok())
 }
 
 /// The address in the arguments of a call that sends or connects: where it is, and its length.

@@ -1,5 +1,5 @@
 //! Names of Unix sockets (unix(7)). Guests that talk to each other do so through this kernel, while home stands in for each
-//! name that they take (`home/addresses.rs`). A call to the socket of another program is made at home.
+//! name that they take (`home/addresses.rs`). A call to the socket of another program is made at home ([`super::home_sockets`]).
 
 use super::network::{AddressRequest, Endpoint, receiver, refusal};
 use super::{Outcome, SupervisorHooks, memory, own_addresses, person_of, program};
@@ -76,6 +76,21 @@ pub fn decide(
         Err(Errno::ENOENT) if !binds => Outcome::NATIVE,
         _ => Outcome::Retreat(reason),
     })
+}
+
+/// The address by which a deputy reaches the socket that a call names. `None`: its path may lead elsewhere for a deputy.
+pub fn name_at_home(call: &Call) -> Option<Vec<u8>> {
+    let name = name_in(call).ok()?;
+    let Some(path) = address::path(&name).map(|path| Path::new(OsStr::from_bytes(path))) else {
+        return Some(name);
+    };
+    let path = program::start_of(call.tid, path).join(path);
+    let is_homes = || {
+        path.is_absolute()
+            && !is_of_host(&path)
+            && matches!(program::place_of(call.tid, &path, true), Ok(Some(_)))
+    };
+    (path == Path::new("/dev/log") || is_homes()).then(|| address::unix(path.as_os_str().as_bytes()))?
 }
 
 /// The address in the arguments of a call.

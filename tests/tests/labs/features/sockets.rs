@@ -40,7 +40,7 @@ pub const FEATURES: &[Feature] = &[
         "other Unix streams to other processes",
         Refused("checkpoint/src/inspect/sockets/mod.rs", "connected to {}"),
         Yes(HOME_SOCKETS, "a_worker_leaves_its_parent_and_gets_each_message_once"),
-        "migrate: they stay open at home; not with `-A`, or with a time-out",
+        "migrate: they stay open at home, and [new ones](internals/sockets.md#clients) are made there; not with `-A`",
     ),
     (
         "other Unix sockets to other processes",

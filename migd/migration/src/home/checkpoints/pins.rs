@@ -178,14 +178,15 @@ impl Pins {
         let (open, mapped, directories, files) = Default::default();
         let mut pins = Pins { open, mapped, directories, files, owner: owner.clone() };
         for &handle in &stands.handles {
-            if view.with_file(handle, checkpoint::inspect::sockets::is_internet) == Some(true) {
-                return Err(io::Error::other("it has a connection to another process or machine"));
-            }
             let pin =
                 view.kind_of(handle).and_then(|kind| view.with_file(handle, |file| Pin::of(file, kind)));
             let pin = pin.ok_or_else(|| io::Error::other("one of its files is closed at home"))??;
             let mut described = pin.described();
             streams.name(&described.kind, pin.id(), &mut described.link);
+            // Only a standard stream can be given anew.
+            if described.link.starts_with(b"socket:") {
+                return Err(io::Error::other("it has a connection to another process or machine"));
+            }
             pins.files.open.insert(handle, described);
             pins.open.insert(handle, pin);
         }

@@ -3,15 +3,16 @@
 //! Only the call that connects tells that a socket leads out of the job. Home then makes a socket like it, which takes the
 //! place of the guest's own.
 
+use super::super::errands::{AT_HOME_ONLY, inside};
 use super::super::sleep::Sleep;
-use super::super::{Outcome, Shared, descriptors, own_locks, person_of};
+use super::super::{Outcome, Shared, descriptors, errno_of, own_locks, person_of, unix_sockets};
 use super::NewSocket;
 use crate::messages::session::Question;
 use checkpoint::dump::sockets::options::{self, SO_BUF_LOCK};
 use checkpoint::image::sockets::SocketOption;
 use linux::fd::pidfd_getfd;
-use linux::seccomp::Call;
-use linux::{proc, socket, socket_address as address};
+use linux::seccomp::{Answer, Call};
+use linux::{proc, socket};
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, setns};
 use std::fs::File;
@@ -29,7 +30,7 @@ impl Shared {
         let fd = call.args[0] as i32;
         // Another thread may wait for the answer to a datagram already, and would never hear of the new socket.
         let is_alone = call.nr == libc::SYS_connect || proc::thread_count(call.tid) == 1;
-        let wanted = describe(call.tid, pidfd_getfd(guest, fd).ok()?.as_fd())
+        let wanted = describe(call, pidfd_getfd(guest, fd).ok()?.as_fd())
             .filter(|_| is_alone && self.is_only_descriptor(call.tid, fd))?;
         let flags = own_locks::info_of(call.tid, fd)?.flags as i32 & (libc::O_NONBLOCK | libc::O_CLOEXEC)
             | libc::O_RDWR;
@@ -39,10 +40,18 @@ impl Shared {
             let Ok(reply) = self.hooks.ask(Question::NewSocket(wanted.clone())) else {
                 return Some(Outcome::Again);
             };
-            if reply.result == 0 {
-                break descriptors::replace(call, self.listener.as_fd(), &reply.bytes, flags).ok()?;
-            } else if reply.result != -(Errno::EINTR as i64) {
-                return None;
+            match errno_of(reply.result) {
+                _ if reply.result == 0 => {
+                    descriptors::replace(call, self.listener.as_fd(), &reply.bytes, flags).ok()?;
+                    if wanted.to.is_empty() {
+                        break;
+                    }
+                    pinned.answer(Answer::Value(0));
+                    return Some(Outcome::Answered);
+                }
+                Errno::EINTR => {}
+                AT_HOME_ONLY | Errno::ENOSYS => return None,
+                refusal => return Some(Outcome::Answer(Answer::Error(refusal))),
             }
             drop(pinned);
             sleep.pause();
@@ -65,15 +74,17 @@ impl Shared {
     }
 }
 
-/// Describes a socket. `None`: it has an address already, or is no plain one of TCP or UDP.
-fn describe(tid: i32, copy: BorrowedFd<'_>) -> Option<NewSocket> {
-    let number = |name| socket::number(copy, libc::SOL_SOCKET, name).ok();
-    let (family, kind) = (number(libc::SO_DOMAIN)?, number(libc::SO_TYPE)?);
-    let is_plain = matches!(number(libc::SO_PROTOCOL)?, libc::IPPROTO_TCP | libc::IPPROTO_UDP);
-    address::read(&socket::name(copy).ok()?)
-        .filter(|own| is_plain && own.port() == 0 && own.ip().is_unspecified())?;
+/// Describes the socket of a call. `None`: it has an address already, or home cannot make its like.
+fn describe(call: &Call, copy: BorrowedFd<'_>) -> Option<NewSocket> {
+    let (tid, number) = (call.tid, |name| socket::number(copy, libc::SOL_SOCKET, name).ok());
+    let (family, kind, own) = (number(libc::SO_DOMAIN)?, number(libc::SO_TYPE)?, socket::name(copy).ok()?);
+    let is_plain = [libc::SOCK_STREAM, libc::SOCK_DGRAM].contains(&kind)
+        && [0, libc::IPPROTO_TCP, libc::IPPROTO_UDP].contains(&number(libc::SO_PROTOCOL)?);
+    let has_address = own.iter().skip(size_of::<libc::sa_family_t>()).any(|&byte| byte != 0);
+    (is_plain && !has_address && socket::peer_name(copy).is_err()).then_some(())?;
+    let to = if family == libc::AF_UNIX { unix_sockets::name_at_home(call)? } else { Vec::new() };
     let usual = usual_options(tid, family, kind)?;
-    let mut options = options::of_internet(copy, family, kind);
+    let mut options = options_of(copy, family, kind);
     options.retain(|one| !usual.contains(one) && (one.level, one.name) != (libc::SOL_SOCKET, SO_BUF_LOCK));
     for one in options
         .iter_mut()
@@ -82,17 +93,22 @@ fn describe(tid: i32, copy: BorrowedFd<'_>) -> Option<NewSocket> {
         // The kernel doubles these sizes when they are set (socket(7)).
         one.value = (u32::from_ne_bytes(*one.value.first_chunk()?) / 2).to_ne_bytes().into();
     }
-    Some(NewSocket { family, kind, options, person: person_of(tid) })
+    Some(NewSocket { family, kind, options, to, owner: inside(tid), person: person_of(tid) })
+}
+
+fn options_of(socket: BorrowedFd<'_>, family: i32, kind: i32) -> Vec<SocketOption> {
+    if family == libc::AF_UNIX { options::read(socket) } else { options::of_internet(socket, family, kind) }
 }
 
 /// The options of a new socket in the house. Each network namespace has values of its own.
 fn usual_options(tid: i32, family: i32, kind: i32) -> Option<&'static Vec<SocketOption>> {
-    static KNOWN: [OnceLock<Vec<SocketOption>>; 4] = [const { OnceLock::new() }; 4];
-    let known = &KNOWN[2 * usize::from(family == libc::AF_INET) + usize::from(kind == libc::SOCK_STREAM)];
+    static KNOWN: [OnceLock<Vec<SocketOption>>; 6] = [const { OnceLock::new() }; 6];
+    let place = [libc::AF_INET, libc::AF_INET6, libc::AF_UNIX].iter().position(|&one| one == family)?;
+    let known = &KNOWN[2 * place + usize::from(kind == libc::SOCK_STREAM)];
     let look = || {
         setns(File::open(format!("/proc/{tid}/ns/net")).ok()?, CloneFlags::CLONE_NEWNET).ok()?;
         let new = socket::make(family, kind, 0).ok()?;
-        Some(known.get_or_init(|| options::of_internet(new.as_fd(), family, kind)))
+        Some(known.get_or_init(|| options_of(new.as_fd(), family, kind)))
     };
     // The network of this thread stays what it is.
     known.get().or_else(|| std::thread::scope(|scope| scope.spawn(look).join().ok()?))

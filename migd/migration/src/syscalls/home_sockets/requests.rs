@@ -5,15 +5,19 @@ use checkpoint::image::sockets::SocketOption;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// A socket of TCP or UDP that a guest has made, and that has no address yet.
+/// A socket that a guest has made, and that has no address yet.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct NewSocket {
-    /// `AF_INET` or `AF_INET6`.
+    /// `AF_INET`, `AF_INET6` or `AF_UNIX`.
     pub family: i32,
     /// `SOCK_STREAM` or `SOCK_DGRAM`.
     pub kind: i32,
     /// The options that the guest has set, as setsockopt(2) takes them.
     pub options: Vec<SocketOption>,
+    /// For a Unix socket: its server's address. The deputy connects, as the server asks who has done that.
+    pub to: Vec<u8>,
+    /// The guest's PID at home.
+    pub owner: i32,
     /// The guest's user and group.
     pub person: (u32, u32),
 }
