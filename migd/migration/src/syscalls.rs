@@ -267,7 +267,7 @@ impl Shared {
             return self.settle(call, Outcome::Retreat(format!("the 32-bit system call {}", call.nr)));
         };
         match rule.what {
-            _ if rule.names_socket() && self.hooks.lacks_sockets() && descriptors::concerns_home(&call) => {
+            _ if rule.names_socket() && self.hooks.lacks_sockets() && self.names_file_of_home(&call) => {
                 self.ask(call, What::HomeSocket)
             }
             What::Link => self.settle(call, fd_paths::link(&call)),

@@ -400,6 +400,7 @@ impl Jobs {
             return;
         }
         let from = std::mem::replace(&mut process.node, node.to_string());
+        process.is_passing &= process.is_retreating;
         (process.moved_at, process.is_cut_off, process.is_retreating) = (Some(now), false, false);
         process.recount();
         if process.kept.visited.last().map(String::as_str) != Some(node)
@@ -583,19 +584,18 @@ impl Jobs {
         self.processes.get(&pid).and_then(|one| self.jobs.get(&one.kept.job)).is_some_and(|job| job.is_client)
     }
 
-    /// Makes a client of a process' job. `false`: it is one already, or its checkpoints could not have its connections.
+    /// Records that a subtree comes home for a new connection. `false`: that counts as any retreat, as its job is a client already,
+    /// or has checkpoints, which could not have the connection.
     pub fn becomes_client(&mut self, pid: i32) -> bool {
         let job = self.processes.get(&pid).and_then(|one| self.jobs.get_mut(&one.kept.job));
         let Some(job) = job.filter(|job| !job.is_client && job.spec.checkpoints.is_none()) else {
             return false;
         };
         (job.is_client, self.changed) = (true, true);
+        for pid in self.together(pid) {
+            self.processes.entry(pid).and_modify(|one| (one.is_retreating, one.is_passing) = (true, true));
+        }
         true
-    }
-
-    /// Records that a guest comes home for a call that it can make away the next time.
-    pub fn may_leave_again(&mut self, pid: i32) {
-        self.processes.get_mut(&pid).into_iter().for_each(|process| process.is_retreating = true);
     }
 
     /// Records that a guest came home for a call that can only be made there. `uptime_ms`: the time since this node's
@@ -604,7 +604,8 @@ impl Jobs {
         let Some(process) = self.processes.get_mut(&pid) else { return };
         // A waiting call is told again after each stop on its way home.
         if std::mem::replace(&mut process.is_retreating, true) {
-            return process.stay_until = process.stay_until.map(|until| until.max(now + RETREAT_STAY));
+            return process.stay_until =
+                process.stay_until.max((!process.is_passing).then(|| now + RETREAT_STAY));
         }
         process.returns.seen(uptime_ms);
         let was_away = process.moved_at.map_or(Duration::ZERO, |at| now.saturating_duration_since(at));

@@ -432,12 +432,9 @@ fn home_event(daemon: &Arc<Daemon>, pid: i32, event: HomeEvent) {
         }
         HomeEvent::Retreat { reason } => {
             tracing::info!(pid, reason, "comes home");
-            let is_first_connection =
-                migration::syscalls::is_new_connection(&reason) && state.jobs.becomes_client(pid);
-            for pid in state.jobs.together(pid) {
-                match is_first_connection {
-                    true => state.jobs.may_leave_again(pid),
-                    false => state.jobs.retreated(pid, &reason, now, super::processes::uptime_ms()),
+            if !(migration::syscalls::is_new_connection(&reason) && state.jobs.becomes_client(pid)) {
+                for pid in state.jobs.together(pid) {
+                    state.jobs.retreated(pid, &reason, now, super::processes::uptime_ms());
                 }
             }
             drop(state);

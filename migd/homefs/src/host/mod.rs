@@ -469,6 +469,11 @@ impl HostView {
         self.requests.load(Ordering::Relaxed)
     }
 
+    /// Counts a call that has cost a guest as much time as a request.
+    pub fn count_call(&self) {
+        self.requests.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// The threads whose write to a stream has waited at home for at least this long.
     pub fn waiting_writers(&self, time: Duration) -> Vec<i32> {
         let waits =

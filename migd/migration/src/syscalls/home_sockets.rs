@@ -66,13 +66,21 @@ fn request_of(call: &Call, version: u32) -> Option<SocketRequest> {
     })
 }
 
+fn link_of(call: &Call) -> Vec<u8> {
+    proc::link(call.tid, &format!("fd/{}", call.args[0] as i32)).unwrap_or_default()
+}
+
 impl Shared {
+    /// Whether the socket of a call is an open file of home's. The balancer learns what the calls on other sockets cost.
+    pub(super) fn names_file_of_home(&self, call: &Call) -> bool {
+        self.hooks.view().inspect(|view| view.count_call());
+        link_of(call).starts_with(b"/") && descriptors::concerns_home(call)
+    }
+
     /// Decides about a call whose socket is an open file of home's.
     pub(super) fn on_home_socket(&self, call: &Call, name: &str, guest: BorrowedFd<'_>) -> Outcome {
         // To ask the file itself takes two further threads.
-        let named = proc::link(call.tid, &format!("fd/{}", call.args[0] as i32))
-            .ok()
-            .and_then(|path| homefs::handle_at(&path));
+        let named = homefs::handle_at(&link_of(call));
         let handle = match named.map_or_else(|| descriptors::handle_of(guest, call.args[0]), Ok) {
             Ok(handle) => handle,
             Err(outcome) => return outcome,

@@ -103,6 +103,8 @@ pub struct Process {
     pub stay_until: Option<Instant>,
     /// The process has asked to come home since its last move.
     pub is_retreating: bool,
+    /// The process is home, or on its way there, only to get a client's filter. It need not stay.
+    pub is_passing: bool,
     /// How often the process came home for a call. After a long time away, the count begins anew.
     pub retreats: u32,
     /// Number of threads that want to run, decayed.
@@ -211,6 +213,7 @@ impl Process {
             shown: Average::of_nothing(),
             stay_until: None,
             is_retreating: false,
+            is_passing: false,
             retreats: 0,
             demand: Average::default(),
             demand_seen: None,

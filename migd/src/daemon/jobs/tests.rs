@@ -179,6 +179,19 @@ fn use_of_cpu_and_retreats() {
 }
 
 #[test]
+fn only_the_first_connection_of_a_job_costs_no_stay_at_home() {
+    let (mut jobs, now) = (Jobs::default(), Instant::now());
+    jobs.register("n1", &stat(10, 1, 5), 1000, JobSpec::default());
+    jobs.arrived_together("n1", 10, &[10], "n2", None, now);
+    assert!(!jobs.is_client(10) && jobs.becomes_client(10) && jobs.is_client(10));
+    jobs.retreated(10, "the same call, told again", now, 0);
+    jobs.arrived(10, "n1", None, now);
+    assert_eq!((jobs.processes[&10].stay_until, jobs.processes[&10].is_passing), (None, true));
+    jobs.arrived(10, "n2", None, now);
+    assert!(!jobs.processes[&10].is_passing && !jobs.becomes_client(10));
+}
+
+#[test]
 fn who_has_ended_is_remembered_for_a_while() {
     let (mut jobs, now) = (Jobs::default(), Instant::now());
     jobs.register("n1", &stat(10, 1, 5), 1000, JobSpec::default());

@@ -215,6 +215,7 @@ fn seen(
     let demand = process.whole_demand().max(uses).max(process.effort.demand());
     let lost = [state.policy.hopes.away_rate(process.kept.pid), process.like_away_rate];
     let is_parting = !is_away && state.policy.parting.contains(&process.kept.pid);
+    let is_passing = is_parting || !is_away && process.is_passing;
     let failing = state.policy.failing.avoided(process.kept.uid, Instant::now());
     let is_lstay = process.node == state.own.name && state.switches.lstay;
     loadsched::Process {
@@ -228,7 +229,7 @@ fn seen(
         cpu_ms: process.whole_cpu_ms(),
         expected_cpu_ms: process.expected_cpu_ms,
         age_ms: process.age_ms,
-        resident_ms: process.moved_at.filter(|_| !is_parting).map(|at| at.elapsed().as_millis() as u64),
+        resident_ms: process.moved_at.filter(|_| !is_passing).map(|at| at.elapsed().as_millis() as u64),
         last_move_ms: process.kept.last_move_ms.map_or(0, |ms| ms as u64),
         stay_ms: state.policy.hopes.stay_ms(process.kept.pid),
         home_io_bytes_per_sec: process.home_calls.bytes_per_cpu_sec(),
