@@ -648,10 +648,12 @@ pub fn retreat(daemon: &Arc<Daemon>, pid: i32) {
     let daemon = Arc::clone(daemon);
     tokio::spawn(async move {
         let started = Instant::now();
+        let served = || daemon.lock().jobs.processes.get(&pid).map(|one| one.served_retreats);
+        let before = served();
         call_off_onward_move(&daemon, pid).await;
-        loop {
+        // Each thread that needs home asks for it, and one move serves them all. The process may leave again at once.
+        while served() <= before {
             let to = daemon.config.name.clone();
-            // Each thread that needs home asks for it, and one move serves them all.
             let is_away =
                 || daemon.lock().jobs.processes.get(&pid).is_some_and(|one| one.node != daemon.config.name);
             let (cause, manner) = (Cause::Retreat, Manner::default());
@@ -660,7 +662,11 @@ pub fn retreat(daemon: &Arc<Daemon>, pid: i32) {
                 Wish { pid, to, cause, dry_run: false, manner, limit: limit_for(&daemon, pid) },
             ) {
                 Ok((_, moving)) => {
-                    if let Ok(Err(error)) = moving.await
+                    let result = moving.await;
+                    if let (Ok(Ok(_)), Some(one)) = (&result, daemon.lock().jobs.processes.get_mut(&pid)) {
+                        one.served_retreats += 1;
+                    }
+                    if let Ok(Err(error)) = result
                         && is_away()
                     {
                         tracing::error!(pid, %error, "it could not be brought home");

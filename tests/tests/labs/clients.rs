@@ -84,6 +84,17 @@ asks(0); wait("0")
 for step in holds, connects, asks: threading.Thread(target=repeat, args=[step]).start()
 "#;
 
+/// Waits until all threads of [`TALKS`] have checked further messages, and fails with their error.
+fn hear_talks(lab: &Lab, mut running: Running) -> Running {
+    let count = |name| fs::metadata(lab.srv("node1", &format!("jobs/{name}"))).map_or(0, |file| file.len());
+    let counts = || ["holds", "connects", "asks"].map(count);
+    let before = counts();
+    let has_gone_on = || counts().iter().zip(before).all(|(now, before)| *now > before + 1);
+    wait_for("further messages", || (has_gone_on() || !running.runs()).then_some(()));
+    assert!(running.runs(), "{:?}", running.end());
+    running
+}
+
 /// `STORM_MOVES=N` makes N moves.
 #[test]
 fn no_move_loses_a_byte_or_repeats_a_connection() {
@@ -92,21 +103,36 @@ fn no_move_loses_a_byte_or_repeats_a_connection() {
     let (_servers, address) = serve(&lab, "node3");
     let mut running = start_client(&lab, &address, TALKS);
     go_on(&lab, "0");
-    let count = |name| fs::metadata(lab.srv("node1", &format!("jobs/{name}"))).map_or(0, |file| file.len());
-    let counts = || ["holds", "connects", "asks"].map(count);
     let moves = std::env::var("STORM_MOVES").ok().and_then(|it| it.parse().ok()).unwrap_or(12);
     for node in ["node2", "node3", "node1", "node3"].into_iter().cycle().take(moves) {
         lab.migrate("away", node);
-        let before = counts();
-        let has_gone_on = || counts().iter().zip(before).all(|(now, before)| *now > before + 1);
-        wait_for("further messages", || (has_gone_on() || !running.runs()).then_some(()));
-        if !running.runs() {
-            break;
-        }
+        running = hear_talks(&lab, running);
         expect_at(&lab, "0", node);
     }
     go_on(&lab, "talks");
     running.end().ok();
+}
+
+#[test]
+fn connections_outlast_a_cut_and_end_with_a_lost_host() {
+    require_labs!();
+    let lab = lab();
+    let (_servers, address) = serve(&lab, "node3");
+    let running = start_client(&lab, &address, TALKS);
+    tour(&lab, &["node2"]);
+    let running = hear_talks(&lab, running);
+    lab.verb("partition", &["node2"]).ok();
+    wait_for("home to tell of the cut", || (lab.job("node1", "away")?["state"] == "cut off").then_some(()));
+    lab.verb("heal", &[]).ok();
+    let running = hear_talks(&lab, running);
+    lab.verb("kill", &["node2"]).ok();
+    assert_eq!(running.end().status, 121);
+    wait_for("no connection", || owners_of_connections(&lab).is_empty().then_some(()));
+}
+
+/// The user of each open connection from node1 to the echo server.
+fn owners_of_connections(lab: &Lab) -> String {
+    lab.sh("node1", r#"awk '$3 ~ /:1B59$/ && $4 == "01" { print $8 }' /proc/net/tcp"#).ok()
 }
 
 /// Home cannot make these sockets anew, as the job would still have the old ones.
@@ -147,16 +173,15 @@ fn a_connection_is_its_users_is_in_no_checkpoint_and_ends_with_its_job() {
     let (_servers, address) = serve(&lab, "node3");
     let program = "wait('0'); all = [socket.create_connection(client.ECHO) for _ in 'ab']; wait('1'); all.pop().close(); wait('2')";
     let running = start_client(&lab, &address, program);
-    let owners = || lab.sh("node1", "awk '$3 ~ /:1B59$/ && $4 == \"01\" { print $8 }' /proc/net/tcp").ok();
     let user = lab.sh("node1", &format!("id -u {}", lab.user())).ok();
     tour(&lab, &["node2", "node3"]);
     expect_at(&lab, "2", "node3");
     let refused = lab.sh("node1", "mosctl checkpoint job:away --to /srv/jobs/saved");
     assert!(refused.status != 0 && refused.stderr.contains("has a connection"), "{refused:?}");
-    wait_for("one connection", || (owners() == user).then_some(()));
+    wait_for("one connection", || (owners_of_connections(&lab) == user).then_some(()));
     lab.sh("node1", "mosctl kill job:away").ok();
     running.end();
-    wait_for("no connection", || owners().is_empty().then_some(()));
+    wait_for("no connection", || owners_of_connections(&lab).is_empty().then_some(()));
 }
 
 const SIGNALLED: &str = r#"

@@ -105,6 +105,8 @@ pub struct Process {
     pub is_retreating: bool,
     /// The process is home, or on its way there, only to get a client's filter. It need not stay.
     pub is_passing: bool,
+    /// The number of its ways home that calls have asked for.
+    pub served_retreats: u32,
     /// How often the process came home for a call. After a long time away, the count begins anew.
     pub retreats: u32,
     /// Number of threads that want to run, decayed.
@@ -213,6 +215,7 @@ impl Process {
             shown: Average::of_nothing(),
             stay_until: None,
             is_retreating: false,
+            served_retreats: 0,
             is_passing: false,
             retreats: 0,
             demand: Average::default(),
