@@ -13,6 +13,7 @@ use homefs::{HandleKind, HomeView};
 use linux::proc::status::Status;
 use linux::sorting::Sorting;
 use nix::errno::Errno;
+use std::cell::Cell;
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStringExt;
 
@@ -23,6 +24,8 @@ pub(super) struct Staying {
     pub relatives: Vec<i32>,
     /// The job has come home for a new connection before, as that order has said.
     pub is_client: bool,
+    /// A freeze has found a connection that the look before it had not.
+    connects_often: Cell<bool>,
     /// If sockets stay: the version of the protocol that a host needs for them.
     version: Option<u32>,
 }
@@ -37,8 +40,8 @@ fn blocked(why: &str) -> MoveError {
 impl Home {
     /// Lets a client that leaves home connect from away. Its filter cannot be changed later, and makes all calls on sockets slower.
     pub(super) fn prepare_for_connections(&mut self, target: &Host) {
-        if self.sockets.is_client && target.link.version() >= WITH_CLIENTS && !self.checkpoints.are_planned()
-        {
+        let is_client = self.sockets.is_client || self.sockets.connects_often.get();
+        if is_client && target.link.version() >= WITH_CLIENTS && !self.checkpoints.are_planned() {
             self.sockets.version = Some(WITH_CLIENTS);
         }
     }
@@ -98,11 +101,14 @@ impl Home {
     /// Has the sockets of frozen processes that stay be treated like pipes to others.
     pub(super) fn leave_sockets(&self, images: &mut [ProcessImage]) -> Result<(), MoveError> {
         let tables: Vec<_> = images.iter().map(|image| (image.pid, &image.files)).collect();
-        let Staying { relatives, version, is_client } = &self.sockets;
+        let Staying { relatives, version, is_client, connects_often } = &self.sockets;
         let mut staying = staying::among(&tables, version.is_some());
         let internet = staying::of_internet(&tables, relatives, *is_client && *version >= Some(WITH_CLIENTS));
         // Workers connect just after their start, when the balancer moves them. The next attempt knows of these sockets.
-        if *version < preflight::version_for(&tables, &staying, &internet) {
+        let needed = preflight::version_for(&tables, &staying, &internet);
+        if *version < needed {
+            // The connections of a script are gone by then, and it has new ones in the next freeze.
+            connects_often.set(needed == Some(WITH_CLIENTS));
             return Err(MoveError::Unsettled);
         }
         staying.extend(internet.iter().map(|one| one.ino));
