@@ -432,7 +432,11 @@ fn home_event(daemon: &Arc<Daemon>, pid: i32, event: HomeEvent) {
         }
         HomeEvent::Retreat { reason } => {
             tracing::info!(pid, reason, "comes home");
-            if !(migration::syscalls::is_new_connection(&reason) && state.jobs.becomes_client(pid)) {
+            let is_for_daemon = || daemon.config.socket.to_str().is_some_and(|path| reason.ends_with(path));
+            if !(migration::syscalls::is_new_connection(&reason)
+                && !is_for_daemon()
+                && state.jobs.becomes_client(pid))
+            {
                 for pid in state.jobs.together(pid) {
                     state.jobs.retreated(pid, &reason, now, super::processes::uptime_ms());
                 }

@@ -1,6 +1,6 @@
 //! Tests jobs that are clients of other machines, and of programs at home.
 
-use crate::steps::{await_step, expect_at, go_on, lab, start, tour};
+use crate::steps::{await_step, children, expect_at, go_on, lab, start, tour};
 use std::fs;
 use systest::lab::{Lab, Running, wait_for};
 use systest::require_labs;
@@ -285,6 +285,20 @@ fn a_server_at_home_takes_a_client_of_its_unix_socket_for_what_it_is() {
     go_on(&lab, "away");
     assert_eq!(running.end().ok(), "True True ECONNREFUSED EPROTOTYPE EACCES\nTrue\nEACCES\n");
     assert_eq!(fs::read_to_string(lab.srv("node1", "logged")).expect("the log"), "line;line;");
+}
+
+#[test]
+fn a_client_that_starts_a_job_comes_home_for_that() {
+    require_labs!();
+    let lab = lab();
+    let (_servers, address) = serve(&lab, "node3");
+    let inner = "echo $$ >pids; until [ -e end.on ]; do sleep 0.1; done";
+    let running =
+        start_client(&lab, &address, &format!("wait('0'); os.system(\"mosrun -J inner sh -c '{inner}'\")"));
+    tour(&lab, &["node2"]);
+    assert_eq!([lab.await_job("node1", "inner")], children(&lab, 1)[..]);
+    go_on(&lab, "end");
+    running.end().ok();
 }
 
 /// Programs that nobody here has written fetch a file by a name that they have to look up.

@@ -13,8 +13,9 @@ use homefs::{HandleKind, HomeView};
 use linux::proc::status::Status;
 use linux::sorting::Sorting;
 use nix::errno::Errno;
+use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use std::cell::Cell;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::ffi::OsStringExt;
 
 /// The facts that decide which sockets stay at home.
@@ -35,6 +36,16 @@ fn blocked(why: &str) -> MoveError {
         kind: "fd".into(),
         what: format!("a socket to another process, {why}"),
     }])
+}
+
+/// Whether a socket is connected to `migd`. A `mosrun` within a job must be at home, and the daemon must learn its own PID.
+fn leads_to_daemon(socket: BorrowedFd<'_>) -> bool {
+    let program = |pid| {
+        let path = linux::proc::link(pid, "exe").ok()?;
+        Some(path.strip_suffix(b" (deleted)").unwrap_or(&path).to_vec())
+    };
+    let server = getsockopt(&socket, PeerCredentials).ok().and_then(|peer| program(peer.pid()));
+    server.is_some() && server == program(std::process::id() as i32)
 }
 
 impl Home {
@@ -72,6 +83,7 @@ impl Home {
             Some((made.take()?, reply))
         });
         let socket = match found.ok_or(AT_HOME_ONLY)? {
+            (socket, Reply { result: 0, .. }) if leads_to_daemon(socket.as_fd()) => return Err(AT_HOME_ONLY),
             (socket, Reply { result: 0, .. }) => socket,
             // The server's queue is full, and the call may have to wait.
             (_, Reply { result, .. }) if result == -i64::from(libc::EAGAIN) => return Err(AT_HOME_ONLY),

@@ -50,7 +50,8 @@ impl Shared {
                     return Some(Outcome::Answered);
                 }
                 Errno::EINTR => {}
-                AT_HOME_ONLY | Errno::ENOSYS => return None,
+                // `ESRCH`: home does not know the guest in whose name it was asked.
+                AT_HOME_ONLY | Errno::ENOSYS | Errno::ESRCH => return None,
                 refusal => return Some(Outcome::Answer(Answer::Error(refusal))),
             }
             drop(pinned);
