@@ -148,7 +148,7 @@ impl Jobs {
         self.judge(ended, (run, others), (is_long, is_alone_enough), terms)
     }
 
-    /// Whether a run cannot leave with its family: an ancestor has been refused, or has come home for a call, as for each `curl` of a script.
+    /// Whether a run cannot leave with its family: an ancestor has been refused, or has come home for a call, as for each `ps` of a script.
     ///
     /// That ends with the ancestor's stay, as a script that has needed its home once gains more by leaving whole.
     fn is_kept_at_home(&self, run: &Process, terms: Terms<'_>, now: Instant) -> bool {
