@@ -77,6 +77,31 @@ print('right')
     }
 }
 
+/// The host enters the directories of a family before the freeze, and may hear of another one each time that it asks home.
+#[test]
+fn a_family_moves_while_it_changes_its_directory_all_the_time() {
+    require_labs!();
+    const PROGRAM: &str = r"import itertools, os, time
+children = [os.fork() or (os.read(os.pipe()[0], 1), os._exit(0)) for _ in range(2)]
+for place in itertools.cycle(['/srv', '/srv/jobs']):
+    os.chdir(place)
+    time.sleep(0.0003)
+    assert os.getcwd() == place
+    if os.path.exists('/srv/jobs/end'): break
+for child in children: os.kill(child, 9)
+print('right')
+";
+    let lab = lab(2);
+    let cd = script(&lab, "node1", PROGRAM);
+    let running = lab.start("node1", &format!("{cd} mosrun -J runs python3 script"));
+    await_processes(&lab, "runs", 3);
+    for node in ["node2", "home"].repeat(20) {
+        lab.migrate("runs", node);
+    }
+    lab.sh("node1", "touch /srv/jobs/end").ok();
+    assert_eq!(running.end().ok(), "right\n");
+}
+
 #[test]
 fn children_that_compute_go_out_and_come_home() {
     require_labs!();

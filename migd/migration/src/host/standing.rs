@@ -77,7 +77,8 @@ impl Coming {
             readied.opened.set_program(tracee)?;
             readied.directory = match readied.directory.filter(|_| stays) {
                 Some(entered) => Some(entered),
-                None => Some(enter_directory(tracee, kin.pid, &self.token)?),
+                // A process that still runs may leave its directory just now. The task then tries again in the freeze.
+                None => enter_directory(tracee, kin.pid, &self.token).ok(),
             };
             let at_home = if kin.ppid == 0 { Kin { ppid: self.root.ppid, ..kin } } else { kin };
             let left = left_at_home(&self.left_at_home, &self.link.0);
