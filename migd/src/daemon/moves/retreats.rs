@@ -1,0 +1,71 @@
+//! Brings a guest home that waits in a call which only home can make.
+
+use super::super::Daemon;
+use super::{Cause, Wish, begin, call_off, limit_for};
+use api::move_options::Manner;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How long a retreat waits for a move that is under way.
+const RETREAT_LIMIT: Duration = Duration::from_secs(120);
+
+/// Calls off a long move from host to host. The guest would wait for all of it, and then for its way home.
+async fn call_off_onward_move(daemon: &Daemon, pid: i32) {
+    const LONG: Duration = Duration::from_secs(10);
+    let onward = || {
+        let state = daemon.lock();
+        let id = state.jobs.processes.get(&pid)?.moving?;
+        let info = &state.migrations.get(&id)?.info;
+        (info.from != state.own.name && info.to != state.own.name).then_some(id)
+    };
+    let Some(id) = onward() else { return };
+    let begun = Instant::now();
+    while onward() == Some(id) {
+        if begun.elapsed() >= LONG {
+            return call_off(daemon, id);
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Brings a process home as soon as it is not moving any more.
+pub fn retreat(daemon: &Arc<Daemon>, pid: i32) {
+    let daemon = Arc::clone(daemon);
+    tokio::spawn(async move {
+        let started = Instant::now();
+        let served = || daemon.lock().jobs.processes.get(&pid).map(|one| one.served_retreats);
+        let before = served();
+        call_off_onward_move(&daemon, pid).await;
+        // Each thread that needs home asks for it, and one move serves them all. The process may leave again at once.
+        while served() <= before {
+            let to = daemon.config.name.clone();
+            let is_away =
+                || daemon.lock().jobs.processes.get(&pid).is_some_and(|one| one.node != daemon.config.name);
+            let (cause, manner) = (Cause::Retreat, Manner::default());
+            match begin(
+                &daemon,
+                Wish { pid, to, cause, dry_run: false, manner, limit: limit_for(&daemon, pid) },
+            ) {
+                Ok((_, moving)) => {
+                    let result = moving.await;
+                    if let (Ok(Ok(_)), Some(one)) = (&result, daemon.lock().jobs.processes.get_mut(&pid)) {
+                        one.served_retreats += 1;
+                    }
+                    if let Ok(Err(error)) = result
+                        && is_away()
+                    {
+                        tracing::error!(pid, %error, "it could not be brought home");
+                    }
+                    return;
+                }
+                Err(error) if started.elapsed() > RETREAT_LIMIT => {
+                    return tracing::error!(pid, %error, "it could not be brought home");
+                }
+                Err(_) if daemon.lock().jobs.processes.contains_key(&pid) => {
+                    tokio::time::sleep(Duration::from_millis(20)).await;
+                }
+                Err(_) => return,
+            }
+        }
+    });
+}
