@@ -34,9 +34,13 @@ fn a_pool_between_shells_spreads_soon_after_an_earlier_step() {
     let script = "perl -e '$x += $_ for 1..5_000_000; sleep 2'\nfor n in 1 2 3 4 5 6; do timeout 900 perl work.pl & done; wait";
     fs::write(lab.srv("node1", "pool.sh"), script).expect("written");
     let job = lab.start("node1", "cd /srv && mosrun sh -c 'sh pool.sh; echo done'");
-    wait_for("workers on all nodes", || {
-        let nodes = nodes_of(&lab, "perl work.pl");
-        (nodes.len() == 6 && ALL.iter().all(|node| nodes.iter().any(|it| it == node))).then_some(())
+    // The first workers may end before the last ones leave. Each goes with its `timeout`.
+    wait_for("single workers on both hosts", || {
+        let moves: Vec<Value> = serde_json::from_str(&lab.sh("node1", "mosctl history --json").ok()).ok()?;
+        let is_single = |one: &&Value| {
+            one["phase"] == "done" && one["pids"].as_array().is_some_and(|pids| pids.len() <= 2)
+        };
+        ALL[1..].iter().all(|node| moves.iter().filter(is_single).any(|one| one["to"] == *node)).then_some(())
     });
     lab.sh("node1", "touch /srv/enough").ok();
     assert_eq!(job.end().ok(), "done\n");
