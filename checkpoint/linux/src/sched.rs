@@ -97,11 +97,22 @@ pub fn leave(cpu: usize) {
     let _ = set_affinity(0, &mask);
 }
 
+/// The numbers of the CPUs that this thread may use.
+pub fn allowed() -> Vec<usize> {
+    let mask = affinity(0).unwrap_or_default();
+    (0..8 * mask.len()).filter(|cpu| mask[cpu / 8] & 1 << (cpu % 8) != 0).collect()
+}
+
+/// Keeps this thread on these CPUs.
+pub fn keep_to(cpus: &[usize]) -> Result<(), Errno> {
+    let mut mask = vec![0; (cpus.iter().max().unwrap_or(&0) / 64 + 1) * 8];
+    cpus.iter().for_each(|cpu| mask[cpu / 8] |= 1 << (cpu % 8));
+    set_affinity(0, &mask)
+}
+
 /// Keeps this thread on `cpu`. If the thread may not use it, nothing changes.
 pub fn stay(cpu: usize) {
-    let mut mask = vec![0; (cpu / 64 + 1) * 8];
-    mask[cpu / 8] = 1 << (cpu % 8);
-    let _ = set_affinity(0, &mask);
+    let _ = keep_to(&[cpu]);
 }
 
 /// The CPUs on which threads of these processes run or wait to run.

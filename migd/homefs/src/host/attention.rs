@@ -4,12 +4,15 @@
 //! after the other and the guest has a CPU to itself, one reader takes the seat. The other readers keep away from the device
 //! meanwhile, as the kernel would wake one of them for each request. They come back when several threads ask at the same time,
 //! or when the reader in the seat does not get on.
+//!
+//! If the guest waits for home meanwhile, the thread that brings home's answers takes a second seat on the same CPU. Only one CPU
+//! then has to wake for an answer. Large frames are better decrypted beside the guest.
 
 use super::seat::Seat;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
-use std::sync::{Condvar, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Requests in a row, each soon after the answer before, from which on a reader takes the seat.
@@ -29,11 +32,17 @@ const LOOK_LASTS: Duration = Duration::from_millis(10);
 /// How often readers that keep away look at the one in the seat, and the fewest requests that it must have read since.
 const WATCH_EVERY: Duration = Duration::from_millis(2);
 const FEWEST: u64 = 4;
+/// Largest frame that is small, bytes, and the number of small frames in a row after which their thread takes the second seat.
+const SMALL: usize = 4096;
+const SMALL_IN_A_ROW: u32 = 16;
 
 /// The readers' view of how densely requests come.
 #[derive(Default)]
 pub struct Attention {
-    seat: Seat,
+    seat: Arc<Seat>,
+    second_seat: Arc<Seat>,
+    /// Home's small frames in a row.
+    small_frames: AtomicU32,
     /// The thread that has asked last, and the other one before it.
     askers: [AtomicU32; 2],
     in_a_row: AtomicU32,
@@ -94,7 +103,9 @@ impl Attention {
     /// Returns when the calling reader is to read the next request.
     pub fn await_turn(&self) {
         *self.answered.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
-        if self.in_a_row.load(Relaxed) < IN_A_ROW || !self.seat.is_of_use() || !self.has_cpu_for_guest() {
+        // A reader in the seat has a CPU, or its watchers call it back. The load would count those who answer it.
+        let has_cpu = || self.seat.is_ours() || self.seat.is_taken() || self.has_cpu_for_guest();
+        if self.in_a_row.load(Relaxed) < IN_A_ROW || !self.seat.is_of_use() || !has_cpu() {
             return self.free_seat();
         }
         self.is_dense.store(true, Relaxed);
@@ -112,7 +123,36 @@ impl Attention {
         }
     }
 
-    /// Frees the seat, and has all readers go to the device again. A reader must call this before it starts a thread.
+    /// Notes that the calling thread brings a frame of home's.
+    pub fn brings(&self, bytes: usize) {
+        if bytes > SMALL {
+            return self.free_second_seat();
+        }
+        if self.small_frames.load(Relaxed) < SMALL_IN_A_ROW {
+            self.small_frames.fetch_add(1, Relaxed);
+            return;
+        }
+        let second = &self.second_seat;
+        let Some(cpu) = self.seat.cpu().filter(|_| self.seat.is_taken() && second.is_of_use()) else {
+            return;
+        };
+        second.take();
+        if second.is_ours() && second.cpu() != Some(cpu) {
+            second.go_to(cpu);
+        }
+        // Nobody watches a second seat that was taken after the first one was freed.
+        if !self.seat.is_taken() {
+            second.free();
+        }
+    }
+
+    /// Gives the thread that brings home's frames its usual scheduling.
+    pub fn free_second_seat(&self) {
+        self.small_frames.store(0, Relaxed);
+        self.second_seat.free();
+    }
+
+    /// Frees the seats, and has all readers go to the device again. A reader must call this before it waits.
     pub fn call_back(&self) {
         self.in_a_row.store(0, Relaxed);
         self.free_seat();
@@ -121,6 +161,7 @@ impl Attention {
     fn free_seat(&self) {
         let was_dense = self.is_dense.swap(false, Relaxed);
         self.seat.free();
+        self.second_seat.free();
         if was_dense {
             self.away.1.notify_all();
         }
@@ -167,6 +208,7 @@ fn has_room(loadavg: &str, cpus: usize) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::sync::Barrier;
 
     /// Readers that one thread keeps busy, on a node with room.
     fn dense() -> Option<Attention> {
@@ -194,6 +236,35 @@ mod tests {
         assert!(attention.seat.is_ours());
         (0..MOST_DOUBTS).for_each(|turn| attention.asked(7 + turn % 2));
         assert!(!attention.seat.is_ours());
+    }
+
+    #[test]
+    fn the_second_seat_is_for_small_frames_while_a_reader_has_the_first() {
+        let Some((first, second_seat)) = dense().zip(super::super::seat::tests::seat()) else { return };
+        let attention = Attention { second_seat, ..first };
+        let is_seated_after = |frames: &[usize]| {
+            frames.iter().for_each(|&bytes| attention.brings(bytes));
+            attention.second_seat.is_ours()
+        };
+        let small = [SMALL; SMALL_IN_A_ROW as usize + 1];
+        assert!(!is_seated_after(&small));
+        let (cpu, seated, done) = (linux::sched::current_cpu(), Barrier::new(2), Barrier::new(2));
+        let seen = std::thread::scope(|scope| {
+            scope.spawn(|| {
+                attention.seat.take();
+                attention.seat.go_to(cpu);
+                seated.wait();
+                done.wait();
+            });
+            seated.wait();
+            let mut seen = [&small[..], &[SMALL + 1], &small[1..], &[1]].map(is_seated_after).to_vec();
+            seen.push(linux::sched::allowed() == [cpu]);
+            attention.call_back();
+            seen.push(is_seated_after(&small));
+            done.wait();
+            seen
+        });
+        assert_eq!(seen, [true, false, false, true, true, false]);
     }
 
     #[test]

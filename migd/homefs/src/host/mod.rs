@@ -439,6 +439,7 @@ impl HostView {
     /// Takes a frame from home: the answer to a request, or a notification. A frame that is neither is refused with
     /// `InvalidData`, and an answer that comes too late is dropped.
     pub fn deliver(&self, frame: &[u8]) -> io::Result<()> {
+        self.attention.brings(frame.len());
         let taken = self.take_answer(frame, true);
         if abi::OutHeader::parse(frame).is_some_and(|(header, _)| header.unique == 0) {
             self.review_free_reads();
@@ -448,6 +449,7 @@ impl HostView {
 
     /// Notes that home has said something on another way, of which guests may hear.
     pub fn hear(&self) {
+        self.attention.free_second_seat();
         self.fresh.hear();
         self.await_new_names();
     }

@@ -8,8 +8,8 @@
 
 use linux::proc::status::Stat;
 use linux::sched;
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicI32, Ordering::SeqCst};
+use std::sync::atomic::{AtomicI32, AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock};
 
 /// Field of `/proc/PID/stat` with the CPU on which a thread ran last.
 const PROCESSOR: usize = 39;
@@ -39,6 +39,8 @@ impl Usual {
 pub struct Seat {
     /// The TID of the reader that has the seat; 0: it is free.
     reader: AtomicI32,
+    /// See [`Seat::cpu`], plus 1.
+    cpu: AtomicUsize,
     usual: OnceLock<Option<Usual>>,
 }
 
@@ -72,9 +74,12 @@ impl Seat {
         ![0, this_thread()].contains(&self.reader.load(SeqCst))
     }
 
-    /// Gives the calling reader the seat if that is free. Threads that the reader starts would inherit its scheduling.
-    pub fn take(&self) {
+    /// Gives the calling reader the seat if that is free. The reader loses it when it starts a thread, which would inherit its scheduling.
+    pub fn take(self: &Arc<Self>) {
         if self.reader.compare_exchange(0, this_thread(), SeqCst, SeqCst).is_ok() {
+            let seat = Arc::clone(self);
+            linux::threads::before_starts(move || seat.change(|_| false));
+            self.cpu.store(0, SeqCst);
             self.change(|usual| sched::set_attributes(0, &sched::when_idle(&usual.attributes)).is_ok());
         }
     }
@@ -82,8 +87,18 @@ impl Seat {
     /// Moves the reader that has the seat, which calls this, to the CPU of a thread. Returns whether the reader was elsewhere.
     pub fn follow(&self, tid: i32) -> bool {
         let cpu = Stat::read(tid).ok().and_then(|stat| stat.number(PROCESSOR));
-        let Some(cpu) = cpu.map(|cpu| cpu as usize) else { return false };
+        cpu.is_some_and(|cpu| self.go_to(cpu as usize))
+    }
+
+    /// The CPU to which the seat was last moved since it was taken.
+    pub fn cpu(&self) -> Option<usize> {
+        self.cpu.load(SeqCst).checked_sub(1)
+    }
+
+    /// Like [`Seat::follow`], for a CPU.
+    pub fn go_to(&self, cpu: usize) -> bool {
         let was_elsewhere = sched::current_cpu() != cpu;
+        self.cpu.store(cpu + 1, SeqCst);
         self.change(|usual| {
             let mut only = vec![0; usual.cpus.len()];
             only.get_mut(cpu / 8).into_iter().for_each(|byte| *byte = usual.cpus[cpu / 8] & 1 << (cpu % 8));
@@ -114,9 +129,9 @@ pub(super) mod tests {
     use super::*;
 
     /// A seat for the calling thread, whatever priority that has. `None`: the test lacks the right to leave it.
-    pub fn seat() -> Option<Seat> {
+    pub fn seat() -> Option<Arc<Seat>> {
         let usual = Usual { attributes: sched::attributes(0).ok()?, cpus: sched::affinity(0).ok()? };
-        let seat = Seat { usual: Some(usual).into(), ..Seat::default() };
+        let seat = Arc::new(Seat { usual: Some(usual).into(), ..Seat::default() });
         let has_right = nix::unistd::geteuid().is_root();
         has_right.then_some(seat).or_else(|| {
             skips::skip_this("only root gets back from SCHED_IDLE");
@@ -141,5 +156,19 @@ pub(super) mod tests {
         assert_eq!(now(), before);
         seat.follow(this_thread());
         assert_eq!(now(), before, "a reader that has lost the seat does not stay on one CPU");
+    }
+
+    #[test]
+    fn a_new_thread_inherits_nothing_of_the_seat() {
+        let now = || (sched::attributes(0), sched::cpus());
+        let seated = move || {
+            let Some(seat) = seat() else { return };
+            let before = now();
+            seat.take();
+            seat.follow(this_thread());
+            assert_eq!(linux::threads::aside("new", now).ok(), Some(before));
+            assert!(!seat.is_ours());
+        };
+        std::thread::spawn(seated).join().expect("as before");
     }
 }
