@@ -247,10 +247,11 @@ fn already_sent() -> MoveError {
     MoveError::Failed("the processes were not followed in this move".into())
 }
 
-/// Sends contents of memory, compressed whenever the network is behind.
+/// Sends contents of memory, compressed whenever the network is behind. So is the beginning of a stream: the link cannot tell its
+/// speed yet, TCP starts slowly, and the target's questions about files wait behind these bytes.
 fn send_pages(stream: &mut StreamWriter<ImageWriter>, addr: u64, bytes: &[u8]) -> anyhow::Result<()> {
     for (at, piece) in (addr..).step_by(IMAGE_FRAME).zip(bytes.chunks(IMAGE_FRAME)) {
-        let is_behind = stream.output().is_behind();
+        let is_behind = stream.output().sent < IMAGE_FRAME as u64 || stream.output().is_behind();
         stream.set_behind(is_behind);
         stream.data(at, piece)?;
     }
