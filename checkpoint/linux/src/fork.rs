@@ -5,6 +5,8 @@
 
 use nix::errno::Errno;
 use std::fs;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
 
 /// `struct clone_args` (`<linux/sched.h>`), version 2 (with `cgroup`).
 #[repr(C)]
@@ -23,6 +25,12 @@ struct CloneArgs {
     cgroup: u64,
 }
 const _: () = assert!(size_of::<CloneArgs>() == 88);
+
+/// Has a command lead a session of its own, as a service does.
+pub fn in_own_session(command: &mut Command) {
+    // SAFETY: setsid(2) is safe between a fork and an exec.
+    unsafe { command.pre_exec(|| Ok(nix::unistd::setsid().map(drop)?)) };
+}
 
 /// The side of a fork on which the caller returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

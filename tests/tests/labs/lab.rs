@@ -316,3 +316,34 @@ socket.create_connection(('node2', 7700), 20); print(time.monotonic() - begun >=
     }
     assert_eq!(lab.sh("node1", CONNECT).ok().trim(), "True");
 }
+
+#[test]
+fn nodes_with_own_cpus_share_none() {
+    require_labs!();
+    let lab = Lab::to_come(&unique_name());
+    let machine = linux::sched::allowed().len();
+    if machine < 64 {
+        let refused = lab.verb("up", &["-n", &(machine + 1).to_string(), "--own-cpus"]);
+        assert!(refused.status != 0 && refused.stderr.contains("leave --own-cpus out"), "{refused:?}");
+    }
+    if machine < 2 {
+        return skips::skip_this("there is only one CPU");
+    }
+    let lab = Lab::up_with(2, &["--own-cpus"]);
+    let [first, second] = ["node1", "node2"].map(|node| {
+        let masks =
+            lab.sh(node, "grep -h Cpus_allowed: /proc/self/status /proc/$(pgrep -ox migd)/status | uniq");
+        assert_eq!(lab.sh(node, "nproc").ok(), format!("{}\n", machine / 2));
+        masks.ok()
+    });
+    assert!(first != second && first.lines().count() == 1 && second.lines().count() == 1, "{first}{second}");
+}
+
+/// A daemon that waits for its turn behind a job makes each move milliseconds longer.
+#[test]
+fn a_daemon_leads_its_session_as_a_service_does() {
+    require_labs!();
+    let lab = Lab::up(1);
+    lab.sh("node1", "pid=$(pgrep -ox migd); [ $(ps -o sid= $pid) = $pid ]").ok();
+    lab.sh("node1", "file=/proc/$(pgrep -ox migd)/autogroup; [ ! -e $file ] || grep 'nice -10' $file").ok();
+}

@@ -52,6 +52,9 @@ enum Verb {
         /// CPUs for the work of each node, its daemon aside (default: an equal share; 0: no limit); one number, or one a node: 0.5,0.5,1
         #[arg(long, value_name = "F", value_delimiter = ',')]
         cpus_per_node: Vec<f64>,
+        /// Divide this machine's CPUs among the nodes, daemons included, so that no two nodes run on the same one
+        #[arg(long, conflicts_with = "cpus_per_node")]
+        own_cpus: bool,
         /// Memory that each node says it has (it is not held to that): one size, or one a node: 512M,4G
         #[arg(long, value_name = "SIZE", value_delimiter = ',')]
         mem_per_node: Vec<String>,
@@ -207,9 +210,9 @@ pub fn main() -> ExitCode {
 
 fn run(verb: Verb) -> Result<u8> {
     match verb {
-        Verb::Up { lab, nodes, cpus_per_node, mem_per_node, bandwidth, round_trip, json } => up(
+        Verb::Up { lab, nodes, cpus_per_node, own_cpus, mem_per_node, bandwidth, round_trip, json } => up(
             &Place::new(&lab.name)?,
-            &Wishes { nodes, cpus_per_node, mem_per_node, bandwidth, round_trip },
+            &Wishes { nodes, cpus_per_node, own_cpus, mem_per_node, bandwidth, round_trip },
             json,
         ),
         Verb::Exec { lab, user, unlimited, node, command } => {

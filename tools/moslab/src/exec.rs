@@ -42,6 +42,7 @@ pub fn exec(place: &Place, node: &str, user: &str, unlimited: bool, command: &[O
     }
     watched.thread_block()?;
     let signals = SignalFd::with_flags(&watched, SfdFlags::SFD_CLOEXEC)?;
+    super::node::keep_to(&node.own_cpus)?;
     enter(init)?;
     let child = own_program()
         .args(["__login", user])

@@ -26,6 +26,8 @@ pub struct Wishes {
     pub nodes: u32,
     /// CPUs of each node, 0: no limit. One number for all, or one a node. Empty: an equal share.
     pub cpus_per_node: Vec<f64>,
+    /// Each node runs on other CPUs, and has all of their time.
+    pub own_cpus: bool,
     /// Memory that each node reports. One size for all, or one a node. Empty: the machine's memory.
     pub mem_per_node: Vec<String>,
     /// Rate of each node's link, as `tc` takes it.
@@ -71,6 +73,7 @@ pub fn up(place: &Place, wishes: &Wishes, signals: Option<&SignalFd>) -> Result<
     let options = Options {
         nodes: wishes.nodes,
         cpus: shares(wishes)?,
+        own_cpus: if wishes.own_cpus { divide(&linux::sched::allowed(), wishes.nodes)? } else { Vec::new() },
         mem: memories(wishes)?,
         bandwidth: wishes.bandwidth.clone(),
         round_trip: wishes.round_trip,
@@ -100,6 +103,7 @@ fn shares(wishes: &Wishes) -> Result<Vec<Option<f64>>> {
     }
     let limit = |cpus: f64| (cpus > 0.0).then_some(cpus);
     match told.as_slice() {
+        [] if wishes.own_cpus => Ok(vec![None; nodes]),
         [] => {
             let cpus = std::thread::available_parallelism()?.get() as f64;
             Ok(vec![Some((cpus / nodes as f64 * 100.0).floor().max(1.0) / 100.0); nodes])
@@ -113,6 +117,18 @@ fn shares(wishes: &Wishes) -> Result<Vec<Option<f64>>> {
             ))
         }
     }
+}
+
+/// Gives each node equally many of these CPUs.
+fn divide(cpus: &[usize], nodes: u32) -> Result<Vec<Vec<usize>>> {
+    let each = cpus.len() / nodes as usize;
+    if each == 0 {
+        bail!(advised(
+            format!("--own-cpus needs a CPU for each of {nodes} nodes, and there are {}", cpus.len()),
+            "take fewer nodes, or leave --own-cpus out"
+        ));
+    }
+    Ok(cpus.chunks(each).take(nodes as usize).map(Vec::from).collect())
 }
 
 fn memories(wishes: &Wishes) -> Result<Vec<String>> {

@@ -54,8 +54,18 @@ pub struct NodeConfig {
     pub bandwidth: Option<String>,
     /// CPUs that the node may use.
     pub cpus: Option<f64>,
+    /// The numbers of the node's own CPUs, if it has any.
+    pub own_cpus: Vec<usize>,
     /// Memory that the node reports.
     pub mem: Option<String>,
+}
+
+/// Keeps this process, and all that it starts, on a node's own CPUs.
+pub fn keep_to(own_cpus: &[usize]) -> Result<()> {
+    match own_cpus {
+        [] => Ok(()),
+        cpus => linux::sched::keep_to(cpus).context("the node's own CPUs cannot be used"),
+    }
 }
 
 /// `moslab __node-init`: makes the namespaces, starts PID 1, and waits for its end.
@@ -90,6 +100,7 @@ pub fn pid1(config: &Path) -> Result<u8> {
     if let Some(groups) = &config.groups {
         cgroup::enter(&groups.daemon)?;
     }
+    keep_to(&config.own_cpus)?;
     let log = OpenOptions::new().create(true).append(true).open(&config.log)?;
     sethostname(&config.name).context("the host name cannot be set")?;
     mounts::build(&config)?;
@@ -195,6 +206,8 @@ impl Node {
             .stdin(Stdio::null())
             .stdout(self.log.try_clone()?)
             .stderr(self.log.try_clone()?);
+        // Only the leader of a session can put that before the node's jobs (`migration/src/priority.rs`).
+        linux::fork::in_own_session(&mut command);
         // The daemon would inherit the blocked SIGCHLD, and never learn of the end of its children.
         blocked.thread_unblock()?;
         let started = command.spawn();

@@ -42,6 +42,9 @@ pub struct NodeState {
     /// CPUs that the node may use; absent: no limit.
     #[serde(default)]
     pub cpus: Option<f64>,
+    /// The numbers of the CPUs that only this node runs on; absent: the nodes share all.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub own_cpus: Vec<usize>,
     /// Address of the node on the lab's bridge.
     pub address: Ipv4Addr,
     /// The node's PID 1 as seen from outside; absent: the node is down.

@@ -41,6 +41,8 @@ pub struct Options {
     pub nodes: u32,
     /// CPUs that each node may use; absent: no limit.
     pub cpus: Vec<Option<f64>>,
+    /// The numbers of each node's CPUs; empty: the nodes share all.
+    pub own_cpus: Vec<Vec<usize>>,
     /// Memory that each node reports; empty: the machine's memory.
     pub mem: Vec<String>,
     /// Rate of each node's link.
@@ -114,6 +116,7 @@ impl Keeper {
             number,
             address: place.address(number),
             cpus: options.cpus.get(number as usize - 1).copied().flatten(),
+            own_cpus: options.own_cpus.get(number as usize - 1).cloned().unwrap_or_default(),
             init: None,
             island: 0,
         });
@@ -212,6 +215,7 @@ impl Keeper {
             groups,
             bandwidth: self.options.bandwidth.clone(),
             cpus: node.cpus,
+            own_cpus: node.own_cpus.clone(),
             mem: self.options.mem.get(index).cloned(),
         })
     }

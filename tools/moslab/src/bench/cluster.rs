@@ -64,6 +64,11 @@ impl Cluster {
         Ok(cluster)
     }
 
+    /// The CPUs that belong to other nodes than node 1.
+    pub fn cpus_of_hosts(&self) -> Vec<usize> {
+        self.state.nodes[1..].iter().flat_map(|node| node.own_cpus.iter().copied()).collect()
+    }
+
     /// Switches the balancer of node 1 on or off.
     pub fn balance(&self, on: bool) -> Result<()> {
         set_balance(self.inits[0], on)

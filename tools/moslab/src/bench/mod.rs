@@ -72,6 +72,9 @@ pub struct BenchArgs {
     /// Time that the links add to a round trip between two nodes: 0.2ms in a local network
     #[arg(long, value_name = "TIME", value_parser = super::delay::round_trip)]
     round_trip: Option<Duration>,
+    /// Give each node CPUs of its own, as `moslab up` does with this option; the machine needs one for each node
+    #[arg(long)]
+    own_cpus: bool,
     /// Rate of the slow link, as `tc` takes it
     #[arg(long, value_name = "RATE", default_value = "100mbit")]
     bandwidth: String,
@@ -92,11 +95,13 @@ pub fn main(arguments: &BenchArgs) -> Result<u8> {
         .collect();
     let (slow, fast): (Vec<Topic>, Vec<Topic>) = topics.into_iter().partition(|topic| topic.on_slow_link());
     let (more, fast): (Vec<Topic>, Vec<Topic>) = fast.into_iter().partition(|topic| topic.nodes() > 2);
-    let (limited, more): (Vec<Topic>, Vec<Topic>) = more.into_iter().partition(|topic| topic.has_own_cpus());
+    let (limited, more): (Vec<Topic>, Vec<Topic>) =
+        more.into_iter().partition(|topic| topic.has_share_of_cpus());
     let mut results = Results { short: plan.short, repeat: plan.repeat, ..Results::default() };
     let mut labs = Labs {
         place: &place,
         round_trip: arguments.round_trip,
+        own_cpus: arguments.own_cpus,
         signals: Some(lifecycle::catch_ending_signals()?),
     };
     labs.run(&plan, &fast, arguments.network.as_deref(), &mut results)?;
@@ -115,6 +120,7 @@ pub fn main(arguments: &BenchArgs) -> Result<u8> {
 struct Labs<'a> {
     place: &'a Place,
     round_trip: Option<Duration>,
+    own_cpus: bool,
     /// The signals that end the program, until a thread waits for them.
     signals: Option<SignalFd>,
 }
@@ -131,9 +137,11 @@ impl Labs<'_> {
         if topics.is_empty() {
             return Ok(());
         }
+        let has_share = topics[0].has_share_of_cpus() && !self.own_cpus;
         let wishes = Wishes {
             nodes: topics.iter().map(|topic| topic.nodes()).max().unwrap_or(2),
-            cpus_per_node: vec![if topics[0].has_own_cpus() { plan::cpus_of_a_node() } else { 0.0 }],
+            cpus_per_node: vec![if has_share { plan::cpus_of_a_node() } else { 0.0 }],
+            own_cpus: self.own_cpus,
             bandwidth: bandwidth.map(str::to_string),
             round_trip: self.round_trip,
             ..Wishes::default()
@@ -158,7 +166,8 @@ fn measure(place: &Place, plan: &Plan, topics: &[Topic], results: &mut Results) 
     let session =
         Session { cluster: &cluster, plan, skipped: RefCell::default(), failed: RefCell::default() };
     for &topic in topics {
-        match session.measure(topic) {
+        // This process stands for a program at home, as the other end of a job's pipes.
+        match linux::sched::beside(&cluster.cpus_of_hosts(), || session.measure(topic)) {
             Ok(measure) => results.measures.push(measure),
             Err(error) => {
                 eprintln!("moslab: {} failed: {error:#}", topic.word());

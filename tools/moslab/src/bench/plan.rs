@@ -57,7 +57,7 @@ impl Topic {
     }
 
     /// Whether each node of the topic's lab has a share of the CPUs for itself.
-    pub fn has_own_cpus(self) -> bool {
+    pub fn has_share_of_cpus(self) -> bool {
         matches!(self, Topic::Shares | Topic::Spread)
     }
 

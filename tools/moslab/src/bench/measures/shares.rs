@@ -10,8 +10,9 @@ use anyhow::{Context, Result, bail};
 use std::fs;
 use std::time::Duration;
 
-/// Greatest part of the CPU time that a job may spend at home.
+/// Greatest part of the CPU time that a job may spend at home, and that part for a single process.
 const WANTED: f64 = 0.1;
+const WANTED_OF_ONE: f64 = 0.05;
 /// Most looks for the end of a job in the log, and the time between two.
 const LOOKS: u32 = 40;
 const LOOK_EVERY: Duration = Duration::from_millis(250);
@@ -61,9 +62,10 @@ const FILES: [(&str, &str); 11] = [
          \x20   for i in range(STEPS * 8): n = (n * 31 + i) % 65521\n    one.sendall(str(n).encode())\nos.wait()\n",
     ),
 ];
+const ONE_PROCESS: &str = "one process";
 /// The jobs: name, the program that must be installed, and the command, which `sh -c` runs in `/srv`.
 pub const JOBS: [(&str, &str, &str); 16] = [
-    ("one process", "perl", "exec perl work.pl"),
+    (ONE_PROCESS, "perl", "exec perl work.pl"),
     ("a script", "sh", "for n in $(seq 24); do sh work.sh; done"),
     ("make -j4", "make", "exec make -j4"),
     ("xargs -P4", "xargs", "seq 24 | xargs -P4 -n1 sh work.sh"),
@@ -111,7 +113,8 @@ pub fn measure(session: &Session<'_>) -> Result<Measure> {
         let mut row = Row::new(name);
         row.value("at_home", stats::median(&runs));
         measure.rows.push(row);
-        measure.want(format!("part of the CPU time at home, {name}"), stats::median(&runs), WANTED);
+        let wanted = if name == ONE_PROCESS { WANTED_OF_ONE } else { WANTED };
+        measure.want(format!("part of the CPU time at home, {name}"), stats::median(&runs), wanted);
     }
     session.cluster.balance(false)?;
     Ok(measure)
