@@ -80,7 +80,8 @@ pub use watches::WatchRequest;
 
 use super::messages::session::{IdentityQuestion, Question, Reply};
 use crate::priority;
-use caller::{has_thread, person_of, table_of};
+pub(crate) use caller::person_of;
+use caller::{has_thread, table_of};
 use checkpoint::image::cpu::CpuImage;
 use checkpoint::inspect::tree;
 use checkpoint::restore::has_protection_keys;
@@ -376,6 +377,9 @@ impl Shared {
                 self.settle(call, Outcome::NATIVE);
             }
             What::Map | What::Seek | What::Splice | What::CopyBytes if !descriptors::concerns_home(&call) => {
+                self.settle(call, Outcome::NATIVE)
+            }
+            What::Splice | What::CopyBytes if descriptors::is_ready_to_copy(&call, &*self.hooks) => {
                 self.settle(call, Outcome::NATIVE)
             }
             What::FileSystem if file_system::names_nothing(&call) => self.settle(call, Outcome::NATIVE),

@@ -105,7 +105,7 @@ pub fn notice_of(opcode: u32, body: &[u8]) -> Option<Notice> {
 }
 
 /// Reads `struct fuse_attr`.
-fn of_attr(mut r: Reader<'_>) -> Answer<Attributes> {
+pub fn of_attr(mut r: Reader<'_>) -> Answer<Attributes> {
     let (inode, size, blocks) = (r.u64()?, r.u64()?, r.u64()?);
     let ((_, modified, changed), nanoseconds) =
         ((r.u64()?, r.u64()?, r.u64()?), (r.u32()?, r.u32()?, r.u32()?));

@@ -13,13 +13,16 @@
 
 use std::io;
 use std::ops::Range;
+use std::os::fd::AsFd;
+use std::sync::atomic::Ordering;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use foldhash::HashMap;
 
-use super::HostView;
 use super::delegated::fills_pages;
+use super::places::{node_of_file, place_behind};
+use super::{HostView, board};
 use crate::abi::{ATTR, InHeader, MODE_AT, OUT_HEADER, Reader, SIZE_AT, changed_at, op};
 
 /// Time after which no further change gets the same time stamp: some ticks of the slowest clock.
@@ -159,6 +162,23 @@ pub fn bytes_of(body: &[u8]) -> Option<Range<u64>> {
 }
 
 impl HostView {
+    /// Whether a guest's descriptor is of a file of home's with contents, of which the kernel would learn nothing by asking before
+    /// a read of this `user`. No request is made.
+    pub fn has_right_pages(&self, pid: i32, fd: i32, (uid, gid): (u32, u32)) -> bool {
+        let compare = || {
+            let file = place_behind(pid, &format!("fd/{fd}")).ok()??;
+            let node = node_of_file(file.as_fd()).ok()?;
+            let answer =
+                self.known_for_read(&InHeader { uid, gid, ..InHeader::word(op::GETATTR, node, 0) })?;
+            let right = board::of_attr(Reader(answer.get(OUT_HEADER + 16..)?)).ok()?;
+            let kept = linux::statx::statx_fd(file.as_fd(), libc::AT_STATX_DONT_SYNC).ok()?;
+            let modified = (kept.stx_mtime.tv_sec as u64, kept.stx_mtime.tv_nsec);
+            let is_same = right.size > 0 && (kept.stx_size, modified) == (right.size, right.modified);
+            Some(is_same && self.changing.overtaken(node).is_none())
+        };
+        self.hooks.may_remember() && !self.refusing.load(Ordering::SeqCst) && compare() == Some(true)
+    }
+
     /// Gives the kernel the attributes that it has asked for before a read. `may_change`: the file is neither leased nor delegated.
     pub(super) fn answer_for_pages(&self, node: u64, mut reply: Vec<u8>, may_change: bool) -> io::Result<()> {
         let attributes =

@@ -104,14 +104,19 @@ impl HostView {
         // Besides the reader, only the host has the file open. Another process could call fstat(2) between the last two steps.
         (self.passthrough.opens(read.nodeid) == 2 && self.remembered.drop_names_of(read.nodeid))
             .then_some(())?;
-        let (read, question) = (InHeader { unique: asked.unique, ..read }, Question::of(&read, &FOR_A_READ)?);
+        let mut answer = self.known_for_read(&InHeader { unique: asked.unique, ..read })?;
+        answer.get_mut(OUT_HEADER..OUT_HEADER + 8)?.copy_from_slice(&CONFIRMED.as_secs().to_le_bytes());
+        Some(answer)
+    }
+
+    /// The answer to the GETATTR of a read, if a delegation or a lease gives it.
+    pub(super) fn known_for_read(&self, read: &InHeader) -> Option<Vec<u8>> {
+        let question = Question::of(read, &FOR_A_READ)?;
         let leased = || {
             Some(self.answers.find(&question, read.unique, || true)?.0)
                 .filter(|_| !self.ahead.is_behind(read.nodeid))
         };
-        let mut answer = self.delegated.answer(&read, &FOR_A_READ, |_| ()).or_else(leased)?;
-        answer.get_mut(OUT_HEADER..OUT_HEADER + 8)?.copy_from_slice(&CONFIRMED.as_secs().to_le_bytes());
-        Some(answer)
+        self.delegated.answer(read, &FOR_A_READ, |_| ()).or_else(leased)
     }
 
     /// Counts a read whose GETATTR is about to be answered by a lease or a delegation, and makes its file free if that is due.

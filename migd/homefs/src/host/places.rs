@@ -2,7 +2,7 @@
 
 use std::ffi::CString;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
@@ -50,14 +50,18 @@ pub fn place_of(pid: i32, fd: i32) -> io::Result<Option<u64>> {
 /// Home's number of the file to which a link in `/proc/PID` leads; `None` if the file does not lie in a home file system.
 /// Home is not asked.
 pub(super) fn node_of(pid: i32, link: &str) -> io::Result<Option<u64>> {
+    place_behind(pid, link)?.map(|file| node_of_file(file.as_fd())).transpose()
+}
+
+/// That file, opened with `O_PATH`.
+pub(super) fn place_behind(pid: i32, link: &str) -> io::Result<Option<OwnedFd>> {
     let path = |link: &str| PathBuf::from(format!("/proc/{pid}/{link}"));
     // Home's file system is the root of every guest. The call statfs(2), which tells the kind of a file system, would
     // ask home.
     if file_identity::of(&path(link))?.dev != file_identity::of(&path("root"))?.dev {
         return Ok(None);
     }
-    let file = nix::fcntl::open(&path(link), OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
-    node_of_file(file.as_fd()).map(Some)
+    Ok(Some(nix::fcntl::open(&path(link), OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?))
 }
 
 /// The handle by which home finds a file of its own that this process has open with `O_PATH`.
@@ -73,7 +77,7 @@ pub(super) fn handle_of_node(node: u64) -> Option<file_handle::FileHandle> {
     )
 }
 
-fn node_of_file(file: BorrowedFd<'_>) -> io::Result<u64> {
+pub(super) fn node_of_file(file: BorrowedFd<'_>) -> io::Result<u64> {
     let handle = file_handle::of(file)?;
     let half = |at: usize| handle.bytes().get(at..at + 4).and_then(|bytes| bytes.try_into().ok());
     let (Some(upper), Some(lower), NODE) = (half(0), half(4), handle.kind()) else {

@@ -351,7 +351,8 @@ impl HostView {
         }
         let could_know =
             stat.is_some() && !is_behind && asked.as_ref().is_some_and(|it| self.answers.show(it));
-        if stat.is_some() {
+        // A new file is mostly looked at by its descriptor, between the files that it is made of.
+        if stat.is_some() && !self.owned.has(header.nodeid) {
             self.boards.set(Closure::InVain, !could_know);
         }
         let mut own = (header.opcode == op::READ && known.is_none()).then(|| self.twins.read(body)).flatten();

@@ -410,6 +410,13 @@ impl SupervisorHooks for Hooks {
         self.wiring.may_execute(tid, |pid| self.wiring.tell(&ToHome::Executes { pid }).is_ok())
     }
 
+    fn has_right_pages(&self, tid: i32, fd: i32) -> bool {
+        self.wiring
+            .view
+            .get()
+            .is_some_and(|view| view.has_right_pages(tid, fd, crate::syscalls::person_of(tid)))
+    }
+
     fn closes_quietly(&self) -> bool {
         self.wiring.view.get().is_some_and(|view| view.closes_quietly())
     }

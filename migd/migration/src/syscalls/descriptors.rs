@@ -1,7 +1,7 @@
 //! Calls that are native for pipes and memory of the host, and concern home if a descriptor is one of its files: shared
 //! mappings, splice(2) and its like, capacities of pipes, seals.
 
-use super::{Outcome, SupervisorHooks, device, person_of};
+use super::{Outcome, SupervisorHooks, device, person_of, seeks, table_of};
 use crate::messages::session::Question;
 use linux::apart;
 use linux::fd::{copy_of, pidfd_getfd};
@@ -195,15 +195,27 @@ fn source_of(call: &Call) -> i32 {
     call.args[usize::from(call.nr == libc::SYS_sendfile)] as i32
 }
 
+/// Whether a descriptor is known to be no stream. This look costs no request.
+fn is_plain(guest: BorrowedFd<'_>, fd: i32, hooks: &dyn SupervisorHooks) -> bool {
+    hooks.closes_quietly() && pidfd_getfd(guest, fd).is_ok_and(|file| !device::is_stream(&file))
+}
+
+/// Whether [`copy`] or [`splice`] would find nothing to do. They need two further threads and a request, which take longer than the
+/// copy of a small file.
+pub fn is_ready_to_copy(call: &Call, hooks: &dyn SupervisorHooks) -> bool {
+    let source = source_of(call);
+    let is_target_plain = |fd| table_of(call.tid).is_ok_and(|guest| is_plain(guest.as_fd(), fd, hooks));
+    seeks::source_in_doubt(call, hooks).is_none()
+        && hooks.has_right_pages(call.tid, source)
+        && of_home(call).filter(|&fd| fd != source).all(is_target_plain)
+}
+
 /// Decides about sendfile(2) and copy_file_range(2). Programs try these with any input, and go on with read(2) after an
 /// error. The kernel here would take a stream of home's for an empty file, and tell them that the input has ended.
 pub fn copy(call: &Call, name: &str, guest: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) -> Outcome {
     let source = renew_source(call, guest);
-    // This look costs no request.
-    let is_plain =
-        |fd| hooks.closes_quietly() && pidfd_getfd(guest, fd).is_ok_and(|file| !device::is_stream(&file));
-    let mut files =
-        of_home(call).filter(|&fd| Some(fd) != source && !is_plain(fd)).map(|fd| look_at(guest, fd as u64));
+    let is_unknown = |&fd: &i32| Some(fd) != source && !is_plain(guest, fd, hooks);
+    let mut files = of_home(call).filter(is_unknown).map(|fd| look_at(guest, fd as u64));
     let handle = match files.find(|open| !matches!(open, Ok(Open { is_stream: false, .. }))) {
         Some(Ok(stream)) => stream.handle,
         Some(Err(outcome)) => return outcome,

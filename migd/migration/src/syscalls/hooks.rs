@@ -119,6 +119,10 @@ pub trait SupervisorHooks: Send + Sync {
     fn closes_quietly(&self) -> bool {
         false
     }
+    /// See [`homefs::HostView::has_right_pages`].
+    fn has_right_pages(&self, _tid: i32, _fd: i32) -> bool {
+        false
+    }
     /// Asks for the way home, as the guest wants something that it can have only there. Its thread waits, and
     /// the supervisor asks again every few seconds meanwhile.
     fn retreat(&self, reason: String);

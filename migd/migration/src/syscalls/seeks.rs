@@ -52,7 +52,7 @@ pub(super) fn decide(call: &Call, guest: BorrowedFd<'_>, hooks: &dyn SupervisorH
 
 /// The descriptor from whose position a sendfile(2), splice(2) or copy_file_range(2) reads, if that may be shared. The kernel here
 /// may take the bytes from its pages, and home would not hear of it.
-fn source_in_doubt(call: &Call, hooks: &dyn SupervisorHooks) -> Option<u64> {
+pub(super) fn source_in_doubt(call: &Call, hooks: &dyn SupervisorHooks) -> Option<u64> {
     let at = match call.nr {
         libc::SYS_sendfile => 1,
         libc::SYS_splice | libc::SYS_copy_file_range => 0,
