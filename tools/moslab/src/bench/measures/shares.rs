@@ -39,18 +39,18 @@ const FILES: [(&str, &str); 11] = [
     ("children.py", "import subprocess\nfor n in range(24): subprocess.run(['sh', 'work.sh'])\n"),
     (
         "pool.py",
-        "from multiprocessing import Pool\ndef work(n):\n    for i in range(STEPS * 8): n = (n * 31 + i) % 65521\n    return n\n\
+        "from multiprocessing import Pool\ndef work(n):\n    for i in range(STEPS * 30): n = (n * 31 + i) % 65521\n    return n\n\
          if __name__ == '__main__': print(sum(Pool(2).map(work, range(24))))\n",
     ),
     (
         "locks.py",
         "import fcntl\nfile = open('lock', 'w')\nfor n in range(24):\n    fcntl.lockf(file, fcntl.LOCK_EX)\n\
-         \x20   for i in range(STEPS * 8): n = (n * 31 + i) % 65521\n    fcntl.lockf(file, fcntl.LOCK_UN)\n",
+         \x20   for i in range(STEPS * 30): n = (n * 31 + i) % 65521\n    fcntl.lockf(file, fcntl.LOCK_UN)\n",
     ),
     (
         "database.py",
         "import sqlite3\nbase = sqlite3.connect('base')\nbase.execute('create table if not exists t (n)')\n\
-         for n in range(24):\n    for i in range(STEPS * 8): n = (n * 31 + i) % 65521\n\
+         for n in range(24):\n    for i in range(STEPS * 30): n = (n * 31 + i) % 65521\n\
          \x20   base.execute('insert into t values (?)', (n,)); base.commit()\n",
     ),
     (
@@ -59,7 +59,7 @@ const FILES: [(&str, &str); 11] = [
          \x20   client = socket.create_connection(server.getsockname())\n    for n in range(24):\n\
          \x20       client.sendall(str(n).encode()); client.recv(100)\n    os._exit(0)\n\
          one, _ = server.accept()\nwhile word := one.recv(100):\n    n = int(word)\n\
-         \x20   for i in range(STEPS * 8): n = (n * 31 + i) % 65521\n    one.sendall(str(n).encode())\nos.wait()\n",
+         \x20   for i in range(STEPS * 30): n = (n * 31 + i) % 65521\n    one.sendall(str(n).encode())\nos.wait()\n",
     ),
 ];
 const ONE_PROCESS: &str = "one process";
@@ -100,10 +100,9 @@ pub fn measure(session: &Session<'_>) -> Result<Measure> {
             continue;
         }
         eprintln!("moslab: shares: {name}, {} times", session.plan.repeat);
-        let runs: Result<Vec<Option<f64>>> =
-            (0..session.plan.repeat).map(|_| run(session, command)).collect();
+        let runs: Result<Vec<_>> = (0..session.plan.repeat).map(|_| run(session, command)).collect();
         let runs = runs.with_context(|| format!("the job {name}"))?;
-        let runs: Vec<f64> = runs.into_iter().flatten().collect();
+        let (cpu_ms, runs): (Vec<f64>, Vec<f64>) = runs.into_iter().flatten().unzip();
         if runs.is_empty() {
             leave_out(name, "it ended before it was seen at work".into());
             continue;
@@ -111,7 +110,8 @@ pub fn measure(session: &Session<'_>) -> Result<Measure> {
         // All jobs take ten minutes, and a run that is interrupted has no report.
         eprintln!("moslab: shares: {name}: at home {runs:.2?}");
         let mut row = Row::new(name);
-        row.value("at_home", stats::median(&runs));
+        // Each job spends its first one or two seconds at home, so the part depends on its length.
+        row.value("at_home", stats::median(&runs)).value("cpu_ms", stats::median(&cpu_ms));
         measure.rows.push(row);
         let wanted = if name == ONE_PROCESS { WANTED_OF_ONE } else { WANTED };
         measure.want(format!("part of the CPU time at home, {name}"), stats::median(&runs), wanted);
@@ -129,12 +129,12 @@ pub fn prepare(session: &Session<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Runs one job to its end. Returns the part of its CPU time that it has spent at home. `None`: it has ended before anybody
+/// Runs one job to its end. Returns its CPU time, ms, and the part of that at home. `None`: it has ended before anybody
 /// saw it at work, as with `--short`.
 ///
 /// The daemon's count is taken, and not the CPU use in its lists. That is an average, which a process takes along to its next
 /// node, and which a placed program has only after a second.
-fn run(session: &Session<'_>, command: &str) -> Result<Option<f64>> {
+fn run(session: &Session<'_>, command: &str) -> Result<Option<(f64, f64)>> {
     let cluster = session.cluster;
     let job = format!("share-{}", cluster.fresh_number());
     let mut start = cluster.exec(1);
@@ -148,7 +148,7 @@ fn run(session: &Session<'_>, command: &str) -> Result<Option<f64>> {
     }
     for _ in 0..LOOKS {
         if let Some((all, away)) = cpu_times(&cluster.log()?, &job) {
-            return Ok((all > 0.0).then(|| 1.0 - away / all));
+            return Ok((all > 0.0).then(|| (all, 1.0 - away / all)));
         }
         std::thread::sleep(LOOK_EVERY);
     }
