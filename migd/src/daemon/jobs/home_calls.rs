@@ -38,8 +38,8 @@ const START_US: f64 = 300.0;
 const READ_AHEAD: f64 = 131_072.0;
 /// CPU time after which older counts weigh half, µs.
 const HALF_US: f64 = 500_000.0;
-/// The part of a family's counts that remains at each look.
-const FAMILY_KEEPS: f64 = 0.4;
+/// The part of the latest counts that remains at each look.
+const LOOK_KEEPS: f64 = 0.4;
 
 /// The counters of a process on the node where it runs.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -203,7 +203,11 @@ impl HomeCalls {
     /// Takes in the counts since the last look.
     fn add(&mut self, new: Sums) {
         self.sums = new.and(self.sums, 0.5_f64.powf(new.cpu_us / HALF_US));
-        self.lately = new.and(self.lately, FAMILY_KEEPS);
+        self.lately = new.and(self.lately, LOOK_KEEPS);
+        // On a crowded home, half a second of CPU time takes many looks, and an interpreter would be held by the files of its start.
+        if !self.is_away && (LEAST_US..self.sums.cpu_us).contains(&self.lately.cpu_us) {
+            self.sums = self.lately;
+        }
     }
 
     /// Whether the process has run for long enough on its node to show what it does.
@@ -255,6 +259,19 @@ mod tests {
         };
         let calls = [0, 1, 2, 3, 4].map(&mut look);
         assert!(calls[0] > 100_000.0 && calls[4] == 0.0, "{calls:?}");
+    }
+
+    #[test]
+    fn a_start_is_forgotten_within_seconds_on_a_crowded_home_but_not_in_a_sleep() {
+        let after_start = |ms_a_second: u64| {
+            let mut calls = HomeCalls::since_start();
+            for second in 0..5 {
+                let stat = Stat { cpu_ms: 100 + second * ms_a_second, system_ms: 90, ..Stat::default() };
+                calls.at_home(&stat, Reading::default(), 0);
+            }
+            (calls.is_known(), calls.calls_per_cpu_sec() > 0.0)
+        };
+        assert_eq!([100, 0].map(after_start), [(true, false), (true, true)]);
     }
 
     #[test]
