@@ -30,6 +30,8 @@ pub const WITH_LATE_DELEGATIONS: u32 = 45;
 pub const WITH_PREVIEWS: u32 = 45;
 /// The first version whose hosts use a preview for recv(2) too, so that sockets of TCP can have one.
 pub const WITH_SOCKET_PREVIEWS: u32 = 52;
+/// The first version in which the answer to an OPENDIR may come [`WITH_FILE`].
+pub const WITH_OPENED_FOLDERS: u32 = 53;
 
 /// Largest WRITE (and READ) this file system negotiates, bytes.
 pub const MAX_WRITE: u32 = 1 << 20;
@@ -288,15 +290,15 @@ pub const STATX: usize = 256;
 /// Bit in the number of a reply: the answer may be used again until something changes in the folder whose node (u64)
 /// follows the body, also that of an error. The kernel's numbers do not have the bit.
 pub const LEASED: u64 = 1 << 61;
-/// Bit in the number of a reply to a request that opens a file: the answer is followed by the file's `struct fuse_attr`, the numbers
+/// Bit in the number of a reply to a request that opens a file or folder: the answer is followed by the file's `struct fuse_attr`, the numbers
 /// of [`HomeStat`](crate::home_stat::HomeStat), and the contents if [`WHOLE`] is set. The answer to a LOOKUP is
 /// followed by what `put_stat` in `home/attributes.rs` writes.
 pub const WITH_FILE: u64 = 1 << 59;
 /// Bit in the number of a reply [`WITH_FILE`]: the whole contents of the file follow. Of a READDIR: the list ends here. Of an
-/// UNLINK, RMDIR or RENAME: the folder's list of names ([`NOTIFY_LISTED`]) is whole without the old name. Of a LOOKUP: the name leads
+/// UNLINK, RMDIR or RENAME: the folder's list of names ([`NOTIFY_LISTED`]) is whole without the old name. Of a LOOKUP or LINK: the name leads
 /// to this regular file as long as that list holds, or until a guest changes it.
 pub const WHOLE: u64 = 1 << 58;
-/// Bit in the number of a reply to a GETATTR, LOOKUP or MKDIR: the attributes are right until home's next word. With a name, they
+/// Bit in the number of a reply to a GETATTR, LOOKUP, LINK or MKDIR: the attributes are right until home's next word. With a name, they
 /// are those of a folder or a regular file whose inode number has 48 bits at most.
 pub const FRESH: u64 = 1 << 57;
 /// Bit in the number of a reply to a CREATE, MKDIR or OPEN with `O_TRUNC`: the caller owns the file, and only a full or

@@ -121,3 +121,30 @@ for step in "123":
 "#;
     run(&format!("{SENT}{THREADS}"), &["node1", "node2", "node3", "node1"]);
 }
+
+/// git looks at each object that it has linked, and rm at each folder that it has opened.
+#[test]
+fn a_new_link_and_an_opened_folder_bring_their_attributes() {
+    require_labs!();
+    const LOOKS: &str = r#"
+import itertools
+at_home("mkdir from to; cd from; seq 4000 | xargs touch; cd .."); numbers = itertools.count(1)
+def shown(found): return f"{found.st_dev}:{found.st_ino}:{found.st_nlink}:{found.st_ctime_ns}"
+def right(name): return at_home("stat --printf %d:%i:%h:%.9Z " + name).replace(".", "")
+def links(looks):
+    name = f"to/{next(numbers)}"; os.link("file", name)
+    return [os.stat(name) for _ in range(looks)] and name
+def opens(looks):
+    os.unlink(f"from/{next(numbers)}"); folder = os.open("from", os.O_RDONLY)
+    [os.fstat(folder) for _ in range(looks)]; os.close(folder)
+at_home("touch file")
+for action in links, opens:
+    assert any(packets_of(lambda: action(1)) < packets_of(lambda: action(0)) + 100 for _ in range(4)), action
+for _ in range(5):
+    name = f"to/{next(numbers)}"; os.link("file", name); assert shown(os.stat(name)) == right(name)
+    name = links(1); at_home(f"rm {name}; touch {name}"); assert shown(os.stat(name)) == right(name)
+    opens(0); folder = os.open("from", os.O_RDONLY); assert shown(os.fstat(folder)) == right("from")
+    folder = os.open("from", os.O_RDONLY); at_home(f"mkdir from/{next(numbers)}.d"); assert shown(os.fstat(folder)) == right("from")
+"#;
+    run(&format!("{SENT}{LOOKS}"), &["node2"]);
+}

@@ -14,7 +14,7 @@ use super::handles::{Handle, Kind};
 use super::nodes::{Body, Node};
 use super::places::Goal;
 use super::{Call, early_opens, places};
-use crate::abi::{Answer, Dirent, MAX_WRITE, Reader, WHOLE};
+use crate::abi::{Answer, Dirent, MAX_WRITE, ROOT_ID, Reader, WHOLE, WITH_OPENED_FOLDERS};
 
 /// Length of `struct linux_dirent64` before the name.
 const LINUX_DIRENT: usize = 19;
@@ -46,6 +46,12 @@ pub(super) fn open(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     call.thread.reply.u64(handle.id);
     call.thread.reply.u32(0);
     call.thread.reply.u32(0);
+    // opendir(3) calls fstat(2) next.
+    let is_plain = call.is_opened && node.view == 0 && node.id != ROOT_ID;
+    let is_local = node.device.is_some_and(|device| device.changes_only_here);
+    if is_plain && is_local && call.connection.wire.version() >= WITH_OPENED_FOLDERS {
+        super::files::put_file(call, &handle, false);
+    }
     Ok(())
 }
 

@@ -163,7 +163,7 @@ fn answer(
         Call { shared, connection, thread, header, wait, is_opened: false, brings: Brings::default() };
     let is_led = ticket.is_none() && places::is_led(shared, connection, &header);
     let removes = matches!(header.opcode, op::UNLINK | op::RMDIR | op::RENAME | op::RENAME2);
-    if (removes || matches!(header.opcode, op::LOOKUP | op::MKDIR)) && !is_led {
+    if (removes || matches!(header.opcode, op::LOOKUP | op::MKDIR | op::LINK)) && !is_led {
         call.brings.knows = shared.listings.begin(connection, header.nodeid);
     }
     call.thread.reply.clear();

@@ -426,7 +426,7 @@ impl Leases {
         if error == 0 && brings.knows.is_some_and(|knows| shared.listings.holds(shared, knows)) {
             match (header.opcode, plain_kind(shared, thread.reply.body())) {
                 (op::UNLINK | op::RMDIR | op::RENAME | op::RENAME2, _) => unique |= WHOLE,
-                (op::LOOKUP, Some(libc::S_IFREG)) => unique |= WHOLE,
+                (op::LOOKUP | op::LINK, Some(libc::S_IFREG)) => unique |= WHOLE,
                 (_, Some(libc::S_IFDIR)) => thread.reply.put_u64_at(VALID_AT, NAME_SECONDS),
                 _ => {}
             }

@@ -592,5 +592,6 @@ pub(super) fn link(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     make(call, &parent, &name, |folder| {
         nix::unistd::linkat(descriptors, from.as_str(), folder, name.as_c_str(), AtFlags::AT_SYMLINK_FOLLOW)
     })?;
-    enter_name(call, &parent, &name).map(drop)
+    let said = call.shared.said.load(Ordering::SeqCst);
+    enter_name(call, &parent, &name).map(|found| bring_attributes(call, &found, said))
 }

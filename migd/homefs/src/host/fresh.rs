@@ -81,7 +81,7 @@ impl Fresh {
         self.insert(node, attributes, numbers, None);
     }
 
-    /// Notes home's answer to a LOOKUP or a MKDIR (`struct fuse_entry_out`), if the number of the file's device is known.
+    /// Notes home's answer to a LOOKUP, LINK or MKDIR (`struct fuse_entry_out`), if the number of the file's device is known.
     pub fn note_found(&self, entry: &[u8]) {
         let Some(attributes) = entry.get(ENTRY - ATTR..ENTRY) else { return };
         let (Ok(node), Ok((shown, mode))) = (Reader(entry).u64(), inode_and_mode(attributes)) else { return };

@@ -303,13 +303,13 @@ impl HostView {
         }
         match request.opcode {
             op::GETATTR if is_fresh && header.error == 0 => self.fresh.note_again(request.node, body),
-            op::LOOKUP | op::MKDIR if is_fresh && header.error == 0 => self.fresh.note_found(body),
+            op::LOOKUP | op::LINK | op::MKDIR if is_fresh && header.error == 0 => self.fresh.note_found(body),
             _ => {}
         }
         if with_file && header.error == 0 && request.opcode != op::FSYNC {
             // A new file's node comes with the answer.
             let node = match request.opcode {
-                op::OPEN => request.node,
+                op::OPEN | op::OPENDIR => request.node,
                 _ => Reader(body).u64().unwrap_or(0),
             };
             match request.question.as_ref().filter(|question| question.is(op::LOOKUP)) {
@@ -356,6 +356,9 @@ impl HostView {
                 if header.error != 0 || Reader(body).u64() == Ok(0) {
                     self.remembered.nothing_there(request.tid as u32);
                 }
+            }
+            (op::LINK, [(folder, name)]) if is_whole => {
+                self.listings.found(*folder, name, body, true, request.renames);
             }
             (op::UNLINK | op::RMDIR, [(folder, name)]) if is_whole => self.listings.removed(*folder, name),
             (op::RENAME | op::RENAME2, [old, new]) => {

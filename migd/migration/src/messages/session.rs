@@ -27,7 +27,7 @@ use std::collections::BTreeSet;
 
 /// Version of these messages. Two shepherds speak the newest that both know ([`crate::transport::link::Link::version`]).
 /// So a new version adds messages at the ends of the lists, and changes none.
-pub const VERSION: u32 = 52;
+pub const VERSION: u32 = 53;
 /// The first version in which sockets to other machines and programs stay at home, and that has [`Question::NewSocket`].
 pub const WITH_CLIENTS: u32 = 52;
 /// The first version in which TCP sockets stay at home.
