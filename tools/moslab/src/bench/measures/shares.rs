@@ -18,7 +18,7 @@ const LOOKS: u32 = 40;
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// Files that the jobs use, in node 1's `/srv`. `STEPS` stands for the amount of work of one turn.
 const FILES: [(&str, &str); 11] = [
-    ("work.pl", "$x = ($x * 31 + $_) % 65521 for 1..STEPS * 400; print $x\n"),
+    ("work.pl", "$x = ($x * 31 + $_) % 65521 for 1..STEPS * 900; print $x\n"),
     (
         "build.ninja",
         "rule work\n command = for n in 1 2 3; do sh work.sh; done\nbuild a: work\nbuild b: work\nbuild c: work\n\
@@ -26,12 +26,12 @@ const FILES: [(&str, &str); 11] = [
     ),
     (
         "workers.R",
-        "work <- function(n) { for (i in 1:(STEPS * 3)) n <- (n * 31 + i) %% 65521; n }\n\
+        "work <- function(n) { for (i in 1:(STEPS * 5)) n <- (n * 31 + i) %% 65521; n }\n\
          cat(unlist(parallel::mclapply(1:24, work)))\n",
     ),
     (
         "work.erl",
-        "\n-mode(compile).\nmain(_) -> io:write(work(STEPS * 2000, 0)).\n\
+        "\n-mode(compile).\nmain(_) -> io:write(work(STEPS * 4000, 0)).\n\
          work(0, X) -> X;\nwork(I, X) -> work(I - 1, (X * 31 + I) rem 65521).\n",
     ),
     ("work.sh", "i=0; while [ $i -lt STEPS ]; do i=$((i + 1)); x=$(((x * 31 + i) % 65521)); done; echo $x\n"),
