@@ -128,23 +128,21 @@ fn a_new_link_and_an_opened_folder_bring_their_attributes() {
     require_labs!();
     const LOOKS: &str = r#"
 import itertools
-at_home("mkdir from to; cd from; seq 4000 | xargs touch; cd .."); numbers = itertools.count(1)
+at_home("mkdir from to; cd from; seq 1220 | xargs touch; seq -f %g.d 1220 | xargs mkdir; cd ..")
+files, folders = itertools.count(1), itertools.count(1)
 def shown(found): return f"{found.st_dev}:{found.st_ino}:{found.st_nlink}:{found.st_ctime_ns}"
 def right(name): return at_home("stat --printf %d:%i:%h:%.9Z " + name).replace(".", "")
-def links(looks):
-    name = f"to/{next(numbers)}"; os.link("file", name)
-    return [os.stat(name) for _ in range(looks)] and name
-def opens(looks):
-    os.unlink(f"from/{next(numbers)}"); folder = os.open("from", os.O_RDONLY)
-    [os.fstat(folder) for _ in range(looks)]; os.close(folder)
-at_home("touch file")
+def linked(): name = next(files); os.link(f"from/{name}", f"to/{name}"); return f"to/{name}"
+def opened(): name = f"from/{next(folders)}.d"; return name, os.open(name, os.O_RDONLY)
+def links(looks): name = linked(); looks and os.stat(name)
+def opens(looks): name, folder = opened(); looks and os.fstat(folder); os.close(folder); os.rmdir(name)
 for action in links, opens:
-    assert any(packets_of(lambda: action(1)) < packets_of(lambda: action(0)) + 100 for _ in range(4)), action
+    assert any(packets_of(lambda: action(True)) < packets_of(lambda: action(False)) + 100 for _ in range(3)), action
 for _ in range(5):
-    name = f"to/{next(numbers)}"; os.link("file", name); assert shown(os.stat(name)) == right(name)
-    name = links(1); at_home(f"rm {name}; touch {name}"); assert shown(os.stat(name)) == right(name)
-    opens(0); folder = os.open("from", os.O_RDONLY); assert shown(os.fstat(folder)) == right("from")
-    folder = os.open("from", os.O_RDONLY); at_home(f"mkdir from/{next(numbers)}.d"); assert shown(os.fstat(folder)) == right("from")
+    name = linked(); assert shown(os.stat(name)) == right(name)
+    name = linked(); at_home(f"rm {name}; touch {name}"); assert shown(os.stat(name)) == right(name)
+    name, folder = opened(); assert shown(os.fstat(folder)) == right(name)
+    name, folder = opened(); at_home(f"mkdir {name}/new"); assert shown(os.fstat(folder)) == right(name)
 "#;
     run(&format!("{SENT}{LOOKS}"), &["node2"]);
 }
