@@ -513,6 +513,20 @@ impl Jobs {
         Some(Burden { demand, cpu_ms, rss_bytes, apart_bytes })
     }
 
+    /// The processes that a job at `home` has started before its first look. Without their counts, it could not leave before the
+    /// second one.
+    pub fn first_programs(&self, home: &str, stats: &BTreeMap<i32, Stat>) -> Vec<i32> {
+        let is_new = |process: &Process| process.age_ms == 0 && process.node == home;
+        let is_of_new = |stat: &&Stat| {
+            let mut above =
+                std::iter::successors(Some(*stat), |stat| stats.get(&stat.parent)).take(stats.len());
+            let nearest = above.find_map(|stat| self.processes.get(&stat.pid));
+            nearest.is_some_and(|process| process.kept.pid != stat.pid && is_new(process))
+        };
+        let has_new = self.processes.values().any(is_new);
+        stats.values().filter(|_| has_new).filter(is_of_new).map(|stat| stat.pid).collect()
+    }
+
     /// Whether processes that move together have run for long enough to show what they do. The busiest of them
     /// speaks for all: a parent that only waits for its workers uses no CPU time.
     pub fn show_what_they_do(&self, members: &[i32]) -> bool {

@@ -276,8 +276,7 @@ fn without(cluster: &Cluster, process: &loadsched::Process) -> Cluster {
 pub async fn run(daemon: Arc<Daemon>) {
     let mut log = Log::open(&daemon.config.state_dir);
     loop {
-        let is_idle = daemon.lock().jobs.processes.is_empty();
-        let patience = if is_idle { EVERY_IDLE } else { EVERY };
+        let patience = patience(&daemon.lock());
         let _ = tokio::time::timeout(patience, daemon.policy_now.notified()).await;
         load_gossip::ask_hosts(&daemon).await;
         let begun = Instant::now();
@@ -296,6 +295,20 @@ pub async fn run(daemon: Arc<Daemon>) {
         }
         tokio::time::sleep(pause).await;
     }
+}
+
+/// The time until the next decision if nothing happens. It ends when a process that was too young may leave.
+fn patience(state: &State) -> Duration {
+    if state.jobs.processes.is_empty() {
+        return EVERY_IDLE;
+    }
+    let decisions = state.policy.last.iter().flat_map(|(_, record)| &record.decisions);
+    let until_of_age = |decision: &Decision| {
+        let Reason::Young(least_ms) = decision.reason else { return None };
+        let age_ms = view::present_age_ms(state, state.jobs.processes.get(&decision.pid)?);
+        Some(Duration::from_millis(least_ms.saturating_sub(age_ms)))
+    };
+    decisions.filter_map(until_of_age).fold(EVERY, Duration::min)
 }
 
 /// A move that the balancer wants.

@@ -338,7 +338,8 @@ fn habits(daemon: &Daemon, stats: &BTreeMap<i32, Stat>, uptime_ms: u64) -> HashM
     let known: Vec<(i32, Option<u64>)> = {
         let state = daemon.lock();
         let reads = |process: &Process| (process.node == *home).then(|| process.home_calls.reads());
-        state.jobs.processes.values().map(|process| (process.kept.pid, reads(process))).collect()
+        let known = state.jobs.processes.values().map(|process| (process.kept.pid, reads(process)));
+        known.chain(state.jobs.first_programs(home, stats).into_iter().map(|pid| (pid, Some(0)))).collect()
     };
     let known = known.into_iter().filter_map(|(pid, reads)| Some((stats.get(&pid)?, reads)));
     let of = |(stat, reads): (&Stat, Option<u64>)| {

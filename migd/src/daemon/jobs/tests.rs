@@ -264,3 +264,14 @@ fn a_parent_that_only_waits_is_known_by_its_workers() {
     assert!(jobs.show_what_they_do(&jobs.moves_with(10)));
     assert!(!jobs.show_what_they_do(&jobs.moves_with(11)), "another worker speaks for itself");
 }
+
+#[test]
+fn the_first_look_at_a_job_counts_all_that_it_has_started() {
+    let mut jobs = Jobs::default();
+    jobs.register("n1", &stat(10, 1, 5), 0, Default::default());
+    let stats =
+        [stat(10, 1, 5), stat(11, 10, 6), stat(12, 11, 7), stat(13, 1, 7)].map(|it| (it.pid, it)).into();
+    assert_eq!(jobs.first_programs("n1", &stats), [11, 12]);
+    jobs.processes.values_mut().for_each(|process| process.age_ms = 300);
+    assert_eq!(jobs.first_programs("n1", &stats), [0; 0]);
+}

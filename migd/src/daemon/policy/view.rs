@@ -228,7 +228,7 @@ fn seen(
         dirty_bytes_per_sec: process.dirty_bytes_per_sec,
         cpu_ms: process.whole_cpu_ms(),
         expected_cpu_ms: process.expected_cpu_ms,
-        age_ms: process.age_ms,
+        age_ms: present_age_ms(state, process),
         resident_ms: process.moved_at.filter(|_| !is_passing).map(|at| at.elapsed().as_millis() as u64),
         last_move_ms: process.kept.last_move_ms.map_or(0, |ms| ms as u64),
         stay_ms: state.policy.hopes.stay_ms(process.kept.pid),
@@ -259,6 +259,16 @@ fn seen(
         allowed,
         avoided: failing.filter_map(|(name, _)| nodes.iter().position(|node| node.name == name)).collect(),
         ..loadsched::Process::default()
+    }
+}
+
+/// The age of a process. The time since the last look counts if that look has seen enough of it. Otherwise a job would wait up to a
+/// second longer than `min_age_ms` for its first move.
+pub fn present_age_ms(state: &State, process: &Process) -> u64 {
+    const LEAST_PART: u64 = 4;
+    match process.age_ms >= state.policy.settings.min_age_ms / LEAST_PART {
+        true => process.age_ms + state.measured.elapsed().as_millis() as u64,
+        false => process.age_ms,
     }
 }
 
