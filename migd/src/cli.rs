@@ -123,6 +123,7 @@ fn take_name() -> anyhow::Result<()> {
 /// meant for it. It also keeps freed memory: unlike the daemon, it handles megabytes.
 fn ready() -> anyhow::Result<()> {
     nix::unistd::setsid()?;
+    migration::priority::raise();
     take_name()?;
     linux::heap::keep_freed();
     Ok(())

@@ -125,6 +125,7 @@ pub fn main() -> anyhow::Result<()> {
     let Some((words, session)) = await_order(socket)? else { return Ok(()) };
     // A shepherd gets a session of its own, as one that is started does.
     setsid()?;
+    crate::priority::raise();
     let shown: Vec<&str> = words.iter().map(String::as_str).collect();
     if let Err(error) = title::set(&shown) {
         tracing::debug!(%error, "the shepherd is shown as the fork server");

@@ -4,7 +4,7 @@
 //!
 //! Where the kernel groups processes by their sessions (autogroup, sched(7)), a nice value counts within a session
 //! only. Without a priority for the session, a guest with many threads would keep daemons from the CPU for a hundred
-//! milliseconds at a time. Each shepherd makes a session of its own later, which gets an even share of a busy CPU.
+//! milliseconds at a time.
 
 use linux::sched;
 use nix::errno::Errno;
