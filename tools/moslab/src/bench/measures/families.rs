@@ -94,8 +94,10 @@ fn place(session: &Session<'_>, measure: &mut Measure) -> Result<()> {
         cluster.exec(1).args(["sh", "-c", PLACED, &job, &count, include_str!("../placed.pl")]).output()?;
     ensure!(ended.status.success(), "programs were not placed: {}", String::from_utf8_lossy(&ended.stderr));
     let said = String::from_utf8(ended.stdout)?;
-    let lost: Vec<f64> = said.lines().filter_map(|line| line.strip_prefix("lost ")?.parse().ok()).collect();
-    let lost = median(lost.get(1..).unwrap_or_default());
+    let lost = |column| {
+        let figure = |line: &str| line.strip_prefix("lost ")?.split(' ').nth(column)?.parse().ok();
+        median(&said.lines().filter_map(figure).skip(1).collect::<Vec<f64>>())
+    };
     let mut moves = cluster.history_of(&job)?;
     moves.sort_by_key(|one| one.id);
     let of_later =
@@ -104,13 +106,15 @@ fn place(session: &Session<'_>, measure: &mut Measure) -> Result<()> {
     row.value("first_ms", moves.first().map(|one| one.total_ms))
         .value("move_ms", of_later(|one| one.total_ms))
         .value("freeze_ms", of_later(|one| one.freeze_ms))
-        .value("lost_ms", lost);
+        .value("lost_ms", lost(0))
+        .value("lost_in_move_ms", lost(1));
     measure.rows.push(row);
     measure.want(
         "move of a program that --spread places after an earlier one, ms",
         of_later(|one| one.total_ms),
         15.0,
     );
+    measure.want("time that it loses around that move by its own clock, ms", lost(1), 15.0);
     Ok(())
 }
 
