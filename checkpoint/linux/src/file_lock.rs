@@ -1,9 +1,10 @@
 //! Locks that belong to an open file (flock(2), and `F_OFD_*` of fcntl(2)). No function here waits.
 
-use crate::file_owner::F_SETSIG;
+use crate::file_owner::{F_GETSIG, F_SETSIG};
 use nix::errno::Errno;
 use nix::sys::statfs::{NFS_SUPER_MAGIC, fstatfs};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::sync::{Mutex, PoisonError};
 
 /// Length of `struct flock`.
 pub const RANGE_BYTES: usize = size_of::<libc::flock>();
@@ -47,8 +48,32 @@ pub fn others_have(file: BorrowedFd<'_>) -> bool {
 }
 
 fn try_lease(file: BorrowedFd<'_>, kind: i32) -> Result<(), Errno> {
-    let leased = take_lease(file, kind).and_then(|_| set(file, libc::F_SETLEASE, libc::F_UNLCK));
-    set(file, F_SETSIG, 0).and(leased).map(drop)
+    without_trials(|| {
+        // The open file may be a job's, which is to keep its own lease and signal.
+        if has_lease(file) {
+            return (set(file, libc::F_GETLEASE, 0)? == kind).then_some(()).ok_or(Errno::EAGAIN);
+        }
+        let signal = set(file, F_GETSIG, 0)?;
+        let leased = take_lease(file, kind).and_then(|_| set(file, libc::F_SETLEASE, libc::F_UNLCK));
+        set(file, F_SETSIG, signal).and(leased).map(drop)
+    })
+}
+
+/// Calls `act` while no other thread tries a lease, which would end the one that its open file has.
+pub fn without_trials<T>(act: impl FnOnce() -> T) -> T {
+    static TRIAL: Mutex<()> = Mutex::new(());
+    let _turn = TRIAL.lock().unwrap_or_else(PoisonError::into_inner);
+    act()
+}
+
+/// Whether an open regular file has a lease, also one that is being broken.
+pub fn is_leased(file: BorrowedFd<'_>) -> bool {
+    without_trials(|| has_lease(file))
+}
+
+/// A lease sets `O_ASYNC` for as long as it lasts (`lease_setup`, fs/locks.c).
+fn has_lease(file: BorrowedFd<'_>) -> bool {
+    set(file, libc::F_GETFL, 0).is_ok_and(|flags| flags & libc::O_ASYNC != 0)
 }
 
 /// An open for writing waits until the lease is given back, and the kernel sends a signal, which is ignored by default.

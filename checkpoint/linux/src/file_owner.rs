@@ -16,7 +16,8 @@ const _: () = assert!(size_of::<Owner>() == 8);
 /// Requests of fcntl(2) from linux/fcntl.h: `F_GETSIG`, `F_SETSIG`, `F_SETOWN_EX`, `F_GETOWN_EX`. Not all of them are
 /// in libc.
 pub const F_SETSIG: i32 = 10;
-const F_GETSIG: i32 = 11;
+/// See [`F_SETSIG`].
+pub const F_GETSIG: i32 = 11;
 /// See [`F_SETSIG`].
 pub const F_SETOWN_EX: i32 = 15;
 const F_GETOWN_EX: i32 = 16;

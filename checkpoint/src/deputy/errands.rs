@@ -11,16 +11,16 @@ impl Deputy {
         self.unparked(&[], |deputy, _| deputy.inject(nr, [a, b, c, 0, 0, 0]))
     }
 
-    /// Makes a call whose argument `address` names memory, which holds `bytes` before and fills them afterwards.
+    /// Makes a call whose arguments `addresses` name one piece of memory, which holds `bytes` before and fills them afterwards.
     pub fn call_with(
         &mut self,
         nr: libc::c_long,
         mut args: [u64; 6],
-        address: Option<usize>,
+        addresses: &[usize],
         bytes: &mut [u8],
     ) -> Result<Option<i64>, TraceeError> {
         self.unparked(&[], |deputy, at| {
-            address.into_iter().for_each(|address| args[address] = at);
+            addresses.iter().for_each(|&address| args[address] = at);
             deputy.write(stub::SCRATCH, bytes)?;
             let result = deputy.inject(nr, args)?;
             deputy.read(stub::SCRATCH, bytes).map(|()| result)

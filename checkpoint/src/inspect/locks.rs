@@ -52,8 +52,8 @@ pub fn blockers(files: &FilesImage, rules: Rules, blockers: &mut Vec<Blocker>) {
 fn why_not(lock: &LockImage, rules: Rules) -> Option<&'static str> {
     match (&lock.kind, rules) {
         (LockKind::Unknown { .. }, _) => Some(""),
-        // The holder of a lease is told of another process' open(2), and must be there for it.
-        (LockKind::Lease, Rules::Homed) => Some(", which cannot be held for it at home"),
+        // A host answers some opens by itself, and home opens files that no guest has asked for.
+        (LockKind::Lease, Rules::Homed) if lock.exclusive => Some(", which cannot be held for it at home"),
         // Other locks stay at home, with the open file description or the deputy.
         _ => None,
     }

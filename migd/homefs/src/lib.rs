@@ -46,6 +46,7 @@ mod glimpse;
 pub mod home;
 mod home_stat;
 pub mod host;
+mod leased_files;
 mod positions;
 mod same_file;
 mod semaphore;

@@ -44,6 +44,7 @@ mod home_sockets;
 mod hooks;
 mod install;
 mod ipc;
+mod leases;
 mod locks;
 mod network;
 mod own_addresses;
@@ -54,6 +55,8 @@ mod program;
 mod queues;
 mod retries;
 mod seeks;
+mod segments;
+mod setting_call;
 mod settings;
 mod sleep;
 mod unix_sockets;
@@ -68,12 +71,15 @@ pub use home_sockets::{NewSocket, Received, Sent, SocketRequest, Waited};
 pub use hooks::SupervisorHooks;
 pub use install::{LeftAtHome, install, install_confined};
 pub use ipc::IpcCall;
+pub use leases::LeaseCall;
 pub use locks::LockRequest;
 pub use network::{AddressRequest, Endpoint, is_carried_option, is_new_connection};
 pub use own_addresses::OwnAddresses;
 pub use own_locks::OwnLocks;
 pub use queues::QueueRequest;
 pub use seeks::Seek;
+pub use segments::{Segment, SegmentCall};
+pub use setting_call::SettingCall;
 pub use unix_sockets::is_of_host;
 pub use vfork::holds_its_parent;
 pub use watches::WatchRequest;
@@ -277,6 +283,13 @@ impl Shared {
             What::Control if settings::follows_parent_here(&call, &*self.hooks) => {
                 self.settle(call, Outcome::NATIVE)
             }
+            What::OwnThread(_) | What::Settings | What::Affinity
+                if settings::priority_of(&call)
+                    .or_else(|| setting_call::target_of(&call))
+                    .is_some_and(|pid| self.is_outside(&call, pid)) =>
+            {
+                self.ask(call, rule.what);
+            }
             What::Affinity => {
                 let answer = self.hooks.affinities().and_then(|affinities| affinities.set(&call));
                 self.settle(call, answer.map_or_else(|| Outcome::Retreat(reason(rule)), Outcome::Answer));
@@ -287,11 +300,6 @@ impl Shared {
             What::Clone3 => {
                 let outcome = self.clone3(&call, rule);
                 self.settle(call, outcome);
-            }
-            What::OwnThread(_) | What::Settings
-                if settings::priority_of(&call).is_some_and(|pid| self.is_outside(&call, pid)) =>
-            {
-                self.ask(call, rule.what);
             }
             What::OwnThread(arg) => {
                 let outcome = self.own_thread(&call, rule, arg);
@@ -399,6 +407,7 @@ impl Shared {
             | What::Exec
             | What::Uring
             | What::Ipc
+            | What::Segment
             | What::Queue
             | What::Flush
             | What::Lock => self.ask(call, rule.what),
@@ -462,11 +471,12 @@ impl Shared {
         let question = match what {
             What::ParentPid => IdentityQuestion::ParentPid,
             What::Relative => return self.signal_outside(call),
-            What::OwnThread(_) | What::Settings => return self.priority_outside(call),
+            What::OwnThread(_) | What::Settings | What::Affinity => return self.setting_outside(call),
             What::Own(_) | What::OwnSelf => return self.regroup(call),
             What::ProcessGroup | What::Session => return self.place_of(call, what),
             What::Exec => return self.execute(call),
             What::Ipc => return self.ipc(call),
+            What::Segment => return self.on_segment(call),
             What::FileSystem => return file_system::describe(call, &*self.hooks),
             What::NewWatcher => return watches::make(call, self.listener.as_fd(), &*self.hooks),
             What::ProtectionKey if !has_protection_keys(CpuImage::here()) => return Outcome::NATIVE,
@@ -527,6 +537,9 @@ impl Shared {
             What::Splice => descriptors::splice(call, name, guest, hooks),
             What::HomeSocket => self.on_home_socket(call, name, guest),
             What::Queue => self.on_queue(call, guest),
+            What::Lock if call.nr == libc::SYS_fcntl && leases::is_about_lease(call.args[1] as i32) => {
+                self.lease(call, guest)
+            }
             What::Lock => locks::lock(self, call, name, guest),
             What::Seek => self.once(call, || seeks::decide(call, guest, hooks)),
             What::Watch => self.once(call, || watches::decide(call, name, guest, hooks)),
@@ -574,7 +587,11 @@ impl Shared {
 
     /// Whether a number in the house is that of no thread of a guest.
     fn is_outside(&self, call: &Call, tid: i32) -> bool {
-        tid != 0 && !self.hooks.is_relative(tid) && !has_thread(process_of(call.tid), tid)
+        let has_it = |pid| has_thread(pid, tid);
+        tid != 0
+            && !self.hooks.is_relative(tid)
+            && !has_it(process_of(call.tid))
+            && !self.hooks.all_guests().into_iter().any(has_it)
     }
 
     fn own_thread(&self, call: &Call, rule: &Rule, arg: u8) -> Outcome {

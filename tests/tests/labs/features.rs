@@ -87,7 +87,6 @@ const POSIX_LOCKS: &str = "tests/tests/labs/posix_locks.rs";
 const HOME_SOCKETS: &str = "tests/tests/labs/home_sockets.rs";
 const IPC: &str = "tests/tests/labs/ipc.rs";
 const LOOPBACK: &str = "tests/tests/labs/loopback.rs";
-const LOCKS: &str = "checkpoint/src/inspect/locks.rs";
 const MAPPINGS: &str = "checkpoint/src/inspect/mappings.rs";
 const INVENTORY: &str = "checkpoint/src/inspect/mod.rs";
 const TRAITS: &str = "checkpoint/src/inspect/process_settings.rs";

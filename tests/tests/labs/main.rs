@@ -42,6 +42,7 @@ mod late_changes;
 mod late_children;
 mod late_pages;
 mod leaders;
+mod leases;
 mod long_stays;
 mod lookers;
 mod loopback;

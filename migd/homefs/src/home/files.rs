@@ -29,6 +29,7 @@ use crate::abi::{
 };
 use crate::appends::GOES_ON;
 use crate::digests::Version;
+use crate::leased_files;
 use crate::positions::{IS_SHARED, READS_AT, WRITES_AT};
 
 /// Smallest file that hosts are told of, bytes. A smaller one comes with a single request.
@@ -153,7 +154,7 @@ fn open_brought(call: &mut Call<'_>, node: &Node, handle: &Handle, maps: bool) {
     let is_read =
         || fcntl(&handle.file, FcntlArg::F_GETFL).is_ok_and(|it| it & libc::O_ACCMODE == libc::O_RDONLY);
     if node.kind == libc::S_IFREG && !maps && flags & fopen::DIRECT_IO == 0 && is_read() {
-        // The look for writers changes the owner and the signal of its open file, so it must not use the job's.
+        // The look for writers changes the owner of its open file, so it must not use the job's.
         let own = call
             .assume()
             .and_then(|()| call.shared.reopen(&handle.file, OFlag::O_RDONLY | OFlag::O_NONBLOCK));
@@ -193,7 +194,18 @@ pub(super) fn open(call: &mut Call<'_>, body: Request) -> Answer<Done> {
         attributes::check_access(call, &node, AccessFlags::X_OK)?;
     }
     call.assume()?;
-    let file = outwait_deputy(|| call.shared.reopen(node.fd()?, wanted(flags)))?;
+    let open = |flags| outwait_deputy(|| call.shared.reopen(node.fd()?, flags));
+    let is_repeatable = flags & (FMODE_EXEC | libc::O_NONBLOCK as u32) == 0
+        && call.connection.wire.version() >= leased_files::WITH_LEASED_FILES;
+    let file = if is_repeatable {
+        leased_files::open_soon(open, wanted(flags))?
+    } else {
+        Some(open(wanted(flags))?)
+    };
+    let Some(file) = file else {
+        call.connection.send(&crate::abi::bare_reply(call.header.unique, leased_files::IS_LEASED));
+        return Ok(Done::Unanswered);
+    };
     let cached = node.device.is_some_and(|d| d.cached) && !call.shared.is_mapped(file.as_fd());
     let handle = call
         .shared

@@ -116,6 +116,21 @@ impl HomeView {
         handle.file.try_clone().ok()
     }
 
+    /// The inode number by which hosts know a file.
+    pub fn shown_inode(&self, file: std::os::fd::BorrowedFd<'_>) -> Option<u64> {
+        self.shared.devices.find(file).ok().map(|found| found.shown_inode())
+    }
+
+    /// Has hosts ask before they open or change a file, as a lease of the kernel's needs it.
+    pub fn recall(&self, file: std::os::fd::BorrowedFd<'_>) {
+        self.shared.devices.find(file).iter().for_each(|found| self.shared.recall(found));
+    }
+
+    /// Whether a guest has a lease of the kernel's.
+    pub fn has_leased(&self) -> bool {
+        self.shared.handles.regular().iter().any(|handle| linux::file_lock::is_leased(handle.file.as_fd()))
+    }
+
     /// Opens a file only for reading that the guests have open to read it. Hosts know it by this inode number.
     pub fn file_for_reading(&self, inode: u64) -> Option<OwnedFd> {
         let handle = files::handle_of_inode(&self.shared, inode)?;

@@ -13,6 +13,7 @@ use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 use foldhash::HashMap;
 use nix::fcntl::{FcntlArg, fcntl};
 
+use super::devices::Found;
 use super::handles::{Handle, HandleKind, Kind};
 use super::nodes::Key;
 use super::{Call, HomeView, Shared, names};
@@ -42,10 +43,15 @@ impl Shared {
         mapped.entry(found.shown_inode()).or_default().push(handle);
         drop(mapped);
         // The next opens need other flags than a host would give them.
-        if let Some(node) = self.nodes.number(&Key::of(&found, 0)) {
+        self.recall(&found);
+        found.device.cached
+    }
+
+    /// Ends the delegation of a file.
+    pub(super) fn recall(&self, found: &Found) {
+        if let Some(node) = self.nodes.number(&Key::of(found, 0)) {
             self.leases.with_delegations(|all| all.recall_one(self, node));
         }
-        found.device.cached
     }
 
     /// Whether guests write the file through memory.

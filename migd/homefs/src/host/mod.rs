@@ -186,7 +186,8 @@ impl HostHooks for NoHooks {}
 pub struct InterruptReply {
     view: Weak<HostView>,
     unique: u64,
-    frame: Vec<u8>,
+    /// The kernel's notice, for home. `None`: home has given the request up already.
+    frame: Option<Vec<u8>>,
 }
 
 impl InterruptReply {
@@ -205,10 +206,13 @@ impl InterruptReply {
     /// Lets the thread out. If its request has been answered meanwhile, nothing happens.
     pub fn interrupted(self) {
         let Some(view) = self.view.upgrade() else { return };
-        if view.table().requests.contains_key(&self.unique)
-            && let Err(error) = view.wire.send(&self.frame)
-        {
-            tracing::debug!(%error, "the interruption of a waiting guest could not be sent home");
+        let is_awaited = view.table().requests.contains_key(&self.unique);
+        let end = || match &self.frame {
+            Some(frame) => view.wire.send(frame),
+            None => view.take_answer(&abi::bare_reply(self.unique, -libc::EINTR), true),
+        };
+        if is_awaited && let Err(error) = end() {
+            tracing::debug!(%error, "a waiting guest could not be interrupted");
         }
     }
 }

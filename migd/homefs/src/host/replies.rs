@@ -9,11 +9,12 @@ use nix::sys::signal::Signal;
 
 use super::answers::Question;
 use super::delegated::Moment;
-use super::{HostView, Request, Table};
+use super::{HostView, InterruptReply, Request, Table};
 use crate::abi::{self, OutHeader, Reader, fopen, op};
 use crate::automounts;
 use crate::glimpse::NOTIFY_GLIMPSE;
 use crate::home_stat::HomeStat;
+use crate::leased_files;
 
 impl HostView {
     /// Repeats a LOOKUP that has met an automount with this path.
@@ -125,6 +126,14 @@ impl HostView {
         }
         if header.error == automounts::IS_TRIGGER {
             return self.ask_for_trigger(header.unique, body.to_vec());
+        }
+        if header.error == leased_files::IS_LEASED {
+            let tid = self.table().requests.get(&header.unique).map(|request| request.tid);
+            let reply = InterruptReply { view: self.weak.clone(), unique: header.unique, frame: None };
+            if let Some(tid) = tid {
+                self.hooks.interrupted(tid, reply);
+            }
+            return Ok(());
         }
         let has = |mark: u64| header.unique & mark != 0;
         let (leased, with_file, is_whole) = (has(abi::LEASED), has(abi::WITH_FILE), has(abi::WHOLE));

@@ -583,7 +583,7 @@ impl HostView {
             }
             return;
         };
-        let reply = InterruptReply { view: self.weak.clone(), unique, frame: frame.to_vec() };
+        let reply = InterruptReply { view: self.weak.clone(), unique, frame: Some(frame.to_vec()) };
         // The hook may start a thread.
         self.attention.call_back();
         self.hooks.interrupted(tid, reply);

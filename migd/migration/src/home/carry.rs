@@ -265,7 +265,7 @@ fn carry_mapped(
                 }
                 let path = view.add_mapped(opened).map_err(MoveError::failed)?;
                 let path = path.into_os_string().into_vec();
-                segment.inspect(|&id| home.segments.note_handle(id, &path));
+                segment.inspect(|&id| home.segments.note_handle(id, &path, writes));
                 known.insert(key, path.clone());
                 path
             }

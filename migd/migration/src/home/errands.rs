@@ -3,11 +3,12 @@
 use super::{Away, Home, Place};
 use crate::messages::session::Reply;
 use crate::preflight::process_group;
-use crate::syscalls::{AT_HOME_ONLY, Errand, NO_DEPUTY};
+use crate::syscalls::{AT_HOME_ONLY, Errand, LeaseCall, NO_DEPUTY};
 use crate::terminal;
 use checkpoint::deputy::Deputy;
 use checkpoint::inspect::tree;
 use checkpoint::tracee::{TraceeError, goes_on};
+use linux::file_lock;
 use nix::errno::Errno;
 use std::os::fd::AsFd;
 
@@ -51,10 +52,35 @@ impl Home {
                 let mut bytes = std::mem::take(&mut call.bytes);
                 bytes.resize(buffer.reads.max(buffer.writes), 0);
                 let Reply { result, .. } = away.have_done(owner, |deputy| {
-                    deputy.call_with(call.nr, call.args, buffer.argument, &mut bytes)
+                    deputy.call_with(call.nr, call.args, buffer.argument.as_slice(), &mut bytes)
                 })?;
                 bytes.truncate(call.written(buffer, result));
                 Ok(Reply { result, bytes })
+            }
+            Errand::Setting(ref call) => {
+                let (addresses, mut bytes) = (call.addresses().ok_or(Errno::ENOSYS)?, call.bytes.clone());
+                let Reply { result, .. } = away.have_done(owner, |deputy| {
+                    deputy.call_with(call.nr, call.args, &addresses, &mut bytes)
+                })?;
+                Ok(Reply { result, bytes })
+            }
+            // A job that starts again from a checkpoint would lack the lease.
+            Errand::Lease(call) if !call.is_for_deputy() || self.checkpoints.are_planned() => {
+                Err(AT_HOME_ONLY)
+            }
+            Errand::Lease(LeaseCall { handle, fd, command, value }) => {
+                let view =
+                    self.view.as_ref().filter(|view| view.shared_with_deputy(handle)).ok_or(Errno::EBADF)?;
+                let file = view.handle_file(handle).ok_or(Errno::EBADF)?;
+                away.member(owner).ok_or(NO_DEPUTY)?;
+                if let Err(refusal) = away.pass(owner, (fd, handle, file.as_fd())) {
+                    return Ok(refusal);
+                }
+                view.recall(file.as_fd());
+                let arguments = [fd, command, value].map(|argument| argument as u64);
+                file_lock::without_trials(|| {
+                    away.have_done(owner, |deputy| deputy.call(libc::SYS_fcntl, arguments))
+                })
             }
             Errand::Foreground { handle, group, request, caller } => {
                 let file =

@@ -1,9 +1,11 @@
 //! Locks files of home's for guests ([`LockRequest`]).
 
-use super::{Away, Member};
+use super::{Away, Home, Member, MoveError};
 use crate::messages::session::Reply;
 use crate::syscalls::LockRequest;
+use api::Blocker;
 use checkpoint::deputy::{Deputy, pass_directly};
+use checkpoint::image::{LockKind, ProcessImage};
 use checkpoint::tracee::{TraceeError, goes_on};
 use linux::file_lock;
 use nix::errno::Errno;
@@ -47,6 +49,18 @@ fn failed(owner: i32, error: impl std::fmt::Display) -> Reply {
     Reply::refused(Errno::ENOLCK)
 }
 
+impl Home {
+    /// Keeps a job with checkpoints at home while it has a lease, which a checkpoint from away would lack.
+    pub(super) fn check_leases(&self, images: &[ProcessImage]) -> Result<(), MoveError> {
+        let mut locks = images.iter().flat_map(|image| &image.files.files).flat_map(|file| &file.locks);
+        if self.checkpoints.are_planned() && locks.any(|lock| lock.kind == LockKind::Lease) {
+            let what = "a lease, which a job with checkpoints cannot have away".into();
+            return Err(MoveError::Blocked(vec![Blocker { kind: "lock".into(), what }]));
+        }
+        Ok(())
+    }
+}
+
 impl Away {
     /// Ends the locks that a deputy has taken through these descriptors, which lead to one file.
     pub(super) fn unlock(&mut self, owner: i32, fds: &[i32]) -> Result<Reply, Errno> {
@@ -60,6 +74,42 @@ impl Away {
             }
         }
         Ok(Reply::number(0))
+    }
+
+    /// Gives a deputy a file under its guest's descriptor, unless it has that. Returns the deputy's place among the members.
+    pub(super) fn pass(
+        &mut self,
+        owner: i32,
+        (fd, handle, file): (i32, u64, BorrowedFd<'_>),
+    ) -> Result<usize, Reply> {
+        let Some(at) = self.members.iter().position(|member| member.deputy.pid() == owner) else {
+            return Err(Reply::refused(Errno::ESRCH));
+        };
+        if self.members[at].carried.fds.get(&fd) != Some(&handle) {
+            if self.members[at].stopping.is_some() {
+                return Err(later());
+            }
+            let mut passed = Ok(());
+            let member = self.members.remove(at).with_deputy(|deputy, _| {
+                let (mut tracee, caught) = deputy.freeze()?;
+                passed = pass_directly(&mut tracee, (fd, file, false));
+                Deputy::park_prefilled(tracee, caught)
+            });
+            let member: Result<Member, TraceeError> = member;
+            match member {
+                Ok(member) => self.members.insert(at, member),
+                Err(error) => {
+                    self.host.kill_guest(Some(owner));
+                    return Err(failed(owner, error));
+                }
+            }
+            if let Err(error) = passed {
+                return Err(failed(owner, error));
+            }
+            self.members[at].carried.fds.insert(fd, handle);
+            self.members[at].carried.locked.remove(&fd);
+        }
+        Ok(at)
     }
 
     /// Has a deputy set, clear or look for a lock of its own. The file is given by the guest's descriptor, its handle, and
@@ -79,33 +129,10 @@ impl Away {
         if ![libc::F_SETLK, libc::F_GETLK].contains(&command) {
             return refused(libc::EINVAL);
         }
-        let Some(at) = self.members.iter().position(|member| member.deputy.pid() == owner) else {
-            return refused(libc::ESRCH);
+        let at = match self.pass(owner, (fd, handle, file)) {
+            Ok(at) => at,
+            Err(refusal) => return refusal,
         };
-        if self.members[at].carried.fds.get(&fd) != Some(&handle) {
-            if self.members[at].stopping.is_some() {
-                return later();
-            }
-            let mut passed = Ok(());
-            let member = self.members.remove(at).with_deputy(|deputy, _| {
-                let (mut tracee, caught) = deputy.freeze()?;
-                passed = pass_directly(&mut tracee, (fd, file, false));
-                Deputy::park_prefilled(tracee, caught)
-            });
-            let member: Result<Member, TraceeError> = member;
-            match member {
-                Ok(member) => self.members.insert(at, member),
-                Err(error) => {
-                    self.host.kill_guest(Some(owner));
-                    return failed(owner, error);
-                }
-            }
-            if let Err(error) = passed {
-                return failed(owner, error);
-            }
-            self.members[at].carried.fds.insert(fd, handle);
-            self.members[at].carried.locked.remove(&fd);
-        }
         let member = &mut self.members[at];
         if member.deputy.is_stopped() {
             return later();

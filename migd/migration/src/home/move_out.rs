@@ -577,6 +577,7 @@ impl SourceNode for FromHome<'_> {
     }
 
     fn name_files(&mut self, images: &mut [ProcessImage], objects: &mut [Object]) -> Result<(), MoveError> {
+        self.home.check_leases(images)?;
         self.home.hold_segments(images)?;
         *self.carried = self.home.carry_out(images, objects, self.ahead)?;
         self.home.segments.bar()?;

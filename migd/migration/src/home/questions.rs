@@ -124,6 +124,7 @@ impl Home {
             Question::Seek(seek) => {
                 Reply::number(view.seek(seek.handle, seek.position, seek.offset, seek.whence)?)
             }
+            Question::Segments => self.segments.list(&view)?,
             Question::MayMap(handle) => Reply::number(self.may_map(handle)),
             Question::PipeSize { handle, wanted, person } => {
                 let file = file(handle)?;

@@ -1,21 +1,25 @@
 //! Holds the System V segments of a subtree that is away ([`checkpoint::deputy::segments`]). A host takes them for mapped files.
 
 use super::{Home, MoveError};
+use crate::messages::session::Reply;
+use crate::syscalls;
 use api::Blocker;
 use checkpoint::deputy::segments::{Held, id_of};
-use checkpoint::image::{Backing, ProcessImage, Vma};
+use checkpoint::image::{Backing, ProcessImage, Vma, codec};
 use checkpoint::tracee::Tracee;
 use homefs::HomeView;
+use nix::errno::Errno;
 use nix::sys::stat::fstat;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::os::fd::AsFd;
 
 struct Segment {
     held: Held,
     /// The number of mappings with which the subtree has left.
     mappings: usize,
-    /// The paths of the handles by which guests map it.
-    paths: Vec<Vec<u8>>,
+    /// The paths of the handles by which guests map it, and whether each is writable.
+    paths: Vec<(Vec<u8>, bool)>,
 }
 
 /// The segments by their numbers. Dropping them lifts their bars.
@@ -28,8 +32,20 @@ impl Segments {
     }
 
     /// Notes the path of a handle that was made for a segment.
-    pub fn note_handle(&self, id: i32, path: &[u8]) {
-        self.0.borrow_mut().entry(id).and_modify(|segment| segment.paths.push(path.into()));
+    pub fn note_handle(&self, id: i32, path: &[u8], writes: bool) {
+        self.0.borrow_mut().entry(id).and_modify(|segment| segment.paths.push((path.into(), writes)));
+    }
+
+    /// Answers a host's question for the segments.
+    pub fn list(&self, view: &HomeView) -> Result<Reply, Errno> {
+        let describe = |(&id, segment): (&i32, &Segment)| {
+            let open = segment.paths.iter().filter_map(|path| Some((view.file_at(&path.0)?, path.clone())));
+            let (file, path) = open.max_by_key(|(_, (_, writes))| *writes)?;
+            let (length, inode) = (fstat(&file).ok()?.st_size as u64, view.shown_inode(file.as_fd())?);
+            Some(syscalls::Segment { id, length, inode, path })
+        };
+        let all: Vec<_> = self.0.borrow().iter().filter_map(describe).collect();
+        Ok(Reply { result: 0, bytes: codec::encode(&all).map_err(|_| Errno::EIO)? })
     }
 
     /// Bars the segments when their handles are made.
@@ -54,7 +70,7 @@ impl Segments {
     pub fn release_unused(&self, view: &HomeView) {
         self.0
             .borrow_mut()
-            .retain(|_, segment| segment.paths.iter().any(|path| view.file_at(path).is_some()));
+            .retain(|_, segment| segment.paths.iter().any(|(path, _)| view.file_at(path).is_some()));
     }
 
     /// Attaches the segments in a deputy that has its guest's mappings.

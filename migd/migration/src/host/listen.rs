@@ -57,7 +57,10 @@ impl Host {
                         return Err(NoStep::HomeLost(why));
                     }
                     // A process that needs its deputy asks again.
-                    Event::WantsDeputies | Event::Continues | Event::WantsBoard { .. } => {}
+                    Event::WantsDeputies
+                    | Event::Continues
+                    | Event::WantsBoard { .. }
+                    | Event::Segment(_) => {}
                     Event::Message(signal @ ToHost::Kill { .. }) => self.take_signal(signal),
                     Event::Message(ToHost::AskStops(number)) => self.ask_stops(number),
                     Event::Message(ToHost::HaveDeputies { pids }) => self.new_deputies.extend(pids),

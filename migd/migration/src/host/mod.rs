@@ -112,6 +112,8 @@ enum Event {
     WantsDeputies,
     /// A guest is about to send others SIGCONT.
     Continues,
+    /// A thread waits in this call.
+    Segment(crate::syscalls::SegmentCall),
     /// A thread calls stat(2) often, and these calls end at this address.
     WantsBoard {
         tid: i32,
@@ -372,6 +374,7 @@ impl Host {
                 self.tell_appearances();
             }
             Event::Continues => self.continued = Some(Instant::now()),
+            Event::Segment(wanted) => self.make_segment_call(&wanted),
             Event::WantsBoard { tid, behind } => self.give_board(tid, behind),
             Event::Pulled(pulled) => self.pulled = Some(pulled),
             Event::Lost(why) => return self.home_lost(&why),
@@ -606,6 +609,25 @@ impl Host {
         self.wiring.frozen_alone.store(0, Ordering::Release);
         checkpoint::tracee::let_late_go();
         done
+    }
+
+    /// Whether no move, checkpoint or pause is in the way of [`Self::act_in`].
+    fn may_act(&self) -> bool {
+        !(self.wiring.leaving.load(Ordering::Acquire)
+            || self.wiring.lacks_memory.load(Ordering::Acquire)
+            || self.is_checkpointing
+            || !self.pause.is_empty())
+    }
+
+    /// Makes a shmat(2) or shmdt(2). If that is not possible now, the supervisor asks again.
+    fn make_segment_call(&self, wanted: &crate::syscalls::SegmentCall) {
+        if self.may_act() && wanted.waits() {
+            match self.act_in(linux::proc::process_of(wanted.call.tid), |tracee| wanted.make(tracee)) {
+                Ok(true) | Err(TraceeError::Died { .. }) => {}
+                // A lost link is reported by the link itself.
+                _ => _ = self.wiring.tell(&ToHome::Retreat { reason: "shmat or shmdt".into() }),
+            }
+        }
     }
 
     /// Stops tracking what the guests write: nobody needs to know it any more.

@@ -366,6 +366,10 @@ impl SupervisorHooks for Hooks {
         self.wiring.link.get().map_or(OLDEST, |link| link.version())
     }
 
+    fn make_in_freeze(&self, call: crate::syscalls::SegmentCall) {
+        self.wiring.sender.push(super::Event::Segment(call));
+    }
+
     fn wants_deputies(&self) {
         self.wiring.sender.push(super::Event::WantsDeputies);
     }

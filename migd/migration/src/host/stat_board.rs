@@ -4,7 +4,6 @@
 use super::Host;
 use checkpoint::tracee::{TraceeError, stat_board};
 use linux::proc::status::Status;
-use std::sync::atomic::Ordering;
 
 /// Most looks for children that were born with the board while their parents lost it.
 const MOST_LOOKS: usize = 20;
@@ -13,12 +12,8 @@ impl Host {
     /// Gives the board to the process of a thread, whose calls end at the address `behind`.
     pub(super) fn give_board(&mut self, tid: i32, behind: u64) {
         let wiring = &self.wiring;
-        let is_busy = wiring.leaving.load(Ordering::Acquire)
-            || wiring.lacks_memory.load(Ordering::Acquire)
-            || self.is_checkpointing
-            || !self.pause.is_empty();
         let pid = Status::read(tid).ok().and_then(|status| status.decimal("Tgid"));
-        let (false, Some(pid), Some(view)) = (is_busy, pid, wiring.view.get()) else { return };
+        let (true, Some(pid), Some(view)) = (self.may_act(), pid, wiring.view.get()) else { return };
         // The board would take room that the program may need.
         let is_limited =
             linux::rlimit::get(tid, libc::RLIMIT_AS).is_ok_and(|limit| limit.0 != libc::RLIM_INFINITY);

@@ -27,7 +27,9 @@ use std::collections::BTreeSet;
 
 /// Version of these messages. Two shepherds speak the newest that both know ([`crate::transport::link::Link::version`]).
 /// So a new version adds messages at the ends of the lists, and changes none.
-pub const VERSION: u32 = 53;
+pub const VERSION: u32 = 54;
+/// The first version that has [`Errand::Setting`], [`Errand::Lease`] and [`Question::Segments`].
+const WITH_LEASES: u32 = 54;
 /// The first version in which sockets to other machines and programs stay at home, and that has [`Question::NewSocket`].
 pub const WITH_CLIENTS: u32 = 52;
 /// The first version in which TCP sockets stay at home.
@@ -615,6 +617,8 @@ pub enum Question {
     Seek(crate::syscalls::Seek),
     /// Makes a socket that takes the place of a guest's own. The answer has the path of the new handle.
     NewSocket(crate::syscalls::NewSocket),
+    /// The System V segments that guests have attached. The answer has a list of [`crate::syscalls::Segment`].
+    Segments,
 }
 
 impl Question {
@@ -622,6 +626,9 @@ impl Question {
     pub fn first_version(&self) -> u32 {
         match self {
             Question::Socket { request, .. } => request.first_version(),
+            Question::Segments | Question::Errand { errand: Errand::Setting(_) | Errand::Lease(_), .. } => {
+                WITH_LEASES
+            }
             Question::NewSocket(_) => WITH_CLIENTS,
             Question::MakesPolledUring(_) => 37,
             Question::Widen { .. } | Question::Narrow { .. } => 32,

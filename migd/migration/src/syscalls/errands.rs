@@ -40,8 +40,12 @@ pub enum Errand {
         /// Group and session at home of a caller that was born away.
         caller: Option<(i32, i32)>,
     },
-    /// A call on a semaphore set or message queue.
+    /// A call on a semaphore set, message queue or segment.
     Ipc(super::IpcCall),
+    /// A call about the limits or the scheduling of a process outside of the job.
+    Setting(super::SettingCall),
+    /// A call about the lease of a file.
+    Lease(super::LeaseCall),
 }
 
 /// The PID in the house of a thread's process.
@@ -64,24 +68,39 @@ fn plain(call: &Call) -> Errand {
 
 impl Shared {
     /// Has the caller's deputy run an errand, once. `finish` makes the call's answer of home's; `None`: home is asked again.
-    fn run(&self, call: &Call, errand: &Errand, finish: impl Fn(i64) -> Option<Answer>) -> Outcome {
+    pub(super) fn run(
+        &self,
+        call: &Call,
+        errand: &Errand,
+        finish: impl Fn(i64) -> Option<Answer>,
+    ) -> Outcome {
+        self.run_for_reply(call, errand, &|reply| finish(reply.result))
+    }
+
+    /// Like [`Self::run`], for an errand that brings bytes.
+    pub(super) fn run_for_reply(
+        &self,
+        call: &Call,
+        errand: &Errand,
+        finish: &dyn Fn(&Reply) -> Option<Answer>,
+    ) -> Outcome {
         let (owner, begun, mut pause) = (inside(call.tid), Instant::now(), FIRST_PAUSE);
         loop {
             let Some(pinned) = self.pin(call) else { return Outcome::Nothing };
-            let result = match self.hooks.ask(Question::Errand { owner, errand: errand.clone() }) {
-                Ok(reply) => reply.result,
+            let reply = match self.hooks.ask(Question::Errand { owner, errand: errand.clone() }) {
+                Ok(reply) => reply,
                 Err(error) if error.kind() == io::ErrorKind::Unsupported => return retreat(call),
                 Err(_) => return Outcome::Again,
             };
-            if result == crate::terminal::IN_BACKGROUND {
+            if reply.result == crate::terminal::IN_BACKGROUND {
                 return Outcome::Again;
             }
-            if let Some(answer) = finish(result) {
+            if let Some(answer) = finish(&reply) {
                 pinned.answer(answer);
                 return Outcome::Answered;
             }
             drop(pinned);
-            match errno_of(result) {
+            match errno_of(reply.result) {
                 NO_DEPUTY | Errno::ESRCH | Errno::EPERM if begun.elapsed() < DEPUTY_LIMIT => {
                     self.hooks.wants_deputies()
                 }
@@ -149,9 +168,17 @@ impl Shared {
         Outcome::NATIVE
     }
 
-    /// Decides about the priority of one process that is no guest.
-    pub(super) fn priority_outside(&self, call: &Call) -> Outcome {
-        self.run(call, &plain(call), answer_of)
+    /// Decides about a limit, the priority or the scheduling of one process that is no guest.
+    pub(super) fn setting_outside(&self, call: &Call) -> Outcome {
+        if super::settings::priority_of(call).is_some() {
+            return self.run(call, &plain(call), answer_of);
+        }
+        // Home's kernel knows best which error a wrong address or length is.
+        let Some(wanted) = super::SettingCall::of(call) else { return retreat(call) };
+        self.run_for_reply(call, &Errand::Setting(wanted.clone()), &|reply| match answer_of(reply.result)? {
+            Answer::Value(_) if wanted.fill(call.tid, reply).is_err() => Some(Answer::Error(Errno::EFAULT)),
+            answer => Some(answer),
+        })
     }
 
     /// Decides about setpgid(2) or setsid(2) of a process for itself, if it has come from home. Its deputy makes the call
@@ -195,10 +222,10 @@ impl Shared {
 }
 
 /// The answer for a result of home's; `None` if the deputy has made no call.
-fn answer_of(result: i64) -> Option<Answer> {
+pub(super) fn answer_of(result: i64) -> Option<Answer> {
     match errno_of(result) {
         _ if result >= 0 => Some(Answer::Value(result)),
-        NO_DEPUTY | AT_HOME_ONLY | Errno::EINTR => None,
+        NO_DEPUTY | AT_HOME_ONLY | Errno::EINTR | Errno::ENOSYS => None,
         errno => Some(Answer::Error(errno)),
     }
 }

@@ -77,6 +77,8 @@ pub trait SupervisorHooks: Send + Sync {
     fn all_guests(&self) -> Vec<i32> {
         Vec::new()
     }
+    /// Has a call made by its frozen thread, unless the guests are busy with a move or a checkpoint.
+    fn make_in_freeze(&self, _call: super::SegmentCall) {}
     /// Home is to make deputies for all processes that were born here.
     fn wants_deputies(&self) {}
     /// Whether this is the PID of a guest of the same house: calls that concern such a guest are made here.

@@ -1,4 +1,4 @@
-//! Semaphores and message queues of System V (sysvipc(7)).
+//! Semaphores, message queues and segments of System V (sysvipc(7)).
 //!
 //! Any process may use such an object by its number, so the objects stay at home, and the caller's deputy makes each call.
 //! The kernel there notes the right PID, and undoes `SEM_UNDO` when the process ends, wherever that is.
@@ -66,8 +66,8 @@ impl IpcCall {
         let written = |at, writes| Buffer { argument: Some(at), reads: 0, writes };
         let (length, values) = (self.args[2] as usize, 2 * usize::from(self.count));
         let buffer = match (self.nr, self.command()) {
-            (libc::SYS_semget | libc::SYS_msgget, _)
-            | (libc::SYS_msgctl | libc::SYS_semctl, IPC_RMID)
+            (libc::SYS_semget | libc::SYS_msgget | libc::SYS_shmget, _)
+            | (libc::SYS_msgctl | libc::SYS_semctl | libc::SYS_shmctl, IPC_RMID)
             | (
                 libc::SYS_semctl,
                 libc::GETVAL | libc::SETVAL | libc::GETPID | libc::GETNCNT | libc::GETZCNT,
@@ -77,6 +77,7 @@ impl IpcCall {
             (libc::SYS_msgrcv, _) => written(1, length.checked_add(TYPE)?),
             (libc::SYS_msgctl, IPC_SET) => read(2, size_of::<libc::msqid_ds>()),
             (libc::SYS_msgctl, IPC_STAT) => written(2, size_of::<libc::msqid_ds>()),
+            (libc::SYS_shmctl, IPC_STAT) => written(2, size_of::<libc::shmid_ds>()),
             (libc::SYS_semctl, IPC_SET) => read(3, size_of::<libc::semid_ds>()),
             (libc::SYS_semctl, IPC_STAT) => written(3, size_of::<libc::semid_ds>()),
             (libc::SYS_semctl, libc::SETALL) => read(3, values),
@@ -109,7 +110,7 @@ impl IpcCall {
         }
     }
 
-    /// The command of semctl(2) or msgctl(2).
+    /// The command of semctl(2), msgctl(2) or shmctl(2).
     fn command(&self) -> i32 {
         self.args[if self.nr == libc::SYS_semctl { 2 } else { 1 }] as i32
     }
@@ -223,9 +224,13 @@ impl Shared {
         if memory::read(tid, address, &mut wanted.bytes).is_err() {
             return refused(Errno::EFAULT);
         }
-        let reply = self.ask_deputy(owner, wanted.clone())?;
+        let mut reply = self.ask_deputy(owner, wanted.clone())?;
         if reply.bytes.len() != wanted.written(buffer, reply.result) {
             return refused(Errno::EIO);
+        }
+        let tells_of_segment = wanted.nr == libc::SYS_shmctl && !reply.bytes.is_empty();
+        if tells_of_segment && !self.count_attachments(wanted.args[0] as i32, &mut reply.bytes)? {
+            return refused(AT_HOME_ONLY);
         }
         memory::write(tid, address, &reply.bytes).map_or(refused(Errno::EFAULT), |()| Ok(reply.result))
     }

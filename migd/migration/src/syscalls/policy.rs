@@ -103,7 +103,7 @@ pub enum What {
     /// clone3(2): native for a thread, else like [`What::Fork`].
     Clone3,
     /// Native if the argument is a thread of the job (and, for [`When::UnlessOwnProcess`], names a thread at all).
-    /// Priorities of others are [`super::errands`]; the rest is [`What::Retreat`].
+    /// Settings of others are [`super::errands`]; the rest is [`What::Retreat`].
     OwnThread(u8),
     /// Native if the first argument is a process of the same subtree, or a group that was made here, else
     /// see [`super::errands`].
@@ -116,8 +116,10 @@ pub enum What {
     Uring,
     /// prctl(2): native if a process that was born here asks for a signal at its parent's end, else [`What::Retreat`].
     Control,
-    /// A call on a semaphore set or message queue: see [`super::ipc`].
+    /// A call on a semaphore set, message queue or segment: see [`super::ipc`].
     Ipc,
+    /// shmat(2) or shmdt(2): see [`super::segments`].
+    Segment,
     /// A call on a POSIX message queue: see [`super::queues`].
     Queue,
     /// sync(2) or syncfs(2): see [`super::file_system::flush`].
@@ -200,9 +202,9 @@ pub struct Rule {
 }
 
 /// Commands of fcntl(2) for record and open-file-description locks, owners and signals of a file, leases and
-/// notices, sizes of pipes, seals: 5 to 8 GETLK, SETLK, SETLKW, SETOWN; 10 SETSIG; 15 SETOWN_EX; 36 to 38 OFD
+/// notices, sizes of pipes, seals: 5 to 8 GETLK, SETLK, SETLKW, SETOWN; 10, 11 SETSIG, GETSIG; 15 SETOWN_EX; 36 to 38 OFD
 /// locks; 1024 to 1026 SETLEASE, GETLEASE, NOTIFY; 1031, 1032 SETPIPE_SZ, GETPIPE_SZ; 1033 ADD_SEALS.
-pub const FCNTL: &[u32] = &[5, 6, 7, 8, 10, 15, 36, 37, 38, 1024, 1025, 1026, 1031, 1032, 1033];
+pub const FCNTL: &[u32] = &[5, 6, 7, 8, 10, 11, 15, 36, 37, 38, 1024, 1025, 1026, 1031, 1032, 1033];
 /// Options of prctl(2) that change identity, rights or what a restore in the deputy does not carry:
 /// PDEATHSIG, DUMPABLE, KEEPCAPS, SECCOMP, CAPBSET_DROP, TSC, SECUREBITS, MM, CHILD_SUBREAPER, NO_NEW_PRIVS,
 /// CAP_AMBIENT, SPECULATION, IO_FLUSHER, SYSCALL_USER_DISPATCH, SCHED_CORE, MDWE, PTRACER.
@@ -319,9 +321,9 @@ pub const RULES: &[Rule] = rules! {
     "lseek" libc::SYS_lseek, When::SharedPosition, What::Seek;
     "mmap" libc::SYS_mmap, SharedWritable, Map;
     "ioctl" libc::SYS_ioctl, DeviceRequest, Ioctl;
-    "shmget" libc::SYS_shmget, Always, Retreat;
-    "shmat" libc::SYS_shmat, Always, Retreat;
-    "shmctl" libc::SYS_shmctl, Always, Retreat;
+    "shmget" libc::SYS_shmget, Always, Ipc;
+    "shmat" libc::SYS_shmat, Always, What::Segment;
+    "shmctl" libc::SYS_shmctl, Always, Ipc;
     "sendfile" libc::SYS_sendfile, Always, CopyBytes;
     "socket" libc::SYS_socket, UnlessIs(0, libc::AF_UNIX as u32), Network;
     "connect" libc::SYS_connect, Always, Network;
@@ -346,7 +348,7 @@ pub const RULES: &[Rule] = rules! {
     "semget" libc::SYS_semget, Always, Ipc;
     "semop" libc::SYS_semop, Always, Ipc;
     "semctl" libc::SYS_semctl, Always, Ipc;
-    "shmdt" libc::SYS_shmdt, Always, Retreat;
+    "shmdt" libc::SYS_shmdt, Always, What::Segment;
     "msgget" libc::SYS_msgget, Always, Ipc;
     "msgsnd" libc::SYS_msgsnd, Always, Ipc;
     "msgrcv" libc::SYS_msgrcv, Always, Ipc;

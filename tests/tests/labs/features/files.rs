@@ -2,9 +2,8 @@
 
 use super::{
     AIO, CHANGED_FILES, DUMPED_AIO, Feature, GONE_PROGRAMS, GUEST_VIEW, IN_SUBMISSION, INSTALLED, Instead,
-    JOBS, LOCKS, MACHINE_FILES, MAPPINGS, MOVED_TREES, MOVED_URINGS, NAMELESS, OBJECTS, OPEN_FILES,
-    OTHER_URINGS, POSIX_LOCKS, PROC_FILES, PROGRAMS, Refused, Same, TREES, URINGS, VICTIMS, WALKERS,
-    WATCHING, Yes,
+    JOBS, MACHINE_FILES, MAPPINGS, MOVED_TREES, MOVED_URINGS, NAMELESS, OBJECTS, OPEN_FILES, OTHER_URINGS,
+    POSIX_LOCKS, PROC_FILES, PROGRAMS, Refused, Same, TREES, URINGS, VICTIMS, WALKERS, WATCHING, Yes,
 };
 
 pub const FEATURES: &[Feature] = &[
@@ -104,8 +103,8 @@ pub const FEATURES: &[Feature] = &[
     (
         "leases",
         Yes(OPEN_FILES, "locks_and_leases"),
-        Refused(LOCKS, "which cannot be held for it at home"),
-        "",
+        Yes("tests/tests/labs/leases.rs", "a_read_lease_lasts_through_moves_and_holds_writers_up"),
+        "migrate: refused with a write lease, or with `-A`",
     ),
     (
         "O_PATH descriptors",

@@ -237,11 +237,11 @@ impl Home {
         if host.link.version() == OLDEST {
             return Err(format!("the migd of node {}, where it runs, is too old for checkpoints", host.name));
         }
-        if !self.segments.is_empty() {
+        let has_leased = || self.view.as_ref().is_some_and(|view| view.has_leased());
+        if !self.segments.is_empty() || has_leased() {
+            let what = if self.segments.is_empty() { "lease" } else { "System V shared memory" };
             let pid = self.args.pid;
-            return Err(format!(
-                "its System V shared memory is saved only at home: run `migrate {pid} home` first"
-            ));
+            return Err(format!("its {what} is saved only at home: run `migrate {pid} home` first"));
         }
         let epoch = self.next_epoch();
         let marking = self.checkpoints.marking(epoch, &shelf, first);
