@@ -61,6 +61,7 @@ pub use home::{
     HandleHold, HandleKind, HomeView, OF_NODE, StandIns, directory_path, handle_at, inode_path,
     keep_trails_in, named_path, removed_path, socket_root, token_path,
 };
+pub use home_stat::INODE_BITS;
 pub use host::{Hold, HostHooks, HostView, InterruptReply, device_of};
 pub use linux::fuse_device::handle_of;
 pub use same_file::{is_another_directory, is_another_file};

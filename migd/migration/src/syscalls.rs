@@ -66,6 +66,7 @@ mod watches;
 mod wide_locks;
 
 pub use errands::{AT_HOME_ONLY, Errand, NO_DEPUTY};
+pub use file_system::IS_UNIFORM;
 pub use freezing::{admit_trackers, freeze, is_told, pause};
 pub use home_sockets::{NewSocket, Received, Sent, SocketRequest, Waited};
 pub use hooks::SupervisorHooks;
@@ -391,6 +392,10 @@ impl Shared {
                 self.settle(call, Outcome::NATIVE)
             }
             What::FileSystem if file_system::names_nothing(&call) => self.settle(call, Outcome::NATIVE),
+            What::FileSystem => match file_system::describe_again(&call) {
+                Some(outcome) => self.settle(call, outcome),
+                None => self.ask(call, rule.what),
+            },
             What::Lock if locks::make_if_covered(self, &call) => {}
             What::Map
             | What::CopyBytes
@@ -403,7 +408,6 @@ impl Shared {
             | What::Session
             | What::Network
             | What::Watch
-            | What::FileSystem
             | What::Exec
             | What::Uring
             | What::Ipc
