@@ -340,6 +340,8 @@ pub fn run(meeting: &Meeting) {
     is_due("a timer with an overrun", libc::CLOCK_MONOTONIC, overran_due, || left(overran));
     is_due("a timer with an overrun by day", libc::CLOCK_REALTIME, by_day_due, || left(overran_by_day));
     same("signals taken already", (take(told, 0), take(by_day, 0)), (None, None));
+    // Missed expirations count from the last move on.
+    std::thread::sleep(std::time::Duration::from_nanos(OFTEN as u64));
     let (first, second) = (take(waits, 0), take(waits, 0));
     if first.is_none_or(|overrun| overrun < 1) || second.is_some() {
         fail(&format!("what was pending of a timer has overruns {first:?}, {second:?}"));
@@ -363,8 +365,8 @@ pub fn run(meeting: &Meeting) {
     }
     worker.check();
     let (virtual_left, prof_left) = (itimer(libc::ITIMER_VIRTUAL), itimer(libc::ITIMER_PROF));
-    // The kernel adds a tick to timers of CPU time.
-    let fits = |left: i64| (80_000_000..=100_020_000).contains(&left);
+    // The kernel adds a tick to timers of CPU time, and a move must not add another.
+    let fits = |left: i64| (80_000_000..=100_010_000).contains(&left);
     if !fits(virtual_left.0) || !fits(prof_left.0) || (virtual_left.1, prof_left.1) != (0, 3_000_000) {
         fail(&format!("interval timers have {virtual_left:?} and {prof_left:?} left"));
     }

@@ -5,6 +5,7 @@
 //!
 //! A POSIX timer with an interval whose signal was not taken yet, or that had an overrun, is set to its first
 //! expiration (timer_create(2) allows that). The kernel itself then sends the signal, and counts the missed ones.
+//! No call tells how many were missed behind a signal that is still pending, so that count begins anew.
 
 use super::RestoreError;
 use crate::image::{FileKind, PosixTimer, ProcessImage};
@@ -15,6 +16,7 @@ use linux::proc::status::Status;
 use linux::sorting::Sorting;
 use linux::timerfd::{PR_TIMER_CREATE_RESTORE_IDS, TFD_IOC_SET_TICKS};
 use nix::errno::Errno;
+use nix::time::ClockId;
 use std::collections::BTreeSet;
 
 /// Timers that are made and deleted in one go, to reach an id on older kernels.
@@ -40,7 +42,7 @@ pub fn set(
         let value = match which == libc::ITIMER_REAL as u64 {
             true => left_of_interval_timer(interval, value, has_alarm(image)),
             // A timer of CPU time keeps its interval when it is stopped (`set_cpu_itimer`, kernel/time/itimer.c).
-            false => ((interval, value) != (0, 0)).then_some(value),
+            false => ((interval, value) != (0, 0)).then(|| without_tick(value)),
         };
         let Some(value) = value else { continue };
         let words = [interval / 1_000_000, interval % 1_000_000, value / 1_000_000, value % 1_000_000];
@@ -92,19 +94,26 @@ fn stand_in(timer: &PosixTimer, image: &ProcessImage) -> Option<PosixTimer> {
     })
 }
 
-/// The value to which an `ITIMER_REAL` is set, ns. `None`: the timer is not set. `is_told`: its signal is pending.
+/// The value to which an `ITIMER_REAL` is set, µs. `None`: the timer is not set. `is_told`: its signal is pending.
 ///
 /// One that has gone off stands still until its signal is taken, and has nothing left until then
 /// (`it_real_fn` and `dequeue_signal`, kernel/signal.c). A timer that is not set has no interval either. While the
 /// signal is pending, another one would not be seen.
-fn left_of_interval_timer(interval_ns: u64, value_ns: u64, is_told: bool) -> Option<u64> {
-    match (interval_ns, value_ns) {
+fn left_of_interval_timer(interval_us: u64, value_us: u64, is_told: bool) -> Option<u64> {
+    match (interval_us, value_us) {
         (0, 0) => None,
-        (1.., _) if is_told => Some(interval_ns),
+        (1.., _) if is_told => Some(interval_us),
         // The signal has been lost on the way, or is ignored: the timer goes off at once.
         (_, 0) => Some(1000),
-        _ => Some(value_ns),
+        _ => Some(value_us),
     }
+}
+
+/// The value with which a timer of CPU time gets this much left, µs. The kernel adds a tick to each value but 0 (`set_cpu_itimer`),
+/// so a job that moved often would never get its signal.
+fn without_tick(left_us: u64) -> u64 {
+    let tick = ClockId::CLOCK_MONOTONIC_COARSE.res().map_or(0, |tick| tick.tv_nsec() as u64 / 1000);
+    if left_us == 0 { 0 } else { left_us.saturating_sub(tick).max(1) }
 }
 
 /// Whether the kernel's own SIGALRM is pending on the process.

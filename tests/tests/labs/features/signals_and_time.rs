@@ -53,7 +53,7 @@ pub const FEATURES: &[Feature] = &[
         "POSIX timers: overruns, signals not taken yet, ids with gaps, CPU time of threads, SIGEV_THREAD",
         Yes(VICTIMS, "timers_and_their_clocks"),
         Same,
-        "overruns not of timers on CPU time, and on CLOCK_REALTIME only if set to a time of day",
+        "overruns not of timers on CPU time or behind a pending signal, and on CLOCK_REALTIME only if set to a time of day",
     ),
     (
         "POSIX timers on the CPU time of another process",
