@@ -4,7 +4,10 @@
 //! every machine this runs on writes them. Nothing here touches a file or a device, and nothing
 //! trusts a length: a short request is [`Errno::EINVAL`], never a panic.
 
+mod notices;
+
 use nix::errno::Errno;
+pub use notices::*;
 
 /// Result of an operation whose failure is told to the caller as an errno.
 pub type Answer<T> = Result<T, Errno>;
@@ -32,6 +35,8 @@ pub const WITH_PREVIEWS: u32 = 45;
 pub const WITH_SOCKET_PREVIEWS: u32 = 52;
 /// The first version in which the answer to an OPENDIR may come [`WITH_FILE`].
 pub const WITH_OPENED_FOLDERS: u32 = 53;
+/// The first version in which an UNLINK behind the questions of a wish marks a guest that removes a tree.
+pub const WITH_REMOVERS: u32 = 54;
 
 /// Largest WRITE (and READ) this file system negotiates, bytes.
 pub const MAX_WRITE: u32 = 1 << 20;
@@ -225,53 +230,6 @@ pub mod fattr {
     pub const KILL_SUIDGID: u32 = 1 << 11;
 }
 
-/// `fuse_notify_code`: an open file's readiness may have changed.
-pub const NOTIFY_POLL: i32 = 1;
-/// `FUSE_NOTIFY_INVAL_INODE`: pages of a file are to be read again. The body has node, offset and length.
-pub const NOTIFY_INVAL_INODE: i32 = 2;
-/// `fuse_notify_code`: the kernel is to ask again for a name.
-pub const NOTIFY_INVAL_ENTRY: i32 = 3;
-/// Time-out of a name that a host's kernel may remember until something changes in its folder, s. It only bounds what a
-/// mistake could do.
-pub const NAME_SECONDS: u64 = 599;
-/// Private to migd: home opens a file for reading. The body has the file's handle (u64), its size (u64), its hash (32
-/// bytes; zeros: unknown), whether the host may keep a copy (u32), and its path at home.
-pub const NOTIFY_NAME: i32 = 0x4d47;
-/// Private to migd: a directory that guests hold was renamed or removed. The host's kernel is to look up the path that
-/// is the body.
-pub const NOTIFY_LOOK: i32 = 0x4d48;
-/// Private to migd: something has changed in these folders (their nodes, u64 each; 0: all). Answers that end with one of
-/// them ([`LEASED`]) are not to be used again.
-pub const NOTIFY_CHANGED: i32 = 0x4d49;
-/// Bit of a node in a [`NOTIFY_CHANGED`]: the answers that have found it by a name end, as they have its attributes.
-pub const ITS_NAMES: u64 = 1 << 54;
-/// Private to migd: all names in a folder. The body has the folder's node (u64), and the names, each with a NUL. Other names are
-/// missing until [`NOTIFY_NAMES`].
-pub const NOTIFY_LISTED: i32 = 0x4d4a;
-/// Private to migd: others have changed names in these folders (their nodes, u64 each), or the rights to look them up. This
-/// has the meaning of [`NOTIFY_CHANGED`] too.
-pub const NOTIFY_NAMES: i32 = 0x4d4b;
-/// Private to migd: the answers that a guest would get about the files of a folder (`foresight.rs`).
-pub const NOTIFY_FORESEEN: i32 = 0x4d4f;
-/// Private to migd: home has told of all folders that were wished for. The body has the number of those that are left (u64).
-pub const NOTIFY_WALKED: i32 = 0x4d50;
-/// Private to migd: the pipe with this handle (u64) has lost its last reader, so its [`PIPE_ROOM`] counts no more.
-pub const NOTIFY_NO_READER: i32 = 0x4d4d;
-/// Private to migd: the delegations of these files, and of names in these folders, are over (their nodes, u64 each; 0: all).
-pub const NOTIFY_RECALL: i32 = 0x4d4e;
-/// Private to migd: a file will not change as long as the host is connected. The body has its node (u64), its size (u64), its hash
-/// (32 bytes) and its path.
-pub const NOTIFY_LENT: i32 = 0x4d51;
-/// Private to migd: somebody waits to write the lent file with this node (u64).
-pub const NOTIFY_WANTED: i32 = 0x4d52;
-/// Private to migd: a user's next files in a folder may be made and renamed [ahead](op::AHEAD), as long as its list of names holds. The
-/// body has the folder (u64), user and group (u32 each), the first free node and handle, and the number of files (u64 each).
-pub const NOTIFY_PERMIT: i32 = 0x4d53;
-/// Private to migd: numbers for the handles of [`op::OPEN_AHEAD`], instead of all earlier ones. The body has the first, and the one
-/// behind the last (u64 each).
-pub const NOTIFY_HANDLES: i32 = 0x4d54;
-/// Home has too many nodes, and the host's kernel is to forget those that no guest uses. A host that lacks this notice drops it.
-pub const NOTIFY_CROWDED: i32 = 0x4d55;
 /// Bit of ours in the umask of a CREATE or a MKDIR: the host wants that permit for the file's folder, or for the new one. Homes
 /// that give no permits pass over the bit.
 pub const WANTS_PERMIT: u32 = 1 << 31;

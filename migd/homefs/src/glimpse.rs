@@ -10,11 +10,6 @@ use crate::foresight::{Asked, counted, put_counted, put_questions, questions};
 pub const WITH_GLIMPSES: u32 = 51;
 /// A [`Wanted`], and a guest's whole LOOKUP, OPEN or OPENDIR.
 pub const GLIMPSE: u32 = 0x4d56_0000;
-/// A [`Head`] and [`Record`](crate::foresight::Record)s, which come before the answer to their request. The notice is no word of its own.
-///
-/// Home has counted a look-up for each record of a LOOKUP, and that of the request itself only once. A READDIR has the
-/// entries alone, and the handle as its question if they are all.
-pub const NOTIFY_GLIMPSE: i32 = 0x4d56;
 /// Most names of each kind in a glimpse.
 pub const MOST: usize = 128;
 

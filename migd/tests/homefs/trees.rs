@@ -158,6 +158,26 @@ fn a_copy_waits_once_a_file(m: &Mounted) {
     }
 }
 
+fn a_removal_waits_twice_a_folder(m: &Mounted) {
+    let top = tree(m, "removed");
+    text(native(&top, "find -type l -delete"));
+    m.arrive();
+    asked();
+    text(native(&m.path(&m.scratch), "rm -r removed"));
+    let asked = asked();
+    assert!(!top.exists() && (!shows_changes(m) || asked < 3 * FOLDERS), "{asked} requests");
+}
+
+fn a_removal_leaves_what_its_user_may_not_remove(m: &Mounted) {
+    let guard =
+        "chown -R 65534 .; chmod 555 */d1; chmod 311 */d2; chown -R 0 */d3; chmod 1777 */d3; chmod 666 */d4";
+    let remove = "setpriv --reuid 65534 --regid 65534 --clear-groups rm -rf d? 2>&1 | sort; find | sort";
+    let [here, there] = ["here", "there"].map(|name| tree(m, name));
+    [&here, &there].into_iter().for_each(|top| _ = text(native(top, guard)));
+    m.arrive();
+    assert_eq!(text(native(&m.path(&there), remove)), text(native(&here, remove)));
+}
+
 /// Hooks of a host whose guests do not run yet.
 struct Building;
 
@@ -296,6 +316,8 @@ fn trees() {
         changes_ahead_of_a_walk_are_seen,
         a_search_path_is_asked_for_once,
         a_copy_waits_once_a_file,
+        a_removal_waits_twice_a_folder,
+        a_removal_leaves_what_its_user_may_not_remove,
         a_library_and_its_link_are_asked_for_once,
         rights_come_with_a_name,
         the_trees_of_a_command_line_come_ahead,

@@ -1,5 +1,6 @@
 //! Tests what a program sees of itself and of its files: it must be the same on every node, and during moves.
 
+use crate::steps;
 use std::fs;
 use systest::lab::{Lab, Running, wait_for};
 use systest::require_labs;
@@ -280,4 +281,29 @@ fn open_files_have_their_names_and_devices_can_be_made() {
     }
     running.end().ok();
     assert_eq!(fs::read_to_string(at("said".into())).expect("it has said"), "right\n".repeat(3));
+}
+
+const DESCRIBES: &str = r#"
+def describe(name):
+    told = os.fstatvfs(os.open(name, os.O_RDONLY))
+    return told.f_fsid, told.f_flag, told.f_blocks
+def walk(): return [describe(name) for top in ("plain", "bound") for name in sorted(glob.glob(top + "/*"))]
+at_home = walk()
+wait("0")
+assert walk() == at_home and len(set(at_home)) == 4
+free = os.fstatvfs(folder := os.open("plain/1", os.O_RDONLY)).f_bfree
+open("plain/1/file", "w").write("x" * 99999)
+assert os.fstatvfs(folder).f_bfree < free
+"#;
+
+#[test]
+fn a_walker_is_told_of_each_folders_own_file_system() {
+    require_labs!();
+    let lab = steps::lab();
+    let mounts = "cd /srv/jobs; mkdir plain bound; mount -t tmpfs -o size=8m a plain; mount -t tmpfs -o size=9m b bound; \
+        for n in $(seq 9); do mkdir -m 777 plain/$n bound/$n; done; mount -t tmpfs c plain/7; mount --bind -o ro bound/7 bound/7";
+    lab.sh("node1", mounts).ok();
+    let job = steps::start(&lab, &format!("import glob{DESCRIBES}"));
+    steps::tour(&lab, &["node2"]);
+    job.end().ok();
 }

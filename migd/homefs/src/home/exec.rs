@@ -114,12 +114,17 @@ impl Work {
 }
 
 /// Sends the answers that are to come before that of a request. Returns a node of which one look-up is to be forgotten afterwards.
-fn foresee(call: &mut Call<'_>, wish: Option<Wish>, body: &[u8]) -> Option<u64> {
+fn foresee(call: &mut Call<'_>, mut wish: Option<Wish>, body: &[u8]) -> Option<u64> {
     let name = (call.header.opcode == op::LOOKUP).then(|| Reader(body).name().ok()).flatten();
     if matches!(call.header.opcode, op::OPEN | op::ACCESS) {
         call.connection.trails.asked(&call.header, body);
     }
+    let removes = wish.as_mut().is_some_and(super::removers::take_mark);
+    if removes && call.header.opcode == op::OPENDIR {
+        super::removers::permit(call, call.header.nodeid);
+    }
     match (wish, name) {
+        (Some(wish), Some(_)) if removes => return super::removers::before_lookup(call, &wish, body),
         (Some(wish), _) if !wish.paths.is_empty() => foresight::of_paths(call, &wish),
         (None, Some(_)) => _ = trails::follow(call, body, &[]),
         (Some(wish), Some(name)) if wish.count == 0 => {

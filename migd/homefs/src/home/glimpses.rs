@@ -20,7 +20,7 @@ use super::nodes::{Key, Node};
 use super::{Call, Done, attributes, names, places};
 use crate::abi::{Answer, Dirent, ROOT_ID, Reader, Reply, op};
 use crate::foresight::Record;
-use crate::glimpse::{Head, MOST, NOTIFY_GLIMPSE, WITH_GLIMPSES, Wanted, steps_of};
+use crate::glimpse::{Head, MOST, WITH_GLIMPSES, Wanted, steps_of};
 
 /// The time after which no further name is looked at that the guest may not need. Each may take a way to the server.
 const GUESSES_WITHIN: Duration = Duration::from_millis(2);
@@ -128,7 +128,8 @@ impl Glimpse {
             let mut notice =
                 Head { unique: call.header.unique, token: self.wanted.token, steps, is_fresh }.notice();
             notice.bytes(self.records.body());
-            call.connection.send_by(|wire| wire.send_soon(notice.finish_notification(NOTIFY_GLIMPSE)));
+            call.connection
+                .send_by(|wire| wire.send_soon(notice.finish_notification(crate::abi::NOTIFY_GLIMPSE)));
         });
     }
 

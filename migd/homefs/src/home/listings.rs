@@ -476,7 +476,7 @@ pub(super) fn folds_case(above: &Node, name: &CStr) -> Answer<bool> {
 }
 
 /// Whether a folder has `chattr +F`, on file systems that fold case in no other way. XFS and overlayfs may.
-fn has_folding_flag(folder: &Node) -> Option<bool> {
+pub(super) fn has_folding_flag(folder: &Node) -> Option<bool> {
     const FS_CASEFOLD_FL: u32 = 0x4000_0000;
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
     let kind = fstatfs(folder.fd().ok()?).ok()?.filesystem_type();

@@ -68,6 +68,7 @@ mod poller;
 mod positions;
 mod previews;
 mod removed;
+mod removers;
 mod semaphores;
 mod sockets;
 mod streams;

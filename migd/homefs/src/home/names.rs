@@ -533,8 +533,8 @@ fn folds_before_removal(call: &Call<'_>, folder: &Node, name: &CString) -> Answe
     if is_new { folds_case(folder, name) } else { Err(Errno::EAGAIN) }
 }
 
-/// Whether the caller, who has removed a file, can remove any other one in the folder too.
-fn may_remove_ahead(call: &Call<'_>, folder: &Node, file: BorrowedFd<'_>) -> bool {
+/// Whether a caller who may remove a file of a folder can remove any other one there too.
+pub(super) fn may_remove_ahead(call: &Call<'_>, folder: &Node, file: BorrowedFd<'_>) -> bool {
     const GUARDED: u64 = (libc::STATX_ATTR_APPEND | libc::STATX_ATTR_IMMUTABLE) as u64;
     let takes = folder.device.is_some_and(|device| device.takes_writes());
     takes

@@ -98,6 +98,15 @@ impl HostView {
         let (folder, question) = self.note_need(header, body)?;
         self.early_opens().lacks_answers = header.opcode != op::OPENDIR;
         let mut wish = Wish { folder, count: MANY, ..Wish::default() };
+        let removes = self.wire.version() >= abi::WITH_REMOVERS && self.removals.is_remover(header.pid);
+        if removes
+            && header.opcode == op::LOOKUP
+            && self.removals.may_be_folder(folder, Reader(body).name().ok()?)
+        {
+            self.tree_walk().add_questions(&mut wish);
+            wish.questions.push((op::UNLINK, Vec::new()));
+            return Some(wish);
+        }
         if header.opcode == op::OPEN {
             self.picks().opens(header.nodeid, body);
         }
@@ -127,6 +136,9 @@ impl HostView {
             _ => return None,
         }
         self.tree_walk().complete(&mut wish, header.opcode == op::OPENDIR);
+        if removes && header.opcode == op::OPENDIR {
+            wish.questions.push((op::UNLINK, Vec::new()));
+        }
         Some(wish)
     }
 

@@ -129,6 +129,8 @@ impl Removals {
             return Err(error);
         }
         if header.opcode == op::RMDIR {
+            // The removal of a folder goes on with a row, and begins none.
+            threads.entry(header.pid).and_modify(|(count, last)| *count *= u32::from(last.elapsed() < PAUSE));
             return Ok(false);
         }
         if threads.len() >= MOST_THREADS {
@@ -142,9 +144,22 @@ impl Removals {
 
     /// Allows early answers to the next removals by this user in a folder.
     pub fn allow(&self, folder: u64, user: (u32, u32)) {
-        if let Some(folder) = self.lock().folders.get_mut(&folder) {
-            folder.allowed.insert(user);
-        }
+        self.lock().folders.entry(folder).or_default().allowed.insert(user);
+    }
+
+    /// Notes that a thread has waited for home to remove something. That is no pause of its own.
+    pub fn answered(&self, thread: u32) {
+        self.lock().threads.entry(thread).and_modify(|(_, last)| *last = Instant::now());
+    }
+
+    /// Whether a thread removes many files.
+    pub fn is_remover(&self, thread: u32) -> bool {
+        self.lock().threads.get(&thread).is_some_and(|(count, last)| *count > MANY && last.elapsed() < PAUSE)
+    }
+
+    /// Whether a name of a folder that a guest has listed is no regular file.
+    pub fn may_be_folder(&self, folder: u64, name: &[u8]) -> bool {
+        self.lock().folders.get(&folder).is_some_and(|folder| !folder.files.contains_key(name))
     }
 
     /// Notes that home could not remove a file of which the guest believes that it is gone.

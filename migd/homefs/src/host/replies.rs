@@ -12,7 +12,6 @@ use super::delegated::Moment;
 use super::{HostView, InterruptReply, Request, Table};
 use crate::abi::{self, OutHeader, Reader, fopen, op};
 use crate::automounts;
-use crate::glimpse::NOTIFY_GLIMPSE;
 use crate::home_stat::HomeStat;
 use crate::leased_files;
 
@@ -50,7 +49,7 @@ impl HostView {
                 "home sent a frame that is no FUSE reply",
             ));
         };
-        if (header.unique, header.error) == (0, NOTIFY_GLIMPSE) {
+        if (header.unique, header.error) == (0, abi::NOTIFY_GLIMPSE) {
             return Ok(self.glimpses.take(Reader(body), self.fresh.heard())?);
         }
         if header.unique == 0 {
@@ -73,6 +72,11 @@ impl HostView {
                     Ok(())
                 }
                 abi::NOTIFY_PERMIT => Ok(self.makers().permit(body)?),
+                abi::NOTIFY_REMOVALS => {
+                    let mut r = Reader(body);
+                    self.removals.allow(r.u64()?, (r.u32()?, r.u32()?));
+                    Ok(())
+                }
                 abi::NOTIFY_HANDLES => Ok(self.early_opens().supply(body)?),
                 abi::NOTIFY_LISTED => {
                     self.makers().forget(Reader(body).u64()?);
@@ -227,6 +231,9 @@ impl HostView {
         }
         if matches!(request.opcode, op::UNLINK | op::RMDIR | op::RENAME | op::RENAME2) {
             self.listings.renamed(&request.names);
+        }
+        if matches!(request.opcode, op::UNLINK | op::RMDIR) && request.ahead.is_none() {
+            self.removals.answered(request.tid as u32);
         }
         if request.opcode == op::UNLINK && request.ahead.is_none() {
             self.delegated.end_rename(request.node, request.user, None);

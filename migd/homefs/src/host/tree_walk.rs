@@ -154,7 +154,8 @@ impl TreeWalk {
         Some(wish)
     }
 
-    fn add_questions(&mut self, wish: &mut Wish) {
+    /// Adds the questions that the guest asks in each folder. One more has room in a wish.
+    pub fn add_questions(&mut self, wish: &mut Wish) {
         self.habits.order_by(|(_, count)| Reverse(*count));
         for (asked, count) in &self.habits {
             // Each folder is looked up too.
@@ -166,7 +167,7 @@ impl TreeWalk {
                 wish.questions.push(asked.clone());
             }
         }
-        wish.questions.truncate(MOST_QUESTIONS - 2);
+        wish.questions.truncate(MOST_QUESTIONS - 3);
         if !wish.questions.is_empty() && wish.asks(op::LOOKUP).is_none() {
             wish.questions.push((op::LOOKUP, Vec::new()));
         }
