@@ -374,7 +374,24 @@ pub fn attach_home(daemon: &Arc<Daemon>, pid: i32, stream: UnixStream) {
     });
 }
 
+/// Takes in the processes of a move that no look has found yet, so that it counts for them too.
+fn adopt_members(daemon: &Daemon, pids: &[i32]) {
+    for &pid in pids {
+        let is_known = daemon.lock().jobs.knows(pid);
+        if !is_known && let Some(stat) = super::processes::read(pid, daemon.units) {
+            let jobs = &mut daemon.lock().jobs;
+            if pids.contains(&stat.parent) && jobs.adopt(&daemon.config.name, &stat, stat.parent) {
+                // The next look finds another name, and so reads its command line and owner.
+                jobs.processes.entry(pid).and_modify(|process| process.comm.clear());
+            }
+        }
+    }
+}
+
 fn home_event(daemon: &Arc<Daemon>, pid: i32, event: HomeEvent) {
+    if let HomeEvent::Moved { pids, .. } = &event {
+        adopt_members(daemon, pids);
+    }
     let now = Instant::now();
     let mut state = daemon.lock();
     if matches!(event, HomeEvent::Moved { .. } | HomeEvent::Gone { .. }) {
