@@ -17,16 +17,24 @@ pub struct CpuTime {
     ended_ms: u64,
     /// By PID: the parent, and the time at home of the process and of the children that it has waited for.
     living: BTreeMap<i32, (i32, u64)>,
+    /// The most that these have added up to. A deputy may end before it has waited for its child, whose time the kernel then drops.
+    #[serde(default)]
+    most_ms: u64,
 }
 
 impl CpuTime {
     /// The time on all nodes.
     pub fn whole_ms(&self) -> u64 {
-        self.away_ms + self.ended_ms + self.living.values().map(|&(_, ms)| ms).sum::<u64>()
+        self.away_ms + self.at_home_ms()
+    }
+
+    fn at_home_ms(&self) -> u64 {
+        self.most_ms.max(self.ended_ms + self.living.values().map(|&(_, ms)| ms).sum::<u64>())
     }
 
     /// Takes in the job's processes that live now, in the form of [`CpuTime::living`].
     fn looked(&mut self, living: BTreeMap<i32, (i32, u64)>) {
+        self.most_ms = self.at_home_ms();
         // The kernel adds the time of a process to the parent that waits for it, and so on upwards.
         let is_counted = |pid: i32| {
             let upwards = std::iter::successors(Some(pid), |pid| Some(self.living.get(pid)?.0));
@@ -102,6 +110,14 @@ impl Jobs {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_time_of_a_child_stays_if_nobody_has_waited_for_it() {
+        let mut time = CpuTime::default();
+        time.looked([(10, (1, 0)), (11, (10, 0)), (12, (11, 120))].into());
+        time.looked([(10, (1, 0))].into());
+        assert_eq!(time.whole_ms(), 120);
+    }
 
     #[test]
     fn the_time_of_a_child_counts_once() {
