@@ -5,6 +5,7 @@
 //! | picks single files | the open file and its rights with its look-up, and the names of folders that it searches | `picks.rs` |
 //! | wants most files of a folder | the next files there | `walks.rs` |
 //! | walks through a tree | the next folders | `tree_walk.rs` |
+//! | removes a tree | the folder that it looks up | `removals.rs` |
 //! | starts a program that has run before | the files that it has picked then | `home/trails.rs` |
 //! | arrives | the files that it maps | `libraries.rs` |
 

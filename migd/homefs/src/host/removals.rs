@@ -3,10 +3,10 @@
 //! The kernel asks for a file before it removes the name. It only wants to know that this is no folder, which the list of the
 //! folder's names has told, so home need not be asked. Home then finds the file by its name, or does not.
 //!
-//! When home has removed a file, it may allow the next ones to be removed ahead: it has no reason to refuse them, and
-//! nobody else changes names in that folder (`home/listings.rs`). That is done only for programs that remove many files at
-//! once: a program may also remove a file to show others that it was the first. If home cannot remove a file all the same, the
-//! next removal in the folder reports it.
+//! When home has removed a file, or a remover comes to a folder (`home/removers.rs`), it may allow the next ones to be removed
+//! ahead: it has no reason to refuse them, and nobody else changes names in that folder (`home/listings.rs`). That is done only
+//! for programs that remove many files at once: a program may also remove a file to show others that it was the first. If home
+//! cannot remove a file all the same, the next removal in the folder reports it.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
