@@ -292,11 +292,12 @@ fn locks() {
     let place = tempfile::tempdir().expect("a directory");
     let path = place.path().join("lock");
     let open = format!("import fcntl; f = open('{}', 'w'); ", path.display());
-    let lease = format!(
-        "{open}g = os.open('{}', os.O_RDONLY); f.close(); fcntl.fcntl(g, fcntl.F_SETLEASE, fcntl.F_RDLCK)",
-        path.display()
-    );
-    refused(&lease, "a lease (read)");
+    let lease = |kind| {
+        let reopen = format!("g = os.open('{}', os.O_RDONLY); f.close()", path.display());
+        format!("{open}{reopen}; fcntl.fcntl(g, fcntl.F_SETLEASE, fcntl.{kind})")
+    };
+    refused(&lease("F_WRLCK"), "a lease (write)");
+    assert_eq!(refusals(&lease("F_RDLCK"), Rules::Homed), Vec::<String>::new());
     // The lock stays with the file that is open at home, and can be taken again where an image is restored.
     for rules in [Rules::Homed, Rules::Standalone] {
         for lock in ["flock(f, fcntl.LOCK_SH)", "lockf(f, fcntl.LOCK_EX)"] {

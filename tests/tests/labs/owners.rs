@@ -38,11 +38,16 @@ fn a_node_is_emptied_and_filled_again() {
     let refused = lab.sh("node1", "migrate job:a node2");
     assert_eq!(refused.status, 3, "{}", refused.stderr);
     assert!(refused.stderr.contains("undrain"), "{}", refused.stderr);
-    wait_for("node3 to hear of it", || {
-        let nodes: Value = serde_json::from_str(&lab.sh("node3", "mosctl nodes --json").ok()).ok()?;
-        (nodes[1]["draining"] == true).then_some(())
-    });
+    let await_news = |node, is_draining: bool| {
+        wait_for("the news of node2", || {
+            let nodes: Value = serde_json::from_str(&lab.sh(node, "mosctl nodes --json").ok()).ok()?;
+            ((nodes[1]["draining"] == true) == is_draining).then_some(())
+        })
+    };
+    await_news("node3", true);
     lab.sh("node2", "mosctl undrain here").ok();
+    // Until then, the balancer would send the job on.
+    await_news("node1", false);
     lab.migrate("a", "node2");
     // Guests that are expelled can only go home.
     lab.sh("node2", "mosctl expel").ok();
