@@ -16,7 +16,7 @@ use linux::proc::call_of;
 
 use crate::abi::{Dirent, InHeader, Reader, Reply, op};
 
-/// Most names that are known. Beyond them, all are forgotten.
+/// Most files and folders that are known. Beyond them, all are forgotten.
 const MOST: usize = 1 << 17;
 /// Most threads of which something is known.
 const MOST_THREADS: usize = 256;
@@ -47,6 +47,17 @@ struct State {
     unasked: u64,
 }
 
+impl State {
+    /// What is known of a folder, to add to it.
+    fn folder(&mut self, folder: u64) -> &mut Folder {
+        if self.names + self.folders.len() >= MOST {
+            self.folders.clear();
+            self.names = 0;
+        }
+        self.folders.entry(folder).or_default()
+    }
+}
+
 /// The files in folders that guests have listed.
 #[derive(Default)]
 pub struct Removals(Mutex<State>);
@@ -59,11 +70,7 @@ impl Removals {
     /// Notes the names in home's answer to a READDIR (`struct fuse_dirent`).
     pub fn read(&self, folder: u64, body: &[u8]) {
         let mut state = self.lock();
-        if state.names >= MOST {
-            state.folders.clear();
-            state.names = 0;
-        }
-        let files = &mut state.folders.entry(folder).or_default().files;
+        let files = &mut state.folder(folder).files;
         let before = files.len();
         files.extend(
             Dirent::all(body)
@@ -144,7 +151,7 @@ impl Removals {
 
     /// Allows early answers to the next removals by this user in a folder.
     pub fn allow(&self, folder: u64, user: (u32, u32)) {
-        self.lock().folders.entry(folder).or_default().allowed.insert(user);
+        self.lock().folder(folder).allowed.insert(user);
     }
 
     /// Notes that a thread has waited for home to remove something. That is no pause of its own.
