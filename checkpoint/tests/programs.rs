@@ -79,9 +79,10 @@ impl Place for Alone {
     }
 
     fn attempt(&mut self, _: &mut Moments) -> Attempt {
-        if fs::read_link(format!("/proc/{}/exe", self.root)).is_ok_and(|exe| exe.ends_with("migckpt")) {
-            // The restore has hardly begun.
-            return Attempt::Later("its restore has begun".into());
+        // A dump must not seize the new process before its restore has.
+        let process = PathBuf::from(format!("/proc/{}", self.root));
+        if !process.exists() || fs::read_link(process.join("exe")).is_ok_and(|exe| exe.ends_with("migckpt")) {
+            return Attempt::Later("its restore has hardly begun".into());
         }
         let (root, image) = (self.root.to_string(), self.case.path("img"));
         let image = image.to_str().expect("UTF-8");
