@@ -188,6 +188,42 @@ fn a_new_file_stays_known_through_a_link(m: &Mounted) {
     assert!(compare(m, ":", script)(&[op::LOOKUP, op::FORESEE]) < 50);
 }
 
+/// A `configure` script makes each of its test programs so.
+fn small_files_are_copied_on_the_host(m: &Mounted) {
+    let script =
+        "for n in $(seq 50); do echo $n x >>head; cat head old >new; cksum new; rm new; done; cp large new";
+    let sent = compare(m, "seq 999 >old; seq 99999 >large", script);
+    assert!(sent(&[op::COPY_FILE_RANGE]) < 25, "{} copies at home", sent(&[op::COPY_FILE_RANGE]));
+}
+
+/// A compiler checks its folder for temporary files, and a database syncs that of its journal.
+fn rights_to_a_busy_folder_last_until_they_are_taken(m: &Mounted) {
+    let user = linux::in_person::Person { uid: 1234, gid: 1234 };
+    let turn = |folder: &Path| {
+        let steps = || {
+            let made = fs::write(folder.join("new"), "a").and_then(|()| fs::remove_file(folder.join("new")));
+            let checked =
+                nix::unistd::access(folder, nix::unistd::AccessFlags::W_OK).map_err(io::Error::from);
+            [made, checked, File::open(folder).and_then(|folder| folder.sync_all())]
+        };
+        user.act(steps).expect("a thread").map(|step| step.map_err(|error| error.kind()))
+    };
+    for (change, is_guests) in
+        [("chmod 333 .", true), ("chmod 555 .", true), ("chmod 700 .", false), ("chmod 333 .", false)]
+    {
+        let (here, away) = (folder(m, ":"), folder(m, ":"));
+        let both = || assert_eq!(turn(&m.path(&away)), turn(&here), "{change}");
+        drop(sent(m));
+        (0..40).for_each(|_| both());
+        let sent = sent(m);
+        assert!(sent(&[op::OPENDIR_AHEAD]) > 30 && sent(&[op::ACCESS]) < 10 && sent(&[op::FSYNCDIR]) == 40);
+        text(native(&here, change));
+        text(native(&if is_guests { m.path(&away) } else { away.clone() }, change));
+        m.arrive();
+        (0..3).for_each(|_| both());
+    }
+}
+
 fn facts_of_the_machine_take_one_wait(m: &Mounted) {
     let read = |path: &str| {
         drop(sent(m));
@@ -219,6 +255,8 @@ fn scripts() {
         changes_in_a_busy_folder_are_seen,
         a_busy_folder_can_be_shut,
         a_new_file_stays_known_through_a_link,
+        small_files_are_copied_on_the_host,
+        rights_to_a_busy_folder_last_until_they_are_taken,
         facts_of_the_machine_take_one_wait,
     ] {
         mounted(Join::Tcp, move |m| {

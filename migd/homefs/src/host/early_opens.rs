@@ -12,7 +12,7 @@ use std::sync::{MutexGuard, PoisonError};
 use super::answers::Question;
 use super::makers::WAITS;
 use super::{HostView, Request};
-use crate::abi::{Answer, FMODE_EXEC, InHeader, Reader, Reply, WITH_EARLY_OPENS, fopen, op};
+use crate::abi::{Answer, FMODE_EXEC, InHeader, Reader, Reply, WITH_EARLY_OPENS, bare_reply, fopen, op};
 
 /// Flags of an open for which home has more to check than the file's rights.
 const CHECKED: u32 = (WAITS | libc::O_NOATIME) as u32 | FMODE_EXEC;
@@ -43,8 +43,7 @@ impl HostView {
     /// Answers an OPEN or an OPENDIR that home will make. `None`: it has to wait for home.
     pub(super) fn open_early(&self, header: &InHeader, body: &[u8]) -> Option<io::Result<()>> {
         let flags = Reader(body).u32().ok().filter(|flags| flags & CHECKED == 0)?;
-        (self.hooks.may_remember() && self.may_know(header) && !self.refusing.load(Ordering::SeqCst))
-            .then_some(())?;
+        self.may_go_ahead(header).then_some(())?;
         match header.opcode {
             op::OPEN => self.open_file(header, body, flags as i32),
             _ => self.open_folder(header, body),
@@ -81,6 +80,23 @@ impl HostView {
         // The kernel may have a list from before the lease.
         let keep = if is_first { 0 } else { fopen::KEEP_CACHE };
         Some(self.write(opened(handle, fopen::CACHE_DIR | keep).finish(header.unique, 0)))
+    }
+
+    /// Answers an ACCESS or an OPENDIR by a right that lasts with the folder's list (`listed_rights.rs`). `None`: it has to wait for home.
+    pub(super) fn use_listed_right(&self, header: &InHeader, body: &[u8]) -> Option<io::Result<()>> {
+        (self.listings.allows(header, body) && self.may_go_ahead(header)).then_some(())?;
+        if header.opcode == op::ACCESS {
+            return Some(self.write(&bare_reply(header.unique, 0)));
+        }
+        Reader(body).u32().ok().filter(|flags| flags & CHECKED == 0)?;
+        let handle = self.early_opens().numbers.next()?;
+        // If home is lost, the guest learns of it with its next request.
+        let _ = self.wire.send_soon(&with_handle(header, body, handle));
+        Some(self.write(opened(handle, 0).finish(header.unique, 0)))
+    }
+
+    fn may_go_ahead(&self, header: &InHeader) -> bool {
+        self.hooks.may_remember() && self.may_know(header) && !self.refusing.load(Ordering::SeqCst)
     }
 
     /// Takes home's answer to the early open of a file. `goes_on`: further ones may be early.

@@ -7,6 +7,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use foldhash::{HashMap, HashSet};
 
+use super::answers::Question;
+use super::listed_rights::ListedRights;
 use super::remembered::is_to_be;
 use crate::abi::{self, ATTR, ENTRY, InHeader, MODE_AT, OUT_HEADER, Reader, op};
 
@@ -23,6 +25,7 @@ struct State {
     entries: HashMap<u64, HashMap<Vec<u8>, [u8; ENTRY]>>,
     places: HashMap<u64, (u64, Vec<u8>)>,
     renames: Renames,
+    rights: ListedRights,
 }
 
 /// The number of renames and removals that have been answered.
@@ -91,6 +94,19 @@ impl Listings {
     /// Whether nothing has this name.
     pub fn is_missing(&self, folder: u64, name: &[u8]) -> bool {
         name.len() <= LONGEST && self.lock().folders.get(&folder).is_some_and(|names| !names.contains(name))
+    }
+
+    /// Notes a request for which no other answer is known. Returns whether it needs only a right that home has given.
+    pub fn allows(&self, header: &InHeader, body: &[u8]) -> bool {
+        matches!(header.opcode, op::ACCESS | op::OPENDIR | op::FSYNCDIR) && {
+            let mut state = self.lock();
+            state.folders.contains_key(&header.nodeid) && state.rights.asks(header, body)
+        }
+    }
+
+    /// Notes that an ACCESS or an OPENDIR has succeeded.
+    pub fn allow(&self, folder: u64, question: &Question) {
+        self.lock().rights.give(folder, question);
     }
 
     /// To be called before a request about a name is sent.
@@ -183,6 +199,7 @@ impl State {
     fn forget(&mut self, folder: u64) {
         self.names -= self.folders.remove(&folder).map_or(0, |names| names.len());
         self.entries.remove(&folder);
+        self.rights.forget(folder);
     }
 
     fn forget_entry(&mut self, node: u64) {

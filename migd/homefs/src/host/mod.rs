@@ -30,6 +30,7 @@ mod guesses;
 mod init;
 mod killed;
 mod libraries;
+mod listed_rights;
 mod listings;
 mod lists;
 mod local_copies;

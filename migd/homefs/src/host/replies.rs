@@ -333,6 +333,11 @@ impl HostView {
                 None => self.fresh.note(node, file, is_whole),
             }
         }
+        if let (op::ACCESS | op::OPENDIR, 0, Some(question)) =
+            (request.opcode, header.error, &request.question)
+        {
+            self.listings.allow(request.node, question);
+        }
         if let (Ok(folder), Some(question)) = (Reader(folder).u64(), request.question.take()) {
             if let Some(attributes) = file.first_chunk().filter(|_| question.is(op::OPEN)) {
                 self.answers.keep_for_pages(&question, attributes);

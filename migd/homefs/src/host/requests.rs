@@ -21,6 +21,8 @@ use linux::fuse_device;
 
 /// Pause before the kernel is asked to say again that a signal is pending.
 const AGAIN: Duration = Duration::from_micros(100);
+/// Longest file that the host may copy by itself, bytes.
+const SMALL_COPY: u64 = 64 << 10;
 
 impl HostView {
     pub(super) fn request(&self, header: InHeader, frame: &[u8], body: &[u8], reply: &mut Reply) {
@@ -196,11 +198,18 @@ impl HostView {
                 .any(|it| it.ahead.is_some() && it.node == folder && touches(it))
     }
 
-    /// Whether a COPY_FILE_RANGE is quicker as a read and a write, as neither waits for home.
-    fn copies_here(&self, body: &[u8]) -> bool {
-        // `struct fuse_copy_file_range_in`: the source's handle and position, the target's node and handle.
-        let handle = |at: usize| Reader(body.get(at..).unwrap_or_default()).u64().unwrap_or(0);
-        self.closed.has_contents(handle(0)) && self.ahead.allows(handle(24))
+    /// Whether a COPY_FILE_RANGE is quicker as a read and a write. The read seldom waits for home, and the target stays delegated.
+    fn copies_here(&self, source: u64, body: &[u8]) -> bool {
+        // `struct fuse_copy_file_range_in`: the source's handle and position, the target's node, handle and position, and the length,
+        // which ends with the source.
+        let field = |at: usize| Reader(body.get(at..).unwrap_or_default()).u64().unwrap_or(0);
+        let is_known = || {
+            self.delegated.has(source)
+                || self.closed.is_open(field(0))
+                || self.fresh.attributes(source).is_some()
+        };
+        let is_small = field(8) == 0 && field(40) <= SMALL_COPY;
+        (self.closed.has_contents(field(0)) || is_small && is_known()) && self.ahead.allows(field(24))
     }
 
     pub(super) fn forward(&self, header: &InHeader, frame: &[u8], body: &[u8]) -> io::Result<()> {
@@ -269,7 +278,7 @@ impl HostView {
                 return self.send_ahead(header, frame, (0, self.ahead.change(header.nodeid)), &[]);
             }
             // The kernel then copies by itself (`fuse_copy_file_range`).
-            op::COPY_FILE_RANGE if self.copies_here(body) => {
+            op::COPY_FILE_RANGE if self.copies_here(header.nodeid, body) => {
                 return self.write(&abi::bare_reply(header.unique, -libc::EOPNOTSUPP));
             }
             op::RENAME => {
@@ -342,6 +351,11 @@ impl HostView {
         if known.is_none()
             && matches!(header.opcode, op::OPEN | op::OPENDIR)
             && let Some(answered) = self.open_early(header, body)
+        {
+            return answered;
+        }
+        if known.is_none()
+            && let Some(answered) = self.use_listed_right(header, body)
         {
             return answered;
         }
