@@ -13,6 +13,8 @@ pub struct Values {
     pub balance: bool,
     /// How long this node's jobs wait for a link that is cut.
     pub patience: Duration,
+    /// How long this node may lack a change of a file that one of its jobs takes for made.
+    pub write_lag: Duration,
     /// The owner's limits on guests.
     pub limits: Limits,
     /// The policy's own settings.
@@ -25,6 +27,7 @@ impl Default for Values {
         Values {
             balance: true,
             patience,
+            write_lag: Duration::from_secs(1),
             limits: Limits::default(),
             balancer: loadsched::Settings::default(),
         }
@@ -37,6 +40,7 @@ impl Values {
         let mut all = self.balancer.show();
         all.insert("balance".into(), self.balance.to_string());
         all.insert("patience".into(), format!("{}s", self.patience.as_secs_f64()));
+        all.insert("write_lag".into(), format!("{}s", self.write_lag.as_secs_f64()));
         all.extend(self.limits.show());
         all
     }
@@ -55,6 +59,10 @@ impl Values {
         if key == "patience" {
             let read = quantity::patience(value).map(|patience| self.patience = patience);
             return read.or_else(|_| wrong("a time between 3s and 1d, such as 5m"));
+        }
+        if key == "write_lag" {
+            let read = quantity::duration(value).map(|lag| self.write_lag = lag);
+            return read.or_else(|_| wrong("a time, such as 200ms or 0"));
         }
         if key == "balance" {
             return match switch(value) {

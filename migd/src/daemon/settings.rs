@@ -13,12 +13,13 @@ use std::sync::Arc;
 
 fn values_of(state: &State) -> Values {
     let (limits, balancer) = (state.limits.clone(), state.policy.settings.clone());
-    Values { balance: state.balance, patience: state.patience, limits, balancer }
+    Values { balance: state.balance, patience: state.patience, write_lag: state.write_lag, limits, balancer }
 }
 
 fn put(values: Values, state: &mut State) {
     (state.balance, state.limits, state.policy.settings) = (values.balance, values.limits, values.balancer);
-    if std::mem::replace(&mut state.patience, values.patience) != values.patience {
+    if (state.patience, state.write_lag) != (values.patience, values.write_lag) {
+        (state.patience, state.write_lag) = (values.patience, values.write_lag);
         state.homes.iter().for_each(|(&pid, shepherd)| shepherd.instruct(state, pid));
     }
 }

@@ -103,7 +103,7 @@ impl HomeShepherd {
         let spec = spec_of(state, pid);
         let usual = checkpoints::patience(spec.and_then(|spec| spec.checkpoints.as_ref()), state.patience);
         let ms = spec.and_then(|spec| spec.patience_ms).unwrap_or(usual.as_millis() as u64);
-        self.order(HomeOrder::Patience { ms });
+        self.order(HomeOrder::Patience { ms, write_lag_ms: Some(state.write_lag.as_millis() as u64) });
         checkpoints::order_for(state, pid).into_iter().for_each(|order| _ = self.order(order));
     }
 

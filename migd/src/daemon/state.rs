@@ -88,6 +88,8 @@ pub struct State {
     pub balance: bool,
     /// How long jobs wait for a link that is cut, unless they say otherwise.
     pub patience: Duration,
+    /// How far the changes of jobs that are away may be ahead of home.
+    pub write_lag: Duration,
     /// Processes that were lost a moment ago, each with the time.
     pub lost: Vec<(Instant, api::ProcessInfo)>,
     /// Processes whose shepherd has died, until they have been seen to.
@@ -159,6 +161,7 @@ impl State {
             refused_settings: None,
             balance: true,
             patience: setup::values::Values::default().patience,
+            write_lag: setup::values::Values::default().write_lag,
             lost: Vec::new(),
             forsaken: BTreeSet::new(),
             checkpoints: HashMap::new(),

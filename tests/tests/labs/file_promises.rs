@@ -1,6 +1,7 @@
 //! Compares what is on home's disk after a fault or a race with what a guest had been promised.
 
 use std::fs;
+use std::time::{Duration, UNIX_EPOCH};
 use systest::lab::{Lab, Running, wait_for};
 use systest::require_labs;
 
@@ -71,6 +72,59 @@ fn a_lost_host_leaves_a_beginning_with_all_that_was_synced() {
         assert_eq!(job.end().status, 121, "{fault}");
         let synced = said(&lab).iter().rev().find_map(|line| line.parse().ok()).expect("a length");
         assert!(length_of_right_log(&lab) >= synced, "{fault}");
+    }
+}
+
+/// Writes a line every 10 ms until it gets `SIGTERM`. It then prints when each write began and ended.
+const LOGGER: &str = r#"
+import os, signal, time
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+log, times = os.open("/srv/disk/log", os.O_WRONLY | os.O_CREAT), []
+while not signal.sigtimedwait([signal.SIGTERM], 0.01):
+    began = time.time()
+    os.write(log, b"line\n")
+    times.append((began, time.time()))
+for pair in times:
+    print(*pair)
+"#;
+
+#[test]
+fn a_guest_is_never_further_ahead_of_home_than_the_write_lag() {
+    require_labs!();
+    let lab = lab();
+    fs::write(lab.srv("node1", "logger.py"), LOGGER).expect("written");
+    lab.sh("node1", "mosctl policy set write_lag=0").ok();
+    let job = lab.start("node1", "mosrun -J logger python3 /srv/logger.py");
+    lab.await_job("node1", "logger");
+    lab.migrate("logger", "node2");
+    let now = || UNIX_EPOCH.elapsed().expect("a time").as_secs_f64();
+    let length = || fs::metadata(lab.srv("node1", "disk/log")).map_or(0, |log| log.len());
+    let write_on = || {
+        let before = length();
+        wait_for("further lines", || (length() > before + 500).then_some(()));
+    };
+    let cuts = [0.0, 0.3].map(|lag| {
+        lab.sh("node1", &format!("mosctl policy set write_lag={lag}")).ok();
+        write_on();
+        lab.verb("partition", &["node2"]).ok();
+        let from = now();
+        std::thread::sleep(Duration::from_millis(900));
+        let until = now();
+        lab.verb("heal", &[]).ok();
+        (lag, from, until)
+    });
+    write_on();
+    lab.sh("node1", "mosctl kill -s TERM job:logger").ok();
+    let times: Vec<f64> =
+        job.end().ok().split_whitespace().map(|time| time.parse().expect("a time")).collect();
+    assert_eq!(length(), 5 * times.len() as u64 / 2);
+    for (lag, from, until) in cuts {
+        let unsent: Vec<_> = times.chunks(2).filter(|write| from < write[0] && write[1] < until).collect();
+        let span = unsent.first().zip(unsent.last()).map(|(first, last)| last[0] - first[1]);
+        assert!(
+            span.is_none_or(|span| lag > 0.0 && span < lag),
+            "{span:?} s of writes with a lag of {lag} s"
+        );
     }
 }
 

@@ -4,8 +4,11 @@
 //! early. Home decides for each file (`home/early_changes.rs`). A write that fails all the same is reported by the next write or
 //! fsync(2), or by a close that waits for home.
 //!
+//! A lost host takes these changes along. So none is answered early while home lacks one that is older than the *write lag*.
+//!
 //! For a pipe, home tells with each answer how many bytes fit (`home/pipe_room.rs`).
 
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -20,6 +23,10 @@ const LARGEST: u32 = 1 << 20;
 const MOST: usize = 3 << 20;
 /// Bytes for which a change counts that has no contents.
 const CHANGE: u32 = 128;
+/// The write lag, unless home names another one.
+pub const WRITE_LAG: Duration = Duration::from_secs(1);
+/// Changes within this time count as old as the first of them.
+const TOGETHER: Duration = Duration::from_millis(1);
 
 /// How long the room in a pipe counts. A program that writes less often hardly waits for home, and gets its `SIGPIPE` with the
 /// first write after the reader's end.
@@ -42,8 +49,45 @@ pub struct Early {
     pub is_awaited: bool,
 }
 
+/// The ages of the changes that are on their way. Home answers them in their order.
+struct Lag {
+    most: Duration,
+    /// The times of the changes, with their bytes.
+    changes: VecDeque<(Instant, u32)>,
+}
+
+impl Default for Lag {
+    fn default() -> Lag {
+        Lag { most: WRITE_LAG, changes: VecDeque::new() }
+    }
+}
+
+impl Lag {
+    fn has_room(&self, now: Instant) -> bool {
+        self.changes.front().map_or(Duration::ZERO, |(at, _)| now - *at) < self.most
+    }
+
+    fn add(&mut self, now: Instant, size: u32) {
+        match self.changes.back_mut() {
+            Some((at, bytes)) if now - *at < TOGETHER => *bytes += size,
+            _ => self.changes.push_back((now, size)),
+        }
+    }
+
+    fn remove(&mut self, mut size: u32) {
+        while let Some((_, bytes)) = self.changes.front_mut() {
+            if *bytes > size {
+                return *bytes -= size;
+            }
+            size -= *bytes;
+            self.changes.pop_front();
+        }
+    }
+}
+
 #[derive(Default)]
 struct State {
+    lag: Lag,
     /// Pipes by their handles. `None`: the last reader has gone.
     pipes: HashMap<u64, Option<Room>>,
     /// Handles for which home allows it.
@@ -78,7 +122,7 @@ impl Ahead {
             return Err(error);
         }
         let is_small = size <= LARGEST && self.under_way.load(Ordering::SeqCst) + size as usize <= MOST;
-        if !is_small || flags & WRITE_CACHE != 0 {
+        if !is_small || flags & WRITE_CACHE != 0 || !state.lag.has_room(Instant::now()) {
             return Ok(None);
         }
         let is_allowed = state.allowed.contains(&handle);
@@ -96,12 +140,18 @@ impl Ahead {
 
     fn count(&self, state: &mut State, node: u64, size: u32) {
         self.under_way.fetch_add(size as usize, Ordering::SeqCst);
+        state.lag.add(Instant::now(), size);
         *state.written.entry(node).or_default() += 1;
     }
 
     /// Whether there is room for one more change without contents.
     pub fn has_room(&self) -> bool {
-        self.under_way.load(Ordering::SeqCst) < MOST
+        self.under_way.load(Ordering::SeqCst) < MOST && self.lock().lag.has_room(Instant::now())
+    }
+
+    /// Sets the write lag.
+    pub fn set_lag(&self, most: Duration) {
+        self.lock().lag.most = most;
     }
 
     /// Whether home has made all changes.
@@ -127,6 +177,7 @@ impl Ahead {
                 state.written.remove(&node);
             }
         }
+        state.lag.remove(size);
         self.under_way.fetch_sub(size as usize, Ordering::SeqCst);
     }
 
@@ -205,6 +256,22 @@ impl Ahead {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_oldest_change_that_home_lacks_ends_early_answers() {
+        let (mut lag, start) = (Lag::default(), Instant::now());
+        let at = |ms| start + Duration::from_millis(ms);
+        [(0, 10), (0, 5), (600, 20)].into_iter().for_each(|(ms, size)| lag.add(at(ms), size));
+        let mut rooms_after = |made| {
+            lag.remove(made);
+            [999, 1000, 1600].map(|ms| lag.has_room(at(ms)))
+        };
+        assert_eq!(rooms_after(10), [true, false, false]);
+        assert_eq!(rooms_after(15), [true, true, false]);
+        assert_eq!(rooms_after(10), [true; 3]);
+        lag.most = Duration::ZERO;
+        assert!(!lag.has_room(start));
+    }
 
     #[test]
     fn an_early_answer_needs_leave_and_its_failure_is_told() {

@@ -80,6 +80,7 @@ use nix::mount::MsFlags;
 use nix::sys::stat::Mode;
 
 use self::ahead::Ahead;
+pub use self::ahead::WRITE_LAG;
 use self::answers::{Answers, Question};
 use self::board::{Boards, Closure};
 use self::changers::Changers;
@@ -495,6 +496,11 @@ impl HostView {
         self.await_pages(Duration::MAX);
         self.spares_disk.store(false, Ordering::Release);
         done
+    }
+
+    /// Has changes wait for home while it lacks one that is so old. With zero, all wait.
+    pub fn set_write_lag(&self, most: Duration) {
+        self.ahead.set_lag(most);
     }
 
     /// Keeps what is read of home's files in this cache, and reads it there again. Only the first call counts.

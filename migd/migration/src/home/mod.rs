@@ -284,6 +284,8 @@ pub(super) struct Home {
     new_pids: new_pids::NewPids,
     /// How long guests wait for a silent home.
     patience: Duration,
+    /// How far their changes may be ahead of home.
+    write_lag: Duration,
     /// The daemon has been told that the host is silent.
     is_cut_off: bool,
     /// Why a guest has asked to come home since the last move, and since when.
@@ -389,6 +391,7 @@ impl Home {
             wide_locks: Default::default(),
             witnesses: Default::default(),
             patience: super::host::SILENCE_LIMIT,
+            write_lag: homefs::host::WRITE_LAG,
             new_pids: new_pids::NewPids::new(linux::next_pid::LAST.as_ref()),
             is_cut_off: false,
             needs_home: None,
@@ -492,7 +495,7 @@ impl Home {
     fn set_patience(&mut self, patience: Duration) {
         self.patience = patience;
         if let Place::Away(away) = &self.place {
-            away.host.tell_terms(patience, self.checkpoints.restart());
+            away.host.tell_terms(patience, self.write_lag, self.checkpoints.restart());
             away.host.outwait(patience);
         }
     }
@@ -525,7 +528,10 @@ impl Home {
             }
             Event::Order(HomeOrder::LetGo | HomeOrder::Adopt { .. }) => {}
             Event::Order(HomeOrder::KeepHouse { socket, first }) => self.vacancy.wish(socket, first),
-            Event::Order(HomeOrder::Patience { ms }) => self.set_patience(Duration::from_millis(ms)),
+            Event::Order(HomeOrder::Patience { ms, write_lag_ms }) => {
+                self.write_lag = write_lag_ms.map_or(self.write_lag, Duration::from_millis);
+                self.set_patience(Duration::from_millis(ms));
+            }
             Event::Order(HomeOrder::Plan { plan, due_in_ms }) => {
                 self.checkpoints.set_plan(plan, Duration::from_millis(due_in_ms));
                 // The job may be away already. Its host must learn whether the job starts again after a loss.

@@ -268,7 +268,7 @@ impl Phases for Out {
     }
 
     fn prepare(&mut self, home: &mut Home) -> Vec<HomeEvent> {
-        self.host.tell_terms(home.patience, home.checkpoints.restart());
+        self.host.tell_terms(home.patience, home.write_lag, home.checkpoints.restart());
         let told = self.course.tell_target(&self.host, StepKind::Prepare);
         if let Some(how) = self.unlooked.take() {
             match home.check_leaving(how).and_then(|shareable| home.clear_way(&self.host, shareable)) {

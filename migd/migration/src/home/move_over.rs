@@ -168,7 +168,7 @@ impl Phases for Over<'_> {
     }
 
     fn prepare(&mut self, home: &mut Home) -> Vec<HomeEvent> {
-        self.target.tell_terms(home.patience, home.checkpoints.restart());
+        self.target.tell_terms(home.patience, home.write_lag, home.checkpoints.restart());
         self.course.tell_target(self.target, StepKind::Prepare)
     }
 

@@ -6,7 +6,7 @@ use crate::commit::lease;
 use crate::inbox::Sender;
 use crate::messages::control::TargetNode;
 use crate::messages::session::{
-    OLDEST, Reply, Step, StepKind, ToHome, ToHost, WITH_SHORTAGE, WITH_STOP_NUMBERS, Welcome,
+    OLDEST, Reply, Step, StepKind, ToHome, ToHost, WITH_SHORTAGE, WITH_STOP_NUMBERS, WITH_WRITE_LAG, Welcome,
 };
 use crate::sandbox::Kin;
 use crate::transport::link::{Channel, Credits, DIAL_EVERY, Errand, ImageQueue, Link, LinkSink};
@@ -393,11 +393,15 @@ impl Host {
         *lock(&self.welcomed)
     }
 
-    /// Tells the host how long its guests are to wait for a silent home, and whether the job `restarts` if it is lost.
-    pub fn tell_terms(&self, patience: Duration, restarts: bool) {
+    /// Tells the host how long its guests are to wait for a silent home, how far they may be ahead of it, and whether the job
+    /// `restarts` if it is lost.
+    pub fn tell_terms(&self, patience: Duration, write_lag: Duration, restarts: bool) {
         // If the host is lost, its link tells that.
         if self.link.version() > OLDEST {
             let _ = self.tell(&ToHost::Patience { ms: patience.as_millis() as u64 });
+        }
+        if self.link.version() >= WITH_WRITE_LAG {
+            let _ = self.tell(&ToHost::WriteLag(write_lag.as_millis() as u64));
         }
         if restarts && self.link.version() >= WITH_SHORTAGE {
             let _ = self.tell(&ToHost::Restarts);

@@ -246,6 +246,8 @@ struct Host {
     cpu_time: cpu_time::CpuTime,
     /// How long guests wait for a silent home.
     patience: Duration,
+    /// See [`ToHost::WriteLag`], which may come before the home view is there.
+    write_lag: Duration,
     /// The job starts again at home if it is lost here.
     restarts: bool,
     pause: Pause,
@@ -355,6 +357,10 @@ impl Host {
             Event::Message(ToHost::Patience { ms }) => {
                 self.patience = Duration::from_millis(ms);
                 self.apply_patience();
+            }
+            Event::Message(ToHost::WriteLag(ms)) => {
+                self.write_lag = Duration::from_millis(ms);
+                self.wiring.view.get().inspect(|view| view.set_write_lag(self.write_lag));
             }
             Event::Message(ToHost::MayStay) => self.wiring.may_stay.store(true, Ordering::Release),
             Event::Message(ToHost::ComesAlone) => self.comes_alone = true,

@@ -76,6 +76,7 @@ impl Host {
             let owner = (welcome.home.clone(), welcome.uid);
             view.set_cache(DiskCache { folder, limit: self.args.cache_bytes, owner });
         }
+        view.set_write_lag(self.write_lag);
         let _ = self.wiring.view.set(view);
         let own = Offsets::of(std::process::id() as i32).unwrap_or_default();
         let offset = |home: u64, here: u64| (home as i64).saturating_sub(here as i64);

@@ -56,10 +56,12 @@ pub enum HomeOrder {
     },
     /// Let go of a process that has come home, and end: another shepherd is to move the process, with its parent.
     LetGo,
-    /// Set how long the guests wait for a silent home.
+    /// Set how long the guests wait for a silent home, and how far their changes may be ahead of it.
     Patience {
         /// The time, ms.
         ms: u64,
+        /// The setting `write_lag`, ms. An older daemon has none.
+        write_lag_ms: Option<u64>,
     },
     /// Take checkpoints from now on.
     Plan {
