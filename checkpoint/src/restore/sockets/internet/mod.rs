@@ -17,9 +17,10 @@ use crate::inspect::sockets as inventory;
 use crate::inspect::sockets::internet::state;
 use crate::inspect::sockets::reuse::{self, Reuse};
 use crate::restore::RestoreError;
+use linux::in_person::Person;
 use linux::{sock_diag, socket, socket_address as address};
 use nix::errno::Errno;
-use nix::unistd::{Uid, fchown};
+use nix::unistd::{Uid, fchown, getegid, geteuid};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -149,11 +150,21 @@ fn is_of(family: i32, name: &[u8]) -> bool {
     name.get(..2) == Some(&(family as u16).to_ne_bytes())
 }
 
+/// Has the `owner` of a socket make it. A firewall asks for the maker of the open file, which fchown(2) does not change (`owner_mt`,
+/// net/netfilter/xt_owner.c).
+pub fn as_owner(owner: u32, make: &(dyn Fn() -> Result<OwnedFd, Errno> + Sync)) -> Result<OwnedFd, Errno> {
+    if owner == 0 || !geteuid().is_root() {
+        return make();
+    }
+    let made = Person { uid: owner, gid: getegid().as_raw() }.act(make);
+    made.map_err(|error| Errno::from_raw(error.raw_os_error().unwrap_or(libc::EPERM)))?
+}
+
 /// Makes a socket with its owner, and sets what must be set before it has an address.
 fn new_one(image: &SocketImage) -> Result<OwnedFd, RestoreError> {
-    let made = socket::make(image.family, image.kind, image.protocol)
+    let made = as_owner(image.owner, &|| socket::make(image.family, image.kind, image.protocol))
         .map_err(|errno| failed(image, "socket", errno))?;
-    if image.owner != 0 || !nix::unistd::geteuid().is_root() {
+    if !geteuid().is_root() {
         fchown(&made, Some(Uid::from_raw(image.owner)), None)
             .map_err(|errno| failed(image, "its owner", errno))?;
     }

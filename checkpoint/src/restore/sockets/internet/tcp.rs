@@ -3,7 +3,9 @@
 //! A connection with others ends. A connection within this program takes its place, and is reset when what was not read
 //! is in it. An orderly end would be taken for the end of what the peer had to say.
 
-use super::{Plan, address, bound, is_bound, is_tcp, new_one, no_address, refusal, repaired, taken};
+use super::{
+    Plan, address, as_owner, bound, is_bound, is_tcp, new_one, no_address, refusal, repaired, taken,
+};
 use crate::image::sockets::{Peer, SocketImage, SocketOption};
 use crate::inspect::sockets::internet::{connected_for, state, tcp_state};
 use crate::restore::RestoreError;
@@ -285,8 +287,8 @@ fn connect(
         poll(&mut asked, timeout).map_err(|errno| failed(server, "accepting", errno))?;
         let ready = asked.iter().position(|one| one.any() == Some(true));
         if let Some(ready) = ready {
-            let made =
-                socket::accept(listeners[ready]).map_err(|errno| failed(server, "accepting", errno))?;
+            let made = as_owner(server.owner, &|| socket::accept(listeners[ready]))
+                .map_err(|errno| failed(server, "accepting", errno))?;
             let from = socket::peer_name(made.as_fd()).ok();
             if from.as_deref().and_then(address::read) == ours {
                 return Ok(made);
