@@ -29,6 +29,7 @@ pub mod local_time;
 pub mod loopback;
 pub mod mapping;
 pub mod message_queue;
+pub mod netdevice;
 pub mod next_pid;
 pub mod pagemap_scan;
 mod parallel;

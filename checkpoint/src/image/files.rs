@@ -277,7 +277,7 @@ pub enum FileKind {
     /// [`FileKind::Socket`].
     MovingSocket,
     /// A socket that asks the kernel for addresses and routes (rtnetlink(7)), with no answer to be read and no
-    /// subscription. Only processes between nodes have it.
+    /// subscription. Its position is its address (`nl_pid`), or 0. Only processes between nodes have it.
     RouteSocket,
     /// An epoll of several processes. Only processes between nodes have it; saved images have [`FileKind::Epoll`].
     SharedEpoll {

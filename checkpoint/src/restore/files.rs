@@ -13,12 +13,12 @@ use nix::sys::epoll::{Epoll, EpollCreateFlags};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
-use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
+use nix::sys::socket::{AddressFamily, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, socket};
 use nix::sys::stat::Mode;
 use nix::unistd::{Whence, lseek};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 
 /// Flags of open(2) that must not be repeated: the file exists.
@@ -167,7 +167,13 @@ pub fn make_local(file: &OpenFile) -> Result<OwnedFd, RestoreError> {
         FileKind::RouteSocket => {
             let mut flags = SockFlag::SOCK_CLOEXEC;
             flags.set(SockFlag::SOCK_NONBLOCK, nonblocking);
-            socket(AddressFamily::Netlink, SockType::Raw, flags, SockProtocol::NetlinkRoute).map_err(failed)
+            let made = socket(AddressFamily::Netlink, SockType::Raw, flags, SockProtocol::NetlinkRoute)
+                .map_err(failed)?;
+            if file.pos != 0 {
+                // glibc waits for ever for answers to the address that it knows. If that is taken, no better one can be had.
+                let _ = bind(made.as_raw_fd(), &NetlinkAddr::new(file.pos as u32, 0));
+            }
+            Ok(made)
         }
         FileKind::SignalFd { mask } => {
             let mut set = SigSet::empty();

@@ -46,6 +46,7 @@ mod install;
 mod ipc;
 mod leases;
 mod locks;
+mod net_devices;
 mod network;
 mod own_addresses;
 mod own_locks;
@@ -74,7 +75,7 @@ pub use install::{LeftAtHome, install, install_confined};
 pub use ipc::IpcCall;
 pub use leases::LeaseCall;
 pub use locks::LockRequest;
-pub use network::{AddressRequest, Endpoint, is_carried_option, is_new_connection};
+pub use network::{AddressRequest, Endpoint, is_carried_option, needs_home_socket};
 pub use own_addresses::OwnAddresses;
 pub use own_locks::OwnLocks;
 pub use queues::QueueRequest;
@@ -371,9 +372,7 @@ impl Shared {
             {
                 self.settle(call, Outcome::NATIVE);
             }
-            What::Ioctl if network::asks_about_devices(&call) => {
-                self.settle(call, Outcome::Retreat(network::DEVICES.into()));
-            }
+            What::Ioctl if net_devices::is_asked_by(&call) => self.ask(call, rule.what),
             What::Ioctl if call.args[1] as u32 == libc::FIOASYNC as u32 => {
                 self.settle(call, Outcome::Retreat("signal-driven input (FIOASYNC)".into()));
             }
@@ -526,7 +525,7 @@ impl Shared {
                 self.once(call, || network::decide(call, name, guest, hooks))
             }
             What::Network => match network::decide(call, name, guest, hooks) {
-                Outcome::Retreat(reason) if hooks.lacks_sockets() && is_new_connection(&reason) => {
+                Outcome::Retreat(reason) if hooks.lacks_sockets() && needs_home_socket(&reason) => {
                     self.connect_through_home(call, name, guest).unwrap_or(Outcome::Retreat(reason))
                 }
                 outcome => outcome,
@@ -547,6 +546,7 @@ impl Shared {
             What::Lock => locks::lock(self, call, name, guest),
             What::Seek => self.once(call, || seeks::decide(call, guest, hooks)),
             What::Watch => self.once(call, || watches::decide(call, name, guest, hooks)),
+            What::Ioctl if net_devices::is_asked_by(call) => self.on_net_device(call, guest),
             _ => device::request(self, call, guest, waits),
         }
     }

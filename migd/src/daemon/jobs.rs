@@ -46,7 +46,7 @@ pub struct Job {
     /// The user with whose rights its checkpoints are written.
     #[serde(default)]
     pub owner: Option<migration::messages::control::Owner>,
-    /// The job has come home for a new connection. From then on, it leaves with a filter that lets it connect from away.
+    /// The job has come home for a new connection, or a list of devices. From then on, it leaves with a filter that lets it have both away.
     #[serde(default)]
     pub is_client: bool,
     /// The programs that are placed at their start without `--spread`.

@@ -450,7 +450,7 @@ fn home_event(daemon: &Arc<Daemon>, pid: i32, event: HomeEvent) {
         HomeEvent::Retreat { reason } => {
             tracing::info!(pid, reason, "comes home");
             let is_for_daemon = || daemon.config.socket.to_str().is_some_and(|path| reason.ends_with(path));
-            if !(migration::syscalls::is_new_connection(&reason)
+            if !(migration::syscalls::needs_home_socket(&reason)
                 && !is_for_daemon()
                 && state.jobs.becomes_client(pid))
             {

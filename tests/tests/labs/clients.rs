@@ -139,10 +139,9 @@ fn owners_of_connections(lab: &Lab) -> String {
 const ENTANGLED: &str = r#"
 import select
 def duplicated(one): return one.dup()
-def bound(one): one.bind(("", 0)); return one
 def watched(one): events.register(one, select.EPOLLIN); return one
 events = select.epoll()
-for step, entangle in enumerate([duplicated, bound, watched]):
+for step, entangle in enumerate([duplicated, watched]):
     wait(str(step))
     with socket.socket() as one, entangle(one) as other:
         one.connect(client.TELLS)
@@ -156,14 +155,72 @@ fn a_socket_with_other_uses_is_connected_at_home() {
     let lab = lab();
     let (_servers, address) = serve(&lab, "node3");
     let running = start_client(&lab, &address, ENTANGLED);
-    for step in ["0", "1", "2"] {
+    for step in ["0", "1"] {
         expect_at(&lab, step, "node1");
         lab.migrate("away", "node2");
         go_on(&lab, step);
     }
     expect_at(&lab, "end", "node1");
     go_on(&lab, "end");
-    assert_eq!(running.end().ok(), "True 0\nTrue 0\nTrue 1\n");
+    assert_eq!(running.end().ok(), "True 0\nTrue 1\n");
+}
+
+/// Binds sockets before it connects them, as `dig` does. The first one is bound at home.
+const BINDS: &str = r#"
+def bound(kind, port=0): one = socket.socket(type=kind); one.bind(("", port)); return one
+def use(one):
+    kind, port = one.type, one.getsockname()[1]
+    one.connect(client.ECHO); one.send(b"7")
+    print(one.recv(9) == b"7", one.getsockname()[1] == port, one.getsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR), end=" ")
+    try: bound(kind, port)
+    except OSError as error: print(error.errno)
+    one.close()
+    if kind == socket.SOCK_DGRAM: bound(kind, port).close()
+kinds = socket.SOCK_STREAM, socket.SOCK_DGRAM
+brought = [bound(kinds[0])]; wait("0")
+for one in brought + [bound(kind) for kind in kinds] + [bound(kinds[1], 7200)]: use(one)
+wait("end")
+"#;
+
+#[test]
+fn a_socket_that_is_bound_is_connected_away_and_keeps_its_port() {
+    require_labs!();
+    let lab = lab();
+    let (_servers, address) = serve(&lab, "node3");
+    let running = start_client(&lab, &address, BINDS);
+    tour(&lab, &["node2"]);
+    expect_at(&lab, "end", "node2");
+    go_on(&lab, "end");
+    assert_eq!(running.end().ok(), format!("True True 0 {}\n", libc::EADDRINUSE).repeat(4));
+}
+
+/// Its sockets are made on a host. Some come home unconnected, and home makes the others.
+const KEPT_IN: &str = r#"
+def tries(one): print(one.connect_ex((sys.argv[1], 7001)), flush=True)
+wait("0"); bound = socket.socket(); bound.bind(("", 0)); saved = socket.socket()
+tries(socket.socket()); tries(bound); wait("1")
+tries(socket.socket()); bound = socket.socket(); bound.bind(("", 0)); tries(bound); wait("2"); tries(saved)
+"#;
+
+#[test]
+fn a_firewall_knows_the_user_of_each_socket() {
+    require_labs!();
+    let lab = lab();
+    let (_servers, address) = serve(&lab, "node3");
+    let rule = format!("meta skuid {} tcp dport 7001 reject with tcp reset", lab.user());
+    let rules = format!(
+        "add table ip t; add chain ip t out {{ type filter hook output priority 0; }}; add rule ip t out {rule}"
+    );
+    if lab.sh("node1", &format!("nft '{rules}'")).status != 0 {
+        return skips::skip_this("needs nftables");
+    }
+    let running = start(&lab, &format!("sys.argv.append('{address}'){KEPT_IN}"));
+    for (step, at, to) in [("0", "node1", "node2"), ("1", "node1", "node2"), ("2", "node2", "home")] {
+        expect_at(&lab, step, at);
+        lab.migrate("away", to);
+        go_on(&lab, step);
+    }
+    assert_eq!(running.end().ok(), format!("{}\n", libc::ECONNREFUSED).repeat(5));
 }
 
 #[test]

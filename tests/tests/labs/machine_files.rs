@@ -27,8 +27,8 @@ const QUESTIONS: [(&str, &str); 22] = [
     ("hostname -I", "node1"),
     ("ip -brief link", "node1"),
     ("ss -xH src @nobody; ip route", "node1"),
-    ("/usr/bin/python3 -c 'import socket; print(socket.if_nameindex())'", "node1"),
-    ("/usr/bin/python3 -c 'import socket; print(socket.if_nametoindex(\"eth0\"))'", "node1"),
+    ("/usr/bin/python3 -c 'import socket; print(socket.if_nameindex())'", "node2"),
+    ("/usr/bin/python3 -c 'import socket; print(socket.if_nametoindex(\"eth0\"))'", "node2"),
 ];
 
 fn outsider(lab: &Lab) -> String {

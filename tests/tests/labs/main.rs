@@ -50,6 +50,7 @@ mod machine_files;
 mod mapped_files;
 mod memory_files;
 mod natives;
+mod net_devices;
 mod new_pids;
 mod new_programs;
 mod older_kernels;

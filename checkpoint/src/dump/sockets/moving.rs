@@ -12,10 +12,11 @@ use crate::inspect::{Blocker, Rules};
 use linux::fd::copy_of;
 use linux::{proc, socket};
 use nix::sched::{CloneFlags, setns};
+use nix::sys::socket::{NetlinkAddr, getsockname};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd};
 
 /// The treatment of descriptors in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -121,8 +122,6 @@ pub fn blockers_in_flight(files: &FilesImage) -> impl Iterator<Item = Blocker> {
 /// Marks the sockets that can be made anew, as nothing is in them. Programs make such a socket for a moment when they look
 /// up the address of a host.
 fn note_route_sockets(pid: i32, image: &mut ProcessImage) {
-    /// `struct sockaddr_nl`: family, padding, PID, groups.
-    const GROUPS_AT: usize = 8;
     let first = image.files.first_fds();
     for (fd, file) in first.into_iter().zip(&mut image.files.files) {
         let is_unknown = matches!(file.kind, FileKind::Unsupported { .. });
@@ -133,10 +132,9 @@ fn note_route_sockets(pid: i32, image: &mut ProcessImage) {
         let number = |name| socket::number(copy.as_fd(), libc::SOL_SOCKET, name);
         let is_of_route = number(libc::SO_DOMAIN) == Ok(libc::AF_NETLINK)
             && number(libc::SO_PROTOCOL) == Ok(libc::NETLINK_ROUTE);
-        let subscribes =
-            || socket::name(copy.as_fd()).map_or(true, |name| name.get(GROUPS_AT..) != Some(&[0; 4]));
-        if is_of_route && !subscribes() && events(copy.as_fd()).is_empty() {
-            file.kind = FileKind::RouteSocket;
+        let own = is_of_route.then(|| getsockname::<NetlinkAddr>(copy.as_raw_fd()).ok()).flatten();
+        if let Some(own) = own.filter(|own| own.groups() == 0 && events(copy.as_fd()).is_empty()) {
+            (file.kind, file.pos) = (FileKind::RouteSocket, own.pid().into());
         }
     }
 }

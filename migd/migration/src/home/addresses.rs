@@ -23,7 +23,7 @@ use nix::sys::socket::{MsgFlags, recv};
 use nix::sys::stat::fstat;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv6Addr, SocketAddr};
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -162,6 +162,10 @@ impl Addresses {
                     .for_each(|key| _ = self.held().remove(&key));
                 Reply::number(0)
             }
+            AddressRequest::Device(asked) => {
+                let bytes = person(asked.person)?.act(|| asked.answer()).map_err(|_| Errno::ENOMEM)??;
+                Reply { result: 0, bytes }
+            }
             AddressRequest::List => Reply { result: 0, bytes: all()? },
             AddressRequest::IsServed(endpoint) => Reply::number(self.is_served(endpoint)?),
         })
@@ -188,6 +192,21 @@ impl Addresses {
             Err(Errno::EADDRINUSE) if self.has_port_of(endpoint) => Err(Errno::ENOBUFS),
             Err(errno) => Err(errno),
         }
+    }
+
+    /// Gives an address of the job to a new socket, in the place of its stand-in. No other program can take it meanwhile.
+    pub fn pass_on(&self, kind: i32, name: &[u8], to: BorrowedFd<'_>) -> Option<()> {
+        let (key, mut held) = (key(kind, name, None)?, self.held());
+        let [StandIn { socket: old, .. }] = &held.get(&key)?[..] else { return None };
+        (kind == libc::SOCK_STREAM || !is_called(old)).then_some(())?;
+        let both = [old.as_fd(), to];
+        let shares = |one, is_on: i32| {
+            socket::set_option(one, libc::SOL_SOCKET, libc::SO_REUSEADDR, &is_on.to_ne_bytes())
+        };
+        let before = both.map(|one| socket::number(one, libc::SOL_SOCKET, libc::SO_REUSEADDR).unwrap_or(0));
+        let bound = both.iter().try_for_each(|&one| shares(one, 1)).and_then(|()| socket::bind(to, name));
+        both.into_iter().zip(before).try_for_each(|(one, was_on)| shares(one, was_on)).and(bound).ok()?;
+        held.remove(&key).map(drop)
     }
 
     fn has_port_of(&self, endpoint: &Endpoint) -> bool {

@@ -6,6 +6,7 @@ use crate::syscalls::{AT_HOME_ONLY, Received, Sent, SocketRequest, Waited, is_ca
 use checkpoint::image::sockets::SocketOption;
 use checkpoint::inspect::sockets::is_internet;
 use homefs::HomeView;
+use linux::netdevice::List;
 use linux::{socket, socket_message};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
@@ -48,6 +49,9 @@ fn carry_out(
     request: SocketRequest,
 ) -> Result<Reply, Errno> {
     let is_stream = socket::number(file, libc::SOL_SOCKET, libc::SO_TYPE)? == libc::SOCK_STREAM;
+    if !is_stream && socket::number(file, libc::SOL_SOCKET, libc::SO_DOMAIN) == Ok(libc::AF_NETLINK) {
+        return on_route_socket(file, request);
+    }
     let is_udp = || !is_stream && is_internet(file);
     let send = |sent: &Sent| match view.send(file, &sent.bytes, sent.owner, sent.person) {
         // The signal that goes with this error is left to the kernel.
@@ -88,11 +92,30 @@ fn carry_out(
             return Ok(part.into());
         }
         SocketRequest::ReceiveFrom { most, peeks, .. } if is_udp() => {
-            return Ok(receive_datagram(file, most, peeks)?.into());
+            return Ok(receive_datagram(file, DATAGRAM, most, peeks)?.into());
         }
         _ => return Err(AT_HOME_ONLY),
     };
     Ok(Reply { result: 0, bytes })
+}
+
+/// Carries out a request for a socket of rtnetlink(7).
+fn on_route_socket(file: BorrowedFd<'_>, request: SocketRequest) -> Result<Reply, Errno> {
+    const FAMILY: u8 = libc::AF_NETLINK as u8;
+    // `struct sockaddr_nl`: family, padding, PID, groups.
+    let is_kernel = |to: &[u8]| matches!(to, [FAMILY, 0, _, _, 0, 0, 0, 0, 0, 0, 0, 0]);
+    match request {
+        SocketRequest::Name => Ok(Reply { result: 0, bytes: socket::name(file)? }),
+        // A message with an address would be judged by this process' rights alone (`__netlink_ns_capable`).
+        SocketRequest::SendTo { bytes, to } if is_kernel(&to) && List::of(&bytes).is_some() => {
+            socket_message::send(file, &bytes, &[], &[], None).map(|length| Reply::number(length as i64))
+        }
+        // The kernel makes the parts of a list as large as the largest room so far (`netlink_dump`).
+        SocketRequest::ReceiveFrom { most, peeks, .. } => {
+            receive_datagram(file, DATAGRAM.min(most as usize), most, peeks).map(Reply::from)
+        }
+        _ => Err(AT_HOME_ONLY),
+    }
 }
 
 fn get(file: BorrowedFd<'_>, level: i32, name: i32, room: usize) -> Result<Vec<u8>, Errno> {
@@ -174,7 +197,8 @@ fn peek(file: BorrowedFd<'_>, room: usize) -> Result<Received, Errno> {
     if !next.descriptors.is_empty() || next.credentials.is_some() || !next.other.is_empty() {
         return Err(AT_HOME_ONLY);
     }
-    Ok(Received { bytes: next.data, from: next.from, has_more: false, datagram: None })
+    let datagram = next.cut.then_some(next.data.len() as u32 + 1);
+    Ok(Received { bytes: next.data, from: next.from, has_more: false, datagram })
 }
 
 /// Takes the bytes that [`peek`] has found.
@@ -202,12 +226,13 @@ fn receive_part(file: BorrowedFd<'_>, most: u32, peeks: bool) -> Result<Received
     Ok(Received { has_more: is_full && socket::queued(file, false).is_ok_and(|left| left > 0), ..part })
 }
 
-fn receive_datagram(file: BorrowedFd<'_>, most: u32, peeks: bool) -> Result<Received, Errno> {
-    let mut next = peek(file, DATAGRAM)?;
+/// The next datagram, which is read with so much `room`.
+fn receive_datagram(file: BorrowedFd<'_>, room: usize, most: u32, peeks: bool) -> Result<Received, Errno> {
+    let mut next = peek(file, room)?;
     if !peeks {
         take(file, &mut next)?;
     }
-    next.datagram = Some(next.bytes.len() as u32);
+    next.datagram.get_or_insert(next.bytes.len() as u32);
     next.bytes.truncate(most as usize);
     Ok(next)
 }

@@ -13,9 +13,9 @@ use homefs::{HandleKind, HomeView};
 use linux::proc::status::Status;
 use linux::sorting::Sorting;
 use nix::errno::Errno;
-use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
+use nix::sys::socket::{NetlinkAddr, bind, getsockopt, sockopt::PeerCredentials};
 use std::cell::Cell;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::ffi::OsStringExt;
 
 /// The facts that decide which sockets stay at home.
@@ -60,9 +60,11 @@ impl Home {
     /// Has the guest's deputy make a socket, or else another one of the same user.
     pub(super) fn make_socket(&mut self, view: &HomeView, wanted: &NewSocket) -> Result<Reply, Errno> {
         let NewSocket { family, kind, ref options, ref to, person, owner } = *wanted;
-        let is_usual = [libc::AF_INET, libc::AF_INET6, libc::AF_UNIX].contains(&family)
-            && [libc::SOCK_STREAM, libc::SOCK_DGRAM].contains(&kind)
-            && to.len() <= size_of::<libc::sockaddr_un>()
+        let is_usual = matches!(
+            (family, kind),
+            (libc::AF_INET | libc::AF_INET6 | libc::AF_UNIX, libc::SOCK_STREAM | libc::SOCK_DGRAM)
+                | (libc::AF_NETLINK, libc::SOCK_RAW | libc::SOCK_DGRAM)
+        ) && to.len() <= size_of::<libc::sockaddr_un>()
             && options.iter().all(socket_calls::is_settable);
         let Place::Away(away) = &mut self.place else { return Err(Errno::EINTR) };
         // No checkpoint could have the socket.
@@ -75,11 +77,11 @@ impl Home {
         let free = away.members.iter().filter(|member| !member.image.supplement.is_confined);
         let mut deputies: Vec<i32> = free.map(|member| member.deputy.pid()).collect();
         deputies.order_by(|&pid| pid != owner);
-        let mut made = None;
+        let (mut made, server) = (None, if family == libc::AF_UNIX { &to[..] } else { &[] });
         // A deputy that is stopped makes none.
         let found = deputies.into_iter().filter(|&pid| fits(pid)).find_map(|pid| {
             let reply =
-                away.have_done(pid, |deputy| deputy.make_socket([family, kind], to, &mut made)).ok()?;
+                away.have_done(pid, |deputy| deputy.make_socket([family, kind], server, &mut made)).ok()?;
             Some((made.take()?, reply))
         });
         let socket = match found.ok_or(AT_HOME_ONLY)? {
@@ -89,8 +91,20 @@ impl Home {
             (_, Reply { result, .. }) if result == -i64::from(libc::EAGAIN) => return Err(AT_HOME_ONLY),
             (_, refused) => return Ok(refused),
         };
+        if family == libc::AF_NETLINK {
+            // `struct sockaddr_nl`: family, padding, PID, groups. The kernel would choose this process' PID.
+            let port = to.get(4..).and_then(|rest| rest.first_chunk()).map(|port| u32::from_ne_bytes(*port));
+            bind(
+                socket.as_raw_fd(),
+                &NetlinkAddr::new(port.filter(|&it| it != 0).unwrap_or(owner as u32), 0),
+            )?;
+        }
         for option in options {
             socket_calls::set(socket.as_fd(), option).map_err(|_| AT_HOME_ONLY)?;
+        }
+        if matches!(family, libc::AF_INET | libc::AF_INET6) && !to.is_empty() {
+            let passed = self.close_old_sockets().then(|| self.addresses.pass_on(kind, to, socket.as_fd()));
+            passed.flatten().ok_or(AT_HOME_ONLY)?;
         }
         let handle = view.add_handle(socket, HandleKind::Stream).map_err(|_| AT_HOME_ONLY)?;
         view.allow_previews(handle);

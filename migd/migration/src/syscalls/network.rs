@@ -4,24 +4,22 @@
 //! in vain (`home/addresses.rs`). What concerns others is done at home: a connection to another machine, or to a program of
 //! home's ([`super::home_sockets`]).
 
+use super::net_devices::{self, DeviceRequest};
 use super::own_addresses::{self, Name};
 use super::{Outcome, SupervisorHooks, errno_of, memory, person_of, unix_sockets};
 use crate::messages::session::Question;
 use checkpoint::inspect::sockets::internet::{is_loopback, serves};
 use linux::fd::pidfd_getfd;
 use linux::seccomp::{Answer, Call};
-use linux::{loopback, socket, socket_address as address};
+use linux::{socket, socket_address as address};
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, setns};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
 use std::thread;
-use std::time::{Duration, Instant};
 
 /// Options that decide whether an address can be taken.
 const SHARING: [(i32, i32); 3] = [
@@ -35,9 +33,6 @@ const MAX_ADDRESS: usize = 128;
 const TRIES: usize = 8;
 /// Most messages of one sendmmsg(2) (`UIO_MAXIOV`).
 const MAX_MESSAGES: u64 = 1024;
-
-/// The reason for which a guest goes home that asks about the network.
-pub const DEVICES: &str = "a question about the network's devices";
 
 /// A socket of a guest, as home needs to know it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,6 +64,8 @@ pub enum AddressRequest {
     List,
     /// Gives up addresses whose sockets the guests have closed.
     Release(Vec<Name>),
+    /// A question about home's devices. The answer has the bytes that the request fills in.
+    Device(DeviceRequest),
 }
 
 /// Whether a call makes a socket that can go along, or sends a message to the socket's own peer.
@@ -88,9 +85,10 @@ pub fn is_carried_option(level: i32, name: i32) -> bool {
         .any(|&(of, names)| of == level as u32 && names.contains(&(name as u32)))
 }
 
-/// Whether a reason for a retreat names a call that reaches a socket outside of the job.
-pub fn is_new_connection(reason: &str) -> bool {
-    reason.split_once(" to ").is_some_and(|(call, to)| call == "connect" || to.parse::<SocketAddr>().is_ok())
+/// Whether a reason for a retreat names a call that a new socket at home could serve.
+pub fn needs_home_socket(reason: &str) -> bool {
+    let reaches_out = |(call, to): (&str, &str)| call == "connect" || to.parse::<SocketAddr>().is_ok();
+    reason == net_devices::LIST || reason.split_once(" to ").is_some_and(reaches_out)
 }
 
 /// The address in the arguments of a call that sends or connects: where it is, and its length.
@@ -140,7 +138,7 @@ pub fn decide(call: &Call, name: &str, guest: BorrowedFd<'_>, hooks: &dyn Superv
         };
     match family {
         libc::AF_INET | libc::AF_INET6 => {}
-        libc::AF_NETLINK => return to_kernel(call),
+        libc::AF_NETLINK => return net_devices::on_route_socket(call),
         libc::AF_UNIX => {
             return unix_sockets::decide(call, name, copy.as_fd(), kind, hooks).unwrap_or(Outcome::NATIVE);
         }
@@ -196,65 +194,13 @@ fn is_carried(call: &Call) -> bool {
 /// Decides about any other new socket.
 fn made(call: &Call, name: &str, hooks: &dyn SupervisorHooks) -> Outcome {
     match (call.args[0] as i32, call.args[2] as i32) {
-        (libc::AF_NETLINK, libc::NETLINK_ROUTE) => know_home(call.tid, hooks),
+        (libc::AF_NETLINK, libc::NETLINK_ROUTE) => net_devices::on_new_socket(call, hooks),
         // Go listens with such a socket since version 1.24.
         (libc::AF_INET | libc::AF_INET6, libc::IPPROTO_MPTCP) => {
             Outcome::native_if(hooks.ask(Question::HasMultipath), 1, name)
         }
         _ => Outcome::Retreat(name.into()),
     }
-}
-
-/// Gives the house home's addresses, of which the guest is about to ask: getaddrinfo(3) leaves out kinds of addresses that
-/// a machine does not have.
-fn know_home(tid: i32, hooks: &dyn SupervisorHooks) -> Outcome {
-    /// Time after which home is asked again.
-    const LASTS: Duration = Duration::from_secs(30);
-    static KNOWN: Mutex<Option<(PathBuf, Instant)>> = Mutex::new(None);
-    let path = format!("/proc/{tid}/ns/net");
-    let Ok(network) = std::fs::read_link(&path) else { return Outcome::Nothing };
-    let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
-    if known.as_ref().is_some_and(|(of, since)| *of == network && since.elapsed() < LASTS) {
-        return Outcome::NATIVE;
-    }
-    let Ok(reply) = hooks.ask(Question::Address(AddressRequest::List)) else { return Outcome::Again };
-    let (addresses, _) = reply.bytes.as_chunks::<16>();
-    let add = || {
-        setns(File::open(&path)?, CloneFlags::CLONE_NEWNET)?;
-        for &address in addresses {
-            loopback::add(IpAddr::from(address).to_canonical())?;
-        }
-        std::io::Result::Ok(())
-    };
-    if let Ok(Err(error)) = thread::scope(|scope| scope.spawn(add).join()) {
-        tracing::warn!(%error, "a guest does not see all addresses of its home");
-    }
-    *known = Some((network, Instant::now()));
-    Outcome::NATIVE
-}
-
-/// Decides about a call on a socket of rtnetlink(7). The house has home's addresses, which getaddrinfo(3) asks for, but
-/// neither its devices nor its routes. Whoever subscribes to changes wants those of home.
-fn to_kernel(call: &Call) -> Outcome {
-    /// `struct sockaddr_nl`: family, padding, PID, groups.
-    const GROUPS_AT: u64 = 8;
-    /// `struct nlmsghdr`: length, type.
-    const TYPE_AT: u64 = 4;
-    let has = |at: u64, wanted: &[u8]| {
-        let mut found = vec![0; wanted.len()];
-        memory::read(call.tid, call.args[1].wrapping_add(at), &mut found).is_ok() && found == wanted
-    };
-    let is_known = match call.nr {
-        libc::SYS_bind => has(GROUPS_AT, &[0; 4]),
-        libc::SYS_sendto => has(TYPE_AT, &libc::RTM_GETADDR.to_ne_bytes()),
-        _ => false,
-    };
-    if is_known { Outcome::NATIVE } else { Outcome::Retreat(DEVICES.into()) }
-}
-
-/// Whether a request of ioctl(2) is about the network's devices, routes or neighbours (netdevice(7)).
-pub fn asks_about_devices(call: &Call) -> bool {
-    (libc::SIOCADDRT..=0x89ff).contains(&u64::from(call.args[1] as u32))
 }
 
 /// The address in the guest's memory. `None`: it is no address of IPv4 or IPv6.

@@ -23,8 +23,8 @@ impl Jobs {
         self.processes.get(&pid).and_then(|one| self.jobs.get(&one.kept.job)).is_some_and(|job| job.is_client)
     }
 
-    /// Records that a subtree comes home for a new connection. `false`: that counts as any retreat, as its job is a client already,
-    /// or has checkpoints, which could not have the connection.
+    /// Records that a subtree comes home for a new socket there. `false`: that counts as any retreat, as its job is a client already,
+    /// or has checkpoints, which could not have the socket.
     pub fn becomes_client(&mut self, pid: i32) -> bool {
         let job = self.processes.get(&pid).and_then(|one| self.jobs.get_mut(&one.kept.job));
         let Some(job) = job.filter(|job| !job.is_client && job.spec.checkpoints.is_none()) else {

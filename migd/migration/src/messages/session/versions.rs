@@ -8,6 +8,10 @@ use super::*;
 pub const VERSION: u32 = 55;
 /// The first version that has [`ToHost::WriteLag`].
 pub const WITH_WRITE_LAG: u32 = 55;
+/// The first version that has [`AddressRequest::Device`].
+pub(super) const WITH_DEVICES: u32 = 55;
+/// The first version in which a [`Question::NewSocket`] may have an address of its own, and be one of rtnetlink(7).
+pub const WITH_BOUND_SOCKETS: u32 = 55;
 /// The first version that has [`Errand::Setting`], [`Errand::Lease`] and [`Question::Segments`].
 pub(super) const WITH_LEASES: u32 = 54;
 /// The first version in which sockets to other machines and programs stay at home, and that has [`Question::NewSocket`].

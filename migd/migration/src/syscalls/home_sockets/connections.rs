@@ -1,23 +1,27 @@
-//! New connections of guests to other machines, and to programs at home.
+//! New connections of guests to other machines, to programs at home, and to home's kernel.
 //!
 //! Only the call that connects tells that a socket leads out of the job. Home then makes a socket like it, which takes the
 //! place of the guest's own.
 
 use super::super::errands::{AT_HOME_ONLY, inside};
 use super::super::sleep::Sleep;
-use super::super::{Outcome, Shared, descriptors, errno_of, own_locks, person_of, unix_sockets};
+use super::super::{Outcome, Shared, descriptors, errno_of, net_devices, own_locks, person_of, unix_sockets};
 use super::NewSocket;
-use crate::messages::session::Question;
+use crate::messages::session::{Question, WITH_BOUND_SOCKETS};
 use checkpoint::dump::sockets::options::{self, SO_BUF_LOCK};
 use checkpoint::image::sockets::SocketOption;
 use linux::fd::pidfd_getfd;
 use linux::seccomp::{Answer, Call};
-use linux::{proc, socket};
+use linux::{proc, socket, socket_message};
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, setns};
 use std::fs::File;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::OnceLock;
+use std::time::{Duration, Instant};
+
+/// Longest wait for the address of an rtnetlink(7) socket. Home may not have closed the process' last one yet.
+const ADDRESS_IS_FREE_WITHIN: Duration = Duration::from_millis(200);
 
 impl Shared {
     /// Makes a call that reaches out of the job through a new socket at home. `None`: the job must go home for it.
@@ -29,12 +33,19 @@ impl Shared {
     ) -> Option<Outcome> {
         let fd = call.args[0] as i32;
         // Another thread may wait for the answer to a datagram already, and would never hear of the new socket.
-        let is_alone = call.nr == libc::SYS_connect || proc::thread_count(call.tid) == 1;
-        let wanted = describe(call, pidfd_getfd(guest, fd).ok()?.as_fd())
-            .filter(|_| is_alone && self.is_only_descriptor(call.tid, fd))?;
+        let is_alone = || call.nr == libc::SYS_connect || proc::thread_count(call.tid) == 1;
+        let old = pidfd_getfd(guest, fd).ok()?;
+        let wanted = describe(call, old.as_fd()).filter(|wanted| {
+            let is_known = wanted.family == libc::AF_UNIX
+                || wanted.to.is_empty()
+                || self.hooks.version() >= WITH_BOUND_SOCKETS;
+            is_known
+                && (wanted.family == libc::AF_NETLINK || is_alone())
+                && self.is_only_descriptor(call.tid, fd)
+        })?;
         let flags = own_locks::info_of(call.tid, fd)?.flags as i32 & (libc::O_NONBLOCK | libc::O_CLOEXEC)
             | libc::O_RDWR;
-        let mut sleep = Sleep::new(self, call, None);
+        let (mut sleep, begun) = (Sleep::new(self, call, None), Instant::now());
         loop {
             let Some(pinned) = self.pin(call) else { return Some(Outcome::Nothing) };
             let Ok(reply) = self.hooks.ask(Question::NewSocket(wanted.clone())) else {
@@ -43,19 +54,24 @@ impl Shared {
             match errno_of(reply.result) {
                 _ if reply.result == 0 => {
                     descriptors::replace(call, self.listener.as_fd(), &reply.bytes, flags).ok()?;
-                    if wanted.to.is_empty() {
+                    if wanted.family != libc::AF_UNIX {
                         break;
                     }
                     pinned.answer(Answer::Value(0));
                     return Some(Outcome::Answered);
                 }
                 Errno::EINTR => {}
+                Errno::EADDRINUSE if begun.elapsed() < ADDRESS_IS_FREE_WITHIN => {}
                 // `ESRCH`: home does not know the guest in whose name it was asked.
-                AT_HOME_ONLY | Errno::ENOSYS | Errno::ESRCH => return None,
+                AT_HOME_ONLY | Errno::ENOSYS | Errno::ESRCH | Errno::EADDRINUSE => return None,
                 refusal => return Some(Outcome::Answer(Answer::Error(refusal))),
             }
             drop(pinned);
             sleep.pause();
+        }
+        match wanted.family {
+            libc::AF_NETLINK => net_devices::keep_address(call, old),
+            _ => drop(old),
         }
         Some(self.on_home_socket(call, name, guest))
     }
@@ -75,15 +91,29 @@ impl Shared {
     }
 }
 
-/// Describes the socket of a call. `None`: it has an address already, or home cannot make its like.
+/// Describes the socket of a call. `None`: it is in use already, or home cannot make its like.
 fn describe(call: &Call, copy: BorrowedFd<'_>) -> Option<NewSocket> {
     let (tid, number) = (call.tid, |name| socket::number(copy, libc::SOL_SOCKET, name).ok());
     let (family, kind, own) = (number(libc::SO_DOMAIN)?, number(libc::SO_TYPE)?, socket::name(copy).ok()?);
+    let new =
+        |options, to| NewSocket { family, kind, options, to, owner: inside(tid), person: person_of(tid) };
+    let is_unread = || kind != libc::SOCK_STREAM && socket_message::peek(copy, 0, 0).is_ok();
+    if family == libc::AF_NETLINK {
+        return (!is_unread()).then(|| new(Vec::new(), own));
+    }
     let is_plain = [libc::SOCK_STREAM, libc::SOCK_DGRAM].contains(&kind)
         && [0, libc::IPPROTO_TCP, libc::IPPROTO_UDP].contains(&number(libc::SO_PROTOCOL)?);
     let has_address = own.iter().skip(size_of::<libc::sa_family_t>()).any(|&byte| byte != 0);
-    (is_plain && !has_address && socket::peer_name(copy).is_err()).then_some(())?;
-    let to = if family == libc::AF_UNIX { unix_sockets::name_at_home(call)? } else { Vec::new() };
+    (is_plain && socket::peer_name(copy).is_err()).then_some(())?;
+    // A socket that only sends may get datagrams from other guests too, which would not find it at home.
+    let is_private =
+        || call.nr == libc::SYS_connect && number(libc::SO_ACCEPTCONN) == Some(0) && !is_unread();
+    let to = match (family, has_address) {
+        (libc::AF_UNIX, false) => unix_sockets::name_at_home(call)?,
+        (_, false) => Vec::new(),
+        (libc::AF_INET | libc::AF_INET6, true) if is_private() => own,
+        _ => return None,
+    };
     let usual = usual_options(tid, family, kind)?;
     let mut options = options_of(copy, family, kind);
     options.retain(|one| !usual.contains(one) && (one.level, one.name) != (libc::SOL_SOCKET, SO_BUF_LOCK));
@@ -94,7 +124,7 @@ fn describe(call: &Call, copy: BorrowedFd<'_>) -> Option<NewSocket> {
         // The kernel doubles these sizes when they are set (socket(7)).
         one.value = (u32::from_ne_bytes(*one.value.first_chunk()?) / 2).to_ne_bytes().into();
     }
-    Some(NewSocket { family, kind, options, to, owner: inside(tid), person: person_of(tid) })
+    Some(new(options, to))
 }
 
 fn options_of(socket: BorrowedFd<'_>, family: i32, kind: i32) -> Vec<SocketOption> {

@@ -5,16 +5,17 @@ use checkpoint::image::sockets::SocketOption;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// A socket that a guest has made, and that has no address yet.
+/// A socket that a guest has made, and has not used yet.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct NewSocket {
-    /// `AF_INET`, `AF_INET6` or `AF_UNIX`.
+    /// `AF_INET`, `AF_INET6`, `AF_UNIX`, or `AF_NETLINK` for rtnetlink(7).
     pub family: i32,
-    /// `SOCK_STREAM` or `SOCK_DGRAM`.
+    /// `SOCK_STREAM` or `SOCK_DGRAM`; for rtnetlink also `SOCK_RAW`.
     pub kind: i32,
     /// The options that the guest has set, as setsockopt(2) takes them.
     pub options: Vec<SocketOption>,
     /// For a Unix socket: its server's address. The deputy connects, as the server asks who has done that.
+    /// For any other: its own address, if it has one (protocol 55).
     pub to: Vec<u8>,
     /// The guest's PID at home.
     pub owner: i32,
@@ -83,7 +84,7 @@ pub enum SocketRequest {
     },
     /// setsockopt(2) of any length.
     SetBytes(SocketOption),
-    /// sendto(2) of a datagram of UDP.
+    /// sendto(2) of a datagram of UDP, or of a [`linux::netdevice::List`].
     SendTo {
         /// The datagram.
         #[serde(with = "serde_bytes")]
@@ -171,7 +172,7 @@ pub struct Received {
     pub from: Vec<u8>,
     /// The answer has no room for all bytes that wait in a stream.
     pub has_more: bool,
-    /// For a datagram: its whole length.
+    /// For a datagram: its length, or at least one byte more than `bytes` if it was cut.
     pub datagram: Option<u32>,
 }
 

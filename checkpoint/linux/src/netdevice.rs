@@ -1,0 +1,103 @@
+//! Questions about the network's devices: netdevice(7), rtnetlink(7).
+
+use nix::errno::Errno;
+use std::os::fd::{AsRawFd, BorrowedFd};
+
+/// Length of `struct ifreq`.
+pub const REQUEST: usize = size_of::<libc::ifreq>();
+/// Most addresses that [`addresses`] tells.
+const MOST: usize = 4096;
+
+/// Whether a request of ioctl(2) only reads, and all of its answer lies within a `struct ifreq`.
+pub fn is_plain(request: u32) -> bool {
+    matches!(
+        request.into(),
+        libc::SIOCGIFNAME
+            | libc::SIOCGIFINDEX
+            | libc::SIOCGIFFLAGS
+            | libc::SIOCGIFADDR
+            | libc::SIOCGIFDSTADDR
+            | libc::SIOCGIFBRDADDR
+            | libc::SIOCGIFNETMASK
+            | libc::SIOCGIFMETRIC
+            | libc::SIOCGIFMTU
+            | libc::SIOCGIFHWADDR
+            | libc::SIOCGIFTXQLEN
+    )
+}
+
+/// Makes a [plain](is_plain) request, and returns the `struct ifreq` with the answer.
+pub fn ask(socket: BorrowedFd<'_>, request: u32, question: &[u8]) -> Result<Vec<u8>, Errno> {
+    let mut both = question.to_vec();
+    (is_plain(request) && both.len() == REQUEST).then_some(()).ok_or(Errno::EINVAL)?;
+    // SAFETY: a plain request follows no pointer in the structure, which is whole and outlives the call.
+    Errno::result(unsafe { libc::ioctl(socket.as_raw_fd(), request.into(), both.as_mut_ptr()) })?;
+    Ok(both)
+}
+
+/// One `struct ifreq` for each address of IPv4 (`SIOCGIFCONF`).
+pub fn addresses(socket: BorrowedFd<'_>) -> Result<Vec<u8>, Errno> {
+    let mut all = vec![0u8; MOST * REQUEST];
+    let ifc_ifcu = libc::__c_anonymous_ifc_ifcu { ifcu_buf: all.as_mut_ptr().cast() };
+    let mut list = libc::ifconf { ifc_len: all.len() as i32, ifc_ifcu };
+    // SAFETY: the buffer has the length that the structure tells, and both outlive the call.
+    Errno::result(unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCGIFCONF, &raw mut list) })?;
+    all.truncate(list.ifc_len as usize);
+    Ok(all)
+}
+
+/// A message of rtnetlink(7) that asks for all devices or addresses, in the short form of C libraries and Go.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct List {
+    /// `RTM_GETLINK` or `RTM_GETADDR`.
+    pub kind: u16,
+    /// The sender's number for the message.
+    pub sequence: u32,
+}
+
+impl List {
+    /// Length of the longest such message: `struct nlmsghdr`, and `struct rtgenmsg` with its padding.
+    pub const LONGEST: usize = 20;
+
+    /// `None`: these bytes are another message, or several.
+    pub fn of(message: &[u8]) -> Option<List> {
+        const FLAGS: u16 = (libc::NLM_F_REQUEST | libc::NLM_F_DUMP) as u16;
+        let &[_, _, _, _, k0, k1, f0, f1, s0, s1, s2, s3] = message.first_chunk()?;
+        let (kind, sequence) = (u16::from_ne_bytes([k0, k1]), u32::from_ne_bytes([s0, s1, s2, s3]));
+        let is_list = matches!(kind, libc::RTM_GETLINK | libc::RTM_GETADDR)
+            && u16::from_ne_bytes([f0, f1]) == FLAGS
+            && message.len() <= List::LONGEST;
+        is_list.then_some(List { kind, sequence })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::fd::AsFd;
+
+    #[test]
+    fn only_requests_that_read_are_made() {
+        let socket = crate::socket::make(libc::AF_INET, libc::SOCK_DGRAM, 0).expect("a socket");
+        let of_lo = [&b"lo"[..], &[0; REQUEST - 2]].concat();
+        let index =
+            |request: u64, question: &[u8]| ask(socket.as_fd(), request as u32, question).map(|it| it[16]);
+        assert_eq!(index(libc::SIOCGIFINDEX, &of_lo), Ok(1));
+        assert_eq!(index(libc::SIOCGIFINDEX, &of_lo[1..]), Err(Errno::EINVAL));
+        assert_eq!(index(libc::SIOCETHTOOL, &of_lo), Err(Errno::EINVAL));
+    }
+
+    #[test]
+    fn a_list_is_one_short_message_that_changes_nothing() {
+        let message = |kind: u16, flags: u16| {
+            [&[20, 0, 0, 0][..], &kind.to_ne_bytes(), &flags.to_ne_bytes(), &[7, 0, 0, 0], &[0; 8]].concat()
+        };
+        let links = message(libc::RTM_GETLINK, 0x301);
+        assert_eq!(List::of(&links), Some(List { kind: libc::RTM_GETLINK, sequence: 7 }));
+        for other in
+            [links.repeat(2), message(libc::RTM_DELLINK, 0x301), message(libc::RTM_GETLINK, 1), vec![]]
+        {
+            assert_eq!(List::of(&other), None);
+        }
+    }
+}

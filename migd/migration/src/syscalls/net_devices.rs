@@ -1,0 +1,191 @@
+//! Questions of guests about the network's devices. A house has only its loopback device, so home answers.
+//!
+//! A request of netdevice(7) is one question. A list of rtnetlink(7) comes in later calls, so it needs a socket at home
+//! ([`super::home_sockets`]).
+
+use super::errands::AT_HOME_ONLY;
+use super::{AddressRequest, Outcome, Shared, SupervisorHooks, descriptors, errno_of, memory, person_of};
+use crate::messages::session::Question;
+use linux::fd::pidfd_getfd;
+use linux::netdevice::{self, List, REQUEST};
+use linux::seccomp::{Answer, Call};
+use linux::{loopback, proc, socket};
+use nix::errno::Errno;
+use nix::sched::{CloneFlags, setns};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::net::IpAddr;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// The reason for which a guest goes home that asks about the network.
+const OTHER_QUESTION: &str = "a question about the network's devices";
+/// The same for a question that a client can ask from away.
+pub const LIST: &str = "a list of the network's devices";
+
+/// A request of netdevice(7) that only reads.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeviceRequest {
+    /// The family of the guest's socket, on which some answers depend.
+    family: i32,
+    request: u32,
+    /// `struct ifreq`. `SIOCGIFCONF` has none.
+    question: Vec<u8>,
+    /// The guest's user and group.
+    pub person: (u32, u32),
+}
+
+impl DeviceRequest {
+    /// Makes the request on this node. The thread must have the guest's rights: an unknown name may load a module (`dev_load`).
+    pub fn answer(&self) -> Result<Vec<u8>, Errno> {
+        let is_usual = [libc::AF_INET, libc::AF_INET6, libc::AF_UNIX].contains(&self.family);
+        let socket = is_usual.then(|| socket::make(self.family, libc::SOCK_DGRAM, 0).ok()).flatten();
+        let socket = socket.ok_or(AT_HOME_ONLY)?;
+        match self.request.into() {
+            libc::SIOCGIFCONF => netdevice::addresses(socket.as_fd()),
+            _ => netdevice::ask(socket.as_fd(), self.request, &self.question),
+        }
+    }
+}
+
+/// Whether a request of ioctl(2) is about the network's devices, routes or neighbours.
+pub fn is_asked_by(call: &Call) -> bool {
+    (libc::SIOCADDRT..=0x89ff).contains(&u64::from(call.args[1] as u32))
+}
+
+impl Shared {
+    /// Decides about such a request.
+    pub(super) fn on_net_device(&self, call: &Call, guest: BorrowedFd<'_>) -> Outcome {
+        let at_home = || Outcome::Retreat(OTHER_QUESTION.into());
+        let Some(asked) = request_of(call, guest) else { return at_home() };
+        let Ok(reply) = self.hooks.ask(Question::Address(AddressRequest::Device(asked))) else {
+            return Outcome::Again;
+        };
+        let told = match errno_of(reply.result) {
+            _ if reply.result == 0 => Ok(reply.bytes),
+            AT_HOME_ONLY | Errno::ENOSYS | Errno::ESRCH => return at_home(),
+            errno => Err(errno),
+        };
+        let Some(pinned) = self.pin(call) else { return Outcome::Nothing };
+        pinned.answer(
+            told.and_then(|told| give(call, &told)).map_or_else(Answer::Error, |()| Answer::Value(0)),
+        );
+        Outcome::Answered
+    }
+}
+
+/// `None`: home cannot make the request for a guest.
+fn request_of(call: &Call, guest: BorrowedFd<'_>) -> Option<DeviceRequest> {
+    let request = call.args[1] as u32;
+    let length = if u64::from(request) == libc::SIOCGIFCONF { 0 } else { REQUEST };
+    ((length == 0 || netdevice::is_plain(request)) && !descriptors::concerns_home(call)).then_some(())?;
+    let copy = pidfd_getfd(guest, call.args[0] as i32).ok()?;
+    let family = socket::number(copy.as_fd(), libc::SOL_SOCKET, libc::SO_DOMAIN).ok()?;
+    let mut question = vec![0; length];
+    memory::read(call.tid, call.args[2], &mut question).ok()?;
+    Some(DeviceRequest { family, request, question, person: person_of(call.tid) })
+}
+
+/// Gives the caller home's answer, as far as it has room.
+fn give(call: &Call, told: &[u8]) -> Result<(), Errno> {
+    let (tid, at) = (call.tid, call.args[2]);
+    if u64::from(call.args[1] as u32) != libc::SIOCGIFCONF {
+        return memory::write(tid, at, told.get(..REQUEST).ok_or(Errno::EIO)?);
+    }
+    // `struct ifconf`. Without a buffer, the caller asks for the length.
+    let mut list = [0; 16];
+    memory::read(tid, at, &mut list)?;
+    let list = u128::from_le_bytes(list);
+    let (room, buffer) = (usize::try_from(list as i32).unwrap_or(0), (list >> 64) as u64);
+    let length = if buffer == 0 { told.len() } else { told.len().min(room / REQUEST * REQUEST) };
+    if buffer != 0 {
+        memory::write(tid, buffer, &told[..length])?;
+    }
+    memory::write(tid, at, &(length as u32).to_le_bytes())
+}
+
+/// What is known of the guests' sockets of rtnetlink(7).
+struct Routes {
+    /// Threads that have bound one here, and have sent nothing since.
+    binders: BTreeSet<i32>,
+    /// Sockets whose places have gone to sockets at home: the process, its descriptor and that one's link, and the old socket.
+    replaced: Vec<(i32, String, Vec<u8>, OwnedFd)>,
+}
+
+fn routes() -> MutexGuard<'static, Routes> {
+    static ROUTES: Mutex<Routes> = Mutex::new(Routes { binders: BTreeSet::new(), replaced: Vec::new() });
+    ROUTES.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Keeps the `old` socket of a call as long as its successor is open. Otherwise the guest's next socket would get the same address,
+/// which it could not have at home.
+pub fn keep_address(call: &Call, old: OwnedFd) {
+    let (pid, name) = (proc::process_of(call.tid), format!("fd/{}", call.args[0] as i32));
+    routes().replaced.extend(proc::link(pid, &name).ok().map(|link| (pid, name, link, old)));
+}
+
+/// Decides about a new socket of rtnetlink(7).
+pub fn on_new_socket(call: &Call, hooks: &dyn SupervisorHooks) -> Outcome {
+    let mut routes = routes();
+    routes.replaced.retain(|(pid, name, link, _)| proc::link(*pid, name).is_ok_and(|now| now == *link));
+    routes.binders.retain(|&tid| proc::thread_count(tid) > 0);
+    drop(routes);
+    know_home(call.tid, hooks)
+}
+
+/// Gives the house home's addresses, of which the guest is about to ask: getaddrinfo(3) leaves out kinds of addresses that
+/// a machine does not have.
+fn know_home(tid: i32, hooks: &dyn SupervisorHooks) -> Outcome {
+    /// Time after which home is asked again.
+    const LASTS: Duration = Duration::from_secs(30);
+    static KNOWN: Mutex<Option<(PathBuf, Instant)>> = Mutex::new(None);
+    let path = format!("/proc/{tid}/ns/net");
+    let Ok(network) = std::fs::read_link(&path) else { return Outcome::Nothing };
+    let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+    if known.as_ref().is_some_and(|(of, since)| *of == network && since.elapsed() < LASTS) {
+        return Outcome::NATIVE;
+    }
+    let Ok(reply) = hooks.ask(Question::Address(AddressRequest::List)) else { return Outcome::Again };
+    let (addresses, _) = reply.bytes.as_chunks::<16>();
+    let add = || {
+        setns(File::open(&path)?, CloneFlags::CLONE_NEWNET)?;
+        for &address in addresses {
+            loopback::add(IpAddr::from(address).to_canonical())?;
+        }
+        std::io::Result::Ok(())
+    };
+    if let Ok(Err(error)) = thread::scope(|scope| scope.spawn(add).join()) {
+        tracing::warn!(%error, "a guest does not see all addresses of its home");
+    }
+    *known = Some((network, Instant::now()));
+    Outcome::NATIVE
+}
+
+/// Decides about a call on a socket of rtnetlink(7). Whoever subscribes to changes wants those of home.
+pub fn on_route_socket(call: &Call) -> Outcome {
+    /// `struct sockaddr_nl`: family, padding, PID, groups.
+    const GROUPS_AT: u64 = 8;
+    /// glibc numbers its messages by the clock.
+    const A_TIME: u32 = 1 << 30;
+    let read = |at: u64, length: usize| {
+        let mut bytes = vec![0; length];
+        memory::read(call.tid, call.args[1].wrapping_add(at), &mut bytes).ok().map(|()| bytes)
+    };
+    if call.nr == libc::SYS_bind && read(GROUPS_AT, 4) == Some(vec![0; 4]) {
+        routes().binders.insert(call.tid);
+        return Outcome::NATIVE;
+    }
+    // getifaddrs(3) sends the same message as its second one, and may have moved since the first.
+    let is_first = routes().binders.remove(&call.tid);
+    let is_short = call.nr == libc::SYS_sendto && call.args[2] <= List::LONGEST as u64;
+    match is_short.then(|| List::of(&read(0, call.args[2] as usize)?)).flatten() {
+        // getaddrinfo(3) wants only the addresses, which the house has. Others want their devices and networks too.
+        Some(List { kind: libc::RTM_GETADDR, sequence: A_TIME.. }) if is_first => Outcome::NATIVE,
+        Some(_) => Outcome::Retreat(LIST.into()),
+        None => Outcome::Retreat(OTHER_QUESTION.into()),
+    }
+}
