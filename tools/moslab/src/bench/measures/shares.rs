@@ -17,7 +17,14 @@ const WANTED_OF_ONE: f64 = 0.05;
 const LOOKS: u32 = 40;
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// Files that the jobs use, in node 1's `/srv`. `STEPS` stands for the amount of work of one turn.
-const FILES: [(&str, &str); 11] = [
+const FILES: [(&str, &str); 13] = [
+    ("work.exs", "IO.puts Enum.reduce(1..(STEPS * 100), 0, fn i, x -> rem(x * 31 + i, 65521) end)\n"),
+    (
+        "scene.pov",
+        "camera { location <0, 2, -5> look_at y } light_source { <4, 6, -4> rgb 1 }\n\
+         plane { y, 0 pigment { checker rgb 0 rgb 1 } finish { reflection 0.3 } }\n\
+         sphere { y, 1 pigment { rgbf <1, 0.9, 0.9, 0.7> } finish { reflection 0.3 } interior { ior 1.5 } }\n",
+    ),
     ("work.pl", "$x = ($x * 31 + $_) % 65521 for 1..STEPS * 900; print $x\n"),
     (
         "build.ninja",
@@ -64,7 +71,7 @@ const FILES: [(&str, &str); 11] = [
 ];
 const ONE_PROCESS: &str = "one process";
 /// The jobs: name, the program that must be installed, and the command, which `sh -c` runs in `/srv`.
-pub const JOBS: [(&str, &str, &str); 16] = [
+pub const JOBS: [(&str, &str, &str); 17] = [
     (ONE_PROCESS, "perl", "exec perl work.pl"),
     ("a script", "sh", "for n in $(seq 24); do sh work.sh; done"),
     ("make -j4", "make", "exec make -j4"),
@@ -81,7 +88,35 @@ pub const JOBS: [(&str, &str, &str); 16] = [
     ("R with mclapply", "Rscript", "exec Rscript workers.R"),
     ("Erlang", "escript", "exec escript work.erl"),
     ("rsync", "rsync", "for n in $(seq 24); do sh work.sh >sum; rsync -c sum work.sh copies/; done"),
+    ("Elixir", "elixir", "exec elixir work.exs"),
 ];
+/// Further programs of one process, each with its arguments. They take 5 to 15 s of CPU time, so `--short` leaves them out.
+const PROGRAMS: [(&str, &str); 18] = [
+    ("lua5.4", "-e 'x = 0 for i = 1, 6e8 do x = (x * 31 + i) % 65521 end'"),
+    (
+        "sbcl",
+        "--non-interactive --eval '(let ((x 0)) (dotimes (i 1000000000) (setf x (mod (+ (* x 31) i) 65521))))'",
+    ),
+    ("octave-cli", "-q --eval 'x = 0; for i = 1:4e6 x = mod(x * 31 + i, 65521); end'"),
+    ("Rscript", "-e 'x = 0; for (i in 1:8e7) x = (x * 31 + i) %% 65521'"),
+    ("gnuplot", "-e 'x = sum [i=1:120000000] sin(i)'"),
+    ("povray", "-D +WT1 +W3200 +H2400 +A scene.pov 2>povray.log"),
+    ("clang", "-O2 -c loops.c"),
+    ("gzip", "-c numbers numbers"),
+    ("bzip2", "-c numbers"),
+    ("xz", "-T1 -3 -c numbers"),
+    ("zstd", "--single-thread -16 -c numbers"),
+    ("ruby", "-e 'x = 0; 1.upto(240_000_000) { |i| x = (x * 31 + i) % 65521 }'"),
+    ("php", "-r 'for ($x = $i = 0; $i < 1e9; $i++) $x = ($x * 31 + $i) % 65521;'"),
+    ("gawk", "'BEGIN { for (i = 0; i < 1e8; i++) x = (x * 31 + i) % 65521 }'"),
+    ("guile", "-c '(do ((i 0 (+ i 1)) (x 0 (modulo (+ (* x 31) i) 65521))) ((> i 50000000)))'"),
+    ("bc", "-l <pi.bc"),
+    ("node", "-e 'for (let x = 0, i = 0; i < 1.3e9; i++) x = (x * 31 + i) % 65521'"),
+    ("python3", "-c 'sum(i * i % 7 for i in range(200_000_000))'"),
+];
+/// Makes the large inputs of these programs.
+const INPUTS: &str = "cd /srv; seq 12000000 | rev >numbers; echo 'scale = 4000; 4 * a(1)' >pi.bc
+seq 1500 | sed 's/.*/int f&(int *a, int n) { int s = 0; while (n--) s += a[n] * n % &; return s; }/' >loops.c";
 /// Steps of one turn, in a full run and with `--short`. They take some 0.3 s of CPU time, and 3 ms.
 const STEPS: (usize, usize) = (200_000, 2_000);
 
@@ -91,29 +126,39 @@ pub fn measure(session: &Session<'_>) -> Result<Measure> {
         "jobs on a busy home with idle nodes beside it: part of their CPU time that they spend at home";
     let mut measure = Measure::new(Topic::Shares, what);
     prepare(session)?;
+    let programs = if session.plan.short { &[] } else { &PROGRAMS[..] };
+    if !programs.is_empty() && !session.cluster.exec(1).args(["sh", "-ec", INPUTS]).status()?.success() {
+        bail!("the inputs of the programs could not be written to /srv of node 1");
+    }
     let _busy = Busy::start(session)?;
     session.cluster.balance(true)?;
     let leave_out = |name: &str, reason: String| session.skip(Topic::Shares, name, reason);
-    for (name, program, command) in JOBS {
+    let jobs = JOBS.iter().map(|&(name, program, command)| (name, program, command.to_string()));
+    let singles = programs.iter().map(|&(name, arguments)| (name, name, format!("exec {name} {arguments}")));
+    for (name, program, command) in jobs.chain(singles) {
         if !has(session, program)? {
             leave_out(name, format!("there is no {program}"));
             continue;
         }
         eprintln!("moslab: shares: {name}, {} times", session.plan.repeat);
-        let runs: Result<Vec<_>> = (0..session.plan.repeat).map(|_| run(session, command)).collect();
+        let runs: Result<Vec<_>> = (0..session.plan.repeat).map(|_| run(session, &command)).collect();
         let runs = runs.with_context(|| format!("the job {name}"))?;
         let (cpu_ms, runs): (Vec<f64>, Vec<f64>) = runs.into_iter().flatten().unzip();
         if runs.is_empty() {
             leave_out(name, "it ended before it was seen at work".into());
             continue;
         }
-        // All jobs take ten minutes, and a run that is interrupted has no report.
+        // All jobs take over ten minutes, and a run that is interrupted has no report.
         eprintln!("moslab: shares: {name}: at home {runs:.2?}");
         let mut row = Row::new(name);
         // Each job spends its first one or two seconds at home, so the part depends on its length.
         row.value("at_home", stats::median(&runs)).value("cpu_ms", stats::median(&cpu_ms));
         measure.rows.push(row);
-        let wanted = if name == ONE_PROCESS { WANTED_OF_ONE } else { WANTED };
+        let wanted = if name == ONE_PROCESS || programs.iter().any(|(single, _)| name == *single) {
+            WANTED_OF_ONE
+        } else {
+            WANTED
+        };
         measure.want(format!("part of the CPU time at home, {name}"), stats::median(&runs), wanted);
     }
     session.cluster.balance(false)?;
