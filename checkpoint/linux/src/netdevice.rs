@@ -1,6 +1,7 @@
 //! Questions about the network's devices: netdevice(7), rtnetlink(7).
 
 use nix::errno::Errno;
+use std::ops::RangeInclusive;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 /// Length of `struct ifreq`.
@@ -56,8 +57,8 @@ pub struct List {
 }
 
 impl List {
-    /// Length of the longest such message: `struct nlmsghdr`, and `struct rtgenmsg` with its padding.
-    pub const LONGEST: usize = 20;
+    /// Lengths of such a message: `struct nlmsghdr`, and `struct rtgenmsg` with or without its padding.
+    pub const LENGTHS: RangeInclusive<usize> = 17..=20;
 
     /// `None`: these bytes are another message, or several.
     pub fn of(message: &[u8]) -> Option<List> {
@@ -66,7 +67,7 @@ impl List {
         let (kind, sequence) = (u16::from_ne_bytes([k0, k1]), u32::from_ne_bytes([s0, s1, s2, s3]));
         let is_list = matches!(kind, libc::RTM_GETLINK | libc::RTM_GETADDR)
             && u16::from_ne_bytes([f0, f1]) == FLAGS
-            && message.len() <= List::LONGEST;
+            && List::LENGTHS.contains(&message.len());
         is_list.then_some(List { kind, sequence })
     }
 }

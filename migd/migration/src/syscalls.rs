@@ -282,6 +282,7 @@ impl Shared {
             What::Link => self.settle(call, fd_paths::link(&call)),
             What::HomeSocket => self.settle(call, Outcome::NATIVE),
             What::SetOption if network::carries_option(&call) => self.settle(call, Outcome::NATIVE),
+            What::Clock if settings::reads_clock(&call) => self.settle(call, Outcome::NATIVE),
             What::Control if settings::follows_parent_here(&call, &*self.hooks) => {
                 self.settle(call, Outcome::NATIVE)
             }
@@ -296,7 +297,7 @@ impl Shared {
                 let answer = self.hooks.affinities().and_then(|affinities| affinities.set(&call));
                 self.settle(call, answer.map_or_else(|| Outcome::Retreat(reason(rule)), Outcome::Answer));
             }
-            What::Retreat | What::Control | What::SetOption => {
+            What::Retreat | What::Clock | What::Control | What::SetOption => {
                 self.settle(call, Outcome::Retreat(reason(rule)))
             }
             What::Clone3 => {

@@ -6,7 +6,7 @@ use systest::lab::{Lab, wait_for};
 use systest::require_labs;
 
 /// Questions of a script, each with the node on which it is answered. `$OTHER` is a process outside of the job.
-const QUESTIONS: [(&str, &str); 22] = [
+const QUESTIONS: [(&str, &str); 23] = [
     ("hostname; getent ahosts localhost", "node2"),
     ("[ -d /proc/$OTHER ] && echo lives", "node1"),
     ("[ -d /proc/4000000 ] || echo dead; true & wait; [ -d /proc/$$ ] && echo lives", "node2"),
@@ -24,6 +24,7 @@ const QUESTIONS: [(&str, &str); 22] = [
     ("[ -c /dev/fuse ] && echo there", "node1"),
     ("ls /dev | grep -cx fuse", "node1"),
     ("mkdir /dev/fuse 2>&1", "node1"),
+    ("logger --rfc5424 --no-act -n 127.0.0.1 -s said 2>&1 | grep -c 'timeQuality.*said'", "node2"),
     ("hostname -I", "node1"),
     ("ip -brief link", "node1"),
     ("ss -xH src @nobody; ip route", "node1"),

@@ -90,6 +90,35 @@ print(like_go() == addresses, devices() == wanted, devices() == wanted); wait("e
     assert_eq!(running.end().ok(), "True\nTrue True True\n");
 }
 
+/// Prints each entry of getifaddrs(3).
+const PRINTS_DEVICES: &str = r#"#include <ifaddrs.h>
+#include <stdio.h>
+int main(void) {
+    struct ifaddrs *one;
+    if (getifaddrs(&one)) return 1;
+    for (; one; one = one->ifa_next) printf("%s %x\n", one->ifa_name, one->ifa_flags);
+}"#;
+
+#[test]
+fn a_program_with_musl_lists_the_devices_of_home() {
+    require_labs!();
+    let lab = crowded_lab();
+    fs::write(lab.srv("node1", "lists.c"), PRINTS_DEVICES).expect("written");
+    if lab.sh("node1", "musl-gcc -static -o /srv/lists /srv/lists.c").status != 0 {
+        return skips::skip_this("needs musl-gcc");
+    }
+    let wanted = lab.sh("node1", "/srv/lists").ok();
+    let running = start(&lab, "for step in '01': wait(step); os.system('/srv/lists')\nwait('end')");
+    for step in ["0", "1"] {
+        expect_at(&lab, step, "node1");
+        lab.migrate("away", "node2");
+        go_on(&lab, step);
+    }
+    expect_at(&lab, "end", "node2");
+    go_on(&lab, "end");
+    assert_eq!(running.end().ok(), wanted.repeat(2));
+}
+
 /// `STORM_MOVES=N` makes N moves.
 #[test]
 fn no_move_spoils_a_list() {

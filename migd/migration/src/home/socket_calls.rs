@@ -104,12 +104,15 @@ fn on_route_socket(file: BorrowedFd<'_>, request: SocketRequest) -> Result<Reply
     const FAMILY: u8 = libc::AF_NETLINK as u8;
     // `struct sockaddr_nl`: family, padding, PID, groups.
     let is_kernel = |to: &[u8]| matches!(to, [FAMILY, 0, _, _, 0, 0, 0, 0, 0, 0, 0, 0]);
+    let ask = |message: &[u8]| {
+        List::of(message).ok_or(AT_HOME_ONLY)?;
+        // A message with an address would be judged by this process' rights alone (`__netlink_ns_capable`).
+        socket_message::send(file, message, &[], &[], None).map(|length| Reply::number(length as i64))
+    };
     match request {
         SocketRequest::Name => Ok(Reply { result: 0, bytes: socket::name(file)? }),
-        // A message with an address would be judged by this process' rights alone (`__netlink_ns_capable`).
-        SocketRequest::SendTo { bytes, to } if is_kernel(&to) && List::of(&bytes).is_some() => {
-            socket_message::send(file, &bytes, &[], &[], None).map(|length| Reply::number(length as i64))
-        }
+        SocketRequest::SendTo { bytes, to } if is_kernel(&to) => ask(&bytes),
+        SocketRequest::SendPart { sent, is_all: true } => ask(&sent.bytes),
         // The kernel makes the parts of a list as large as the largest room so far (`netlink_dump`).
         SocketRequest::ReceiveFrom { most, peeks, .. } => {
             receive_datagram(file, DATAGRAM.min(most as usize), most, peeks).map(Reply::from)

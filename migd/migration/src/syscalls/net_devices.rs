@@ -134,7 +134,24 @@ pub fn on_new_socket(call: &Call, hooks: &dyn SupervisorHooks) -> Outcome {
     routes.replaced.retain(|(pid, name, link, _)| proc::link(*pid, name).is_ok_and(|now| now == *link));
     routes.binders.retain(|&tid| proc::thread_count(tid) > 0);
     drop(routes);
-    know_home(call.tid, hooks)
+    // musl's request names no address, so only the filter of a client reports it.
+    match hooks.lacks_sockets() || has_glibc(call.tid) {
+        true => know_home(call.tid, hooks),
+        false => Outcome::Retreat(LIST.into()),
+    }
+}
+
+fn has_glibc(tid: i32) -> bool {
+    proc::read(tid, "maps").is_ok_and(|maps| String::from_utf8_lossy(&maps).contains("/libc.so.6"))
+}
+
+/// The list for which a call asks, if its socket is one of rtnetlink(7).
+pub fn list_of(call: &Call) -> Option<List> {
+    let length = call.args[2] as usize;
+    (call.nr == libc::SYS_sendto && List::LENGTHS.contains(&length)).then_some(())?;
+    let mut message = vec![0; length];
+    memory::read(call.tid, call.args[1], &mut message).ok()?;
+    List::of(&message)
 }
 
 /// Gives the house home's addresses, of which the guest is about to ask: getaddrinfo(3) leaves out kinds of addresses that
@@ -171,18 +188,17 @@ pub fn on_route_socket(call: &Call) -> Outcome {
     const GROUPS_AT: u64 = 8;
     /// glibc numbers its messages by the clock.
     const A_TIME: u32 = 1 << 30;
-    let read = |at: u64, length: usize| {
-        let mut bytes = vec![0; length];
-        memory::read(call.tid, call.args[1].wrapping_add(at), &mut bytes).ok().map(|()| bytes)
-    };
-    if call.nr == libc::SYS_bind && read(GROUPS_AT, 4) == Some(vec![0; 4]) {
+    let mut groups = [0; 4];
+    if call.nr == libc::SYS_bind
+        && memory::read(call.tid, call.args[1].wrapping_add(GROUPS_AT), &mut groups).is_ok()
+        && groups == [0; 4]
+    {
         routes().binders.insert(call.tid);
         return Outcome::NATIVE;
     }
     // getifaddrs(3) sends the same message as its second one, and may have moved since the first.
     let is_first = routes().binders.remove(&call.tid);
-    let is_short = call.nr == libc::SYS_sendto && call.args[2] <= List::LONGEST as u64;
-    match is_short.then(|| List::of(&read(0, call.args[2] as usize)?)).flatten() {
+    match list_of(call) {
         // getaddrinfo(3) wants only the addresses, which the house has. Others want their devices and networks too.
         Some(List { kind: libc::RTM_GETADDR, sequence: A_TIME.. }) if is_first => Outcome::NATIVE,
         Some(_) => Outcome::Retreat(LIST.into()),

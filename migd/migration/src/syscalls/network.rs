@@ -70,7 +70,10 @@ pub enum AddressRequest {
 
 /// Whether a call makes a socket that can go along, or sends a message to the socket's own peer.
 pub fn is_plainly_native(call: &Call) -> bool {
-    if call.nr == libc::SYS_socket { is_carried(call) } else { matches!(receiver(call), Ok(None)) }
+    match call.nr {
+        libc::SYS_socket => is_carried(call),
+        _ => matches!(receiver(call), Ok(None)) && net_devices::list_of(call).is_none(),
+    }
 }
 
 /// Whether the option that a setsockopt(2) names goes along in a move.

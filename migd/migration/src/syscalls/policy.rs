@@ -87,6 +87,8 @@ pub enum What {
     Affinity,
     /// Native if the call changes no id, else [`What::Retreat`].
     Ids,
+    /// adjtimex(2): native if it [only reads](super::settings::reads_clock), else [`What::Retreat`].
+    Clock,
     /// execve(2), or execveat(2): see [`super::program`].
     Exec,
     /// Native for a process that was born here, if this argument is 0 or names the process itself, and if it names (in
@@ -391,7 +393,7 @@ pub const RULES: &[Rule] = rules! {
     "pivot_root" libc::SYS_pivot_root, Always, Retreat;
     "prctl" libc::SYS_prctl, In(0, PRCTL), Control;
     "arch_prctl" libc::SYS_arch_prctl, In(0, ARCH_PRCTL), Retreat;
-    "adjtimex" libc::SYS_adjtimex, Always, Retreat;
+    "adjtimex" libc::SYS_adjtimex, Always, What::Clock;
     "setrlimit" libc::SYS_setrlimit, Always, Settings;
     "chroot" libc::SYS_chroot, Always, Retreat;
     "sync" libc::SYS_sync, Always, Flush;
@@ -453,7 +455,7 @@ pub const RULES: &[Rule] = rules! {
     "prlimit64" libc::SYS_prlimit64, Prlimit, Settings;
     "name_to_handle_at" libc::SYS_name_to_handle_at, Always, Retreat;
     "open_by_handle_at" libc::SYS_open_by_handle_at, Always, Retreat;
-    "clock_adjtime" libc::SYS_clock_adjtime, Always, Retreat;
+    "clock_adjtime" libc::SYS_clock_adjtime, Always, What::Clock;
     "syncfs" libc::SYS_syncfs, Always, Flush;
     "sendmmsg" libc::SYS_sendmmsg, Always, Network;
     "setns" libc::SYS_setns, Always, Retreat;

@@ -122,6 +122,18 @@ pub fn follows_parent_here(call: &Call, hooks: &dyn SupervisorHooks) -> bool {
         && parent().is_some_and(|parent| hooks.is_relative(parent))
 }
 
+/// Whether a call only asks how exact the time of day is, as `logger` does. The guest reads the host's clock, so the answer is the
+/// host's. No guest has the right to set that clock, whatever it writes into the structure meanwhile.
+pub fn reads_clock(call: &Call) -> bool {
+    let [clock, at] = match call.nr {
+        libc::SYS_adjtimex => [libc::CLOCK_REALTIME as u64, call.args[0]],
+        _ => [call.args[0], call.args[1]],
+    };
+    // `struct timex` begins with what is to be set.
+    let mut modes = [0; 4];
+    clock as i32 == libc::CLOCK_REALTIME && memory::read(call.tid, at, &mut modes).is_ok() && modes == [0; 4]
+}
+
 /// Whether a call that sets ids would change any. posix_spawn(3) sets the ids that a process has, for example.
 pub fn changes_ids(call: &Call) -> bool {
     let key = match call.nr {
