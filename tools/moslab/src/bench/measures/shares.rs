@@ -17,7 +17,13 @@ const WANTED_OF_ONE: f64 = 0.05;
 const LOOKS: u32 = 40;
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// Files that the jobs use, in node 1's `/srv`. `STEPS` stands for the amount of work of one turn.
-const FILES: [(&str, &str); 13] = [
+const FILES: [(&str, &str); 15] = [
+    ("short.sh", "for n in $(seq $((STEPS / 400))); do seq $n 30000 | sort -r | md5sum; done\n"),
+    (
+        "held.py",
+        "import fcntl\nfile = open('held', 'w')\nfcntl.lockf(file, fcntl.LOCK_EX)\nn = 0\n\
+         for i in range(STEPS * 720): n = (n * 31 + i) % 65521\n",
+    ),
     ("work.exs", "IO.puts Enum.reduce(1..(STEPS * 100), 0, fn i, x -> rem(x * 31 + i, 65521) end)\n"),
     (
         "scene.pov",
@@ -71,7 +77,7 @@ const FILES: [(&str, &str); 13] = [
 ];
 const ONE_PROCESS: &str = "one process";
 /// The jobs: name, the program that must be installed, and the command, which `sh -c` runs in `/srv`.
-pub const JOBS: [(&str, &str, &str); 17] = [
+pub const JOBS: [(&str, &str, &str); 19] = [
     (ONE_PROCESS, "perl", "exec perl work.pl"),
     ("a script", "sh", "for n in $(seq 24); do sh work.sh; done"),
     ("make -j4", "make", "exec make -j4"),
@@ -89,6 +95,8 @@ pub const JOBS: [(&str, &str, &str); 17] = [
     ("Erlang", "escript", "exec escript work.erl"),
     ("rsync", "rsync", "for n in $(seq 24); do sh work.sh >sum; rsync -c sum work.sh copies/; done"),
     ("Elixir", "elixir", "exec elixir work.exs"),
+    ("a script of short programs", "sh", "exec sh short.sh"),
+    ("lockf, held", "python3", "exec python3 held.py"),
 ];
 /// Further programs of one process, each with its arguments. They take 5 to 15 s of CPU time, so `--short` leaves them out.
 const PROGRAMS: [(&str, &str); 18] = [
