@@ -19,6 +19,8 @@ const OFTEN_MS: u64 = 10_000;
 const NOTICED: f64 = 1.05;
 /// A process that will wait for its home must get so many times what it has, as the wait is an estimate.
 const WORTH_WAITING: f64 = 1.2;
+/// A process starves at home if its share of the CPUs is so many times what it really gets.
+const STARVED: f64 = 2.0;
 /// The way home is worth it if the process gets at least so many times as much there.
 const BETTER_AT_HOME: f64 = 1.1;
 
@@ -48,11 +50,14 @@ pub(crate) fn is_slower(
     there: &Candidate,
 ) -> bool {
     let home = process.home.or(cluster.home).filter(|home| *home < cluster.nodes.len());
+    // A process that is nice, or yields its CPU all the time, does not get its share. It has one try, as it comes back by its share.
+    let starved = process.home_rate.filter(|_| process.resident_ms.is_none());
+    let at_most = starved.map_or(f64::INFINITY, |rate| amount(rate) * STARVED);
     home.is_some_and(|home| {
         there.node != home
             && there.waits > NOTICED
             && there.waits > here.waits
-            && there.rate < places.rate_if_all_stayed(process, home) * WORTH_WAITING
+            && there.rate < places.rate_if_all_stayed(process, home).min(at_most) * WORTH_WAITING
     })
 }
 
@@ -148,6 +153,18 @@ mod tests {
         assert_eq!(decided(few).0.action, Action::Move(1), "that is worth it");
         let (lost, _) = decided(Process { away_rate: Some(0.1), ..Process::default() });
         assert_eq!(lost.reason, Reason::SlowerAway, "it has tried");
+    }
+
+    #[test]
+    fn who_starves_at_home_tries_another_node_once() {
+        let reason = |home_calls_per_sec, rate, resident_ms| {
+            let home_rate = Some(rate);
+            decided(Process { home_calls_per_sec, home_rate, resident_ms, ..Process::default() }).0.reason
+        };
+        assert_eq!(reason(4500.0, 0.3, None), Reason::SlowerAway, "it gets about its share");
+        assert_eq!(reason(4500.0, 0.05, None), Reason::Cheaper);
+        assert_eq!(reason(4500.0, 0.05, Some(600_000)), Reason::SlowerAway, "it has been away");
+        assert_eq!(reason(100_000.0, 0.05, None), Reason::SlowerAway, "it would get still less");
     }
 
     #[test]

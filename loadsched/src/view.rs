@@ -150,6 +150,8 @@ pub struct Process {
     /// Part of a standard CPU that the process, or others of its like, got away from home, if that was less than at
     /// home.
     pub away_rate: Option<f64>,
+    /// Part of a standard CPU that each thread of the process really gets at home, if it wants to run all the time.
+    pub home_rate: Option<f64>,
     /// The balancer sent the process to its present node, away from home. If the process loses by that, it goes home at
     /// once.
     pub is_sent: bool,

@@ -286,6 +286,13 @@ impl Process {
         (self.cpu_pct + self.children_pct) / 100.0 * self.speed
     }
 
+    /// The share of a standard CPU that each running thread gets. `None`: the process often sleeps, or has not been measured.
+    pub fn rate_of_busy_thread(&self) -> Option<f64> {
+        const BUSY: f64 = 0.8;
+        let threads = self.demand.value();
+        (threads >= BUSY && self.cpu_pct > 0.0).then(|| self.cpu_pct / 100.0 * self.speed / threads.max(1.0))
+    }
+
     /// Number of threads that want to run: the process' own ones, or at home those of its whole family.
     pub fn whole_demand(&self) -> f64 {
         self.demand.value().max(self.family_demand.value())

@@ -235,6 +235,7 @@ fn seen(
         home_io_bytes_per_sec: process.home_calls.bytes_per_cpu_sec(),
         home_calls_per_sec: process.home_calls.calls_per_cpu_sec(),
         away_rate: lost.into_iter().flatten().reduce(f64::min),
+        home_rate: process.rate_of_busy_thread().filter(|_| !is_away),
         away_ms: process.returns.away_ms(now_ms),
         is_sent: is_away && process.is_sent,
         terminal_ms: process.terminal_ms,
