@@ -24,7 +24,7 @@ const FILES: [(&str, &str); 15] = [
         "import fcntl\nfile = open('held', 'w')\nfcntl.lockf(file, fcntl.LOCK_EX)\nn = 0\n\
          for i in range(STEPS * 720): n = (n * 31 + i) % 65521\n",
     ),
-    ("work.exs", "IO.puts Enum.reduce(1..(STEPS * 100), 0, fn i, x -> rem(x * 31 + i, 65521) end)\n"),
+    ("work.exs", "IO.puts Enum.reduce(1..(STEPS * 4000), 0, fn i, x -> rem(x * 31 + i, 65521) end)\n"),
     (
         "scene.pov",
         "camera { location <0, 2, -5> look_at y } light_source { <4, 6, -4> rgb 1 }\n\
@@ -98,7 +98,7 @@ pub const JOBS: [(&str, &str, &str); 19] = [
     ("a script of short programs", "sh", "exec sh short.sh"),
     ("lockf, held", "python3", "exec python3 held.py"),
 ];
-/// Further programs of one process, each with its arguments. They take 5 to 15 s of CPU time, so `--short` leaves them out.
+/// Further programs of one process, each with its arguments. They take 5 to 40 s of CPU time, so `--short` leaves them out.
 const PROGRAMS: [(&str, &str); 18] = [
     ("lua5.4", "-e 'x = 0 for i = 1, 6e8 do x = (x * 31 + i) % 65521 end'"),
     (
@@ -108,7 +108,8 @@ const PROGRAMS: [(&str, &str); 18] = [
     ("octave-cli", "-q --eval 'x = 0; for i = 1:4e6 x = mod(x * 31 + i, 65521); end'"),
     ("Rscript", "-e 'x = 0; for (i in 1:8e7) x = (x * 31 + i) %% 65521'"),
     ("gnuplot", "-e 'x = sum [i=1:120000000] sin(i)'"),
-    ("povray", "-D +WT1 +W3200 +H2400 +A scene.pov 2>povray.log"),
+    // Above 128 MB, POV-Ray rewrites its picture in a file all the time, and belongs at home.
+    ("povray", "-D +WT1 +W1280 +H960 +A0.01 +R5 scene.pov 2>povray.log"),
     ("clang", "-O2 -c loops.c"),
     ("gzip", "-c numbers numbers"),
     ("bzip2", "-c numbers"),
