@@ -399,7 +399,11 @@ fn a_timer_on_the_time_of_another_process() {
                 clock = (~WHOSE << 3) | 2\n\
                 if libc.syscall(222, clock, event, ctypes.byref(made)): raise OSError('timer_create')";
     for rules in [Rules::Standalone, Rules::Homed] {
-        only(&refusals(&code.replace("WHOSE", "1"), rules), "counts the CPU time of process 1");
+        let other = std::process::id().to_string();
+        only(
+            &refusals(&code.replace("WHOSE", &other), rules),
+            &format!("counts the CPU time of process {other}"),
+        );
         assert_eq!(refusals(&code.replace("WHOSE", "os.getpid()"), rules), Vec::<String>::new());
     }
 }

@@ -352,6 +352,8 @@ const WAITING: &[(&str, &str)] = &[
     // This child was born after the look at the family.
     ("migrate", "only a process without children moves"),
     ("migrate", "pseudo-terminal"),
+    // tmux runs the set-group-ID program utempter for each window.
+    ("migrate", "has several ids"),
     ("migrate", "socket"),
     ("migrate", "TCP"),
 ];
