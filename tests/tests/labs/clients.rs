@@ -165,7 +165,7 @@ fn a_socket_with_other_uses_is_connected_at_home() {
     assert_eq!(running.end().ok(), "True 0\nTrue 1\n");
 }
 
-/// Binds sockets before it connects them, as `dig` does. The first one is bound at home.
+/// Binds sockets before it connects them, as `dig` does. The first one is bound at home. A port is free as soon as it is closed.
 const BINDS: &str = r#"
 def bound(kind, port=0): one = socket.socket(type=kind); one.bind(("", port)); return one
 def use(one):
@@ -175,10 +175,11 @@ def use(one):
     try: bound(kind, port)
     except OSError as error: print(error.errno)
     one.close()
-    if kind == socket.SOCK_DGRAM: bound(kind, port).close()
 kinds = socket.SOCK_STREAM, socket.SOCK_DGRAM
 brought = [bound(kinds[0])]; wait("0")
 for one in brought + [bound(kind) for kind in kinds] + [bound(kinds[1], 7200)]: use(one)
+for _ in range(300):
+    with bound(kinds[1], 7200) as one: one.connect(client.ECHO); one.send(b"7"); one.recv(9)
 wait("end")
 "#;
 

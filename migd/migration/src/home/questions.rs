@@ -94,7 +94,13 @@ impl Home {
             Question::Address(AddressRequest::Release(_)) if !self.close_old_sockets() => {
                 return Err(Errno::EBUSY);
             }
-            Question::Address(request) => self.addresses.answer(&request, |said| self.users.rights(said))?,
+            Question::Address(request) => {
+                // A deputy may still have a socket that its guest has closed.
+                if matches!(request, AddressRequest::Hold(_)) {
+                    self.catch_up_with_closes();
+                }
+                self.addresses.answer(&request, |said| self.users.rights(said))?
+            }
             Question::Lock { handle, request: LockRequest::Own(owner, fd, command, range) } => {
                 let file = file(handle)?;
                 match &mut self.place {

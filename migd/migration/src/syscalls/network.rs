@@ -230,6 +230,12 @@ fn bind(
     }
     let (mut last, mut own) = (Errno::EADDRINUSE, own_addresses::before_bind(hooks, wanted.port() == 0));
     let endpoint = of(name);
+    // The port may be that of a socket at home which a guest has just closed. The kernel tells of that in the background.
+    if let Some(view) = hooks.view().filter(|_| wanted.port() != 0 && hooks.lacks_sockets()) {
+        hooks.close_stale_copies();
+        view.send_closes();
+        view.await_closes();
+    }
     for _ in 0..TRIES {
         let Ok(reply) = hooks.ask(Question::Address(AddressRequest::Hold(endpoint.clone()))) else {
             return Outcome::Again;
