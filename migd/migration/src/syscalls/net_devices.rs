@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 
 /// The reason for which a guest goes home that asks about the network.
 const OTHER_QUESTION: &str = "a question about the network's devices";
-/// The same for a question that a client can ask from away.
+/// The reason for a question that a client can ask from away.
 pub const LIST: &str = "a list of the network's devices";
 
 /// A request of netdevice(7) that only reads.
@@ -108,7 +108,7 @@ fn give(call: &Call, told: &[u8]) -> Result<(), Errno> {
     memory::write(tid, at, &(length as u32).to_le_bytes())
 }
 
-/// What is known of the guests' sockets of rtnetlink(7).
+/// The host's notes on the guests' sockets of rtnetlink(7).
 struct Routes {
     /// Threads that have bound one here, and have sent nothing since.
     binders: BTreeSet<i32>,
