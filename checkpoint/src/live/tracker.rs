@@ -20,7 +20,7 @@ use super::{Change, LiveError};
 use crate::image::inherited::piece;
 use crate::image::{Backing, Vma, VmaFlags};
 use crate::inspect::{mappings, tree};
-use crate::ranges::Ranges;
+use crate::ranges::{Ranges, without};
 use crate::tracee::TraceeError;
 use linux::pagemap_scan::Part;
 use linux::proc;
@@ -365,11 +365,13 @@ impl Tracker {
             later.applies = false;
         }
         self.heed_aio(look, &vmas);
+        let fences = fences(&vmas, kind_of);
+        // Hot pages are guesses. Those behind a thread's own data may be of `[vvar]`, which cannot be read.
         let dirty = merged(std::mem::take(&mut self.unsettled));
+        let dirty: Vec<_> = dirty.into_iter().flat_map(|range| without(range, &fences)).collect();
         // A page that is left behind has not been sent.
         let parent = self.parent.take().filter(|_| look == Look::Arm && later.is_none());
         let distrust = std::mem::take(&mut self.distrust);
-        let fences = fences(&vmas, kind_of);
         let (pid, watch, unsettled, copies) =
             (self.pid, &mut self.watch, &mut self.unsettled, &mut self.copies);
         let armed = Armed::default();

@@ -108,6 +108,22 @@ fn nothing(_: Change<'_>) -> Result<(), LiveError> {
     Ok(())
 }
 
+#[test]
+fn hot_pages_that_are_not_carried_are_not_read() {
+    let Some(sleeper) = Sleeper::start() else { return };
+    let mut tracker = Tracker::start(sleeper.pid()).expect("tracks");
+    tracker.round(nothing).expect("a round");
+    let vmas = proc::maps::parse(&proc::read(sleeper.pid(), "maps").expect("mappings"));
+    let clocks = vmas.iter().find(|vma| vma.backing == Backing::Vvar).expect("[vvar]").start;
+    let mut later = Later::default();
+    later.keep(vec![clocks]);
+    // The page is there once the process has read it.
+    let args = [clocks, 0, 0, 0, 0, 0];
+    sleeper.inside(|tracee| tracee.syscall(0, libc::SYS_access, args).map(drop).expect("called"));
+    let _frozen = Tracee::freeze(sleeper.pid()).expect("stands");
+    tracker.last_but(Some(&mut later), nothing).expect("a last look");
+}
+
 /// Whether the last look gives this page.
 fn comes_last(tracker: &mut Tracker, at: u64) -> bool {
     let mut comes = false;
