@@ -354,7 +354,9 @@ fn a_client_that_starts_a_job_comes_home_for_that() {
     let running =
         start_client(&lab, &address, &format!("wait('0'); os.system(\"mosrun -J inner sh -c '{inner}'\")"));
     tour(&lab, &["node2"]);
-    assert_eq!([lab.await_job("node1", "inner")], children(&lab, 1)[..]);
+    // The shell was born away, so its children may have lower PIDs.
+    let shell = children(&lab, 1)[0];
+    assert!(lab.processes("node1").iter().any(|one| one["pid"] == shell && one["job"] == "inner"));
     go_on(&lab, "end");
     running.end().ok();
 }

@@ -248,16 +248,18 @@ fn a_program_for_a_vacant_house_may_have_a_blocker_or_a_socket() {
     assert_eq!(spread(&slow_home(), HINDERED).end().ok(), "1 11 1 next\n1 1 served\n");
 }
 
-/// The workers are busy in a second thread, until each is in a house without its parent.
-const LATE_PARENT: &str = "import os, threading
+/// The workers are busy in a second thread, until each is in a house without its parent. One may leave again before it has run at home.
+const LATE_PARENT: &str = "import os, threading, time
 house = lambda: os.readlink('/proc/self/ns/pid')
 while house() == os.environ['AT_HOME']: pass
 def work():
-    while house() != os.environ['AT_HOME']: pass
+    while not os.path.exists('back'): sum(range(99999))
     while house() == os.environ['AT_HOME']: pass
 for _ in range(4):
     if not os.fork():
         thread = threading.Thread(target=work); thread.start(); thread.join(); os._exit(7)
+while house() != os.environ['AT_HOME']: time.sleep(0.1)
+open('back', 'w')
 print(*(os.wait()[1] >> 8 for _ in range(4)))";
 
 #[test]
