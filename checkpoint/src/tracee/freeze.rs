@@ -132,7 +132,7 @@ impl Tracee {
             asked.sort_unstable_by_key(|&tid| tid == pid);
             let mut is_open = false;
             for tid in asked {
-                let mut stopped = tasks::wait_for_stop(tid, deadline)?;
+                let mut stopped = tasks::wait_for_stop_telling(tid, deadline, interrupted)?;
                 if let Some(None) = stopped
                     && let Some(vdso) = *vdso.get_or_insert_with(|| Vdso::of(pid))
                 {

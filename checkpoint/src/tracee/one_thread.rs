@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 pub enum Turn {
     /// The thread has been interrupted, and stops before it runs its program again.
     Stops(i32),
+    /// An interrupted thread has not stopped yet, and is in a wait that no signal ends. This is told again and again.
+    Stalls,
     /// The thread is about to run on for a moment, in which it may make calls.
     Runs(i32),
     /// The stop has failed, and all threads are about to run on.

@@ -2,7 +2,7 @@
 
 use super::killed::{is_in_exec, leader_of, take_ends_beside};
 use super::naps::Naps;
-use super::{ALL_SIGNALS, Seizing, ThreadState, TraceeError, restart};
+use super::{ALL_SIGNALS, Seizing, ThreadState, TraceeError, Turn, restart};
 use crate::image::RseqImage;
 use linux::bpf::threads;
 use linux::ptrace::{self, Regs, Stop};
@@ -162,6 +162,15 @@ fn stop_again(tid: i32) -> Result<(), TraceeError> {
 /// Waits until an interrupted task has stopped. `Ok(None)` if it has ended. The inner value is the signal of a group
 /// stop, if it is in one.
 pub fn wait_for_stop(tid: i32, deadline: Instant) -> Result<Option<Option<u8>>, TraceeError> {
+    wait_for_stop_telling(tid, deadline, &mut |_| {})
+}
+
+/// Like [`wait_for_stop`], and tells of each [`Turn::Stalls`].
+pub fn wait_for_stop_telling(
+    tid: i32,
+    deadline: Instant,
+    tell: &mut dyn FnMut(Turn),
+) -> Result<Option<Option<u8>>, TraceeError> {
     let began = Instant::now();
     let (mut naps, mut looks) = (Naps::default(), 0u32);
     for _ in 0..MAX_STOPS {
@@ -180,6 +189,7 @@ pub fn wait_for_stop(tid: i32, deadline: Instant) -> Result<Option<Option<u8>>, 
                     }
                     if looks % LOOK_EVERY == 0 {
                         see_through_exec(tid);
+                        cannot_be_woken(tid).then(|| tell(Turn::Stalls));
                     }
                     naps.nap();
                 }

@@ -129,7 +129,7 @@ impl Vdso {
             ptrace::interrupt(tid).map_err(at("PTRACE_INTERRUPT"))?;
             drop(seizing);
             tell(Turn::Stops(tid));
-            match tasks::wait_for_stop(tid, deadline)? {
+            match tasks::wait_for_stop_telling(tid, deadline, tell)? {
                 Some(None) => {}
                 other => return Ok(other),
             }

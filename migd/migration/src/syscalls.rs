@@ -210,7 +210,7 @@ impl Supervisor {
 
     /// Freezes the guest, whatever call it waits in.
     pub fn freeze(&self) -> Result<Tracee, TraceeError> {
-        freeze(self.shared.guest, std::iter::once(self))
+        freeze(self.shared.guest, std::iter::once(self), &|| {})
     }
 }
 

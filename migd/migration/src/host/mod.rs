@@ -598,7 +598,8 @@ impl Host {
     /// Freezes one guest by its supervisor, which alone can let go a call that waits in the guest's filter.
     fn freeze_one(&self, pid: i32) -> Result<Tracee, TraceeError> {
         self.stop_writers(pid);
-        syscalls::freeze(pid, self.supervisors.iter())
+        // A writer that had the lock a moment ago may have passed it on, or not have asked home yet.
+        syscalls::freeze(pid, self.supervisors.iter(), &|| self.stop_writers(pid))
     }
 
     /// Freezes one guest, acts in it with a stub, and lets it run on. The other guests notice nothing.

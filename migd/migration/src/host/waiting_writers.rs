@@ -31,7 +31,7 @@ impl Host {
         }
     }
 
-    /// Stops all writers that have or may want such a lock, before a freeze of the process `pid`. A thread of that process could not stop behind them.
+    /// Stops all writers that have or may want such a lock, for a freeze of the process `pid`. A thread of that process could not stop behind them.
     pub(super) fn stop_writers(&self, pid: i32) {
         let writers =
             || self.wiring.view.get().map(|view| view.waiting_writers(Duration::ZERO)).unwrap_or_default();

@@ -31,12 +31,19 @@ impl Waiting {
 }
 
 /// Freezes a process that is supervised by one of `supervisors`, whatever call it waits in. To be used instead of
-/// [`Tracee::freeze`], which would wait in vain for a thread in a call that was told.
+/// [`Tracee::freeze`], which would wait in vain for a thread in a call that was told. `make_way` is called while a thread
+/// waits for something else that no signal ends.
 pub fn freeze<'a>(
     pid: i32,
     supervisors: impl Iterator<Item = &'a Supervisor>,
+    make_way: &dyn Fn(),
 ) -> Result<Tracee, TraceeError> {
-    stop_with(supervisors.map(|it| &it.shared), &mut |interrupted| Tracee::freeze_with(pid, interrupted))
+    stop_with(supervisors.map(|it| &it.shared), &mut |interrupted| {
+        Tracee::freeze_with(pid, &mut |turn| match turn {
+            Turn::Stalls => make_way(),
+            other => interrupted(other),
+        })
+    })
 }
 
 /// Lets the calling thread begin to follow the memory of guests that wait in a call, as each one does that asks for a retreat.
@@ -85,6 +92,7 @@ impl Freezing<'_> {
             Turn::Stops(tid) => self.0.let_go(tid),
             // The kernel repeats a call only on its way through a stop. Without one, the program would get the code for that as an error.
             Turn::Runs(tid) => self.0.waiting().interrupted.iter_mut().for_each(|all| _ = all.remove(&tid)),
+            Turn::Stalls => {}
             Turn::GivesUp => self.0.waiting().interrupted = Some(HashSet::new()),
         }
     }
