@@ -1,6 +1,7 @@
 //! Questions about the network's devices: netdevice(7), rtnetlink(7).
 
 use nix::errno::Errno;
+use nix::sys::socket::NetlinkAddr;
 use std::ops::RangeInclusive;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
@@ -45,6 +46,16 @@ pub fn addresses(socket: BorrowedFd<'_>) -> Result<Vec<u8>, Errno> {
     Errno::result(unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCGIFCONF, &raw mut list) })?;
     all.truncate(list.ifc_len as usize);
     Ok(all)
+}
+
+/// The port in a `struct sockaddr_nl`: the number by which a socket knows its answers. 0: it has none yet.
+pub fn port_of(address: &[u8]) -> u32 {
+    address.get(4..).and_then(|rest| rest.first_chunk()).map_or(0, |port| u32::from_ne_bytes(*port))
+}
+
+/// Gives a socket of netlink(7) a port, without any subscription.
+pub fn bind(socket: BorrowedFd<'_>, port: u32) -> Result<(), Errno> {
+    nix::sys::socket::bind(socket.as_raw_fd(), &NetlinkAddr::new(port, 0))
 }
 
 /// A message of rtnetlink(7) that asks for all devices or addresses, in the short form of C libraries and Go.

@@ -6,19 +6,19 @@ use crate::inspect::proc_files;
 use crate::tracee::{Call, Tracee};
 use linux::fork::ended_child;
 use linux::rlimit::Lifted;
-use linux::{fd, file_owner, inotify, timerfd, wait};
+use linux::{fd, file_owner, inotify, netdevice, timerfd, wait};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open};
 use nix::sys::epoll::{Epoll, EpollCreateFlags};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
-use nix::sys::socket::{AddressFamily, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, socket};
+use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 use nix::sys::stat::Mode;
 use nix::unistd::{Whence, lseek};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 
 /// Flags of open(2) that must not be repeated: the file exists.
@@ -170,8 +170,9 @@ pub fn make_local(file: &OpenFile) -> Result<OwnedFd, RestoreError> {
             let made = socket(AddressFamily::Netlink, SockType::Raw, flags, SockProtocol::NetlinkRoute)
                 .map_err(failed)?;
             if file.pos != 0 {
-                // glibc waits for ever for answers to the address that it knows. If that is taken, no better one can be had.
-                let _ = bind(made.as_raw_fd(), &NetlinkAddr::new(file.pos as u32, 0));
+                // glibc takes only answers to the port that it knows. That may be taken by a relative with the same socket, of
+                // which a child mostly has no use.
+                let _ = netdevice::bind(made.as_fd(), file.pos as u32);
             }
             Ok(made)
         }

@@ -90,6 +90,37 @@ print(like_go() == addresses, devices() == wanted, devices() == wanted); wait("e
     assert_eq!(running.end().ok(), "True\nTrue True True\n");
 }
 
+/// glibc takes only answers to the port that its socket had at first.
+#[test]
+fn each_socket_keeps_a_port_of_its_own() {
+    require_labs!();
+    let lab = crowded_lab();
+    let program = r#"
+def bound(port=0):
+    one = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW); one.bind((port, 0))
+    return one, one.getsockname()[0]
+def answers(one, port):
+    one.sendto(struct.pack("IHHIIB", 17, 18, 0x301, 1, 0, 0), (0, 0))
+    while (part := one.recv(65536))[4] != 3: pass
+    return struct.unpack_from("I", part, 12)[0] == port
+wait("0"); devices(); wait("1")
+closed = bound(); print(answers(*closed)); closed[0].close()
+first = bound(); print(first[1] == os.getpid(), answers(*first)); wait("2")
+second = bound(); print(second[1] != first[1])
+try: bound(first[1])
+except OSError as error: print(error.errno)
+wait("3"); print(answers(*first), answers(*second))
+"#;
+    let running = start(&lab, &format!("{LISTS}{program}"));
+    let ways = [("node1", "node2"), ("node1", "node2"), ("node2", "node3"), ("node3", "home")];
+    for (step, (at, to)) in ways.into_iter().enumerate() {
+        expect_at(&lab, &step.to_string(), at);
+        lab.migrate("away", to);
+        go_on(&lab, &step.to_string());
+    }
+    assert_eq!(running.end().ok(), format!("True\nTrue True\nTrue\n{}\nTrue True\n", libc::EADDRINUSE));
+}
+
 /// Prints each entry of getifaddrs(3).
 const PRINTS_DEVICES: &str = r#"#include <ifaddrs.h>
 #include <stdio.h>

@@ -16,7 +16,7 @@ use checkpoint::inspect::sockets::internet::serves;
 use checkpoint::restore::{Reserved, as_owner};
 use linux::fd::copy_of;
 use linux::rights::Rights;
-use linux::{socket, socket_address as address};
+use linux::{netdevice, socket, socket_address as address};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{MsgFlags, recv};
@@ -165,6 +165,10 @@ impl Addresses {
             AddressRequest::Device(asked) => {
                 let bytes = person(asked.person)?.act(|| asked.answer()).map_err(|_| Errno::ENOMEM)??;
                 Reply { result: 0, bytes }
+            }
+            AddressRequest::TryRoutePort(port) => {
+                let trial = socket::make(libc::AF_NETLINK, libc::SOCK_RAW, libc::NETLINK_ROUTE)?;
+                netdevice::bind(trial.as_fd(), *port).map(|()| Reply::number(0))?
             }
             AddressRequest::List => Reply { result: 0, bytes: all()? },
             AddressRequest::IsServed(endpoint) => Reply::number(self.is_served(endpoint)?),
@@ -381,7 +385,11 @@ fn all() -> Result<Vec<u8>, Errno> {
 /// Descriptors of sockets that have gone along, which the deputy keeps until the process is home again or gives an address up.
 pub(super) fn old_sockets(image: &ProcessImage) -> impl Iterator<Item = i32> {
     let is_socket = |file: u32| {
-        image.files.files.get(file as usize).is_some_and(|file| file.kind == FileKind::MovingSocket)
+        image
+            .files
+            .files
+            .get(file as usize)
+            .is_some_and(|file| matches!(file.kind, FileKind::MovingSocket | FileKind::RouteSocket))
     };
     image.files.fds.iter().filter(move |fd| is_socket(fd.file)).map(|fd| fd.fd)
 }

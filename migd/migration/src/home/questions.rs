@@ -96,8 +96,11 @@ impl Home {
             }
             Question::Address(request) => {
                 // A deputy may still have a socket that its guest has closed.
-                if matches!(request, AddressRequest::Hold(_)) {
+                if matches!(request, AddressRequest::Hold(_) | AddressRequest::TryRoutePort(_)) {
                     self.catch_up_with_closes();
+                }
+                if matches!(request, AddressRequest::TryRoutePort(_)) {
+                    self.close_old_sockets();
                 }
                 self.addresses.answer(&request, |said| self.users.rights(said))?
             }

@@ -10,12 +10,13 @@ use api::Blocker;
 use checkpoint::image::{FileKind, ProcessImage};
 use checkpoint::inspect::sockets::staying;
 use homefs::{HandleKind, HomeView};
+use linux::netdevice;
 use linux::proc::status::Status;
 use linux::sorting::Sorting;
 use nix::errno::Errno;
-use nix::sys::socket::{NetlinkAddr, bind, getsockopt, sockopt::PeerCredentials};
+use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use std::cell::Cell;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::ffi::OsStringExt;
 
 /// The facts that decide which sockets stay at home.
@@ -92,12 +93,8 @@ impl Home {
             (_, refused) => return Ok(refused),
         };
         if family == libc::AF_NETLINK {
-            // `struct sockaddr_nl`: family, padding, PID, groups. The kernel would choose this process' PID.
-            let port = to.get(4..).and_then(|rest| rest.first_chunk()).map(|port| u32::from_ne_bytes(*port));
-            bind(
-                socket.as_raw_fd(),
-                &NetlinkAddr::new(port.filter(|&it| it != 0).unwrap_or(owner as u32), 0),
-            )?;
+            self.close_old_sockets();
+            netdevice::bind(socket.as_fd(), netdevice::port_of(to))?;
         }
         for option in options {
             socket_calls::set(socket.as_fd(), option).map_err(|_| AT_HOME_ONLY)?;

@@ -579,7 +579,7 @@ impl Question {
             Question::Segments | Question::Errand { errand: Errand::Setting(_) | Errand::Lease(_), .. } => {
                 WITH_LEASES
             }
-            Question::Address(AddressRequest::Device(_)) => WITH_DEVICES,
+            Question::Address(AddressRequest::Device(_) | AddressRequest::TryRoutePort(_)) => WITH_DEVICES,
             Question::NewSocket(_) => WITH_CLIENTS,
             Question::MakesPolledUring(_) => 37,
             Question::Widen { .. } | Question::Narrow { .. } => 32,

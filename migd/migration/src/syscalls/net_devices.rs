@@ -3,8 +3,10 @@
 //! A request of netdevice(7) is one question. A list of rtnetlink(7) comes in later calls, so it needs a socket at home
 //! ([`super::home_sockets`]).
 
-use super::errands::AT_HOME_ONLY;
-use super::{AddressRequest, Outcome, Shared, SupervisorHooks, descriptors, errno_of, memory, person_of};
+use super::errands::{AT_HOME_ONLY, inside};
+use super::{
+    AddressRequest, Outcome, Shared, SupervisorHooks, descriptors, errno_of, memory, network, person_of,
+};
 use crate::messages::session::Question;
 use linux::fd::pidfd_getfd;
 use linux::netdevice::{self, List, REQUEST};
@@ -108,32 +110,55 @@ fn give(call: &Call, told: &[u8]) -> Result<(), Errno> {
     memory::write(tid, at, &(length as u32).to_le_bytes())
 }
 
-/// The host's notes on the guests' sockets of rtnetlink(7).
-struct Routes {
-    /// Threads that have bound one here, and have sent nothing since.
-    binders: BTreeSet<i32>,
-    /// Sockets whose places have gone to sockets at home: the process, its descriptor and that one's link, and the old socket.
-    replaced: Vec<(i32, String, Vec<u8>, OwnedFd)>,
+/// Threads that have bound a socket of rtnetlink(7) here, and have sent nothing since.
+fn binders() -> MutexGuard<'static, BTreeSet<i32>> {
+    static BINDERS: Mutex<BTreeSet<i32>> = Mutex::new(BTreeSet::new());
+    BINDERS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn routes() -> MutexGuard<'static, Routes> {
-    static ROUTES: Mutex<Routes> = Mutex::new(Routes { binders: BTreeSet::new(), replaced: Vec::new() });
-    ROUTES.lock().unwrap_or_else(PoisonError::into_inner)
+/// Held while a port is chosen. A socket that takes its port home meanwhile would be found neither there nor here.
+static PORTS: Mutex<()> = Mutex::new(());
+
+/// Closes a socket whose place and port have gone to a socket at home.
+pub fn give_port_up(old: OwnedFd) {
+    let _turn = PORTS.lock();
+    drop(old);
 }
 
-/// Keeps the `old` socket of a call as long as its successor is open. Otherwise the guest's next socket would get the same address,
-/// which it could not have at home.
-pub fn keep_address(call: &Call, old: OwnedFd) {
-    let (pid, name) = (proc::process_of(call.tid), format!("fd/{}", call.args[0] as i32));
-    routes().replaced.extend(proc::link(pid, &name).ok().map(|link| (pid, name, link, old)));
+/// Gives a client's socket a port that is free at home too, where some of its sockets are, and where all may go. glibc would wait for
+/// ever if its socket lost the port on the way. Without a `wanted` one, the choice is like the kernel's (`netlink_autobind`).
+fn take_port(tid: i32, socket: BorrowedFd<'_>, wanted: u32, hooks: &dyn SupervisorHooks) -> Outcome {
+    const NO_PID: u32 = 1 << 31;
+    if !hooks.lacks_sockets() || socket::name(socket).is_ok_and(|own| netdevice::port_of(&own) != 0) {
+        return Outcome::NATIVE;
+    }
+    let port = if wanted == 0 { inside(tid) as u32 } else { wanted };
+    for is_last in [false, true] {
+        let turn = PORTS.lock();
+        let Ok(reply) = hooks.ask(Question::Address(AddressRequest::TryRoutePort(port))) else {
+            return Outcome::Again;
+        };
+        let mut bound = match errno_of(reply.result) {
+            // A guest may have closed that socket just now.
+            Errno::EADDRINUSE if !is_last => {
+                drop(turn);
+                network::await_closes(tid, hooks);
+                continue;
+            }
+            Errno::EADDRINUSE => Err(Errno::EADDRINUSE),
+            _ => netdevice::bind(socket, port),
+        };
+        if bound.is_err() && wanted == 0 {
+            bound = netdevice::bind(socket, rand::random::<u32>() | NO_PID);
+        }
+        return Outcome::Answer(bound.map_or_else(Answer::Error, |()| Answer::Value(0)));
+    }
+    Outcome::Again
 }
 
 /// Decides about a new socket of rtnetlink(7).
 pub fn on_new_socket(call: &Call, hooks: &dyn SupervisorHooks) -> Outcome {
-    let mut routes = routes();
-    routes.replaced.retain(|(pid, name, link, _)| proc::link(*pid, name).is_ok_and(|now| now == *link));
-    routes.binders.retain(|&tid| proc::thread_count(tid) > 0);
-    drop(routes);
+    binders().retain(|&tid| proc::thread_count(tid) > 0);
     // musl's request names no address, so only the filter of a client reports it.
     match hooks.lacks_sockets() || has_glibc(call.tid) {
         true => know_home(call.tid, hooks),
@@ -183,25 +208,30 @@ fn know_home(tid: i32, hooks: &dyn SupervisorHooks) -> Outcome {
 }
 
 /// Decides about a call on a socket of rtnetlink(7). Whoever subscribes to changes wants those of home.
-pub fn on_route_socket(call: &Call) -> Outcome {
-    /// `struct sockaddr_nl`: family, padding, PID, groups.
-    const GROUPS_AT: u64 = 8;
+pub fn on_route_socket(call: &Call, socket: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) -> Outcome {
     /// glibc numbers its messages by the clock.
     const A_TIME: u32 = 1 << 30;
-    let mut groups = [0; 4];
+    const FAMILY: u8 = libc::AF_NETLINK as u8;
+    let mut address = [0; size_of::<libc::sockaddr_nl>()];
     if call.nr == libc::SYS_bind
-        && memory::read(call.tid, call.args[1].wrapping_add(GROUPS_AT), &mut groups).is_ok()
-        && groups == [0; 4]
+        && call.args[2] as u32 as usize >= address.len()
+        && memory::read(call.tid, call.args[1], &mut address).is_ok()
+        // Family, padding, port, groups.
+        && matches!(address, [FAMILY, 0, .., 0, 0, 0, 0])
     {
-        routes().binders.insert(call.tid);
-        return Outcome::NATIVE;
+        binders().insert(call.tid);
+        return take_port(call.tid, socket, netdevice::port_of(&address), hooks);
     }
     // getifaddrs(3) sends the same message as its second one, and may have moved since the first.
-    let is_first = routes().binders.remove(&call.tid);
+    let is_first = binders().remove(&call.tid);
     match list_of(call) {
         // getaddrinfo(3) wants only the addresses, which the house has. Others want their devices and networks too.
         Some(List { kind: libc::RTM_GETADDR, sequence: A_TIME.. }) if is_first => Outcome::NATIVE,
-        Some(_) => Outcome::Retreat(LIST.into()),
+        // musl leaves it to its first message to take a port.
+        Some(_) => match take_port(call.tid, socket, 0, hooks) {
+            Outcome::Again => Outcome::Again,
+            _ => Outcome::Retreat(LIST.into()),
+        },
         None => Outcome::Retreat(OTHER_QUESTION.into()),
     }
 }

@@ -67,6 +67,8 @@ pub enum AddressRequest {
     Release(Vec<Name>),
     /// A question about home's devices. The answer has the bytes that the request fills in.
     Device(DeviceRequest),
+    /// Fails with `EADDRINUSE` if a socket of rtnetlink(7) at home has this port.
+    TryRoutePort(u32),
 }
 
 /// Whether a call makes a socket that can go along, or sends a message to the socket's own peer.
@@ -142,7 +144,7 @@ pub fn decide(call: &Call, name: &str, guest: BorrowedFd<'_>, hooks: &dyn Superv
         };
     match family {
         libc::AF_INET | libc::AF_INET6 => {}
-        libc::AF_NETLINK => return net_devices::on_route_socket(call),
+        libc::AF_NETLINK => return net_devices::on_route_socket(call, copy.as_fd(), hooks),
         libc::AF_UNIX => {
             return unix_sockets::decide(call, name, copy.as_fd(), kind, hooks).unwrap_or(Outcome::NATIVE);
         }
@@ -258,7 +260,7 @@ fn bind(
 }
 
 /// Waits until home has closed what the guests have closed so far. The kernel tells of that in the background.
-fn await_closes(tid: i32, hooks: &dyn SupervisorHooks) {
+pub(super) fn await_closes(tid: i32, hooks: &dyn SupervisorHooks) {
     hooks.close_stale_copies();
     // A reader of `/dev/fuse` may have taken a close and not noted it yet. The number of a later request shows that gap.
     let _ = apart::ask(|| statfs(format!("/proc/{tid}/root").as_str()).map(drop));

@@ -8,7 +8,7 @@ use super::*;
 pub const VERSION: u32 = 55;
 /// The first version that has [`ToHost::WriteLag`].
 pub const WITH_WRITE_LAG: u32 = 55;
-/// The first version that has [`AddressRequest::Device`].
+/// The first version that has [`AddressRequest::Device`] and [`AddressRequest::TryRoutePort`].
 pub(super) const WITH_DEVICES: u32 = 55;
 /// The first version in which a [`Question::NewSocket`] may have an address of its own, and be one of rtnetlink(7).
 pub const WITH_BOUND_SOCKETS: u32 = 55;

@@ -18,10 +18,6 @@ use nix::sched::{CloneFlags, setns};
 use std::fs::File;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::OnceLock;
-use std::time::{Duration, Instant};
-
-/// Longest wait for the address of an rtnetlink(7) socket. Home may not have closed the process' last one yet.
-const ADDRESS_IS_FREE_WITHIN: Duration = Duration::from_millis(200);
 
 impl Shared {
     /// Makes a call that reaches out of the job through a new socket at home. `None`: the job must go home for it.
@@ -45,7 +41,7 @@ impl Shared {
         })?;
         let flags = own_locks::info_of(call.tid, fd)?.flags as i32 & (libc::O_NONBLOCK | libc::O_CLOEXEC)
             | libc::O_RDWR;
-        let (mut sleep, begun) = (Sleep::new(self, call, None), Instant::now());
+        let mut sleep = Sleep::new(self, call, None);
         loop {
             let Some(pinned) = self.pin(call) else { return Some(Outcome::Nothing) };
             let Ok(reply) = self.hooks.ask(Question::NewSocket(wanted.clone())) else {
@@ -61,7 +57,6 @@ impl Shared {
                     return Some(Outcome::Answered);
                 }
                 Errno::EINTR => {}
-                Errno::EADDRINUSE if begun.elapsed() < ADDRESS_IS_FREE_WITHIN => {}
                 // `ESRCH`: home does not know the guest in whose name it was asked.
                 AT_HOME_ONLY | Errno::ENOSYS | Errno::ESRCH | Errno::EADDRINUSE => return None,
                 refusal => return Some(Outcome::Answer(Answer::Error(refusal))),
@@ -70,7 +65,7 @@ impl Shared {
             sleep.pause();
         }
         match wanted.family {
-            libc::AF_NETLINK => net_devices::keep_address(call, old),
+            libc::AF_NETLINK => net_devices::give_port_up(old),
             _ => drop(old),
         }
         Some(self.on_home_socket(call, name, guest))
