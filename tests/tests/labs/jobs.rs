@@ -154,9 +154,10 @@ fn output_that_is_shared_with_one_outside_stays_whole() {
     let mut job = command.spawn().expect("moslab can be run");
     lab.await_job("node1", "talker");
     for (number, to) in ["node2", "node3", "home", "node2", "home"].into_iter().enumerate() {
-        writeln!(ours, "test {number} before").expect("written");
+        // `writeln!` would write each part by itself.
+        ours.write_all(format!("test {number} before\n").as_bytes()).expect("written");
         lab.migrate("talker", to);
-        writeln!(ours, "test {number} after").expect("written");
+        ours.write_all(format!("test {number} after\n").as_bytes()).expect("written");
     }
     std::fs::write(lab.srv("node1", "stop"), b"").expect("written");
     assert!(job.wait().expect("it is ours").success());
