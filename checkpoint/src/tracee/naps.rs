@@ -31,7 +31,7 @@ pub fn set_shares_cpu(shares: bool) {
 
 impl Default for Naps {
     fn default() -> Naps {
-        Naps(if SHARES_CPU.get() { EAGER } else { 0 }, None)
+        Naps(if SHARES_CPU.get() || linux::sched::cpus() == 1 { EAGER } else { 0 }, None)
     }
 }
 
