@@ -176,10 +176,28 @@ pub fn inspect_tree(
     rules: Rules,
     relatives: &[i32],
 ) -> Result<Vec<(i32, Inventory)>, InventoryError> {
+    inspect_tree_with(root, rules, relatives, is_wanted_whole(rules))
+}
+
+/// Like [`inspect_tree`], for a move that begins with its freeze. That finds the blockers which only the flags of mappings tell.
+pub fn inspect_tree_quickly(
+    root: i32,
+    rules: Rules,
+    relatives: &[i32],
+) -> Result<Vec<(i32, Inventory)>, InventoryError> {
+    inspect_tree_with(root, rules, relatives, false)
+}
+
+fn inspect_tree_with(
+    root: i32,
+    rules: Rules,
+    relatives: &[i32],
+    whole: bool,
+) -> Result<Vec<(i32, Inventory)>, InventoryError> {
     let mut pids = tree::descendants(root);
     let mut looks = 0;
     loop {
-        let found = inspect_family(&Family::of_tree(pids.clone()).with_relatives(relatives), rules)?;
+        let found = inspect_family(&Family::of_tree(pids.clone()).with_relatives(relatives), rules, whole)?;
         looks += 1;
         if found.iter().all(|(_, one)| one.blockers.is_empty()) || looks == LOOKS {
             return Ok(found);
@@ -194,12 +212,15 @@ pub fn inspect_tree(
 }
 
 /// Looks at the present members of a family.
-fn inspect_family(family: &Family, rules: Rules) -> Result<Vec<(i32, Inventory)>, InventoryError> {
+fn inspect_family(
+    family: &Family,
+    rules: Rules,
+    whole: bool,
+) -> Result<Vec<(i32, Inventory)>, InventoryError> {
     let Some(&root) = family.first() else { return Ok(Vec::new()) };
     if family.len() >= MANY_PROCESSES {
         vm_flags::prepare();
     }
-    let whole = is_wanted_whole(rules);
     let mut found = vec![(root, inspect_one(root, rules, family, whole)?)];
     let look = |pid: i32| {
         let inventory = inspect_one(pid, rules, family, whole).ok()?;
@@ -277,6 +298,11 @@ fn inspect_prepared(
     let mut blockers = Vec::new();
     let vmas = if whole { mappings::read(face) } else { mappings::read_quickly(face) };
     let mut vmas = vmas.map_err(io)?;
+    // Only the flags tell a semaphore, or a file whose other writers count.
+    let is_written = |vma: &Vma| vma.shared && vma.prot & libc::PROT_WRITE as u32 != 0;
+    if !whole && rules == Rules::Homed && vmas.iter().any(is_written) {
+        vmas = mappings::read(face).map_err(io)?;
+    }
     mappings::forget_tracking(face, &mut vmas);
     let files = files::read(face, family).map_err(io)?;
     let seen = threads::of_many(pid);

@@ -65,9 +65,14 @@ pub(crate) type Found = Vec<(i32, inspect::Inventory)>;
 
 /// The inventories of a process and its descendants, which are to be moved together, and what blocks them.
 /// Running processes change while they are examined (a mapping is another one by the time that it is asked
-/// about). So a blocker counts only if each look finds it.
-pub(crate) fn inspect(pid: i32, relatives: &[i32]) -> Result<(Found, Vec<Blocker>), InventoryError> {
-    let mut found = inspect::inspect_tree(pid, Rules::Homed, relatives)?;
+/// about). So a blocker counts only if each look finds it. `freezes_next`: no memory goes ahead of the freeze.
+pub(crate) fn inspect(
+    pid: i32,
+    relatives: &[i32],
+    freezes_next: bool,
+) -> Result<(Found, Vec<Blocker>), InventoryError> {
+    let look = if freezes_next { inspect::inspect_tree_quickly } else { inspect::inspect_tree };
+    let mut found = look(pid, Rules::Homed, relatives)?;
     let mut blockers = of_all(pid, &found);
     if blockers.iter().any(|blocker| blocker.kind == "namespace") && is_restorer(pid) {
         return Ok((found, vec![Blocker { kind: "namespace".into(), what: RESTORED.into() }]));
@@ -77,7 +82,7 @@ pub(crate) fn inspect(pid: i32, relatives: &[i32]) -> Result<(Found, Vec<Blocker
             break;
         }
         std::thread::sleep(std::time::Duration::from_millis(pause_ms));
-        found = inspect::inspect_tree(pid, Rules::Homed, relatives)?;
+        found = look(pid, Rules::Homed, relatives)?;
         let now = of_all(pid, &found);
         blockers.retain(|blocker| now.contains(blocker));
     }
@@ -180,7 +185,7 @@ pub struct Look {
 
 /// Looks at a process and its descendants, before a move or for `migrate --explain`. `relatives` are the other processes of their job.
 pub fn explain(pid: i32, to: &str, relatives: &[i32]) -> Result<Look, InventoryError> {
-    let (found, blockers) = inspect(pid, relatives)?;
+    let (found, blockers) = inspect(pid, relatives, false)?;
     let mut connections = staying::of_internet(&tables_of(&found), relatives, false);
     let mut seen = BTreeSet::new();
     connections.retain(|one| seen.insert(one.ino));

@@ -53,8 +53,9 @@ pub fn begin(daemon: &Arc<Daemon>) {
     tokio::spawn(async move {
         let mut spreader = Spreader::default();
         while has_such_jobs(&daemon) {
-            let is_eager =
-                spreader.glances.has_news(Instant::now()) && spreader.programs.runs.has_long_ones();
+            let Spreader { glances, programs, .. } = &spreader;
+            let is_eager = glances.has_news(Instant::now(), |pid| programs.is_placed(pid))
+                && programs.runs.has_long_ones();
             tokio::time::sleep(if is_eager { EAGERLY } else { EVERY }).await;
             spreader.place_new(&daemon);
             spreader.fetch_parents(&daemon);

@@ -149,8 +149,8 @@ impl Home {
             self.sockets.version = None;
             return Ok(Shareable::default());
         }
-        let (found, blockers) =
-            preflight::inspect(self.args.pid, &self.sockets.relatives).map_err(MoveError::failed)?;
+        let (found, blockers) = preflight::inspect(self.args.pid, &self.sockets.relatives, how.manner.stop)
+            .map_err(MoveError::failed)?;
         if !blockers.is_empty() {
             return Err(MoveError::Blocked(blockers));
         }

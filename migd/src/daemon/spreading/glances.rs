@@ -20,9 +20,9 @@ pub struct Glances {
 }
 
 impl Glances {
-    /// Whether a process has just been born.
-    pub fn has_news(&self, now: Instant) -> bool {
-        self.times.values().any(|&(first, _)| now < first + SELDOM)
+    /// Whether a process has just been born, and has no node yet.
+    pub fn has_news(&self, now: Instant, is_placed: impl Fn(i32) -> bool) -> bool {
+        self.times.iter().any(|(&pid, &(first, _))| now < first + SELDOM && !is_placed(pid))
     }
 
     /// Reads those of these processes that are due, and forgets all others. `may_go`: whether one is still to be placed.
