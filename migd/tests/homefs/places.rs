@@ -107,6 +107,20 @@ print(os.read(os.open('../beside', os.O_RDONLY, dir_fd=fd), 9), os.listdir(os.op
     });
 }
 
+#[test]
+fn a_thread_that_has_not_followed_a_link_gets_the_present_way_the_next_time() {
+    in_own_process!();
+    mounted(Join::Memory, |m| {
+        let (old, new) = (m.scratch.join("old"), m.scratch.join("new"));
+        fs::create_dir(&old).expect("made");
+        let handle = m.home.add_handle(m.directory(&old), HandleKind::Directory).expect("handed over");
+        let way = || fs::read_link(m.path(m.home.handle_path(handle))).expect("a link");
+        assert!(way().ends_with("old"));
+        fs::rename(old, new).expect("renamed");
+        assert!(way().ends_with("new"));
+    });
+}
+
 /// A guest's shell in one of its directories, which runs one line at a time.
 struct Shell(Child, BufReader<ChildStdout>);
 

@@ -355,8 +355,8 @@ fn entry_of(shared: &Shared, above: &OwnedFd, found: &Found) -> Answer<Vec<u8>> 
 /// Writes the entry of a link that the calling thread is about to follow. The thread is led from here on. `EXDEV`: the
 /// link's goal has no place below the root.
 pub(super) fn put_link(call: &mut Call<'_>, goal: Goal, up: usize) -> Answer<()> {
-    // A link may lead to another one.
-    if led(call).is_none_or(|(other, _)| other != goal) {
+    // The link of a long way leads to another one. An earlier walk may have ended unseen, and its goal be elsewhere by now.
+    if up == 0 || led(call).is_none_or(|(other, _)| other != goal) {
         let place = Arc::new(Place::of(call.shared, goal.open(call.shared)?)?);
         let mut walks = call.shared.walks.lock().unwrap_or_else(PoisonError::into_inner);
         if walks.len() >= MAX_WALKS {

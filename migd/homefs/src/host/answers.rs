@@ -112,7 +112,7 @@ pub struct AsksHome(i32);
 
 impl AsksHome {
     /// Asks a question that is meant for home, [apart](apart::ask) and in a new thread. Home leads a thread that has looked a link
-    /// up along the way as it was then (`home/places.rs`), so a thread that has asked before would get an old answer.
+    /// up (`home/places.rs`). Before protocol 55, a thread that has asked before would get the old answer.
     pub fn ask<T: Send>(question: impl FnOnce() -> T + Send) -> io::Result<T> {
         let ask = || {
             apart::enter();
