@@ -1,8 +1,9 @@
 """deeds.py ROUNDS DOER SEER [NAMES]: a process on the node DOER does something and says so, and one on the node SEER at once looks.
 
 Prints the name of each deed whose effect was missing, and how often. A node `-` is no move. The working directory has to be empty.
+The word is a byte in a pipe, or a signal if BY_SIGNAL is set.
 """
-import ctypes, fcntl, mmap, os, socket, subprocess, sys
+import ctypes, fcntl, mmap, os, signal, socket, subprocess, sys
 
 rounds, nodes, wanted = int(sys.argv[1]), sys.argv[2:4], sys.argv[4:]
 libc = ctypes.CDLL(None)
@@ -86,7 +87,7 @@ def see():
         _, look, prepare = DEEDS[kind]
         prepared = prepare(name)
         os.write(asked[1], b".")
-        os.read(done[0], 1)
+        signal.sigwait([signal.SIGUSR1]) if by_signal else os.read(done[0], 1)
         try:
             assert look(name, prepared)
         except (OSError, AssertionError):
@@ -99,17 +100,20 @@ def do():
     for name, kind in trials:
         os.read(asked[0], 1)
         DEEDS[kind][0](name)
-        os.write(done[1], b".")
+        os.kill(children[0], signal.SIGUSR1) if by_signal else os.write(done[1], b".")
 
 
 for name, _ in trials:
     with_file(name, "w", lambda file: file.write("old"))
     os.chmod(name, 0o755)
 begin, asked, done = os.pipe(), os.pipe(), os.pipe()
+by_signal, children = "BY_SIGNAL" in os.environ, []
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
 for part, node in (see, nodes[1]), (do, nodes[0]):
     if not (child := os.fork()):
         os.read(begin[0], 1)
         sys.exit(part())
+    children.append(child)
     if node != "-":
         subprocess.run(["migrate", str(child), node], stdout=subprocess.DEVNULL, check=True)
 os.write(begin[1], b"..")

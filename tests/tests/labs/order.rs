@@ -10,10 +10,11 @@ fn a_close_has_its_effect_when_another_process_hears_of_it() {
     require_labs!();
     let lab = lab();
     fs::write(lab.srv("node1", "jobs/deeds.py"), include_str!("../../programs/deeds.py")).expect("written");
-    for nodes in ["node2 -", "- node2", "node2 node3"] {
-        let command =
-            format!("cd $(mktemp -d -p /srv/jobs) && mosrun /usr/bin/python3 -S ../deeds.py 10 {nodes}");
-        assert_eq!(lab.sh("node1", &command).ok(), "", "{nodes}");
+    for (word, nodes) in [("", "node2 -"), ("", "- node2"), ("", "node2 node3"), ("BY_SIGNAL=1", "node2 -")] {
+        let command = format!(
+            "cd $(mktemp -d -p /srv/jobs) && {word} mosrun /usr/bin/python3 -S ../deeds.py 10 {nodes}"
+        );
+        assert_eq!(lab.sh("node1", &command).ok(), "", "{word} {nodes}");
     }
 }
 

@@ -11,6 +11,7 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::statfs::statfs;
 
 use super::HostView;
 use super::page_writes::BESIDE_OTHERS;
@@ -148,6 +149,15 @@ impl HostView {
         if self.page_writes.are_unsettled() {
             self.await_pages(BESIDE_OTHERS);
         }
+    }
+
+    /// Like [`HostView::send_closes`], also for a close that a reader has taken and not noted yet. The number of a later request
+    /// shows that gap, which costs a round trip.
+    pub fn send_all_closes(&self) {
+        if let Some(root) = self.names.root() {
+            let _ = linux::apart::ask(|| statfs(root).map(drop));
+        }
+        self.send_closes();
     }
 
     /// Waits until the kernel's requests so far have been read, and the closes among them sent. `false`: some are left after a moment.

@@ -116,6 +116,8 @@ impl Shared {
     /// Decides about a signal, or a pidfd, for a process that is no guest.
     pub(super) fn signal_outside(&self, call: &Call) -> Outcome {
         let target = call.args[0] as i32;
+        let signal = call.args[if call.nr == libc::SYS_tgkill { 2 } else { 1 }] as i32;
+        self.hooks.view().filter(|_| signal != 0).inspect(|view| view.send_all_closes());
         if target <= 0 {
             return if call.nr == libc::SYS_kill { self.signal_group(call) } else { Outcome::NATIVE };
         }

@@ -142,7 +142,7 @@ fn take_port(tid: i32, socket: BorrowedFd<'_>, wanted: u32, hooks: &dyn Supervis
             // A guest may have closed that socket just now.
             Errno::EADDRINUSE if !is_last => {
                 drop(turn);
-                network::await_closes(tid, hooks);
+                network::await_closes(hooks);
                 continue;
             }
             Errno::EADDRINUSE => Err(Errno::EADDRINUSE),

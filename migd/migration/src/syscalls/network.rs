@@ -11,10 +11,9 @@ use crate::messages::session::Question;
 use checkpoint::inspect::sockets::internet::{is_loopback, serves};
 use linux::fd::pidfd_getfd;
 use linux::seccomp::{Answer, Call};
-use linux::{apart, socket, socket_address as address};
+use linux::{socket, socket_address as address};
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, setns};
-use nix::sys::statfs::statfs;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -162,7 +161,7 @@ pub fn decide(call: &Call, name: &str, guest: BorrowedFd<'_>, hooks: &dyn Superv
     let outcome = match call.nr {
         libc::SYS_listen => listen(call, &copy, &of, hooks),
         libc::SYS_bind => at(call, (call.args[1], call.args[2] as u32 as usize)).map(|wanted| match wanted {
-            Some(wanted) if is_loopback(wanted.ip()) => bind(call.tid, &copy, family, wanted, &of, hooks),
+            Some(wanted) if is_loopback(wanted.ip()) => bind(&copy, family, wanted, &of, hooks),
             Some(_) => Outcome::Retreat(format!("{name} to an address of this machine")),
             None => Outcome::NATIVE,
         }),
@@ -220,7 +219,6 @@ fn at(call: &Call, (at, length): (u64, usize)) -> Result<Option<SocketAddr>, Err
 
 /// Takes an address at home, and then here. The guest's socket is bound from outside, as home chooses the port.
 fn bind(
-    tid: i32,
     copy: &OwnedFd,
     family: i32,
     wanted: SocketAddr,
@@ -241,7 +239,7 @@ fn bind(
             return Outcome::Again;
         };
         if reply.result == -i64::from(libc::EADDRINUSE) && std::mem::take(&mut may_be_closed) {
-            await_closes(tid, hooks);
+            await_closes(hooks);
             continue;
         }
         if reply.result < 0 {
@@ -260,12 +258,10 @@ fn bind(
 }
 
 /// Waits until home has closed what the guests have closed so far. The kernel tells of that in the background.
-pub(super) fn await_closes(tid: i32, hooks: &dyn SupervisorHooks) {
+pub(super) fn await_closes(hooks: &dyn SupervisorHooks) {
     hooks.close_stale_copies();
-    // A reader of `/dev/fuse` may have taken a close and not noted it yet. The number of a later request shows that gap.
-    let _ = apart::ask(|| statfs(format!("/proc/{tid}/root").as_str()).map(drop));
     if let Some(view) = hooks.view() {
-        view.send_closes();
+        view.send_all_closes();
         view.await_closes();
     }
 }
@@ -279,7 +275,7 @@ fn listen(
     let mut name = socket::name(copy.as_fd())?;
     let family = i32::from(u16::from_ne_bytes([name[0], name[1]]));
     if let Some(own) = address::read(&name).filter(|own| own.port() == 0) {
-        match bind(call.tid, copy, family, own, of, hooks) {
+        match bind(copy, family, own, of, hooks) {
             Outcome::Answer(Answer::Value(0)) => name = socket::name(copy.as_fd())?,
             other => return Ok(other),
         }
