@@ -363,7 +363,17 @@ fn a_signal_at_the_end_of_a_parent_is_asked_for_away_and_comes_once() {
     require_labs!();
     let lab = lab();
     let running = steps::start(&lab, DEATH_SIGNALS);
-    steps::tour(&lab, &["node2", "node3", "node1", "node2"]);
+    let mut at = "node1";
+    for (step, to) in ["node2", "node3", "node1", "node2"].into_iter().enumerate() {
+        steps::expect_at(&lab, &step.to_string(), at);
+        if to == "node3" {
+            // A way home that is taken back must leave no such setting in the deputies.
+            lab.sh("node1", "migrate --dry-run job:away home").ok();
+        }
+        lab.migrate("away", to);
+        steps::go_on(&lab, &step.to_string());
+        at = to;
+    }
     assert_eq!(running.end().ok(), "1\n".repeat(4));
 }
 

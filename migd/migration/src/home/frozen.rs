@@ -36,8 +36,20 @@ pub(super) fn park(frozen: Frozen) -> Option<Member> {
     let Frozen { mut tracee, image, carried, born, queued, filled, .. } = frozen;
     let told = |error: &TraceeError| tracing::error!(%error, "the deputy could not be parked again");
     keep_signals(&mut tracee, &image, queued, filled).inspect_err(told).ok()?;
+    if born {
+        forget_death_signals(&mut tracee, &image).inspect_err(told).ok()?;
+    }
     let deputy = Deputy::park_again(tracee, &image).inspect_err(told).ok()?;
     Some(Member::new(deputy, image, carried, born))
+}
+
+/// A guest that was born away has its own signal at its parent's end, and would get the deputy's too.
+fn forget_death_signals(tracee: &mut Tracee, image: &ProcessImage) -> Result<(), TraceeError> {
+    let threads =
+        if image.threads.iter().any(|thread| thread.pdeathsig != 0) { tracee.thread_count() } else { 0 };
+    let args = [libc::PR_SET_PDEATHSIG as u64, 0, 0, 0, 0, 0];
+    (0..threads)
+        .try_for_each(|thread| tracee.must(thread, "PR_SET_PDEATHSIG", libc::SYS_prctl, args).map(drop))
 }
 
 /// Puts the signals that the deputy had caught back into it. A deputy that was filled also has the signals
