@@ -122,6 +122,22 @@ fn a_job_that_has_gone_on_from_a_checkpoint_gets_further_ones() {
 }
 
 #[test]
+fn a_shepherd_does_not_take_a_restored_process_for_its_own() {
+    require_labs!();
+    let lab = lab(1);
+    // The shepherd stands still between two checkpoints, until its job's PID is in use again.
+    let script = r#"cd /srv/w; shepherd='[s]hepherd home'
+        mosrun -J a -A 300ms -C a sleep 1000 >out 2>&1 </dev/null & job=$!
+        until [ -e a/*/000001.json ]; do sleep 0.05; done
+        until pkill -STOP -f "$shepherd"; sleep 0.1; grep -q '^TracerPid:.0' /proc/$job/status; do pkill -CONT -f "$shepherd"; sleep 0.13; done
+        kill -9 $job; wait; cp -a a b; migckpt restore $(dirname b/*/000001.json) >out 2>&1 </dev/null &
+        until [ "$(cat /proc/$job/comm)" = sleep ]; do sleep 0.05; done
+        pkill -CONT -f "$shepherd"; while pgrep -f "$shepherd" >/dev/null; do sleep 0.05; done; kill $job"#;
+    fs::write(lab.srv("node1", "script"), script).expect("written");
+    lab.sh("node1", "timeout 120 bash /srv/script").ok();
+}
+
+#[test]
 fn a_job_whose_first_process_is_killed_at_a_checkpoint_starts_again_with_it() {
     require_labs!();
     let lab = lab(2);

@@ -68,7 +68,6 @@ use addresses::Addresses;
 use api::move_options::Manner;
 use checkpoint::deputy::Deputy;
 use checkpoint::image::ProcessImage;
-use checkpoint::inspect::tree;
 use checkpoint::series::journal::Secret;
 use checkpoints::Checkpoints;
 use checkpoints::standby::{self, Role};
@@ -442,8 +441,8 @@ impl Home {
             }
             self.attend_closes();
             self.attend_checkpoints();
-            let has_checkpoints = self.checkpoints.are_under_way()
-                || self.checkpoints.are_planned() && tree::lives(self.args.pid);
+            let has_checkpoints =
+                self.checkpoints.are_under_way() || self.checkpoints.are_planned_of(self.args.pid);
             if matches!(self.place, Place::Home)
                 && self.visited.is_none()
                 && !has_checkpoints
@@ -533,7 +532,7 @@ impl Home {
                 self.set_patience(Duration::from_millis(ms));
             }
             Event::Order(HomeOrder::Plan { plan, due_in_ms }) => {
-                self.checkpoints.set_plan(plan, Duration::from_millis(due_in_ms));
+                self.checkpoints.set_plan(self.args.pid, plan, Duration::from_millis(due_in_ms));
                 // The job may be away already. Its host must learn whether the job starts again after a loss.
                 self.set_patience(self.patience);
             }

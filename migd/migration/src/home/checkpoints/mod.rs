@@ -32,10 +32,12 @@ use crate::messages::control::{HomeEvent, Plan, Shelf};
 use crate::messages::session::{CheckpointWish, OLDEST, StepKind};
 use api::CheckpointInfo;
 use checkpoint::deputy::{SigInfo, signal_number};
+use checkpoint::inspect::tree;
 use checkpoint::series::journal::Secret;
 use checkpoint::series::store::Checkpoint;
 use checkpoint::series::{Chain, Series};
 use journals::Journals;
+use linux::proc::status::Stat;
 use pins::Pins;
 use std::collections::VecDeque;
 use std::os::fd::RawFd;
@@ -84,6 +86,8 @@ pub(super) struct Checkpoints {
     pub journal_stays: bool,
     /// The job's wishes, and when the next checkpoint is due.
     plan: Option<(Plan, Instant)>,
+    /// When the process of these wishes began. A restore may give its PID to another one at once.
+    start_time: Option<u64>,
     asked: VecDeque<(u64, Shelf)>,
     begun: VecDeque<Begun>,
     writer: Option<Writer>,
@@ -122,7 +126,8 @@ impl Checkpoints {
             .for_each(|journals| journals.remove_before(u64::MAX));
     }
 
-    pub fn set_plan(&mut self, plan: Plan, due_in: Duration) {
+    pub fn set_plan(&mut self, pid: i32, plan: Plan, due_in: Duration) {
+        self.start_time = self.start_time.or_else(|| start_time_of(pid));
         let due = self.plan.as_ref().map_or(Instant::now() + due_in, |(_, due)| *due);
         self.plan = Some((plan, due));
     }
@@ -133,6 +138,11 @@ impl Checkpoints {
 
     pub fn are_planned(&self) -> bool {
         self.plan.is_some()
+    }
+
+    /// Whether checkpoints are planned of the process that has this PID now.
+    pub fn are_planned_of(&self, pid: i32) -> bool {
+        self.are_planned() && tree::lives(pid) && start_time_of(pid) == self.start_time
     }
 
     /// Whether the job is to start again when its guests are lost.
@@ -178,6 +188,10 @@ impl Checkpoints {
     }
 }
 
+fn start_time_of(pid: i32) -> Option<u64> {
+    Stat::read(pid).ok()?.number(22)
+}
+
 fn call_off(host: &Host, epoch: u64, why: &str) {
     host.queue.end(why);
     // If the host is lost, its link tells that.
@@ -195,10 +209,9 @@ impl Home {
         let is_due = |due: Instant| Instant::now() >= due || self.checkpoints.failures == 0 && has_much();
         let due = self.checkpoints.plan.as_ref().filter(|(_, due)| is_due(*due));
         let mut due = due.map(|(plan, _)| (None, plan.shelf.clone()));
-        if due
-            .take_if(|_| matches!(self.place, Place::Home) && Subject::of(self.args.pid).is_none())
-            .is_some()
-        {
+        let is_there =
+            || self.checkpoints.are_planned_of(self.args.pid) && Subject::of(self.args.pid).is_some();
+        if due.take_if(|_| matches!(self.place, Place::Home) && !is_there()).is_some() {
             self.checkpoints.plan.iter_mut().for_each(|(_, due)| *due = Instant::now() + AGAIN);
         }
         if let Some((id, shelf)) =

@@ -223,7 +223,7 @@ impl Home {
         self.epoch = record.epoch.max(epoch);
 
         let all = &mut self.checkpoints;
-        plan.into_iter().for_each(|plan| all.set_plan(plan, Duration::ZERO));
+        plan.into_iter().for_each(|plan| all.set_plan(self.args.pid, plan, Duration::ZERO));
         let manifest: Manifest = serde_json::from_slice(&manifest)?;
         all.last = Some(Checkpoint { folder: folder.into(), manifest });
         let signal = |(epoch, pid, info): (_, _, Vec<u8>)| Some((epoch, pid, SigInfo::try_from(info).ok()?));
