@@ -7,13 +7,28 @@ use super::{Tracee, TraceeError, tasks};
 use linux::proc::status::{Stat, Status};
 use linux::ptrace;
 
+/// Most looks at a process whose threads come and go.
+const MOST_LOOKS: usize = 16;
+
 /// Whether a process is neither ending nor killed.
 pub fn goes_on(pid: i32) -> bool {
     let executes = |tid: i32| thread_goes_on(tid) && is_in_exec(tid);
-    // A thread that executes a program kills all others, and then takes the leader's number.
-    thread_goes_on(linux::proc::face(pid))
-        || tasks::list(pid).into_iter().flatten().filter(|&tid| tid != pid).any(executes)
-        || thread_goes_on(pid)
+    let mut before = Vec::new();
+    // A thread that executes a program kills all others, and then takes the leader's number. The new program may do so again
+    // between two looks.
+    for _ in 0..MOST_LOOKS {
+        if thread_goes_on(linux::proc::face(pid)) {
+            return true;
+        }
+        let tids = tasks::list(pid).unwrap_or_default();
+        if tids.iter().any(|&tid| tid != pid && executes(tid)) {
+            return true;
+        }
+        if std::mem::replace(&mut before, tids) == before {
+            break;
+        }
+    }
+    false
 }
 
 /// Whether a thread waits in execve(2).
