@@ -18,6 +18,7 @@ const ERESTARTNOHAND: i64 = -514;
 const ERESTART_RESTARTBLOCK: i64 = -516;
 const EINTR: i64 = -(libc::EINTR as i64);
 const ENOMEM: i64 = -(libc::ENOMEM as i64);
+const ESTALE: i64 = -(libc::ESTALE as i64);
 const EFAULT: i64 = -(libc::EFAULT as i64);
 /// Length of the `syscall` instruction.
 const SYSCALL_LEN: u64 = 2;
@@ -143,6 +144,8 @@ pub fn ends_with_its_path(nr: i64) -> bool {
 ///
 /// `ENOMEM` is the only error by which FUSE can end a path that leads on to another mount (`fuse_dentry_revalidate`).
 /// It also ends a transfer that is to be repeated whatever a signal's action says.
+///
+/// `ESTALE` of a path comes of a folder that has been moved, if the host could not hold the thread to repeat its call.
 pub fn hide_interrupt(regs: &mut Regs) -> bool {
     let nr = regs.orig_rax() as i64;
     let code = match regs.rax() as i64 {
@@ -157,6 +160,7 @@ pub fn hide_interrupt(regs: &mut Regs) -> bool {
         // A guest has no page of a semaphore that has stayed at home.
         EFAULT if nr == libc::SYS_futex => ERESTARTNOINTR,
         ENOMEM if ends_with_its_path(nr) || BARE_EINTR_TRANSFERS.contains(&nr) => ERESTARTNOINTR,
+        ESTALE if ends_with_its_path(nr) => ERESTARTNOINTR,
         _ => return false,
     };
     regs.set_rax(code as u64);
@@ -396,6 +400,7 @@ mod tests {
             (libc::SYS_connect, EINTR, ERESTARTSYS),
             (libc::SYS_fallocate, EINTR, ERESTARTSYS),
             (libc::SYS_statx, ENOMEM, ERESTARTNOINTR),
+            (libc::SYS_rename, ESTALE, ERESTARTNOINTR),
             (libc::SYS_clock_nanosleep, EFAULT, ERESTARTNOHAND),
             (libc::SYS_restart_syscall, EFAULT, ERESTART_RESTARTBLOCK),
         ] {

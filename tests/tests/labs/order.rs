@@ -1,6 +1,6 @@
 //! Tests that no word of a process overtakes what the process has done before, whichever nodes it and its hearer are on.
 
-use crate::steps::{await_step, go_on, lab, start, tour};
+use crate::steps::{await_step, children, go_on, lab, start, tour};
 use std::fs;
 use systest::lab::wait_for;
 use systest::require_labs;
@@ -131,6 +131,38 @@ fn a_call_that_is_to_be_repeated_does_not_hold_its_folder_up_in_a_freeze() {
     await_step(&lab, "working");
     for to in ["node3 --stop", "node2 --stop"].repeat(6) {
         lab.migrate("away", to);
+    }
+    go_on(&lab, "end");
+    running.end().ok();
+}
+
+/// The parent moves a folder to and fro between two others, and its child renames it each time.
+const RENAMER: &str = r#"
+os.makedirs("a/s"); os.mkdir("b"); asked, done = os.pipe(), os.pipe()
+if not (child := os.fork()):
+    os.close(asked[1]); print(os.getpid(), file=open("pids", "w"), flush=True)
+    while at := os.read(asked[0], 1).decode():
+        os.rename(at + "/s", "spare"); os.rename("spare", at + "/s"); os.write(done[1], b".")
+    os._exit(0)
+os.close(done[1]); at, other = "ab"
+while not os.path.exists("end.on"):
+    os.rename(at + "/s", other + "/s"); at, other = other, at
+    os.write(asked[1], at.encode()); assert os.read(done[0], 1)
+os.close(asked[1]); assert not os.wait()[1]
+"#;
+
+/// `STORM_MOVES=N` makes N moves.
+#[test]
+fn a_folder_that_has_been_moved_is_found_by_a_call_that_meets_a_freeze() {
+    require_labs!();
+    let lab = lab();
+    let mut running = start(&lab, RENAMER);
+    let child = children(&lab, 1)[0];
+    let moves = std::env::var("STORM_MOVES").ok().and_then(|it| it.parse().ok()).unwrap_or(12);
+    for to in ["node2", "node3"].into_iter().cycle().take(moves) {
+        let moved = lab.sh("node1", &format!("migrate --stop {child} {to}"));
+        assert!(running.runs(), "{:?}", running.end());
+        moved.ok();
     }
     go_on(&lab, "end");
     running.end().ok();
