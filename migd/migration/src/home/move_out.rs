@@ -151,11 +151,7 @@ impl Home {
 
     fn make_view(&mut self) -> Result<std::sync::Arc<HomeView>, MoveError> {
         let pid = self.args.pid;
-        let root = fs::OpenOptions::new()
-            .read(true)
-            .custom_flags(libc::O_PATH | libc::O_DIRECTORY | libc::O_CLOEXEC)
-            .open(format!("/proc/{pid}/root"))
-            .map_err(|_| MoveError::Ended)?;
+        let root = root_of(pid).ok_or(MoveError::Ended)?;
         let failed = |what: &str, error| MoveError::Failed(format!("{what}: {error}"));
         let token: [u8; 16] = rand::random();
         let view = HomeView::new(OwnedFd::from(root), Vec::new(), token)
@@ -217,6 +213,17 @@ impl Home {
             },
         })
     }
+}
+
+/// Opens the root directory of a process. Its first thread has none while another one executes a program.
+fn root_of(pid: i32) -> Option<fs::File> {
+    const MOST_LOOKS: usize = 100;
+    let mut how = fs::OpenOptions::new();
+    how.read(true).custom_flags(libc::O_PATH | libc::O_DIRECTORY | libc::O_CLOEXEC);
+    let open = |thread: i32| how.open(format!("/proc/{thread}/root")).ok();
+    let of_others = || linux::proc::tids(pid).ok()?.into_iter().find_map(open);
+    let mut looks = (0..MOST_LOOKS).take_while(|&look| look == 0 || checkpoint::tracee::goes_on(pid));
+    looks.find_map(|_| open(pid).or_else(of_others))
 }
 
 /// How long a target may take to open a file, over a slow link.
