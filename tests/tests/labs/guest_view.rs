@@ -99,7 +99,9 @@ work() {
         until [ "$(cat /proc/$p/comm || echo $1)" = $1 ]; do :; done 2>/dev/null
         if kill -STOP $p 2>/dev/null; then
             until grep -q '^State:.[TZ]' /proc/$p/status; do :; done
-            if grep -q '^State:.T' /proc/$p/status; then break; fi
+            # libselinux reads /proc/filesystems at the start, which keeps a program at home for that moment.
+            if grep -q '^State:.T' /proc/$p/status && ! ls -l /proc/$p/fd | grep -q ' /proc/'; then break; fi
+            kill -CONT $p 2>/dev/null || :
         fi
         wait $p
     done
