@@ -259,6 +259,8 @@ impl Jobs {
                 process.comm.clone_from(&stat.comm);
                 look.push(stat.pid);
                 (process.was_parent, process.is_fed) = (false, false);
+            } else if process.lacks_command {
+                look.push(stat.pid);
             }
             // While a process is away, `/proc` tells of its deputy. The shepherd tells of the guest.
             if process.node == home {
@@ -369,6 +371,7 @@ impl Jobs {
     /// Takes in the command line and owner of a process, freshly looked up.
     pub fn looked(&mut self, pid: i32, command: String, uid: Option<u32>) {
         let Some(process) = self.processes.get_mut(&pid) else { return };
+        process.lacks_command = command.is_empty();
         if !command.is_empty() {
             process.command = command;
         }

@@ -60,6 +60,8 @@ pub struct Process {
     pub user: String,
     /// The command line.
     pub command: String,
+    /// The last look has found no command line, as in the middle of an exec, or while a deputy gets its guest's.
+    pub lacks_command: bool,
     /// The name of the program. A change of it shows an exec.
     pub comm: String,
     /// The state, as a letter of `/proc/PID/stat`.
@@ -194,6 +196,7 @@ impl Process {
             node: home.to_string(),
             user,
             command,
+            lacks_command: false,
             comm: stat.comm.clone(),
             state: stat.state,
             cpu_ms: stat.cpu_ms,

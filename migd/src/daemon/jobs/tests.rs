@@ -36,6 +36,16 @@ fn descendants_belong_to_the_job_even_as_orphans() {
 }
 
 #[test]
+fn a_command_line_that_was_empty_is_read_again() {
+    let (mut jobs, now, found) = (Jobs::default(), Instant::now(), table(&[stat(10, 1, 5)]));
+    jobs.register("n1", &found[&10], 1000, JobSpec::default());
+    jobs.looked(10, String::new(), None);
+    assert_eq!(jobs.scanned("n1", &found, now), [10]);
+    jobs.looked(10, "p10 file".into(), None);
+    assert!(jobs.scanned("n1", &found, now).is_empty());
+}
+
+#[test]
 fn a_program_in_the_background_belongs_to_the_job_of_the_script_that_has_ended() {
     let (mut jobs, now) = (Jobs::default(), Instant::now());
     let spec = JobSpec { name: Some("solver".into()), locked: true, ..JobSpec::default() };
