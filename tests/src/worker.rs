@@ -47,11 +47,15 @@ pub fn expected(lab: &Lab, node: &str, mib: u32, steps: u32) -> String {
     lab.sh(node, &command(mib, steps, 0.0)).ok()
 }
 
-/// Waits until a worker at home has filled so much memory.
+/// Waits until a worker at home has filled so much memory, and pauses. Its size alone is reached before it has written all.
 #[track_caller]
 pub fn await_filled(lab: &Lab, pid: i64, mib: u32) {
     wait_for("the worker's memory", || {
-        let status = lab.sh("node1", &format!("grep VmRSS /proc/{pid}/status")).stdout;
+        let look = format!(
+            "grep -q '^{} ' /proc/{pid}/syscall && grep VmRSS /proc/{pid}/status",
+            libc::SYS_clock_nanosleep
+        );
+        let status = lab.sh("node1", &look).stdout;
         let kib: u64 = status.split_whitespace().nth(1)?.parse().ok()?;
         (kib > u64::from(mib) * 1024).then_some(())
     });

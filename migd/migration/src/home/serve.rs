@@ -127,6 +127,9 @@ impl Home {
         }
         let Place::Away(away) = &mut self.place else { return Ok(true) };
         let detail = format!("it ended on {node}");
+        // The deputy takes its time to end, and the guest's parent may have said already that the locks are free.
+        let locked = away.member(pid).map(|member| Vec::from_iter(member.carried.locked.clone()));
+        let _ = away.unlock(pid, &locked.unwrap_or_default());
         if let Some(at) = away.members.iter().position(|member| member.deputy.pid() == pid) {
             let last = away.members.len() == 1;
             if last {
