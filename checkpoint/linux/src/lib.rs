@@ -69,6 +69,7 @@ pub mod thread_kick;
 pub mod threads;
 pub mod time_namespace;
 pub mod timerfd;
+pub mod tray;
 pub mod uring;
 pub mod userfaultfd;
 pub mod vm_flags;

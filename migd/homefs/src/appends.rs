@@ -36,7 +36,7 @@ fn length_of_write(tid: i32) -> Option<u64> {
 }
 
 /// The length at which a thread's writes end (`ulimit -f`). prlimit(2) would need a capability that a container may lack.
-fn size_limit(tid: i32) -> Option<u64> {
+pub fn size_limit(tid: i32) -> Option<u64> {
     let limits = std::fs::read_to_string(format!("/proc/{tid}/limits")).ok()?;
     limits.split_once("Max file size")?.1.split_whitespace().next()?.parse().ok()
 }

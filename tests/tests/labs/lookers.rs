@@ -52,7 +52,7 @@ const FILES: &str = "cd /srv && mkdir -p rest/0 rest/other && mount -t tmpfs oth
     for n in $(seq 0 19); do mkdir -p w$n/d; echo old >w$n/d/f; done";
 
 /// The looker, with pipes from and to this test.
-struct Looker {
+pub struct Looker {
     child: Child,
     said: BufReader<ChildStdout>,
 }
@@ -66,7 +66,7 @@ impl Looker {
         looker
     }
 
-    fn ask(&mut self, question: &str) -> String {
+    pub fn ask(&mut self, question: &str) -> String {
         writeln!(self.child.stdin.as_ref().expect("a pipe"), "{question}").expect("asked");
         self.hear()
     }
@@ -95,7 +95,7 @@ impl Drop for Looker {
 }
 
 /// A lab, a looker at home, and one on node 2.
-fn lookers(options: &str) -> (Lab, Looker, Looker) {
+pub fn lookers(options: &str) -> (Lab, Looker, Looker) {
     let lab = Lab::up_with(3, &["--cpus-per-node", "0"]);
     fs::write(lab.srv("node1", "looker.py"), LOOKER).expect("written");
     lab.sh("node1", &format!("mosctl policy set balance=off && {FILES}")).ok();

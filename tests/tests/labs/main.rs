@@ -96,6 +96,7 @@ mod threaded_execs;
 mod threads;
 mod tight_limits;
 mod transfers;
+mod trays;
 mod trees;
 mod unix_sockets;
 mod urings;

@@ -166,6 +166,12 @@ pub fn call_of_asker(tid: i32) -> Option<(libc::c_long, [u64; 6])> {
     call_within(tid, Duration::from_secs(60))
 }
 
+/// The address at which a thread goes on, if it waits in this call.
+pub fn end_of_call(tid: i32, call: libc::c_long) -> Option<u64> {
+    call_of(tid).filter(|(number, _)| *number == call)?;
+    u64::from_str_radix(call_text(tid)?.trim_end().rsplit_once("0x")?.1, 16).ok()
+}
+
 fn call_within(tid: i32, limit: Duration) -> Option<(libc::c_long, [u64; 6])> {
     /// Looks at a thread that runs: the first ones come at once. The pauses then grow, as the thread may need this very CPU.
     const AT_ONCE: usize = 50;

@@ -161,8 +161,13 @@ impl Ahead {
 
     /// Notes a change without contents, which is answered before home has made it.
     pub fn change(&self, node: u64) -> Early {
-        self.count(&mut self.lock(), node, CHANGE);
-        Early { size: CHANGE, is_awaited: false }
+        self.write(node, CHANGE)
+    }
+
+    /// Notes bytes that a guest has written without a request.
+    pub fn write(&self, node: u64, size: u32) -> Early {
+        self.count(&mut self.lock(), node, size);
+        Early { size, is_awaited: false }
     }
 
     /// Notes that home has made a change, or could not make it.

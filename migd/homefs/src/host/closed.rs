@@ -5,10 +5,11 @@
 //! host close them when something changes in their folder (`home/leases.rs`).
 //!
 //! Nothing reports a change through memory. So a file serves for a second only, unless home has promised to look at its
-//! times ([`fopen::STAYS`]).
+//! times ([`fopen::STAYS`]). The contents of such a file are kept too, for [trays](super::trays).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use foldhash::HashMap;
@@ -27,9 +28,22 @@ const LIMITS: [(usize, Duration); 3] = [(768, CONFIRMED), (16_384, Duration::fro
 const AT_ONCE: usize = 64;
 /// Number of open files from which on the contents that come with an open are not kept.
 const MOST_WITH_CONTENTS: usize = 128;
+/// Most bytes of contents that outlast a close: in any house, and in one with trays.
+const FEW_BYTES: usize = 1 << 20;
+const MANY_BYTES: usize = 32 << 20;
+
+/// Bytes that count in a sum as long as this lives.
+#[derive(Debug)]
+struct Share(Arc<AtomicUsize>, usize);
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Relaxed);
+    }
+}
 
 /// An open file of home's.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 struct Opened {
     question: Question,
     handle: u64,
@@ -37,20 +51,35 @@ struct Opened {
     folder: u64,
     /// The time of home's answer; of a file that stays, that of the last close.
     since: Instant,
-    /// The contents that home has sent unasked, until the first guest closes it.
-    contents: Option<Vec<u8>>,
+    /// The contents that home has sent unasked. They outlast a close only with a share.
+    contents: Option<Arc<[u8]>>,
+    share: Option<Share>,
+    /// The file has come with contents, and no guest has closed it yet.
+    is_new: bool,
+    /// The last open has not gone home.
+    is_reopened: bool,
 }
 
 impl Opened {
+    fn new(question: Question, folder: u64, (handle, flags): (u64, u32), contents: Option<&[u8]>) -> Opened {
+        let (since, is_new, contents) = (Instant::now(), contents.is_some(), contents.map(Arc::from));
+        Opened { question, handle, flags, folder, since, contents, share: None, is_new, is_reopened: false }
+    }
+
+    /// Whether the contents may be on a tray. After an open that it was asked for, home counts on the kernel to have the pages.
+    fn may_be_shown(&self) -> bool {
+        self.is_reopened && self.flags & fopen::STAYS != 0 && self.contents.is_some()
+    }
+
     /// Whether the file may be kept for long. Contents that have come unasked may not.
     fn stays(&self) -> bool {
-        self.flags & fopen::STAYS != 0 && self.contents.is_none()
+        self.flags & fopen::STAYS != 0 && !self.is_new
     }
 
     /// The file's place in [`LIMITS`].
     fn class(&self) -> usize {
         let is_sure = self.flags & (fopen::STAYS | fopen::CACHE_DIR) != 0;
-        if is_sure && self.contents.is_some() { 2 } else { usize::from(self.stays()) }
+        if is_sure && self.is_new { 2 } else { usize::from(self.stays()) }
     }
 
     fn is_of_use(&self) -> bool {
@@ -100,6 +129,8 @@ impl State {
 pub struct Reopened {
     /// The answer to the guest's request.
     pub reply: Vec<u8>,
+    /// The handle in that answer.
+    pub handle: u64,
     /// Home had opened the file unasked.
     pub was_unasked: bool,
     /// Home has looked at the file's times all along.
@@ -108,11 +139,45 @@ pub struct Reopened {
 
 /// The files that may be opened again without asking home.
 #[derive(Default)]
-pub struct Closed(Mutex<State>);
+pub struct Closed {
+    state: Mutex<State>,
+    /// The sum of all shares.
+    kept: Arc<AtomicUsize>,
+    keeps_many: AtomicBool,
+}
 
 impl Closed {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Gives a file's contents a share, if they may outlast its close. Returns whether they have one.
+    fn share(&self, opened: &mut Opened) -> bool {
+        let most = if self.keeps_many.load(Relaxed) { MANY_BYTES } else { FEW_BYTES };
+        if let (None, Some(contents)) = (&opened.share, &opened.contents)
+            && self.kept.load(Relaxed) + contents.len() <= most
+        {
+            self.kept.fetch_add(contents.len(), Relaxed);
+            opened.share = Some(Share(self.kept.clone(), contents.len()));
+        }
+        opened.share.is_some()
+    }
+
+    /// Makes room for the contents that trays may show.
+    pub fn keep_many_contents(&self) {
+        self.keeps_many.store(true, Relaxed);
+    }
+
+    /// Whether the contents of an open file are fit for a tray.
+    pub fn may_be_shown(&self, handle: u64) -> bool {
+        self.lock().open.get(&handle).is_some_and(Opened::may_be_shown)
+    }
+
+    /// Such contents, if they can be kept as long as the file. The kernel gets no pages of what is read on a tray.
+    pub fn keep_contents(&self, handle: u64) -> Option<Arc<[u8]>> {
+        let mut state = self.lock();
+        let opened = state.open.get_mut(&handle).filter(|opened| opened.may_be_shown())?;
+        self.share(opened).then(|| opened.contents.clone())?
     }
 
     /// Notes home's answer to an OPEN or OPENDIR, which may be used again until something changes in `folder`.
@@ -121,8 +186,8 @@ impl Closed {
         if let (Ok(handle), Ok(flags)) = (r.u64(), r.u32()) {
             let open = &mut self.lock().open;
             // A filter makes its output before it reads its input.
-            let contents = contents.filter(|_| open.len() < MOST_WITH_CONTENTS).map(<[u8]>::to_vec);
-            open.insert(handle, Opened { question, handle, flags, folder, since: Instant::now(), contents });
+            let contents = contents.filter(|_| open.len() < MOST_WITH_CONTENTS);
+            open.insert(handle, Opened::new(question, folder, (handle, flags), contents));
         }
     }
 
@@ -131,11 +196,11 @@ impl Closed {
         &self,
         question: Question,
         node: u64,
-        (handle, flags): (u64, u32),
+        handle_and_flags: (u64, u32),
         contents: Option<&[u8]>,
     ) {
-        let (since, contents) = (Instant::now(), contents.map(<[u8]>::to_vec));
-        self.lock().keep(Opened { question, handle, flags, folder: node, since, contents });
+        let opened = Opened::new(question, node, handle_and_flags, contents);
+        self.lock().keep(opened);
     }
 
     /// Whether a guest has opened this handle, and its file has not changed since.
@@ -163,22 +228,22 @@ impl Closed {
         let is_of_use =
             |close: &u64| state.closed.iter().any(|all| all.get(close).is_some_and(Opened::is_of_use));
         let close = state.by_question.get(question)?.iter().copied().rfind(is_of_use)?;
-        let opened = state.take(close)?;
-        let was_unasked = opened.contents.is_some();
+        let opened = Opened { is_reopened: true, ..state.take(close)? };
+        let (handle, was_unasked) = (opened.handle, opened.is_new);
         let mut reply =
             [&[0; OUT_HEADER][..], &opened.handle.to_le_bytes(), &u64::from(opened.flags).to_le_bytes()]
                 .concat();
         abi::put_header(&mut reply, unique, 0);
         let is_confirmed = opened.flags & fopen::STAYS != 0;
         state.open.insert(opened.handle, opened);
-        Some(Reopened { reply, was_unasked, is_confirmed })
+        Some(Reopened { reply, handle, was_unasked, is_confirmed })
     }
 
     /// Keeps a file that a guest closes, and only for a moment unless it `may_stay`. `false`: home is to close it.
     pub fn close(&self, handle: u64, may_stay: bool) -> bool {
         let mut state = self.lock();
         let Some(mut opened) = state.open.remove(&handle) else { return false };
-        opened.contents = None;
+        opened.is_new = false;
         // The kernel's pages have been judged by this open.
         opened.flags |= fopen::KEEP_CACHE;
         if opened.stays() {
@@ -186,6 +251,9 @@ impl Closed {
         }
         if !may_stay {
             opened.flags &= !fopen::STAYS;
+        }
+        if !opened.stays() || !self.share(&mut opened) {
+            (opened.contents, opened.share) = (None, None);
         }
         state.keep(opened);
         true

@@ -26,6 +26,7 @@ impl HostView {
             self.owned.forget(node);
             self.moved_folders.forget(node);
             self.changing.forget(node);
+            self.logs.forget(node);
             self.stale_pages.forget(node);
             self.listings.forget(node);
             self.removals.forget(node);

@@ -17,6 +17,7 @@ mod closed;
 mod closes;
 mod delegated;
 mod disk_cache;
+mod early_changes;
 mod early_opens;
 mod ends;
 mod foresight;
@@ -34,6 +35,7 @@ mod listed_rights;
 mod listings;
 mod lists;
 mod local_copies;
+mod logs;
 mod makers;
 mod mapped;
 mod moved_folders;
@@ -59,6 +61,7 @@ mod semaphores;
 mod stale_pages;
 mod stat;
 mod terminals;
+mod trays;
 mod tree_walk;
 mod walks;
 mod writes;
@@ -96,11 +99,12 @@ pub use self::names::look;
 use self::openings::Openings;
 use self::owned::Owned;
 use self::places::node_of;
-pub use self::places::{device_of, forget_directory, place_of, place_of_file, works_in};
+pub use self::places::{device_of, forget_directory, mount_of, place_of, place_of_file, works_in};
 use self::readers::READERS;
 use self::remembered::Remembered;
 use self::removals::Removals;
 use self::stat::Stat;
+pub use self::trays::WantedTray;
 use super::Wire;
 use super::abi::{self, InHeader, op};
 
@@ -163,6 +167,9 @@ pub trait HostHooks: Send + Sync {
     /// Called when the thread `tid` has made one of many calls of stat(2) that [`HostView::board`] could have answered. The
     /// calls end at the address `behind`.
     fn wants_board(&self, _tid: i32, _behind: u64) {}
+
+    /// Called when a thread has made many calls that a tray could have served ([`HostView::serve_by_tray`]).
+    fn wants_tray(&self, _wanted: WantedTray) {}
 }
 
 /// Answer of [`HostHooks::may_hold`].
@@ -298,6 +305,8 @@ pub struct HostView {
     signals: AtomicUsize,
     answers: Answers,
     boards: Arc<Boards>,
+    trays: trays::Trays,
+    logs: logs::Logs,
     remembered: Remembered,
     changing: changing::Changing,
     closed: Closed,
@@ -393,6 +402,8 @@ impl HostView {
             answers: Answers::new(ahead.clone()),
             remembered: Remembered::new(boards.clone()),
             boards,
+            trays: Default::default(),
+            logs: Default::default(),
             changing: Default::default(),
             closed: Closed::default(),
             closing: Default::default(),
@@ -557,6 +568,7 @@ impl HostView {
     pub fn stop(&self) {
         self.refusing.store(true, Ordering::SeqCst);
         self.boards.set(Closure::Stopped, true);
+        self.trays.hide(&|_, _| true);
         self.end_free_reads(&|_| true);
         self.fail_all();
         // The thread that tells the kernel to ask again may wait for a folder, and so for an answer to a guest.

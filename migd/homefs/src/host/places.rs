@@ -18,12 +18,17 @@ const NODE: i32 = 0x81;
 
 /// The device number of the home file system that the process `pid` sees, as its mappings have it (proc(5)).
 pub fn device_of(pid: i32) -> io::Result<u64> {
+    mount_of(pid).map(|(_, device)| device)
+}
+
+/// The id of that mount, and its device number.
+pub fn mount_of(pid: i32) -> io::Result<(u32, u64)> {
     let mounts = std::fs::read_to_string(format!("/proc/{pid}/mountinfo"))?;
     let device = mounts.lines().find_map(|line| {
         let (mount, file_system) = line.split_once(" - ")?;
         let (major, minor) = mount.split(' ').nth(2)?.split_once(':')?;
         let device = libc::makedev(major.parse().ok()?, minor.parse().ok()?);
-        file_system.starts_with("fuse.migd ").then_some(device)
+        file_system.starts_with("fuse.migd ").then_some((mount.split(' ').next()?.parse().ok()?, device))
     });
     let nothing = || format!("process {pid} sees no home file system");
     device.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, nothing()))

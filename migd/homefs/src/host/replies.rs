@@ -92,7 +92,9 @@ impl HostView {
                     self.walks.changed(body);
                     self.twins.changed(body);
                     self.end_old_names(body);
-                    self.give_back_soon(self.closed.changed(body));
+                    let files = self.closed.changed(body);
+                    self.trays.hide(&|_, handle| !self.closed.is_open(handle));
+                    self.give_back_soon(files);
                     Ok(())
                 }
                 abi::NOTIFY_RECALL => {

@@ -8,12 +8,11 @@ use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 
-use super::ahead::Early;
 use super::answers::{AsksHome, Question};
 use super::board::Closure;
 use super::replies::note_open;
 use super::stat::Stat;
-use super::{HostView, InterruptReply, Request, changing, init, remembered, writes};
+use super::{HostView, InterruptReply, Request, init, remembered, writes};
 use crate::abi::{self, InHeader, Reader, Reply, op};
 use crate::home_stat;
 use crate::terminal::TerminalTest;
@@ -32,10 +31,14 @@ impl HostView {
         self.remembered.asked(header.pid);
         self.passthrough.asked(&header, body);
         self.forked_buffers.asked(&header, body);
+        self.heed_trays(&header, body);
+        let appended = self.heed_log(&header, body);
         let own = self.stale_pages.answer(&header, body).or_else(|| self.heed_free_reads(&header, body));
         let gate = || self.gates.answer(&header, body).map(|answer| self.pass_gate(&header, &answer));
         let repeated = || self.place_moved_folder(&header, body).or_else(|| self.repeat_old_path(&header));
-        if let Some(answered) = own.map(|answer| self.write(&answer)).or_else(gate).or_else(repeated) {
+        if let Some(answered) =
+            appended.or_else(|| own.map(|answer| self.write(&answer))).or_else(gate).or_else(repeated)
+        {
             if let Err(error) = answered {
                 tracing::error!(%error, "an answer to the kernel was refused");
             }
@@ -137,6 +140,9 @@ impl HostView {
                 let file = may().then(|| self.closed.reopen(question, header.unique))??;
                 if file.is_confirmed {
                     self.answers.confirm(question);
+                }
+                if question.is(op::OPEN) {
+                    self.show_on_tray(header, file.handle);
                 }
                 if file.was_unasked && question.is(op::OPENDIR) {
                     self.answers.find(&question.with_any_flags(), 0, || true);
@@ -488,86 +494,11 @@ impl HostView {
     }
 
     /// Notes names that a request may give to files. To be called when the request is in the table, and before it is sent.
-    fn note_making(&self, names: &[(u64, Vec<u8>)]) {
+    pub(super) fn note_making(&self, names: &[(u64, Vec<u8>)]) {
         for (folder, name) in names {
             self.listings.makes(*folder, name);
             self.removals.renamed(*folder, name);
         }
-    }
-
-    /// Sends a change home, and answers it.
-    pub(super) fn send_ahead(
-        &self,
-        header: &InHeader,
-        frame: &[u8],
-        (handle, Early { size, is_awaited }): (u64, Early),
-        answer: &[u8],
-    ) -> io::Result<()> {
-        let mut frame = frame.to_vec();
-        frame[4..8].copy_from_slice(&(op::AHEAD | header.opcode).to_le_bytes());
-        let (opcode, node) = (header.opcode, header.nodeid);
-        let names = names_of(header, &frame[abi::IN_HEADER..]).unwrap_or_default();
-        let (tid, made) = (header.pid as i32, if opcode == op::UNLINK { &[] } else { &names[..] });
-        let request = Request {
-            tid,
-            opcode,
-            node,
-            handle,
-            names: names.clone(),
-            ahead: Some(size),
-            ..Request::default()
-        };
-        self.fresh.clear();
-        self.answers.hide(node);
-        if !is_awaited && self.join_write(header, &frame[abi::IN_HEADER..]) {
-            // Its bytes count for the other write now.
-            self.ahead.made(node, 0);
-        } else if self.join_change(header, &frame[abi::IN_HEADER..]) {
-            self.ahead.made(node, size);
-        } else {
-            self.table().requests.insert(header.unique, request);
-            self.note_making(made);
-            // The guest's next request is sent later, and so comes later.
-            if is_awaited { self.wire.send(&frame) } else { self.wire.send_soon(&frame) }?;
-        }
-        self.readiness.sent(opcode);
-        match opcode {
-            op::WRITE => {
-                let body = &frame[abi::IN_HEADER..];
-                self.delegated.written(node, body);
-                self.changing.written(node, header.pid, changing::bytes_of(body).unwrap_or_default());
-            }
-            op::SETATTR => self.delegated.was_set(node, &answer[16..]),
-            op::SETXATTR => match self.owned.attributes(node) {
-                Some(attributes) => self.delegated.was_set(node, &attributes),
-                None => self.delegated.forget(node),
-            },
-            op::OPEN => {
-                let flags = Reader(&frame[abi::IN_HEADER..]).u32()? as i32;
-                if let Some(attributes) = self.delegated.opened_early(node, handle, flags) {
-                    self.owned.emptied(node, handle, &attributes);
-                }
-            }
-            op::CREATE => {}
-            op::RENAME => {
-                names.first_chunk().inspect(|[old, new]| self.remembered.renamed(old, new));
-                self.listings.renamed(&names);
-                self.delegated.recall(node);
-            }
-            _ => {
-                self.listings.renamed(&names);
-                names.iter().for_each(|(folder, name)| self.listings.removed(*folder, name));
-                let named =
-                    Question::new(op::LOOKUP, node, (header.uid, header.gid), &frame[abi::IN_HEADER..]);
-                self.answers.file_of(&named).inspect(|(file, _)| self.answers.changed(&file.to_le_bytes()));
-                // Any file may have the name that is removed.
-                self.delegated.recall(0);
-            }
-        }
-        let mut reply = vec![0; abi::OUT_HEADER];
-        reply.extend_from_slice(answer);
-        abi::put_header(&mut reply, header.unique, 0);
-        self.write(&reply)
     }
 
     /// Handles the kernel's notice that a signal is pending for the thread of a request in flight. Ordinary requests
@@ -653,7 +584,7 @@ fn ioctl(body: &[u8], out: &mut Reply) -> abi::Answer<u64> {
 }
 
 /// The names that a request asks for, makes or removes, with their folders. Both names of a rename: it may exchange them.
-fn names_of(header: &InHeader, body: &[u8]) -> Option<Vec<(u64, Vec<u8>)>> {
+pub(super) fn names_of(header: &InHeader, body: &[u8]) -> Option<Vec<(u64, Vec<u8>)>> {
     let mut r = Reader(body);
     // `struct fuse_create_in` and its like stand before the name.
     r.bytes(match header.opcode {

@@ -30,9 +30,9 @@ mod retained_memory;
 mod send;
 mod serve;
 mod shortage;
+mod shortcuts;
 mod standing;
 mod start;
-mod stat_board;
 mod stops;
 mod vacancy;
 mod waiting_writers;
@@ -119,6 +119,8 @@ enum Event {
         tid: i32,
         behind: u64,
     },
+    /// A thread makes many calls that a tray could serve.
+    WantsTray(homefs::host::WantedTray),
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
@@ -382,6 +384,7 @@ impl Host {
             Event::Continues => self.continued = Some(Instant::now()),
             Event::Segment(wanted) => self.make_segment_call(&wanted),
             Event::WantsBoard { tid, behind } => self.give_board(tid, behind),
+            Event::WantsTray(wanted) => self.give_tray(&wanted),
             Event::Pulled(pulled) => self.pulled = Some(pulled),
             Event::Lost(why) => return self.home_lost(&why),
         }
@@ -398,7 +401,7 @@ impl Host {
             StepKind::PreCopy { manner, kept } if !self.guests.is_empty() => {
                 (self.manner, self.known) = (manner, kept);
                 self.stop_series();
-                self.take_board();
+                self.take_shortcuts();
                 self.as_source(epoch, SourceEvent::Order(Order::PreCopy))
             }
             StepKind::Freeze { tops } if !self.guests.is_empty() => {
@@ -410,7 +413,7 @@ impl Host {
                 Ok(Next::Go)
             }
             StepKind::Checkpoint(wish) if self.released => {
-                self.take_board();
+                self.take_shortcuts();
                 self.is_checkpointing = true;
                 self.checkpoint(epoch, wish);
                 self.is_checkpointing = false;

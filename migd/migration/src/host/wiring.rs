@@ -181,6 +181,7 @@ impl Wiring {
         if !vacancy::leaves_nothing(message) {
             self.forgo_vacancy();
         }
+        self.view.get().inspect(|view| view.send_appends());
         let body = codec::encode(message)
             .inspect_err(|error| tracing::error!(%error, "a message could not be encoded"));
         self.link_home()?.send(Channel::Control, body.map_err(io::Error::other)?)
@@ -294,5 +295,9 @@ impl HostHooks for Wiring {
 
     fn wants_board(&self, tid: i32, behind: u64) {
         self.sender.push(Event::WantsBoard { tid, behind });
+    }
+
+    fn wants_tray(&self, wanted: homefs::host::WantedTray) {
+        self.sender.push(Event::WantsTray(wanted));
     }
 }

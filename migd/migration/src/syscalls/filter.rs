@@ -194,6 +194,8 @@ impl Assembler<'_> {
             // Without a look at the arguments, the kernel does not run the program for this call.
             When::SharedPosition if self.positions.is_empty() => return self.push(RET, 0, 0, ALLOW),
             When::SharedPosition => {
+                self.push(LD, 0, 0, low(5));
+                self.allow_if(JEQ, linux::tray::OWN_CALL);
                 self.push(LD, 0, 0, low(0));
                 self.tell_if_in(self.positions, told);
                 return self.push(RET, 0, 0, ALLOW);

@@ -40,7 +40,7 @@ pub enum When {
     Prlimit,
     /// setsockopt(2): unless the option is one of [`CARRIED_OPTIONS`].
     SocketOption,
-    /// If the first argument is a descriptor whose position processes at home share.
+    /// If the first argument is a descriptor whose position processes at home share, unless the code of a tray makes the call.
     SharedPosition,
     /// mmap(2): if the mapping is writable, shared and of a file.
     SharedWritable,
@@ -453,7 +453,7 @@ pub const RULES: &[Rule] = rules! {
     "recvmmsg" libc::SYS_recvmmsg, Always, HomeSocket;
     "fanotify_init" libc::SYS_fanotify_init, Always, Retreat;
     "prlimit64" libc::SYS_prlimit64, Prlimit, Settings;
-    "name_to_handle_at" libc::SYS_name_to_handle_at, Always, Retreat;
+    "name_to_handle_at" libc::SYS_name_to_handle_at, UnlessIs(5, linux::tray::OWN_CALL), Retreat;
     "open_by_handle_at" libc::SYS_open_by_handle_at, Always, Retreat;
     "clock_adjtime" libc::SYS_clock_adjtime, Always, What::Clock;
     "syncfs" libc::SYS_syncfs, Always, Flush;
