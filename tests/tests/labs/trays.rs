@@ -5,6 +5,17 @@ use std::fs;
 use systest::lab::{Lab, wait_for};
 use systest::require_labs;
 
+/// Leaves a test if the C library has other calls than those that are led to a tray.
+macro_rules! require_trays {
+    () => {
+        require_labs!();
+        let said = std::process::Command::new("getconf").arg("GNU_LIBC_VERSION").output();
+        if !said.is_ok_and(|said| said.stdout[..] >= b"glibc 2.36"[..]) {
+            return skips::skip_this("trays need glibc 2.36");
+        }
+    };
+}
+
 /// The lookers, with the functions of `trays.py`.
 fn with_trays(options: &str) -> (Lab, Looker, Looker) {
     let (lab, mut home, mut away) = lookers(options);
@@ -17,7 +28,7 @@ fn with_trays(options: &str) -> (Lab, Looker, Looker) {
 
 #[test]
 fn a_file_on_a_tray_shows_each_change_at_once() {
-    require_labs!();
+    require_trays!();
     let (lab, _, mut away) = with_trays("");
     let at_home = [
         ("echo more >>f", r"b'old\nmore\n'"),
@@ -55,7 +66,7 @@ fn a_file_on_a_tray_shows_each_change_at_once() {
 
 #[test]
 fn appends_without_a_request_are_there_for_the_next_call() {
-    require_labs!();
+    require_trays!();
     let (lab, mut home, mut away) = with_trays("");
     lab.sh("node1", "mkdir /srv/home /srv/away").ok();
     assert_eq!(home.ask("os.chdir('home') or failures()"), "[]");
@@ -64,7 +75,7 @@ fn appends_without_a_request_are_there_for_the_next_call() {
 
 #[test]
 fn appends_are_home_before_the_next_word_and_the_end() {
-    require_labs!();
+    require_trays!();
     let (lab, _, mut away) = with_trays("");
     let length = |name: &str| fs::metadata(lab.srv("node1", name)).expect("there").len().to_string();
     for number in 0..20 {
@@ -134,7 +145,7 @@ fn await_tray(lab: &Lab, node: &str, program: &str) {
 
 #[test]
 fn loggers_on_several_nodes_lose_no_line_while_they_move() {
-    require_labs!();
+    require_trays!();
     let lab = lab_with_logger();
     let script = "cd /srv && { mosrun -J one perl logger.pl one & mosrun -J two perl logger.pl two & perl logger.pl home; wait; } >>log";
     let running = lab.start("node1", script);
@@ -154,7 +165,7 @@ fn loggers_on_several_nodes_lose_no_line_while_they_move() {
 
 #[test]
 fn a_restart_from_a_checkpoint_repeats_no_line() {
-    require_labs!();
+    require_trays!();
     let lab = lab_with_logger();
     let running = lab.start("node1", "cd /srv && mosrun -J one -A 1h -C /srv/c perl logger.pl one >>log");
     lab.await_job("node1", "one");
@@ -173,7 +184,7 @@ fn a_restart_from_a_checkpoint_repeats_no_line() {
 
 #[test]
 fn a_reader_of_many_files_gets_each_byte_while_it_moves() {
-    require_labs!();
+    require_trays!();
     let lab = lab_with_logger();
     // Some files are too large for a tray, and all together are more than a host keeps.
     let make = "cd /srv && mkdir tree && for n in $(seq 400); do seq $((n * n % 13000)) >tree/$n; done && seq 5000000 | split -b 60k - tree/";

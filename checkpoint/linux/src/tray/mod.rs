@@ -7,7 +7,7 @@
 //! ```text
 //! +0      the mount's id
 //! +64     the file:  turn; node; length
-//! +128    the log:   turn and number of bytes so far; inode; length of the file before these; flags; bytes that were taken; device
+//! +128    the log:   turn and number of bytes so far; inode; length of the file before these; bytes that were taken; device
 //! +4096   the file's contents
 //! +69632  the ring
 //! ```
@@ -44,9 +44,8 @@ const LOG: usize = 128;
 /// Places in the file's and the log's part, behind the turn.
 const NODE: usize = 8;
 const LENGTH: usize = 16;
-const FLAGS: usize = 24;
-const TAKEN: usize = 32;
-const DEVICE: usize = 40;
+const TAKEN: usize = 24;
+const DEVICE: usize = 32;
 const CONTENTS: usize = 4096;
 const RING: usize = CONTENTS + LARGEST_FILE;
 const RING_LEN: usize = 256 << 10;
@@ -121,13 +120,11 @@ impl Tray {
         self.word(FILE).store(0, SeqCst);
     }
 
-    /// Lets the process append to a file through descriptors with these flags of `F_GETFL`, as long as the kernel gives it this length.
-    pub fn open_log(&self, file: &Statx, length: u64, flags: u32) {
+    /// Lets the process append to a file as long as the kernel gives it this length, through an open file that stands at its end.
+    pub fn open_log(&self, file: &Statx, length: u64) {
         let device = u64::from(file.stx_dev_major) | u64::from(file.stx_dev_minor) << 32;
         self.taken.store(0, SeqCst);
-        for (place, value) in
-            [(DEVICE, device), (NODE, file.stx_ino), (LENGTH, length), (FLAGS, flags.into()), (TAKEN, 0)]
-        {
+        for (place, value) in [(DEVICE, device), (NODE, file.stx_ino), (LENGTH, length), (TAKEN, 0)] {
             self.word(LOG + place).store(value, SeqCst);
         }
         self.word(LOG).store(self.next_turn() << COUNT_BITS, SeqCst);

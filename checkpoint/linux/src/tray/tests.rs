@@ -86,9 +86,13 @@ impl Bench {
     /// Opens the file to append, and a log for it.
     fn open_log(&self) -> File {
         let file = self.open(libc::O_WRONLY | libc::O_APPEND);
-        let found = crate::statx::statx_fd(file.as_fd(), 0).expect("there");
-        self.tray.open_log(&found, found.stx_size, fcntl(&file, FcntlArg::F_GETFL).expect("flags") as u32);
+        self.open_log_of(&file);
         file
+    }
+
+    fn open_log_of(&self, mut file: &File) {
+        let length = file.seek(SeekFrom::End(0)).expect("moved");
+        self.tray.open_log(&crate::statx::statx_fd(file.as_fd(), 0).expect("there"), length);
     }
 
     fn kernels(&self) -> String {
@@ -200,13 +204,14 @@ fn a_log_takes_short_appends_to_its_file_while_it_has_room() {
     assert_eq!((bench.kernels().len(), bench.tray.take_appends().len()), (12 + LONGEST_APPEND + 1, 0));
     bench.write(&log, b"longer");
     assert!(bench.kernels().ends_with("longer"), "the kernel has another length");
-    bench.open_log();
+    bench.open_log_of(&log);
     // The last of these does not fit.
     let lines: Vec<Vec<u8>> = (0..=RING_LEN / 1000).map(|number| format!("{number:01000}").into()).collect();
     lines.iter().for_each(|line| assert_eq!(bench.write(&log, line), 1000));
     assert!(bench.tray.take_appends() == lines[..lines.len() - 1].concat());
     assert!(bench.kernels().as_bytes().ends_with(&lines[lines.len() - 1]));
     bench.file.as_file().set_len(bench.kernels().len() as u64 - 1000).expect("cut");
+    log.seek(SeekFrom::Current((lines.len() as i64 - 2) * 1000)).expect("behind the last append on the tray");
     // This one runs over the ring's end.
     bench.write(&log, &lines[7]);
     assert!(bench.tray.close_log() == lines[7]);
@@ -226,7 +231,7 @@ fn each_append_arrives_once_while_the_log_opens_and_closes() {
         let writers = ['a', 'b'].map(|name| scope.spawn(move || write(name)));
         while !writers.iter().all(|writer| writer.is_finished()) {
             taken.extend([bench.tray.take_appends(), bench.tray.close_log()].concat());
-            bench.open_log();
+            bench.open_log_of(&log);
         }
     });
     taken.extend(bench.tray.close_log());
@@ -238,7 +243,7 @@ fn each_append_arrives_once_while_the_log_opens_and_closes() {
 #[test]
 fn a_process_that_scribbles_gets_no_other_bytes_sent() {
     let tray = Tray::new(0).expect("a tray");
-    tray.open_log(&crate::statx::statx_fd(tray.as_fd(), 0).expect("there"), 0, 0);
+    tray.open_log(&crate::statx::statx_fd(tray.as_fd(), 0).expect("there"), 0);
     for count in [RING_LEN as u64 + 1, u64::MAX] {
         tray.word(LOG).store(count, SeqCst);
         assert!(tray.take_appends().is_empty());

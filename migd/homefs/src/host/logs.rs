@@ -25,8 +25,8 @@ use crate::abi::{IN_HEADER, InHeader, Reader, WRITE_LOCKOWNER, op};
 use crate::appends::{GOES_ON, size_limit};
 
 /// A log is opened after so many short appends within this time.
-const IN_A_ROW: u32 = 32;
-const ROW_LASTS: Duration = Duration::from_millis(10);
+const IN_A_ROW: u32 = 16;
+const ROW_LASTS: Duration = Duration::from_millis(5);
 /// Such rows after which a tray is offered.
 const OFTEN: u32 = 2;
 const SEND_EVERY: Duration = Duration::from_millis(1);
@@ -142,7 +142,7 @@ impl HostView {
         self.logs.matters.store(true, SeqCst);
         let under_way = self.ahead.change(header.nodeid);
         self.answers.hide(header.nodeid);
-        tray.open_log(&file, last.end(), last.flags);
+        tray.open_log(&file, last.end());
         state.log = Some(Log { tray, header: *header, last, sent: now, is_used: false, under_way });
         Some(())
     }

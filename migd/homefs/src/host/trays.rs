@@ -14,8 +14,8 @@ use super::HostView;
 use crate::abi::{InHeader, Reader, op};
 use crate::home_stat;
 
-/// Requests after which a tray is offered for reads. The freeze for that costs as much as they did.
-const OFTEN: u32 = 128;
+/// Requests after which a tray is offered for reads. The freeze for that costs half as much as they did. Python's start makes fewer.
+const OFTEN: u32 = 256;
 /// Most trays of a house. The oldest one is given up for another.
 const MOST: usize = 64;
 /// Most counts. Beyond them, all are forgotten.
