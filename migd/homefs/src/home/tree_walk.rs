@@ -1,14 +1,16 @@
 //! Home's walk through a tree, ahead of a guest's (`host/tree_walk.rs`).
 //!
 //! Home goes depth first, in the order of the lists, as fts(3) does. A guest that sorts names, or leaves folders out, asks for
-//! another folder than the next one. Home then goes on from there.
+//! another folder than the next one. Home then goes on from there, and by names if that folder's is the first of those left.
 //!
 //! `du -s *` walks one tree after the other, and never opens the folder above. From its second tree on, home takes the next names.
 
+use std::cmp::Reverse;
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use foldhash::HashMap;
+use linux::sorting::Sorting;
 
 use super::foresight::{self, BYTES_FOR_A_FILE, MOST, Told};
 use super::leases::Watch;
@@ -33,6 +35,8 @@ pub struct TreeWalk {
     told: HashMap<u64, Answered>,
     /// The place of the last folder to which the guest has come unexpectedly: the folder above, and its name there.
     top: Option<(u64, Vec<u8>)>,
+    /// The guest seems to take folders in the order of their names.
+    sorts: bool,
 }
 
 /// The questions that were answered in a folder.
@@ -48,6 +52,7 @@ pub(super) fn tell(call: &mut Call<'_>, wish: &Wish, asked: &[u8]) {
     let shared = call.shared;
     let mut walk = shared.tree_walk.lock().unwrap_or_else(PoisonError::into_inner);
     walk.begin(wish);
+    walk.learn_order(shared, wish.folder);
     let is_expected = walk.turn_to(wish.folder) || walk.told.contains_key(&wish.folder);
     if !is_expected && call.header.opcode == op::OPENDIR {
         walk.begin_tree(call, wish.folder);
@@ -69,6 +74,10 @@ pub(super) fn tell(call: &mut Call<'_>, wish: &Wish, asked: &[u8]) {
     call.connection.send_by(|wire| if is_last { wire.send(notice) } else { wire.send_soon(notice) });
 }
 
+fn name_of(shared: &Shared, folder: u64) -> Option<Vec<u8>> {
+    Some(shared.nodes.get(folder).ok()?.place.get()?.1)
+}
+
 impl TreeWalk {
     fn begin(&mut self, wish: &Wish) {
         let now = Instant::now();
@@ -88,6 +97,23 @@ impl TreeWalk {
             left.questions.retain(|question| !answered.questions.contains(question));
         }
         (!left.questions.is_empty()).then_some(left)
+    }
+
+    /// Learns from a folder that a guest waits for whether it sorts names.
+    fn learn_order(&mut self, shared: &Shared, folder: u64) -> Option<()> {
+        let &(_, above) = self.left.iter().rfind(|(other, _)| *other == folder)?;
+        let beside: Vec<u64> =
+            self.left.iter().filter(|(_, it)| *it == above).map(|(other, _)| *other).collect();
+        let is_first = beside.iter().min_by_key(|other| name_of(shared, **other)) == Some(&folder);
+        if !is_first {
+            self.sorts = false;
+        } else if !self.sorts && beside.last() != Some(&folder) {
+            self.sorts = true;
+            for some in self.left.chunk_by_mut(|one, other| one.1 == other.1) {
+                some.order_by(|(folder, _)| Reverse(name_of(shared, *folder)));
+            }
+        }
+        Some(())
     }
 
     /// Gives up the tree that the guest has passed over to get to this folder. `false`: the folder was not among those left.
@@ -129,9 +155,11 @@ impl TreeWalk {
         // A later part of a large folder comes after what is left of the earlier ones.
         let earlier = self.left.iter().position(|(_, above)| *above == folder).filter(|_| position != 0);
         let earlier = self.left.split_off(earlier.unwrap_or(self.left.len()));
-        self.left.extend(
-            told.folders.iter().rev().filter(|_| descends).map(|&below| (below, folder)).chain(earlier),
-        );
+        let mut below = if descends { told.folders.clone() } else { Vec::new() };
+        if self.sorts {
+            below.order_by(|folder| name_of(shared, *folder));
+        }
+        self.left.extend(below.iter().rev().map(|&below| (below, folder)).chain(earlier));
         self.left.drain(..self.left.len().saturating_sub(MOST_LEFT));
     }
 

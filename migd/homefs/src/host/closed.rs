@@ -22,8 +22,11 @@ pub const CONFIRMED: Duration = Duration::from_secs(1);
 /// How long a file that has come unasked waits for its guest, if it cannot change unseen.
 pub const UNASKED: Duration = Duration::from_secs(5);
 /// Most files that are kept, and the time for which they are: those that home does not look at, those that it does, and those
-/// that have come unasked.
-const LIMITS: [(usize, Duration); 3] = [(768, CONFIRMED), (16_384, Duration::from_secs(30)), (768, UNASKED)];
+/// that have come unasked. A walker needs the files of a folder only when it is through with the folders below, and in the order of
+/// neither. So the last ones are far more than home goes ahead.
+const LIMITS: [(usize, Duration); 3] = [(768, CONFIRMED), (16_384, Duration::from_secs(30)), (4096, UNASKED)];
+/// Most bytes of contents that wait for their first guest.
+const MOST_UNASKED: usize = 24 << 20;
 /// Files that are closed together when there are too many.
 const AT_ONCE: usize = 64;
 /// Number of open files from which on the contents that come with an open are not kept.
@@ -82,6 +85,10 @@ impl Opened {
         if is_sure && self.is_new { 2 } else { usize::from(self.stays()) }
     }
 
+    fn unasked_bytes(&self) -> usize {
+        self.contents.as_ref().filter(|_| self.class() == 2).map_or(0, |contents| contents.len())
+    }
+
     fn is_of_use(&self) -> bool {
         self.since.elapsed() < LIMITS[self.class()].1
     }
@@ -98,11 +105,14 @@ struct State {
     /// The same numbers, each behind the folder with which its file ends.
     by_folder: BTreeSet<(u64, u64)>,
     closes: u64,
+    /// The sum of [`Opened::unasked_bytes`].
+    unasked: usize,
 }
 
 impl State {
     fn keep(&mut self, opened: Opened) {
         self.closes += 1;
+        self.unasked += opened.unasked_bytes();
         self.by_question.entry(opened.question.clone()).or_default().push(self.closes);
         self.by_folder.insert((opened.folder, self.closes));
         self.closed[opened.class()].insert(self.closes, opened);
@@ -110,6 +120,7 @@ impl State {
 
     fn take(&mut self, close: u64) -> Option<Opened> {
         let opened = self.closed.iter_mut().find_map(|class| class.remove(&close))?;
+        self.unasked -= opened.unasked_bytes();
         self.by_folder.remove(&(opened.folder, close));
         let closes = self.by_question.get_mut(&opened.question)?;
         closes.retain(|other| *other != close);
@@ -268,7 +279,12 @@ impl Closed {
             let many = if class.len() > most { class.len() - most + AT_ONCE } else { 0 };
             closes.extend(class.keys().take(late.max(many)));
         }
-        state.give_up(closes)
+        let mut handles = state.give_up(closes);
+        while state.unasked > MOST_UNASKED {
+            let oldest = state.closed[2].keys().take(AT_ONCE).copied().collect();
+            handles.extend(state.give_up(oldest));
+        }
+        handles
     }
 
     /// Leaves the close of a file to home, which others know by its handle.
@@ -323,6 +339,25 @@ mod tests {
         closed.opened(question, 3, &answer, None);
         closed.leave(5);
         assert!(!closed.close(5, true));
+    }
+
+    #[test]
+    fn contents_are_kept_within_their_limits() {
+        const LENGTH: usize = 64 << 10;
+        let (closed, contents) = (Closed::default(), vec![7; LENGTH]);
+        let files = (MOST_UNASKED / LENGTH + AT_ONCE) as u64;
+        (1..=files).for_each(|file| {
+            closed.opened_ahead(question(file), file, (file, fopen::STAYS), Some(&contents))
+        });
+        assert_eq!(closed.surplus(), Vec::from_iter(1..=AT_ONCE as u64));
+        let is_shown = |&file: &u64| {
+            let is_shown =
+                closed.reopen(&question(file), 0).is_some() && closed.keep_contents(file).is_some();
+            closed.close(file, true) && is_shown
+        };
+        assert_eq!((1..=files).filter(is_shown).count(), FEW_BYTES / LENGTH);
+        closed.changed(&0u64.to_le_bytes());
+        assert_eq!((closed.kept.load(Relaxed), closed.lock().unasked), (0, 0));
     }
 
     #[test]

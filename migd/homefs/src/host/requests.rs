@@ -44,6 +44,9 @@ impl HostView {
             }
             return;
         }
+        if header.opcode == op::OPEN && Reader(body).u32().is_ok_and(|flags| flags & abi::FMODE_EXEC != 0) {
+            self.tree_walk().executes(header.pid);
+        }
         if header.opcode == op::RELEASEDIR {
             self.lists().close(header.nodeid, Reader(body).u64().unwrap_or(0));
         }

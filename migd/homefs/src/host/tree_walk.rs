@@ -89,6 +89,11 @@ impl TreeWalk {
         }
     }
 
+    /// Notes that a thread starts another program. A shell lists a folder for a pattern, and then becomes the walker.
+    pub fn executes(&mut self, thread: u32) {
+        self.threads.remove(&thread);
+    }
+
     fn enter(&mut self, folder: u64, credit: f32) {
         if self.folders + self.files > HALF_LIFE {
             (self.folders, self.files) = (self.folders / 2, self.files / 2);
