@@ -7,6 +7,11 @@ pub const MOST_QUESTIONS: usize = 8;
 /// Most paths in a wish. The answers about them fit into a frame.
 pub const MOST_PATHS: usize = 1024;
 
+/// Largest file whose contents come with its open, bytes. The second length is for a wish with a READ. A notice with such a file
+/// still fits into a frame.
+pub const SMALL: usize = 64 << 10;
+pub const MEDIUM: usize = 384 << 10;
+
 /// The opcode and the body of a request that is expected for many files.
 pub type Asked = (u32, Vec<u8>);
 
@@ -25,7 +30,8 @@ pub struct Wish {
     pub descends: bool,
     /// The wish is the first of a walk.
     pub is_first: bool,
-    /// OPENDIR and READDIR are asked of each folder, and the others of what is in it.
+    /// OPENDIR and READDIR are asked of each folder, and the others of what is in it. READ: see [`MEDIUM`]. Home passes
+    /// over questions that it does not know.
     pub questions: Vec<Asked>,
     /// Files that are wanted instead of a folder, as they are about to be mapped: their paths, each with a NUL.
     pub paths: Vec<u8>,

@@ -53,6 +53,61 @@ fn walkers_wait_less_than_once_a_folder(m: &Mounted) {
     }
 }
 
+/// Like [`compare`], but counts only the opens, reads and searches for holes that bring nothing else.
+fn single_opens(m: &Mounted, folder: &Path, script: &str) -> u64 {
+    m.arrive();
+    asked();
+    let away = text(native(&m.path(folder), script));
+    let opens = [op::OPEN, op::READ, op::LSEEK]
+        .map(|opcode| SENT.lock().expect("no panic holds it").get(&opcode).copied());
+    asked();
+    assert_eq!(away, text(native(folder, script)), "{script}");
+    opens.into_iter().flatten().sum()
+}
+
+/// Folders with more files than one notice has, and with folders among these.
+fn files_that_have_come_wait_for_their_walker(m: &Mounted) {
+    if !shows_changes(m) {
+        return;
+    }
+    let sorted = "tar c --sort=name . | cksum";
+    for (n, script) in ["grep -rc . . | cksum", "grep -rc . * | cksum", sorted].into_iter().enumerate() {
+        let top = m.scratch.join(format!("wide{n}"));
+        for (folder, files) in (0..8).flat_map(|a| (0..7).map(move |b| (a, b))).map(|(a, b)| match b {
+            0 => (top.join(a.to_string()), 200),
+            _ => (top.join(format!("{a}/{b}")), 40),
+        }) {
+            fs::create_dir_all(&folder).expect("made");
+            (0..files).for_each(|n| fs::write(folder.join(format!("f{n}")), "line\n").expect("written"));
+        }
+        let opens = single_opens(m, &top, script);
+        assert!(opens < 200, "{script}: {opens} requests for 3,520 files");
+    }
+}
+
+fn larger_files_come_ahead_only_if_they_are_read(m: &Mounted) {
+    if !shows_changes(m) {
+        return;
+    }
+    for (n, (script, are_read)) in
+        [("grep -rc 77 .", true), ("head -qc 9 */*", false)].into_iter().enumerate()
+    {
+        let top = m.scratch.join(format!("larger{n}"));
+        for folder in (0..40).map(|n| top.join(n.to_string())) {
+            fs::create_dir_all(&folder).expect("made");
+            for (name, lines) in (0..8).map(|n| (n, if n < 3 { 20_000 + n } else { 9 })) {
+                fs::write(
+                    folder.join(name.to_string()),
+                    String::from_iter((0..lines).map(|n| format!("{n}\n"))),
+                )
+                .expect("written");
+            }
+        }
+        let opens = single_opens(m, &top, script);
+        assert_eq!(opens < 60, are_read, "{script}: {opens} requests for 120 larger files");
+    }
+}
+
 fn a_look_into_one_folder_leaves_its_tree_alone(m: &Mounted) {
     compare(m, &tree(m, "listed"), "ls");
     assert!(m.home.counts().0 < 20, "home has {:?} nodes and handles", m.home.counts());
@@ -310,6 +365,8 @@ fn trees() {
     );
     for test in [
         walkers_wait_less_than_once_a_folder,
+        files_that_have_come_wait_for_their_walker,
+        larger_files_come_ahead_only_if_they_are_read,
         a_look_into_one_folder_leaves_its_tree_alone,
         long_lists_are_whole,
         a_user_gets_only_what_he_may_see,

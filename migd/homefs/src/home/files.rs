@@ -25,17 +25,16 @@ use super::{
 };
 use crate::abi::{
     Answer, FMODE_EXEC, MAX_WRITE, NOTIFY_NAME, OWNED, READ_LOCKOWNER, Reader, Reply, WANTS_ATTRIBUTES,
-    WANTS_PREVIEW, WHOLE, WITH_FILE, WITH_LOANS, WRITE_CACHE, fopen, provisional_node,
+    WANTS_PREVIEW, WHOLE, WITH_FILE, WRITE_CACHE, fopen, provisional_node,
 };
 use crate::appends::GOES_ON;
 use crate::digests::Version;
+use crate::foresight::SMALL;
 use crate::leased_files;
 use crate::positions::{IS_SHARED, READS_AT, WRITES_AT};
 
 /// Smallest file that hosts are told of, bytes. A smaller one comes with a single request.
 const WORTH_NAMING: i64 = 32 << 10;
-/// Largest file whose contents come with the answer to its open, bytes.
-const SMALL: usize = 64 << 10;
 /// Length of `struct fuse_read_in`.
 const READ_IN: usize = 40;
 
@@ -97,28 +96,28 @@ pub(super) fn put_open_of(call: &mut Call<'_>, handle: &Handle) {
 }
 
 /// Writes `struct fuse_open_out` with other `FOPEN_*` flags than the handle's.
-fn put_open_with(call: &mut Call<'_>, handle: &Handle, flags: u32) {
+pub(super) fn put_open_with(call: &mut Call<'_>, handle: &Handle, flags: u32) {
     call.thread.reply.u64(handle.id);
     call.thread.reply.u32(flags);
     call.thread.reply.u32(0);
 }
 
 /// The way in which any change of a file that has just been opened will show. A handle of the file needs a [`guard`] then.
-fn witness(call: &Call<'_>, node: &Node, file: BorrowedFd<'_>, found: &Found) -> Option<Witness> {
+pub(super) fn witness(call: &Call<'_>, node: &Node, file: BorrowedFd<'_>, found: &Found) -> Option<Witness> {
     match found.device.hides_writes() {
         true => call.shared.leases.spell(call.shared, node.id, file).map(Witness::Watch),
         false => (will_tell(file, found) || is_settled_software(file, found)).then_some(Witness::Times),
     }
 }
 
-fn guard(call: &Call<'_>, node: &Node, handle: &Arc<Handle>, witness: Option<Witness>) {
+pub(super) fn guard(call: &Call<'_>, node: &Node, handle: &Arc<Handle>, witness: Option<Witness>) {
     if let Some(Witness::Watch(_)) = witness {
         call.shared.leases.guard(call.shared, node.id, handle);
     }
 }
 
 /// Whether the pages that the host has of a file are still valid when the file is opened.
-fn still_holds(call: &Call<'_>, node: &Node, handle: &Arc<Handle>) -> bool {
+pub(super) fn still_holds(call: &Call<'_>, node: &Node, handle: &Arc<Handle>) -> bool {
     let (holds, witness) = judge_pages(call, node, handle.file.as_fd());
     guard(call, node, handle, witness);
     holds
@@ -257,73 +256,8 @@ pub(super) fn outwait_deputy<T>(change: impl Fn() -> Answer<T>) -> Answer<T> {
 }
 
 /// [`fopen::STAYS`], if there are descriptors to spare.
-fn stays(shared: &Shared) -> u32 {
+pub(super) fn stays(shared: &Shared) -> u32 {
     if shared.nodes.keeper.lets_stay(shared.handles.len()) { fopen::STAYS } else { 0 }
-}
-
-/// Opens and reads a small file that the guest has not asked for yet, if any change of it would show. The host's pages of
-/// the file are not judged here ([`still_holds`]), as its kernel may never hear of this open. Writes the answer and the
-/// contents, and returns the handle.
-pub(super) fn open_ahead(call: &mut Call<'_>, node: &Node, found: &Found, flags: u32) -> Option<u64> {
-    let (wanted, size) = (wanted(flags), found.st.stx_size as usize);
-    let only_reads = !wanted.intersects(OFlag::O_ACCMODE | OFlag::O_TRUNC) && flags & FMODE_EXEC == 0;
-    let may_show = found.device.tells_changes
-        || found.device.hides_writes()
-        || found.device.tells_writes && found.st.stx_uid == 0;
-    if !only_reads || node.kind != libc::S_IFREG || size > SMALL || !may_show {
-        return None;
-    }
-    // O_NONBLOCK: somebody may have a lease of the kernel's on the file.
-    let open = |flags| call.shared.reopen(node.fd()?, wanted | OFlag::O_NONBLOCK | flags);
-    // Only the owner and root may spare the time of last access. A change of rights takes longer than the open.
-    let (caller, _) = call.shared.identity.squash(call.header.uid, call.header.gid);
-    let file = match found.st.stx_uid == caller {
-        true => open(OFlag::O_NOATIME).ok()?,
-        false => {
-            let file = open(OFlag::empty()).ok()?;
-            assume_own();
-            fcntl(&file, FcntlArg::F_SETFL(OFlag::O_NOATIME)).ok()?;
-            file
-        }
-    };
-    let witness =
-        witness(call, node, file.as_fd(), found).filter(|_| !call.shared.is_mapped(file.as_fd()))?;
-    // One byte more would show that the file has grown.
-    let mut contents = vec![0; size + 1];
-    nix::sys::uio::pread(&file, &mut contents, 0).ok().filter(|&got| got == size)?;
-    fcntl(&file, FcntlArg::F_SETFL(wanted)).ok()?;
-    contents.truncate(size);
-    let handle = call
-        .shared
-        .handles
-        .add(Some(call.connection.id), |id| new_handle(id, file, true, wanted, node.device))
-        .ok()?;
-    guard(call, node, &handle, Some(witness));
-    put_open_with(call, &handle, handle.open_flags | stays(call.shared));
-    call.thread.reply.bytes(&contents);
-    Some(handle.id)
-}
-
-/// Opens a file that a guest has just picked, and of which the host has no pages. A small one is read too.
-pub(super) fn open_picked(call: &mut Call<'_>, node: &Node, found: &Found, flags: u32) -> Option<u64> {
-    let is_large = found.st.stx_size > SMALL as u64 && call.connection.wire.version() >= WITH_LOANS;
-    if is_large { open_to_map(call, node, found, flags) } else { open_ahead(call, node, found, flags) }
-}
-
-/// Opens a file that a guest is about to map, if any change of it would show. Writes the answer, and returns the handle.
-pub(super) fn open_to_map(call: &mut Call<'_>, node: &Node, found: &Found, flags: u32) -> Option<u64> {
-    if node.kind != libc::S_IFREG || wanted(flags) != OFlag::O_RDONLY || flags & FMODE_EXEC != 0 {
-        return None;
-    }
-    let file = call.shared.reopen(node.fd().ok()?, OFlag::O_RDONLY | OFlag::O_NONBLOCK).ok()?;
-    fcntl(&file, FcntlArg::F_SETFL(OFlag::empty())).ok()?;
-    witness(call, node, file.as_fd(), found).filter(|_| !call.shared.is_mapped(file.as_fd()))?;
-    let make = |id| new_handle(id, file, true, OFlag::O_RDONLY, node.device);
-    let handle = call.shared.handles.add(Some(call.connection.id), make).ok()?;
-    let keep = if still_holds(call, node, &handle) { fopen::KEEP_CACHE } else { 0 };
-    name_to_host(call, node.id, &handle);
-    put_open_with(call, &handle, handle.open_flags | keep | fopen::UNREAD | stays(call.shared));
-    Some(handle.id)
 }
 
 /// Writes what the guest asks for next: the file's attributes, and its contents if it is small and the host `lacks` them.
@@ -347,7 +281,7 @@ pub(super) fn put_file(call: &mut Call<'_>, handle: &Handle, lacks: bool) {
 
 /// Tells the host which file is opened, since the host may have the same file ([`crate::host`]). The notice goes out
 /// before the answer, and so before anything is read.
-fn name_to_host(call: &mut Call<'_>, node: u64, handle: &Handle) {
+pub(super) fn name_to_host(call: &mut Call<'_>, node: u64, handle: &Handle) {
     let Ok(libc::stat { st_size: size, st_mode: mode, .. }) = nix::sys::stat::fstat(&handle.file) else {
         return;
     };

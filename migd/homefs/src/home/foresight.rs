@@ -18,7 +18,7 @@ use super::devices::Found;
 use super::large_folders::LargeFolder;
 use super::leases::{Ticket, VALID_AT};
 use super::nodes::{Key, Node};
-use super::{Call, attributes, directories, files, listings, names};
+use super::{Call, attributes, directories, listings, names, opens_ahead};
 use crate::abi::{
     Answer, COVERED, Dirent, ENTRY, NAME_SECONDS, NOTIFY_FORESEEN, ROOT_ID, Reader, Reply, fopen, op,
 };
@@ -224,9 +224,10 @@ fn look_at(call: &mut Call<'_>, notice: &Notice, name: &[u8], wish: &Wish) -> An
         return Err(Errno::EBUSY);
     }
     let open = match wish.paths.is_empty() {
-        true if wish.count == 0 && known.is_none() => files::open_picked,
-        true => files::open_ahead,
-        false => files::open_to_map,
+        true if wish.count == 0 && known.is_none() => opens_ahead::open_picked,
+        true if wish.asks(op::READ).is_some() => opens_ahead::open_medium_ahead,
+        true => opens_ahead::open_ahead,
+        false => opens_ahead::open_to_map,
     };
     let node = shared.nodes.get(names::enter(shared, connection, file, 0, &first)?)?;
     if node.kind == libc::S_IFDIR {

@@ -61,6 +61,7 @@ mod moved;
 mod names;
 mod new_files;
 mod nodes;
+mod opens_ahead;
 mod paths;
 mod pipe_room;
 mod places;

@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use foldhash::HashMap;
+use linux::tray::LARGEST_FILE;
 
 use super::answers::Question;
 use crate::abi::{self, OUT_HEADER, Reader, fopen};
@@ -71,7 +72,11 @@ impl Opened {
 
     /// Whether the contents may be on a tray. After an open that it was asked for, home counts on the kernel to have the pages.
     fn may_be_shown(&self) -> bool {
-        self.is_reopened && self.flags & fopen::STAYS != 0 && self.contents.is_some()
+        self.is_reopened && self.flags & fopen::STAYS != 0 && self.small_contents().is_some()
+    }
+
+    fn small_contents(&self) -> Option<&[u8]> {
+        self.contents.as_deref().filter(|contents| contents.len() <= LARGEST_FILE)
     }
 
     /// Whether the file may be kept for long. Contents that have come unasked may not.
@@ -165,11 +170,11 @@ impl Closed {
     /// Gives a file's contents a share, if they may outlast its close. Returns whether they have one.
     fn share(&self, opened: &mut Opened) -> bool {
         let most = if self.keeps_many.load(Relaxed) { MANY_BYTES } else { FEW_BYTES };
-        if let (None, Some(contents)) = (&opened.share, &opened.contents)
-            && self.kept.load(Relaxed) + contents.len() <= most
+        if let (None, Some(length)) = (&opened.share, opened.small_contents().map(<[u8]>::len))
+            && self.kept.load(Relaxed) + length <= most
         {
-            self.kept.fetch_add(contents.len(), Relaxed);
-            opened.share = Some(Share(self.kept.clone(), contents.len()));
+            self.kept.fetch_add(length, Relaxed);
+            opened.share = Some(Share(self.kept.clone(), length));
         }
         opened.share.is_some()
     }
@@ -231,6 +236,19 @@ impl Closed {
         let mut reply = [&[0; OUT_HEADER], super::fresh::part(opened.contents.as_ref()?, body)?].concat();
         abi::put_header(&mut reply, unique, 0);
         Some(reply)
+    }
+
+    /// Answers the LSEEK (`struct fuse_lseek_in`) by which grep looks for a hole in such a file, if its contents leave no room for one.
+    pub fn seek(&self, unique: u64, body: &[u8]) -> Option<Vec<u8>> {
+        const LEAST_HOLE: usize = 512;
+        let (state, mut r) = (self.lock(), Reader(body));
+        let contents =
+            state.open.get(&r.u64().ok()?).filter(|opened| opened.is_of_use())?.contents.as_ref()?;
+        let (from, whence, end) = (r.u64().ok()?, r.u32().ok()? as i32, contents.len() as u64);
+        let is_dense = || contents.chunks(LEAST_HOLE).all(|block| block.iter().any(|&byte| byte != 0));
+        let mut reply = [[0; 8], [0; 8], end.to_le_bytes()].concat();
+        abi::put_header(&mut reply, unique, 0);
+        (whence == libc::SEEK_HOLE && from < end && is_dense()).then_some(reply)
     }
 
     /// Opens a file that was closed before, for the request `unique`.
@@ -339,6 +357,18 @@ mod tests {
         closed.opened(question, 3, &answer, None);
         closed.leave(5);
         assert!(!closed.close(5, true));
+    }
+
+    #[test]
+    fn only_a_file_without_a_block_of_zeros_is_known_to_have_no_hole() {
+        let hole_from = |from: u64, zeros: usize| {
+            let (closed, contents) = (Closed::default(), [vec![1; 512], vec![0; zeros], vec![1]].concat());
+            closed.opened(question(7), 7, &answer(5, fopen::STAYS), Some(&contents));
+            let reply =
+                closed.seek(0, [5, from, libc::SEEK_HOLE as u64].map(u64::to_le_bytes).as_flattened())?;
+            Reader(&reply[OUT_HEADER..]).u64().ok()
+        };
+        assert_eq!([hole_from(3, 511), hole_from(3, 512), hole_from(1024, 511)], [Some(1024), None, None]);
     }
 
     #[test]

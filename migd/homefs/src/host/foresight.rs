@@ -15,12 +15,13 @@ use nix::errno::Errno;
 
 use super::HostView;
 use super::answers::Question;
+use super::changing::bytes_of;
 use super::listings::is_folder;
 use super::picks::Picks;
 use super::tree_walk::TreeWalk;
 use super::walks::MANY;
 use crate::abi::{self, Answer, IN_HEADER, InHeader, OUT_HEADER, Reader, WITH_FORESIGHT, op};
-use crate::foresight::{Part, Record, Wish};
+use crate::foresight::{Part, Record, SMALL, Wish};
 
 impl HostView {
     pub(super) fn tree_walk(&self) -> MutexGuard<'_, TreeWalk> {
@@ -29,6 +30,23 @@ impl HostView {
 
     pub(super) fn picks(&self) -> MutexGuard<'_, Picks> {
         self.picks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes what any request tells of a walker.
+    pub(super) fn note_habit(&self, header: &InHeader, body: &[u8]) {
+        match header.opcode {
+            op::OPEN if Reader(body).u32().is_ok_and(|flags| flags & abi::FMODE_EXEC != 0) => {
+                self.tree_walk().executes(header.pid)
+            }
+            op::READ
+                if bytes_of(body)
+                    .is_some_and(|bytes| bytes.start <= SMALL as u64 && bytes.end > SMALL as u64) =>
+            {
+                let folder = self.answers.folder_of(header.nodeid);
+                folder.inspect(|&folder| self.tree_walk().note(header.pid, folder, op::READ, &[]));
+            }
+            _ => {}
+        }
     }
 
     /// Notes a request that only home could answer, now or ahead. Returns its folder, and its body as a question about any file.
@@ -149,7 +167,7 @@ impl HostView {
         let part = Part::read(&mut r)?;
         let is_of_walk = !matches!(part.cause, Part::SINGLE | Part::PATHS | Part::TRAIL);
         if is_of_walk {
-            self.tree_walk().has_come(&part);
+            self.tree_walk().has_come(&part, body.len());
         }
         let (mut names, mut opens, mut opened) = (0, 0, None);
         while !r.0.is_empty() {

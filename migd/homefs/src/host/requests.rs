@@ -44,9 +44,7 @@ impl HostView {
             }
             return;
         }
-        if header.opcode == op::OPEN && Reader(body).u32().is_ok_and(|flags| flags & abi::FMODE_EXEC != 0) {
-            self.tree_walk().executes(header.pid);
-        }
+        self.note_habit(&header, body);
         if header.opcode == op::RELEASEDIR {
             self.lists().close(header.nodeid, Reader(body).u64().unwrap_or(0));
         }
@@ -343,6 +341,7 @@ impl HostView {
                 .filter(|it| self.is_untouched(it, header.nodeid))
                 .and_then(|it| self.known(it, header, body)),
             false if header.opcode == op::READ => fresh.or_else(|| self.closed.read(header.unique, body)),
+            false if header.opcode == op::LSEEK => self.closed.seek(header.unique, body),
             false => fresh
                 .or_else(|| self.known(asked.as_ref()?, header, body))
                 .or_else(|| self.listed(header, asked.as_ref()?.name()?)),

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use foldhash::HashMap;
-use linux::tray::{LARGEST_FILE, Tray};
+use linux::tray::Tray;
 
 use super::HostView;
 use crate::abi::{InHeader, Reader, op};
@@ -139,7 +139,7 @@ impl HostView {
         }
         // A change that home tells of from here on finds the file shown.
         if let Some(holder) = self.trays.lock().holders.iter_mut().find(|holder| holder.asks(open))
-            && let Some(contents) = self.closed.keep_contents(handle).filter(|it| it.len() <= LARGEST_FILE)
+            && let Some(contents) = self.closed.keep_contents(handle)
         {
             holder.tray.show(open.nodeid, &contents);
             holder.shown = Some((open.nodeid, handle));

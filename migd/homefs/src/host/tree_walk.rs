@@ -19,9 +19,10 @@ const FOR_USE: f32 = 3.0;
 const MOST_CREDIT: f32 = 64.0;
 /// Least credit for a wish that no guest waits for.
 const WORTH_A_WISH: f32 = 8.0;
-/// Names that are ahead of the guest, below which home is to go on. A folder counts as several.
+/// Names that are ahead of the guest, below which home is to go on. A folder counts as several, and so do contents of more bytes.
 const LOW: u32 = 256;
 const FOLDER: u32 = 4;
+const BYTES_OF_A_NAME: usize = 16 << 10;
 /// Number of names after which the older ones count half.
 const HALF_LIFE: u32 = 512;
 /// Extended attributes are cheap, and some are asked only of folders. So they come ahead after this many questions.
@@ -48,8 +49,8 @@ pub struct TreeWalk {
     /// The bodies of the last OPENDIR, and of the usual one.
     last_open: Option<Vec<u8>>,
     opens_folders: Option<Vec<u8>>,
-    /// Folders that have come ahead, with their numbers of files and their times.
-    stock: HashMap<u64, (u32, Instant)>,
+    /// Folders that have come ahead, with their numbers of files, the names for which they count, and their times.
+    stock: HashMap<u64, (u32, u32, Instant)>,
     ahead: u32,
     /// The last folder that was taken from the stock.
     taken: u64,
@@ -68,8 +69,8 @@ impl TreeWalk {
                 Some(std::mem::take(&mut self.threads)).filter(|all| all.len() < MOST).unwrap_or_default();
             *self = TreeWalk { threads, ..TreeWalk::default() };
         }
-        if let Some((files, came)) = self.stock.remove(&folder) {
-            self.ahead = self.ahead.saturating_sub(FOLDER + files);
+        if let Some((files, names, came)) = self.stock.remove(&folder) {
+            self.ahead = self.ahead.saturating_sub(names);
             self.taken = folder;
             self.enter(folder, if came.elapsed() < UNASKED { FOR_USE } else { 0.0 });
             self.files += files;
@@ -165,10 +166,13 @@ impl TreeWalk {
         for (asked, count) in &self.habits {
             // Each folder is looked up too.
             let of_files = count.saturating_sub(if asked.0 == op::LOOKUP { self.folders } else { 0 });
-            let is_cheap = matches!(asked.0, op::GETXATTR | op::LISTXATTR);
-            if of_files > (if is_cheap { FEW_TIMES - 1 } else { self.files / 3 })
-                && !wish.questions.contains(asked)
-            {
+            let too_few = match asked.0 {
+                op::GETXATTR | op::LISTXATTR => FEW_TIMES - 1,
+                // Few files are large.
+                op::READ => 0,
+                _ => self.files / 3,
+            };
+            if of_files > too_few && !wish.questions.contains(asked) {
                 wish.questions.push(asked.clone());
             }
         }
@@ -180,7 +184,7 @@ impl TreeWalk {
     }
 
     /// Notes that home has told of a folder.
-    pub fn has_come(&mut self, part: &Part) {
+    pub fn has_come(&mut self, part: &Part, bytes: usize) {
         let files = part.files.min(HALF_LIFE);
         if part.cause != Part::FURTHER {
             self.files += files;
@@ -189,8 +193,9 @@ impl TreeWalk {
         if self.stock.len() >= MOST {
             self.stock.clear();
         }
-        self.stock.insert(part.folder, (files, Instant::now()));
-        self.ahead += FOLDER + files;
+        let names = FOLDER + files.max((bytes / BYTES_OF_A_NAME) as u32);
+        self.stock.insert(part.folder, (files, names, Instant::now()));
+        self.ahead += names;
         self.credit -= 1.0;
     }
 
@@ -208,7 +213,7 @@ mod tests {
     fn a_wait_in_a_folder_that_has_come_sends_home_no_further() {
         let mut walk = TreeWalk { credit: MOST_CREDIT, ..TreeWalk::default() };
         (1..=5).for_each(|folder| {
-            walk.has_come(&Part { user: (0, 0), folder, next: 0, files: 100, cause: Part::FURTHER })
+            walk.has_come(&Part { user: (0, 0), folder, next: 0, files: 100, cause: Part::FURTHER }, 0)
         });
         let mut further = |folder| {
             let mut wish = Wish { folder, ..Wish::default() };
