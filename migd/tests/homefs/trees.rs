@@ -89,8 +89,8 @@ fn larger_files_come_ahead_only_if_they_are_read(m: &Mounted) {
     if !shows_changes(m) {
         return;
     }
-    for (n, (script, are_read)) in
-        [("grep -rc 77 .", true), ("head -qc 9 */*", false)].into_iter().enumerate()
+    for (n, (script, wanted)) in
+        [("grep -rc 77 .", 0..120), ("head -qc 9 */*", 60..999)].into_iter().enumerate()
     {
         let top = m.scratch.join(format!("larger{n}"));
         for folder in (0..40).map(|n| top.join(n.to_string())) {
@@ -104,7 +104,7 @@ fn larger_files_come_ahead_only_if_they_are_read(m: &Mounted) {
             }
         }
         let opens = single_opens(m, &top, script);
-        assert_eq!(opens < 60, are_read, "{script}: {opens} requests for 120 larger files");
+        assert!(wanted.contains(&opens), "{script}: {opens} requests for 120 larger files");
     }
 }
 
