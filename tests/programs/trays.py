@@ -33,16 +33,18 @@ def append(path):
 def rush(fd):
     """Appends lines until some make no request. Returns the number of bytes."""
     written = 0
-    while True:
+    while written < 50 << 20:
         before = waits()
         written += sum(os.write(fd, b"line\n") for _ in range(20))
         if waits() == before:
             return written
+    raise TimeoutError("each append makes a request")
 
-def after_rush(name, act):
-    """The result of `act`, which gets the descriptor of a new file and its length."""
-    fd = append(name)
-    return outcome(act, fd, rush(fd))
+def failure(name, act):
+    """What is wrong if `act` gets the descriptor of a new file after a rush, and its length."""
+    length = rush(fd := append(name))
+    seen = outcome(act, fd, length)
+    return None if seen is True else f"{name}: {seen} after {length} bytes, now at {outcome(position, fd)} of {os.stat(name).st_size}"
 
 def position(fd):
     return os.lseek(fd, 0, os.SEEK_CUR)
@@ -62,6 +64,11 @@ def overwrites(fd, length):
     os.lseek(fd, 0, os.SEEK_SET)
     os.write(fd, b"L")
     return open("overwrites").read(2) == "Li" and os.fstat(fd).st_size == length
+
+def threads(fd, length):
+    all = [threading.Thread(target=lambda: [os.write(fd, b"t\n") for _ in range(3000)]) for _ in range(3)]
+    [thread.start() for thread in all], [thread.join() for thread in all]
+    return os.write(fd, b".") and position(fd) == length + 18001
 
 def limited(fd, length):
     signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
@@ -87,7 +94,8 @@ AFTER_A_RUSH = {
     "replaced": replaced,
     "overwrites": overwrites,
     "limited": limited,
+    "threads": threads,
 }
 
 def failures():
-    return [name for name, act in AFTER_A_RUSH.items() if after_rush(name, act) is not True]
+    return [wrong for case in AFTER_A_RUSH.items() if (wrong := failure(*case))]

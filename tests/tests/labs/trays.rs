@@ -94,14 +94,16 @@ fn appends_are_home_before_the_next_word_and_the_end() {
         ("exec", "os.execv('/bin/true', ['true'])"),
     ] {
         let program = format!(
-            "import os, time; is_late = bool; exec(open('trays.py').read()); os.system(f'migrate {{os.getpid()}} node2 &')\n\
-             fd = append('{name}')\nwhile not has_tray(): [os.write(fd, b'.') for _ in range(99)]\nrush(fd); os.write(fd, b'last'); {end}"
+            "import os, time; exec(open('trays.py').read())\nwhile not os.path.exists('{name}'): time.sleep(0.01)\n\
+             fd = append('{name}'); rush(fd); os.write(fd, b'last'); {end}"
         );
         fs::write(lab.srv("node1", "ends.py"), program).expect("written");
-        assert_eq!(
-            lab.sh("node1", &format!("cd /srv && mosrun python3 ends.py >/dev/null; tail -c 4 {name}")).ok(),
-            "last"
-        );
+        let running =
+            lab.start("node1", &format!("cd /srv && mosrun -J {name} python3 ends.py; tail -c 4 {name}"));
+        lab.await_job("node1", name);
+        lab.migrate(name, "node2");
+        fs::write(lab.srv("node1", name), "").expect("written");
+        assert_eq!(running.end().ok(), "last");
     }
 }
 

@@ -32,6 +32,11 @@ const OFTEN: u32 = 2;
 const SEND_EVERY: Duration = Duration::from_millis(1);
 /// Time without an append after which a log is closed.
 const IDLE: Duration = Duration::from_millis(20);
+/// The least time from one log's start to the next, in renewals of a length. Other writes may close each log at once, and a renewal
+/// also slows the next requests down.
+const REST: u32 = 100;
+const LONGEST_REST: Duration = Duration::from_millis(200);
+const WRITES: [libc::c_long; 2] = [libc::SYS_write, libc::SYS_writev];
 /// A bit in the numbers of a log's writes, which those of the kernel's requests never reach.
 const OURS: u64 = 1 << 55;
 
@@ -87,6 +92,9 @@ struct State {
     /// Files that the kernel may take for shorter than they are, with their lengths.
     longer: HashMap<u64, u64>,
     writes: u64,
+    /// When the last log was opened, and the time from then on in which none is.
+    opened: Option<Instant>,
+    rest: Duration,
 }
 
 /// The log of a house.
@@ -96,6 +104,7 @@ pub struct Logs {
     state: Mutex<State>,
     /// Whether a log is open, or any file is longer.
     matters: AtomicBool,
+    renewing: Mutex<()>,
     sender: Chores,
 }
 
@@ -108,10 +117,11 @@ impl Logs {
         self.matters.load(SeqCst).then(|| self.lock())
     }
 
-    /// Forgets a file that the kernel has forgotten.
+    /// Forgets a file whose length the kernel has, or that it has forgotten.
     pub fn forget(&self, node: u64) {
         if let Some(mut state) = self.lock_if_it_matters() {
             state.longer.remove(&node);
+            self.matters.store(state.log.is_some() || !state.longer.is_empty(), SeqCst);
         }
     }
 }
@@ -130,6 +140,8 @@ impl HostView {
             state.row = Some((writer, count + 1, began));
             return None;
         }
+        let has_rested = state.opened.is_none_or(|opened| now - opened >= state.rest);
+        (has_rested && !state.longer.contains_key(&header.nodeid)).then_some(())?;
         drop(state);
         let is_alone = self.passthrough.opens(header.nodeid) == 1;
         (is_alone && self.ahead.allows(last.handle) && self.hooks.may_remember()).then_some(())?;
@@ -143,6 +155,7 @@ impl HostView {
         let under_way = self.ahead.change(header.nodeid);
         self.answers.hide(header.nodeid);
         tray.open_log(&file, last.end());
+        (state.opened, state.rest) = (Some(now), Duration::ZERO);
         state.log = Some(Log { tray, header: *header, last, sent: now, is_used: false, under_way });
         Some(())
     }
@@ -153,15 +166,30 @@ impl HostView {
         let is_meant = |log: &Log| log.header.nodeid == header.changed_file(body).unwrap_or(node);
         let closes = state.log.as_ref().is_some_and(is_meant);
         self.empty_log(&mut state, closes);
-        let append = Append::read(header, body);
-        let length = append.and_then(|_| state.longer.remove(&node));
-        self.logs.matters.store(state.log.is_some() || !state.longer.is_empty(), SeqCst);
+        let (append, length) = (Append::read(header, body)?, *state.longer.get(&node)?);
         drop(state);
-        let length = length.filter(|length| append.is_some_and(|append| append.offset < *length))?;
+        if append.offset >= length {
+            self.logs.forget(node);
+            return None;
+        }
+        // Each append that ends has the kernel discard the length, even a refused one. So other threads wait here with theirs.
+        let renew = || {
+            let _turn = self.logs.renewing.lock().unwrap_or_else(PoisonError::into_inner);
+            let (begun, length) = (Instant::now(), self.logs.lock().longer.get(&node).copied());
+            if let Some(length) = length {
+                self.lengthen(node, length);
+                self.logs.lock().rest = LONGEST_REST.min(REST * begun.elapsed());
+                self.logs.forget(node);
+            }
+        };
         // Other calls move no position, or cannot be repeated.
-        let (call, _) = linux::proc::call_of_asker(header.pid as i32)?;
-        [libc::SYS_write, libc::SYS_writev].contains(&call).then_some(())?;
-        self.repeat_after(header, &|| _ = self.renew_pages(node, Some(length)))
+        let is_write =
+            linux::proc::call_of_asker(header.pid as i32).is_some_and(|(call, _)| WRITES.contains(&call));
+        is_write.then(|| self.repeat_after(header, &renew)).flatten().or_else(|| {
+            tracing::debug!(header.pid, is_write, "an append leaves its descriptor at a wrong position");
+            *self.logs.lock().longer.get_mut(&node)? += u64::from(append.size);
+            None
+        })
     }
 
     /// Sends home what guests have appended without a request. To be called before any other word about them.
@@ -200,6 +228,7 @@ impl HostView {
                 state.longer.insert(node, log.last.end());
             }
             self.ahead.made(node, log.under_way.size);
+            self.logs.matters.store(!state.longer.is_empty(), SeqCst);
         }
     }
 }

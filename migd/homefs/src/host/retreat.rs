@@ -6,8 +6,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::HostView;
-use super::stat::{Stat, tracer_of};
-use crate::abi::{self, InHeader};
+use super::stat::{Stat, is_own_thread, tracer_of};
+use crate::abi::{self, InHeader, op};
 
 /// Pause before a call is repeated. It cannot just wait for the freeze: a write holds the file's lock, and a thread that
 /// waits for that lock cannot be stopped.
@@ -52,8 +52,9 @@ impl HostView {
     /// Calls the thread's call off, and has it repeated after `meanwhile`. `None`: the thread cannot be held, and still waits.
     pub(super) fn repeat_after(&self, header: &InHeader, meanwhile: &dyn Fn()) -> Option<io::Result<()>> {
         let (tid, waiting) = (header.pid as i32, Arc::<Stat>::default());
-        // The call may be one that the thread makes for its tracer, who would never stop it.
-        tracer_of(tid).filter(|tracer| *tracer == 0)?;
+        // The call may be one that the thread makes for its tracer, who would never stop it. A freeze has no thread write to a file.
+        tracer_of(tid)
+            .filter(|&tracer| tracer == 0 || header.opcode == op::WRITE && is_own_thread(tracer as i32))?;
         self.table().stats.insert(header.unique, Arc::clone(&waiting));
         self.attention.call_back();
         let refused = self.beside_readers(|is_served| {

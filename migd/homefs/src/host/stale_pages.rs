@@ -10,6 +10,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, Once, PoisonError};
+use std::time::{Duration, Instant};
 
 use linux::{file_handle, statx};
 
@@ -22,6 +23,7 @@ use crate::abi::{self, InHeader, Reader, fopen, op};
 const HANDLE: u64 = u64::MAX;
 /// A length that no file has.
 const UNKNOWN: u64 = u64::MAX;
+const LENGTHENS_WITHIN: Duration = Duration::from_secs(5);
 
 /// The files whose pages are dropped.
 #[derive(Default)]
@@ -111,6 +113,27 @@ impl HostView {
             });
         }
         false
+    }
+
+    /// Has the kernel learn that a file has grown to this length, unless it was cut since. It discards each answer until a write
+    /// that was refused has ended, whose thread may have to wait for a CPU.
+    pub(super) fn lengthen(&self, node: u64, length: u64) {
+        let Some(root) = self.names.root() else { return };
+        let lengthen = || {
+            let file = self.stale_pages.open(root, node, fopen::KEEP_CACHE)?;
+            let begun = Instant::now();
+            while begun.elapsed() < LENGTHENS_WITHIN {
+                let told = nix::sys::stat::fstat(&file)?.st_size as u64;
+                if statx::statx_fd(file.as_fd(), libc::AT_STATX_DONT_SYNC)?.stx_size >= told.min(length) {
+                    return Ok(());
+                }
+                std::thread::sleep(begun.elapsed() / 4);
+            }
+            Err(io::ErrorKind::TimedOut.into())
+        };
+        if let Err(error) = AsksHome::ask(lengthen).and_then(|done| done) {
+            tracing::debug!(%error, "the position of a guest that appends may lack some bytes");
+        }
     }
 
     /// Forgets which files have changed so far, and what pipes had. The guests of a new move look all of theirs up.
