@@ -162,9 +162,9 @@ impl LinkSink for Sink {
 
     fn lost(&mut self, why: String) {
         let why = self.last_word.map_or(why, String::from);
+        self.sender.push(Event::Lost(self.number, why.clone()));
         self.queue.end(&why);
         self.credits.end();
-        self.sender.push(Event::Lost(self.number, why));
     }
 }
 
@@ -186,15 +186,19 @@ impl Sink {
         if matches!(message, ToHome::OutOfMemory) {
             return self.last_word = Some("its kernel has killed a process for lack of memory");
         }
-        if let ToHome::Move(Step { kind: StepKind::Failed { why, .. }, epoch }) = &message {
-            // A thread that writes or reads image data must not wait for a peer that has given up.
-            self.queue.give_up(*epoch, why);
-            self.credits.give_up(*epoch);
-        }
+        let failure = match &message {
+            ToHome::Move(Step { kind: StepKind::Failed { why, .. }, epoch }) => Some((*epoch, why.clone())),
+            _ => None,
+        };
         if matches!(message, ToHome::Ask { .. }) {
             self.traffic.calls.fetch_add(1, Ordering::Relaxed);
         }
         self.sender.push(Event::Message(self.number, message));
+        // A thread that writes or reads image data must not wait for a peer that has given up. It looks for the reason at once.
+        if let Some((epoch, why)) = failure {
+            self.queue.give_up(epoch, &why);
+            self.credits.give_up(epoch);
+        }
     }
 }
 
