@@ -4,8 +4,9 @@
 //! serves any request or tells home anything. So they keep their order with all that guests do. For that, a house has one log at a time.
 //! Any request about the file closes it.
 //!
-//! The kernel hears nothing of these appends. It asks for the length before a read, but not before its next append, which would leave
-//! the descriptor at a wrong position. So that call is repeated when the kernel has the length.
+//! A write at the file's end counts as an append, with `O_APPEND` or without. The kernel hears nothing of these. It asks for the length before a
+//! read, but not before its next write with that flag, which would leave the descriptor at a wrong position. So that call is repeated when
+//! the kernel has the length.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -40,7 +41,7 @@ const WRITES: [libc::c_long; 2] = [libc::SYS_write, libc::SYS_writev];
 /// A bit in the numbers of a log's writes, which those of the kernel's requests never reach.
 const OURS: u64 = 1 << 55;
 
-/// A WRITE with `O_APPEND` (`struct fuse_write_in`).
+/// A WRITE that may be an append (`struct fuse_write_in`).
 #[derive(Clone, Copy)]
 struct Append {
     handle: u64,
@@ -56,7 +57,11 @@ impl Append {
         let (handle, offset, size, write_flags) =
             (r.u64().ok()?, r.u64().ok()?, r.u32().ok()?, r.u32().ok()?);
         let flags = r.u64().and_then(|_owner| r.u32()).ok()?;
-        (flags as i32 & libc::O_APPEND != 0).then_some(Append { handle, offset, size, write_flags, flags })
+        Some(Append { handle, offset, size, write_flags, flags })
+    }
+
+    fn has_flag(&self) -> bool {
+        self.flags as i32 & libc::O_APPEND != 0
     }
 
     fn end(&self) -> u64 {
@@ -73,6 +78,9 @@ impl Append {
     }
 }
 
+/// A thread, a handle and a position.
+type Place = (u32, u64, u64);
+
 struct Log {
     tray: Arc<Tray>,
     /// The request that has opened the log, and the last append that has gone home.
@@ -87,8 +95,8 @@ struct Log {
 #[derive(Default)]
 struct State {
     log: Option<Log>,
-    /// The thread and the handle of the last short appends, their number, and the time of the first.
-    row: Option<((u32, u64), u32, Instant)>,
+    /// The place behind the last short appends, their number, and the time of the first.
+    row: Option<(Place, u32, Instant)>,
     /// Files that the kernel may take for shorter than they are, with their lengths.
     longer: HashMap<u64, u64>,
     writes: u64,
@@ -133,11 +141,13 @@ impl HostView {
         // A descriptor that can read may have a mapping, which has to show each write.
         let is_plain = |it: &Append| it.flags as i32 & (libc::O_ACCMODE | libc::O_DIRECT) == libc::O_WRONLY;
         let last = Append::read(header, body).filter(is_short).filter(is_plain)?;
-        let (writer, now, mut state) = ((header.pid, last.handle), Instant::now(), self.logs.lock());
-        let row = state.row.take().filter(|(of, _, began)| *of == writer && now - *began < ROW_LASTS);
-        let (_, count, began) = row.unwrap_or((writer, 0, now));
+        let (place, now, mut state) = (|at| (header.pid, last.handle, at), Instant::now(), self.logs.lock());
+        // Others may append to the same file, and so move the place.
+        let goes_on = |next: Place| next == place(if last.has_flag() { next.2 } else { last.offset });
+        let row = state.row.take().filter(|(next, _, began)| goes_on(*next) && now - *began < ROW_LASTS);
+        let (count, began) = row.map_or((0, now), |(_, count, began)| (count, began));
         if count < IN_A_ROW {
-            state.row = Some((writer, count + 1, began));
+            state.row = Some((place(last.end()), count + 1, began));
             return None;
         }
         let has_rested = state.opened.is_none_or(|opened| now - opened >= state.rest);
@@ -147,7 +157,7 @@ impl HostView {
         (is_alone && self.ahead.allows(last.handle) && self.hooks.may_remember()).then_some(())?;
         self.count_spared(header, libc::SYS_write, OFTEN);
         let tray = self.trays.of(header).filter(|_| size_limit(header.pid as i32).is_none())?;
-        let file = file_of_write(header)?;
+        let file = file_of_write(header).filter(|file| last.has_flag() || file.stx_size <= last.offset)?;
         let (mut state, view) = (self.logs.lock(), self.weak.clone());
         (state.log.is_none() && self.logs.sender.soon(Box::new(move || send_now_and_then(&view))))
             .then_some(())?;
@@ -172,6 +182,7 @@ impl HostView {
             self.logs.forget(node);
             return None;
         }
+        append.has_flag().then_some(())?;
         // Each append that ends has the kernel discard the length, even a refused one. So other threads wait here with theirs.
         let renew = || {
             let _turn = self.logs.renewing.lock().unwrap_or_else(PoisonError::into_inner);
