@@ -8,6 +8,7 @@ mod notices;
 
 use nix::errno::Errno;
 pub use notices::*;
+use std::time::Duration;
 
 /// Result of an operation whose failure is told to the caller as an errno.
 pub type Answer<T> = Result<T, Errno>;
@@ -54,10 +55,23 @@ pub const ATTR: usize = 88;
 pub const MODE_AT: usize = 60;
 /// Place of the length there.
 pub const SIZE_AT: usize = 8;
+/// Place of the number of names there.
+pub const LINKS_AT: usize = 64;
 
 /// The time of the last change in a `struct fuse_attr`: seconds and nanoseconds.
 pub fn changed_at(attributes: &[u8]) -> Option<(u64, u32)> {
     Some((Reader(attributes.get(40..)?).u64().ok()?, Reader(attributes.get(56..)?).u32().ok()?))
+}
+
+/// Makes the times of the last write and the last change in a `struct fuse_attr` later.
+pub fn add_to_times(attributes: &mut [u8; ATTR], time: Duration) {
+    for (seconds_at, rest_at) in [(32, 52), (40, 56)] {
+        let rest = Reader(&attributes[rest_at..]).u32().unwrap_or(0);
+        let sum = time + Duration::from_nanos(rest.into());
+        let seconds = Reader(&attributes[seconds_at..]).u64().unwrap_or(0).wrapping_add(sum.as_secs());
+        attributes[seconds_at..][..8].copy_from_slice(&seconds.to_le_bytes());
+        attributes[rest_at..][..4].copy_from_slice(&sum.subsec_nanos().to_le_bytes());
+    }
 }
 
 /// Length of `struct fuse_entry_out`.
@@ -147,7 +161,7 @@ pub mod op {
     /// A SETXATTR that is marked in this way.
     pub const SETXATTR_AHEAD: u32 = AHEAD | SETXATTR;
     /// A CREATE that is marked in this way. The file's node and handle (u64 each) follow its name
-    /// ([`super::NOTIFY_PERMIT`]).
+    /// ([`super::NOTIFY_PERMIT`]), and then the inode number at home if the file is a spare (u64).
     pub const CREATE_AHEAD: u32 = AHEAD | CREATE;
     /// A RENAME that is marked in this way.
     pub const RENAME_AHEAD: u32 = AHEAD | RENAME;
@@ -233,6 +247,8 @@ pub mod fattr {
 /// Bit of ours in the umask of a CREATE or a MKDIR: the host wants that permit for the file's folder, or for the new one. Homes
 /// that give no permits pass over the bit.
 pub const WANTS_PERMIT: u32 = 1 << 31;
+/// Another such bit of a CREATE: the host wants [`NOTIFY_SPARES`] like that file. Only homes that tell a folder's kind get it.
+pub const WANTS_SPARES: u32 = 1 << 30;
 /// Bit of ours in the flags of an FSYNC: the answer is to come [`WITH_FILE`]. Older homes pass over the bit.
 pub const WANTS_ATTRIBUTES: u32 = 1 << 31;
 /// A byte of ours behind the name of a LOOKUP: a guest runs, and the look-up is a step of a trail (`home/trails.rs`).
@@ -256,7 +272,7 @@ pub const WITH_FILE: u64 = 1 << 59;
 /// UNLINK, RMDIR or RENAME: the folder's list of names ([`NOTIFY_LISTED`]) is whole without the old name. Of a LOOKUP or LINK: the name leads
 /// to this regular file as long as that list holds, or until a guest changes it.
 pub const WHOLE: u64 = 1 << 58;
-/// Bit in the number of a reply to a GETATTR, LOOKUP, LINK or MKDIR: the attributes are right until home's next word. With a name, they
+/// Bit in the number of a reply to a GETATTR, LOOKUP, LINK, MKDIR or early CREATE: the attributes are right until home's next word. With a name, they
 /// are those of a folder or a regular file whose inode number has 48 bits at most.
 pub const FRESH: u64 = 1 << 57;
 /// Bit in the number of a reply to a CREATE, MKDIR or OPEN with `O_TRUNC`: the caller owns the file, and only a full or

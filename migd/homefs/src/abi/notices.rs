@@ -40,7 +40,8 @@ pub const NOTIFY_LENT: i32 = 0x4d51;
 /// Private to migd: somebody waits to write the lent file with this node (u64).
 pub const NOTIFY_WANTED: i32 = 0x4d52;
 /// Private to migd: a user's next files in a folder may be made and renamed [ahead](super::op::AHEAD), as long as its list of names holds. The
-/// body has the folder (u64), user and group (u32 each), the first free node and handle, and the number of files (u64 each).
+/// body has the folder (u64), user and group (u32 each), the first free node and handle, and the number of files (u64 each). If the
+/// folder takes [spares](NOTIFY_SPARES), its kind follows (u64).
 pub const NOTIFY_PERMIT: i32 = 0x4d53;
 /// Private to migd: numbers for the handles of [`OPEN_AHEAD`](super::op::OPEN_AHEAD), instead of all earlier ones. The body has the first, and the one
 /// behind the last (u64 each).
@@ -54,3 +55,6 @@ pub const NOTIFY_CROWDED: i32 = 0x4d55;
 pub const NOTIFY_GLIMPSE: i32 = 0x4d56;
 /// Files of a folder (u64) may be removed ahead by a user and a group (u32 each), since protocol [`WITH_REMOVERS`](super::WITH_REMOVERS).
 pub const NOTIFY_REMOVALS: i32 = 0x4d57;
+/// Files without a name, for the folders of one kind (u64). Each has its `struct fuse_attr` and its [`HomeStat`](crate::home_stat::HomeStat).
+/// The notice is no word of its own.
+pub const NOTIFY_SPARES: i32 = 0x4d58;

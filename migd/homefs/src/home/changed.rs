@@ -70,6 +70,7 @@ impl Looks {
         }
         self.last = Some(Instant::now());
         super::loans::attend(shared);
+        super::spares::free_old(shared);
         self.turns += 1;
         super::removed::free(shared, self.turns);
         shared.leases.find_silent_changes(shared, self.turns);

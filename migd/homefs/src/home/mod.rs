@@ -7,7 +7,7 @@
 //! | `attributes` | getattr, setattr, statx, statfs, access, extended attributes |
 //! | `files`, `directories`, `streams` | open files of the three kinds |
 //! | `job_files` | open files that the shepherd hands over and takes back |
-//! | `new_files` | files that are made as they are opened |
+//! | `new_files`, `spares` | files that are made as they are opened, or before |
 //! | `early_changes`, `late_failures` | changes that a host answers before they are made |
 //! | `early_opens` | files and folders that a guest takes for open already |
 //! | `mapped`, `sockets` | files that guests write through memory, and files of their sockets |
@@ -72,6 +72,7 @@ mod removed;
 mod removers;
 mod semaphores;
 mod sockets;
+mod spares;
 mod streams;
 mod terminal;
 mod thread;
@@ -133,6 +134,7 @@ struct Connection {
     alive: AtomicBool,
     loans: loans::Loans,
     numbers: early_opens::Numbers,
+    spares: spares::Spares,
     trails: trails::Trails,
     /// Each [`Work`] of this host has a share in this.
     works: Arc<()>,
@@ -320,6 +322,7 @@ impl HomeView {
             alive: AtomicBool::new(true),
             loans: loans::Loans::new(),
             numbers: Default::default(),
+            spares: Default::default(),
             trails: Default::default(),
             works: Arc::default(),
         });

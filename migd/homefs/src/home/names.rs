@@ -98,7 +98,7 @@ pub(super) fn lookup_trigger(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<(
 }
 
 /// Lets an entry serve the stat(2) that follows. `said`: [`Shared::said`] before the look at the file.
-fn bring_attributes(call: &mut Call<'_>, found: &Found, said: u64) {
+pub(super) fn bring_attributes(call: &mut Call<'_>, found: &Found, said: u64) {
     // The look-up of a network file system may have brought old attributes.
     let is_plain = matches!(found.kind(), libc::S_IFREG | libc::S_IFDIR) && found.device.changes_only_here;
     if is_plain && found.st.stx_ino >> INODE_BITS == 0 {

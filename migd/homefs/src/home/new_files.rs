@@ -2,6 +2,7 @@
 
 use std::ffi::CString;
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::atomic::Ordering;
 
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl, openat};
@@ -13,8 +14,10 @@ use super::devices::Found;
 use super::early_changes::{has_room, may_change_ahead};
 use super::files::{new_handle, put_file, put_open, wanted};
 use super::nodes::{Key, Node};
-use super::{Call, attributes, delegations, names};
-use crate::abi::{Answer, NOTIFY_PERMIT, OWNED, Reader, Reply, WANTS_PERMIT, WITH_LATE_DELEGATIONS};
+use super::{Call, attributes, delegations, names, spares};
+use crate::abi::{
+    Answer, NOTIFY_PERMIT, OWNED, Reader, Reply, WANTS_PERMIT, WANTS_SPARES, WITH_LATE_DELEGATIONS,
+};
 
 /// Files of one permit.
 const PERMITTED: u64 = 256;
@@ -39,12 +42,22 @@ impl Creation {
         Ok(Creation { flags: wanted(flags), exclusive, mode: Mode::from_bits_truncate(mode & 0o7777), umask })
     }
 
-    fn named(&self, call: &Call<'_>, folder: &Node, name: &CString) -> Answer<OwnedFd> {
+    /// Opens the file with this name. A new one is the spare, if there is one.
+    fn named(
+        &self,
+        call: &Call<'_>,
+        folder: &Node,
+        name: &CString,
+        spare: Option<OwnedFd>,
+    ) -> Answer<OwnedFd> {
         // O_NONBLOCK keeps the open from waiting, in case somebody has just made a FIFO of this name.
-        let extra =
-            OFlag::O_CREAT | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC | OFlag::O_NOCTTY | OFlag::O_NONBLOCK;
-        let flags = self.flags | self.exclusive | extra;
-        names::make(call, folder, name, |folder| openat(folder, name.as_c_str(), flags, self.mode))
+        let flags = self.flags | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC | OFlag::O_NOCTTY | OFlag::O_NONBLOCK;
+        names::make(call, folder, name, |folder| {
+            match spare.map(|spare| spares::name(call.shared, &spare, folder, name, flags)) {
+                Some(Ok(file)) => Ok(file),
+                _ => openat(folder, name.as_c_str(), flags | OFlag::O_CREAT | self.exclusive, self.mode),
+            }
+        })
     }
 
     fn nameless(&self, folder: &Node) -> Answer<OwnedFd> {
@@ -60,8 +73,12 @@ impl Creation {
 pub(super) fn create(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()> {
     let parent = call.shared.nodes.get(call.header.nodeid)?;
     let (creation, name) = (Creation::begin(call, &mut r)?, names::c_name(&mut r)?);
-    let file = creation.named(call, &parent, &name)?;
-    permit_if_wanted(call, &parent, creation.umask);
+    let file = creation.named(call, &parent, &name, None)?;
+    if let Some(kind) = permit_if_wanted(call, &parent, creation.umask)
+        && creation.umask & WANTS_SPARES != 0
+    {
+        spares::make(call, (&parent, kind), creation.mode, spares::AT_ONCE);
+    }
     finish_create(call, (&parent, Some(&name)), file, creation.flags)
 }
 
@@ -77,14 +94,22 @@ pub(super) fn create_ahead(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()>
     let parent = shared.nodes.get(call.header.nodeid)?;
     let (creation, name) = (Creation::begin(call, &mut r)?, names::c_name(&mut r)?);
     let (node, handle) = (r.u64()?, r.u64()?);
-    let (file, made) = match creation.named(call, &parent, &name) {
+    // The folder may have got a default access control list, or another group, since its permit.
+    let wanted = r.u64().ok().and_then(|inode| Some((inode, spares::kind_in(call, &parent)?)));
+    let spare = wanted.and_then(|(inode, kind)| spares::take(call, inode, kind));
+    if let Some((_, kind)) = wanted.filter(|_| spare.is_some()) {
+        spares::make(call, (&parent, kind), creation.mode, 1);
+    }
+    let (file, made) = match creation.named(call, &parent, &name, spare) {
         Ok(file) => (file, Ok(())),
         Err(errno) => {
             // The guest could not move with a descriptor that leads nowhere.
             (creation.nameless(&parent)?, Err(errno))
         }
     };
+    let said = shared.said.load(Ordering::SeqCst);
     let found = settle(call, &file, creation.flags)?;
+    names::bring_attributes(call, &found, said);
     let place = shared.reopen(&file, OFlag::O_PATH)?;
     let make = |kept| names::file_node(node, kept, 0, &found);
     shared.nodes.enter_reserved(connection, node, Key::of(&found, 0), place, make)?;
@@ -95,11 +120,11 @@ pub(super) fn create_ahead(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()>
     made
 }
 
-/// Sends a [`NOTIFY_PERMIT`] if the request's `umask` asks for one, and nothing is in sight that could hinder new files.
-pub(super) fn permit_if_wanted(call: &mut Call<'_>, folder: &Node, umask: u32) {
-    if umask & WANTS_PERMIT == 0 || takes_files(call, folder) != Ok(true) {
-        return;
-    }
+/// Sends a [`NOTIFY_PERMIT`] if the request's `umask` asks for one, and nothing is in sight that could hinder new files. Returns
+/// the folder's kind if it takes spares.
+pub(super) fn permit_if_wanted(call: &mut Call<'_>, folder: &Node, umask: u32) -> Option<u64> {
+    (umask & WANTS_PERMIT != 0 && takes_files(call, folder) == Ok(true)).then_some(())?;
+    let kind = spares::kind_in(call, folder).filter(|_| spares::has_plain_flags(call.shared, folder));
     let mut notice = Reply::empty();
     notice.u64(folder.id);
     notice.u32(call.header.uid);
@@ -107,7 +132,9 @@ pub(super) fn permit_if_wanted(call: &mut Call<'_>, folder: &Node, umask: u32) {
     notice.u64(call.shared.nodes.reserve(PERMITTED));
     notice.u64(call.shared.handles.reserve(PERMITTED));
     notice.u64(PERMITTED);
+    kind.inspect(|kind| notice.u64(*kind));
     call.connection.send_by(|wire| wire.send_soon(notice.finish_notification(NOTIFY_PERMIT)));
+    kind
 }
 
 fn takes_files(call: &mut Call<'_>, folder: &Node) -> Answer<bool> {

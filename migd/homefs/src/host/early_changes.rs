@@ -4,6 +4,7 @@ use std::io;
 
 use super::ahead::Early;
 use super::answers::Question;
+use super::makers::node_of_spare;
 use super::requests::names_of;
 use super::{HostView, Request, changing};
 use crate::abi::{self, InHeader, Reader, op};
@@ -45,10 +46,14 @@ impl HostView {
             handle,
             names: names.clone(),
             ahead: Some(size),
+            spare: (opcode == op::CREATE).then(|| node_of_spare(&frame[abi::IN_HEADER..])).flatten(),
             ..Request::default()
         };
         self.fresh.clear();
         self.answers.hide(node);
+        if !names.is_empty() {
+            self.makers().changes_name(node);
+        }
         if !is_awaited && self.join_write(header, &frame[abi::IN_HEADER..]) {
             // Its bytes count for the other write now.
             self.ahead.made(node, 0);

@@ -33,6 +33,7 @@ struct File {
 pub struct Fresh {
     lasts: Duration,
     heard: AtomicU64,
+    news: AtomicU64,
     files: Mutex<HashMap<u64, File>>,
     /// Home's devices, by the upper bits of the inode numbers that the kernel is told.
     devices: Mutex<HashMap<u64, (u32, u32)>>,
@@ -40,7 +41,13 @@ pub struct Fresh {
 
 impl Default for Fresh {
     fn default() -> Fresh {
-        Fresh { lasts: LASTS, heard: AtomicU64::new(0), files: Mutex::default(), devices: Mutex::default() }
+        Fresh {
+            lasts: LASTS,
+            heard: AtomicU64::new(0),
+            news: AtomicU64::new(0),
+            files: Mutex::default(),
+            devices: Mutex::default(),
+        }
     }
 }
 
@@ -51,10 +58,21 @@ impl Fresh {
 
     /// Notes that home has said something that guests may hear of.
     pub fn hear(&self) {
+        self.hear_alone();
+        self.news.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// Notes a word that only this host hears: the answer to an early change, or the end of other answers.
+    pub fn hear_alone(&self) {
         self.heard.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// The number of these words.
+    /// The number of words without those.
+    pub fn news(&self) -> u64 {
+        self.news.load(Ordering::SeqCst)
+    }
+
+    /// The number of all words.
     pub fn heard(&self) -> u64 {
         self.heard.load(Ordering::SeqCst)
     }

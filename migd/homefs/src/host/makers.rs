@@ -1,11 +1,11 @@
 //! Threads that make one file after the other, and go on before home has made each (`home/new_files.rs`).
 //!
 //! Home gives a *permit* for a folder of which the host knows all names, with numbers for the new nodes and handles. Only home
-//! knows a new file's attributes. So a thread that looks at its files would gain nothing, and waits at their making.
+//! knows a new file's inode number. So a thread that looks at its files before it writes them needs [spares](super::spares).
 //!
 //! Somebody at home may take the same name in the same moment. Without `O_EXCL`, both then open one file, as they would at home.
-//! With it, the program may be taking a lock, and waits. The exception is an *unpacker*: it gives each file an old time, and
-//! has made the folder itself.
+//! With it, the program may be taking a lock, and waits. The exception is an *unpacker*: it has made the folder itself, and
+//! gives each file an old time or fills it by copy_file_range(2).
 //!
 //! A thread that renames each new file does not wait for that either, if the new name is free and in the same folder.
 
@@ -15,9 +15,17 @@ use std::time::{Duration, Instant};
 
 use foldhash::{HashMap, HashSet};
 
-use super::HostView;
+use super::answers::Question;
+use super::filled_folders::FilledFolder;
+use super::listings::Renames;
 use super::removals::made_up_entry;
-use crate::abi::{self, Answer, IN_HEADER, InHeader, PROVISIONAL, Reader, WANTS_PERMIT, fattr, fopen, op};
+use super::spares::{Spare, Spares};
+use super::{HostView, Request};
+use crate::abi::{
+    self, ATTR, Answer, ENTRY, IN_HEADER, InHeader, OUT_HEADER, PROVISIONAL, Reader, WANTS_PERMIT,
+    WANTS_SPARES, fattr, fopen, op,
+};
+use crate::home_stat::{self, HomeStat};
 
 /// Files in a row after which a thread asks for permits.
 const MANY: u32 = 8;
@@ -28,6 +36,8 @@ const LASTS: Duration = Duration::from_secs(1);
 /// Most threads and permits, and most folders of a thread. Beyond them, all are forgotten.
 const MOST: usize = 1024;
 const MOST_FOLDERS: usize = 1 << 16;
+/// Rights that a spare needs, as home opens it anew.
+const OF_SPARES: u32 = libc::S_IRUSR | libc::S_IWUSR;
 /// Flags of open(2) with which each write waits for home.
 pub const WAITS: i32 = libc::O_SYNC | libc::O_DSYNC | libc::O_DIRECT;
 
@@ -43,8 +53,13 @@ struct Maker {
     folder: u64,
     node: u64,
     name: Vec<u8>,
-    is_dated: bool,
+    is_unpacked: bool,
+    is_written: bool,
     is_used: bool,
+    /// The last file was made ahead, after so many renames and removals of all guests.
+    is_ahead: Option<Renames>,
+    /// The thread has looked at a file of this row before it has written it.
+    looks: bool,
     /// Folders that the thread has made.
     folders: HashSet<u64>,
     /// The error of a change that the thread takes for done.
@@ -56,13 +71,20 @@ impl Maker {
         self.flags & libc::O_EXCL != 0
     }
 
+    /// A descriptor that can read may be mapped, and a mapping is known by its file's inode number.
+    fn needs_spares(&self) -> bool {
+        self.looks || self.flags & libc::O_ACCMODE == libc::O_RDWR
+    }
+
     fn begin_file(&mut self, flags: i32, folder: u64, name: &[u8]) {
         let goes_on = flags == self.flags
-            && flags & (libc::O_ACCMODE | WAITS) == libc::O_WRONLY
+            && matches!(flags & (libc::O_ACCMODE | WAITS), libc::O_WRONLY | libc::O_RDWR)
             && !self.is_used
-            && (self.is_dated || !self.is_exclusive());
-        self.count = if goes_on { self.count.saturating_add(1) } else { 0 };
-        (self.flags, self.folder, self.node, self.is_dated, self.is_used) = (flags, folder, 0, false, false);
+            && (self.is_unpacked || !self.is_exclusive());
+        (self.count, self.looks) =
+            if goes_on { (self.count.saturating_add(1), self.looks) } else { (0, false) };
+        (self.flags, self.folder, self.node, self.is_ahead) = (flags, folder, 0, None);
+        (self.is_unpacked, self.is_written, self.is_used) = (false, false, false);
         name.clone_into(&mut self.name);
     }
 
@@ -82,6 +104,9 @@ struct Permit {
     first: (u64, u64),
     left: u64,
     since: Instant,
+    /// The folder's kind, if it takes spares.
+    kind: Option<u64>,
+    seen: Option<FilledFolder>,
 }
 
 impl Permit {
@@ -95,6 +120,7 @@ impl Permit {
 pub struct Makers {
     threads: HashMap<u32, Maker>,
     permits: HashMap<u64, Permit>,
+    pub spares: Spares,
 }
 
 impl Makers {
@@ -122,10 +148,13 @@ impl Makers {
             op::RENAME if maker.new_name(header, body).is_some() => {
                 maker.renames = maker.renames.saturating_add(1)
             }
-            op::LOOKUP => maker.is_used |= body == maker.name,
+            op::COPY_FILE_RANGE if header.changed_file(body) == Some(maker.node) => maker.is_unpacked = true,
             _ if header.nodeid != maker.node => {}
-            op::SETATTR => maker.is_dated |= first & (fattr::MTIME | fattr::MTIME_NOW) == fattr::MTIME,
-            op::WRITE | op::GETXATTR | op::RELEASE => {}
+            op::SETATTR => maker.is_unpacked |= first & (fattr::MTIME | fattr::MTIME_NOW) == fattr::MTIME,
+            op::WRITE => maker.is_written = true,
+            // A look at a written file waits for home, however the file was made.
+            op::GETATTR if home_stat::is_asked(header.opcode, body) => maker.looks |= !maker.is_written,
+            op::STATX | op::GETXATTR | op::SETXATTR | op::RELEASE => {}
             _ => maker.is_used = true,
         }
         Some(())
@@ -143,8 +172,8 @@ impl Makers {
         }
     }
 
-    /// A request that goes home, with [`WANTS_PERMIT`]. `None`: it wants none.
-    pub fn with_wish(&self, header: &InHeader, frame: &[u8]) -> Option<Vec<u8>> {
+    /// A request that goes home, with [`WANTS_PERMIT`] and perhaps [`WANTS_SPARES`]. `None`: it wants none.
+    pub fn with_wish(&mut self, header: &InHeader, frame: &[u8]) -> Option<Vec<u8>> {
         let maker = self.threads.get(&header.pid)?;
         let umask_at = match header.opcode {
             op::CREATE if maker.may_go_ahead(header.nodeid) => 8,
@@ -152,9 +181,15 @@ impl Makers {
             op::MKDIR if maker.count >= MANY => 4,
             _ => return None,
         };
+        let needs_spares =
+            header.opcode == op::CREATE && maker.may_go_ahead(header.nodeid) && maker.needs_spares();
+        let kind = self.permits.get(&header.nodeid).and_then(|permit| permit.kind).filter(|_| needs_spares);
+        let rights = rights_of(&frame[IN_HEADER..]).filter(|rights| rights & OF_SPARES == OF_SPARES);
+        let lacks_spares = kind.zip(rights).is_some_and(|(kind, rights)| !self.spares.has(kind, rights));
+        let wish = if lacks_spares { WANTS_PERMIT | WANTS_SPARES } else { WANTS_PERMIT };
         let mut frame = frame.to_vec();
         let umask = frame.get_mut(IN_HEADER + umask_at..)?.first_chunk_mut()?;
-        *umask = (u32::from_le_bytes(*umask) | WANTS_PERMIT).to_le_bytes();
+        *umask = (u32::from_le_bytes(*umask) | wish).to_le_bytes();
         Some(frame)
     }
 
@@ -169,7 +204,10 @@ impl Makers {
         if self.permits.len() >= MOST {
             self.permits.clear();
         }
-        self.permits.insert(folder, Permit { user, first, left, since: Instant::now() });
+        self.permits.insert(
+            folder,
+            Permit { user, first, left, since: Instant::now(), kind: r.u64().ok(), seen: None },
+        );
         Ok(())
     }
 
@@ -178,20 +216,55 @@ impl Makers {
         self.permits.remove(&folder);
     }
 
+    /// Takes home's answer to a thread's stat(2), if that is of a folder which the thread fills.
+    pub fn looked_at(&mut self, thread: u32, node: u64, body: &[u8], news: u64) {
+        if let Some(permit) = self.permits.get_mut(&node)
+            && self.threads.get(&thread).is_some_and(|maker| maker.count >= MANY)
+        {
+            permit.seen = Some(FilledFolder::new(thread, body, news));
+        }
+    }
+
+    /// Notes an early change of a name in a folder.
+    pub fn changes_name(&mut self, folder: u64) {
+        if let Some(Permit { seen: Some(seen), .. }) = self.permits.get_mut(&folder) {
+            seen.change();
+        }
+    }
+
     /// Notes that home could not do what a thread takes for done.
     pub fn failed(&mut self, thread: u32, error: i32) {
         self.permits.clear();
         self.threads.entry(thread).and_modify(|maker| (maker.failed, maker.count) = (Some(error), 0));
     }
 
-    /// Node and handle for a CREATE that need not wait.
-    fn take_numbers(&mut self, header: &InHeader) -> Option<(u64, u64)> {
+    /// Node, handle and spare for a CREATE that need not wait.
+    fn take_file(
+        &mut self,
+        header: &InHeader,
+        rights: u32,
+        renames: Renames,
+    ) -> Option<(u64, u64, Option<Spare>)> {
         let maker = self.threads.get_mut(&header.pid).filter(|maker| maker.may_go_ahead(header.nodeid))?;
         let permit = self.permits.get_mut(&header.nodeid).filter(|permit| permit.serves(header))?;
-        permit.left = permit.left.checked_sub(1)?;
-        maker.node = permit.first.0.checked_add(permit.left)?;
-        Some((maker.node, permit.first.1.checked_add(permit.left)?))
+        let left = permit.left.checked_sub(1)?;
+        let spare = if maker.needs_spares() { Some(self.spares.take(permit.kind?, rights)?) } else { None };
+        (permit.left, maker.node, maker.is_ahead) = (left, permit.first.0.checked_add(left)?, Some(renames));
+        Some((maker.node, permit.first.1.checked_add(left)?, spare))
     }
+}
+
+/// The rights of the file that a CREATE makes (`struct fuse_create_in`).
+fn rights_of(body: &[u8]) -> Option<u32> {
+    let mut r = Reader(body.get(4..)?);
+    Some(r.u32().ok()? & !r.u32().ok()? & 0o7777)
+}
+
+/// The node of an [`op::CREATE_AHEAD`], if its file is a spare.
+pub fn node_of_spare(body: &[u8]) -> Option<u64> {
+    let mut r = Reader(body.get(16..)?);
+    let (_name, node, _handle, _inode) = (r.name().ok()?, r.u64().ok()?, r.u64().ok()?, r.u64().ok()?);
+    Some(node)
 }
 
 impl HostView {
@@ -220,18 +293,68 @@ impl HostView {
         if let Some(error) = failed {
             return Some(self.write(&abi::bare_reply(header.unique, error)));
         }
-        let mut r = Reader(body.get(4..)?);
-        let (mode, umask, _, name) = (r.u32().ok()?, r.u32().ok()?, r.u32(), r.name().ok()?);
-        let is_plain = mode & 0o7000 == 0 && r.0.is_empty();
+        let (rights, mut r) = (rights_of(body)?, Reader(body.get(16..)?));
+        let name = r.name().ok()?;
+        let is_plain = rights & 0o7000 == 0 && r.0.is_empty();
         (is_plain && self.ahead.has_room() && self.listings.is_missing(header.nodeid, name)).then_some(())?;
-        let (node, handle) = self.makers().take_numbers(header)?;
-        let mut answer = made_up_entry(header, node, PROVISIONAL | node, mode & !umask);
+        let renames = self.listings.renames();
+        let (node, handle, spare) = self.makers().take_file(header, rights, renames)?;
+        let mut answer = made_up_entry(header, node, PROVISIONAL | node, rights);
+        let mut numbers = vec![node, handle];
+        if let Some(Spare { attributes, numbers: at_home, .. }) = &spare {
+            answer.truncate_body(ENTRY - ATTR);
+            answer.bytes(attributes);
+            numbers.push(HomeStat::split_off(at_home).ok()?.1.inode);
+            // Nobody else can change the file before home has made it.
+            let stat = Question::new(op::GETATTR, node, (header.uid, header.gid), &[]);
+            self.answers.keep(stat, node, 0, &[&[0; 16][..], attributes, at_home].concat());
+        }
         answer.u64(handle);
         answer.u64(fopen::NOFLUSH.into());
         self.owned.made(answer.body());
         self.ahead.allow(handle);
-        let longer = InHeader { len: header.len + 16, ..*header };
-        let frame = [&longer.to_bytes()[..], body, &node.to_le_bytes(), &handle.to_le_bytes()].concat();
+        let numbers: Vec<u8> = numbers.into_iter().flat_map(u64::to_le_bytes).collect();
+        let longer = InHeader { len: header.len + numbers.len() as u32, ..*header };
+        let frame = [&longer.to_bytes()[..], body, &numbers].concat();
         Some(self.send_ahead(header, &frame, (handle, self.ahead.change(header.nodeid)), answer.body()))
+    }
+
+    /// Takes home's answer to an early CREATE: a `struct fuse_entry_out`, or nothing after an error.
+    pub(super) fn was_made(&self, request: &Request, entry: &[u8], is_fresh: bool) {
+        self.owned.was_made(entry);
+        if let Some(node) = request.spare {
+            if is_fresh {
+                self.fresh.note_found(entry);
+            }
+            self.answers.changed(&node.to_le_bytes());
+        }
+    }
+
+    /// Answers what a thread asks between two files that it makes ahead: the name of the last one, and the attributes of its folder.
+    pub(super) fn known_to_maker(&self, header: &InHeader, body: &[u8]) -> Option<Vec<u8>> {
+        (matches!(header.opcode, op::LOOKUP | op::GETATTR) && self.may_know(header)).then_some(())?;
+        let makers = self.makers();
+        let maker = makers.threads.get(&header.pid).filter(|maker| maker.count >= MANY)?;
+        let permit = makers.permits.get(&header.nodeid).filter(|permit| permit.serves(header))?;
+        if header.opcode == op::GETATTR {
+            return permit
+                .seen
+                .as_ref()
+                .filter(|_| home_stat::is_asked(header.opcode, body))?
+                .answer(header, self.fresh.news());
+        }
+        let (node, renames) = (
+            maker.node,
+            maker.is_ahead.filter(|_| (maker.folder, &maker.name[..]) == (header.nodeid, body))?,
+        );
+        drop(makers);
+        (self.listings.renames() == renames && self.listings.has(header.nodeid, Reader(body).name().ok()?))
+            .then_some(())?;
+        let attributes = self.owned.find(node, || self.answers.count_found(node))?;
+        // The zeros are time-outs.
+        let mut reply =
+            [&[0; OUT_HEADER][..], &node.to_le_bytes(), &[0; ENTRY - ATTR - 8], &attributes].concat();
+        abi::put_header(&mut reply, header.unique, 0);
+        Some(reply)
     }
 }

@@ -20,6 +20,7 @@ mod disk_cache;
 mod early_changes;
 mod early_opens;
 mod ends;
+mod filled_folders;
 mod foresight;
 mod forked_buffers;
 mod free_reads;
@@ -58,6 +59,7 @@ mod requests;
 mod retreat;
 mod seat;
 mod semaphores;
+mod spares;
 mod stale_pages;
 mod stat;
 mod terminals;
@@ -257,6 +259,8 @@ struct Request {
     is_old: bool,
     /// The bytes of a change that was answered before it is made.
     ahead: Option<u32>,
+    /// The spare that an early CREATE uses, by its new node.
+    spare: Option<u64>,
     /// The file that the request may change, and when the request was made.
     changes: Option<u64>,
     moment: Moment,

@@ -45,8 +45,12 @@ pub struct Change {
 impl Change {
     /// Reads a `struct fuse_setattr_in`.
     pub fn of(body: &[u8]) -> Option<Change> {
+        Change::within(body, HARMLESS)
+    }
+
+    fn within(body: &[u8], allowed: u32) -> Option<Change> {
         let word = |at: usize| Reader(body.get(at..)?).u32().ok();
-        let valid = word(0).filter(|valid| valid & !HARMLESS == 0)?;
+        let valid = word(0).filter(|valid| valid & !allowed == 0)?;
         let part = |bit: u32, at: usize| word(at).map(|value| (valid & bit != 0).then_some(value));
         Some(Change {
             valid,
@@ -87,6 +91,15 @@ struct File {
 impl File {
     fn is_new(&self) -> bool {
         self.closed.is_none_or(|at| at.elapsed() < LASTS)
+    }
+
+    /// Whether a SETATTR cuts the file to nothing through its own descriptor, while it has nothing. split(1) does that.
+    fn is_emptied_by(&self, body: &[u8]) -> bool {
+        // `struct fuse_setattr_in`: the parts that count, the handle, and the length.
+        let word = |at: usize| Reader(body.get(at..)?).u64().ok();
+        word(0).is_some_and(|valid| valid as u32 & fattr::FH != 0)
+            && (word(8), word(16)) == (self.handle, Some(0))
+            && self.attributes[SIZE_AT..][..8] == [0; 8]
     }
 
     fn word(&self, at: usize) -> u32 {
@@ -180,6 +193,11 @@ impl Owned {
         self.lock().files.get(&node).map(|file| file.attributes)
     }
 
+    /// Like [`Owned::attributes`]. `found` is called before anybody can [forget](Self::forget) the file.
+    pub fn find(&self, node: u64, found: impl FnOnce()) -> Option<[u8; ATTR]> {
+        self.lock().files.get(&node).inspect(|_| found()).map(|file| file.attributes)
+    }
+
     /// Whether a guest has just made the file.
     pub fn has(&self, node: u64) -> bool {
         self.lock().files.contains_key(&node)
@@ -195,10 +213,10 @@ impl Owned {
 
     /// The answer (`struct fuse_attr_out`) to a SETATTR (`struct fuse_setattr_in`) that is sure to succeed.
     pub fn set(&self, header: &InHeader, body: &[u8]) -> Option<Vec<u8>> {
-        let change = Change::of(body)?;
         let mut state = self.lock();
         let State { files, given, .. } = &mut *state;
         let file = files.get_mut(&header.nodeid)?;
+        let change = Change::within(body, HARMLESS | if file.is_emptied_by(body) { fattr::SIZE } else { 0 })?;
         let [mode, uid, gid] = mode_and_owner(&file.attributes);
         // Names in a folder are used without a word to home, which has to take them back first.
         let shuts = file.handle.is_none() && change.mode.is_some_and(|new| mode & 0o777 & !new != 0);

@@ -52,8 +52,14 @@ impl HostView {
         if (header.unique, header.error) == (0, abi::NOTIFY_GLIMPSE) {
             return Ok(self.glimpses.take(Reader(body), self.fresh.heard())?);
         }
+        if (header.unique, header.error) == (0, abi::NOTIFY_SPARES) {
+            return Ok(self.makers().spares.supply(body)?);
+        }
         if header.unique == 0 {
-            self.fresh.hear();
+            match header.error {
+                abi::NOTIFY_CHANGED => self.fresh.hear_alone(),
+                _ => self.fresh.hear(),
+            }
             return match header.error {
                 // Few notifications go to the kernel. Others would let home write this host's memory of files.
                 abi::NOTIFY_INVAL_INODE if body.len() == 24 => {
@@ -205,7 +211,10 @@ impl HostView {
         let is_no_news = request.opcode == op::POLL && self.readiness.repeats(header.unique, body);
         // Guests do not hear of the end of a close.
         if is_new && request.opcode != op::RELEASE && !is_no_news {
-            self.fresh.hear();
+            match request.ahead.is_some() && header.error == 0 {
+                true => self.fresh.hear_alone(),
+                false => self.fresh.hear(),
+            }
             self.glimpses.answered(header.unique, Some(&request), &self.answers);
         }
         if is_new && matches!(request.opcode, op::READ | op::POLL) {
@@ -254,9 +263,10 @@ impl HostView {
                 return Ok(());
             }
             (op::CREATE | op::RENAME, Some(size)) => {
-                if header.error == 0 {
-                    self.owned.was_made(body);
-                } else {
+                if request.opcode == op::CREATE {
+                    self.was_made(&request, body, is_fresh);
+                }
+                if header.error != 0 {
                     tracing::warn!(
                         header.error,
                         "a new file has not got its name at home, and the guest has gone on"
@@ -320,7 +330,12 @@ impl HostView {
             return self.write(&abi::bare_reply(header.unique, error));
         }
         match request.opcode {
-            op::GETATTR if is_fresh && header.error == 0 => self.fresh.note_again(request.node, body),
+            op::GETATTR if is_fresh && header.error == 0 => {
+                self.fresh.note_again(request.node, body);
+                if request.stat.is_some() {
+                    self.makers().looked_at(request.tid as u32, request.node, body, self.fresh.news());
+                }
+            }
             op::LOOKUP | op::LINK | op::MKDIR if is_fresh && header.error == 0 => self.fresh.note_found(body),
             _ => {}
         }

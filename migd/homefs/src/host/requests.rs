@@ -346,7 +346,8 @@ impl HostView {
                 .or_else(|| self.known(asked.as_ref()?, header, body))
                 .or_else(|| self.listed(header, asked.as_ref()?.name()?)),
         };
-        let known = known.or_else(|| self.glimpsed(header, body));
+        let known =
+            known.or_else(|| self.glimpsed(header, body)).or_else(|| self.known_to_maker(header, body));
         if let (Some(answer), None, false) = (&known, &stat, self.refusing.load(Ordering::SeqCst)) {
             if header.opcode == op::GETATTR && !may_change {
                 self.consider_free_reads(header);
@@ -418,6 +419,7 @@ impl HostView {
             sent: None,
             is_old: false,
             ahead: None,
+            spare: None,
             changes: header.changed_file(body),
             renames: self.listings.renames(),
             moment: self.delegated.asks(header.changed_file(body)),
