@@ -7,7 +7,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use crate::support::{Join, LOOKED_UP, Mounted, SENT, mounted, native, text};
+use crate::support::{Join, LOOKED_UP, Mounted, SENT, mounted, native, remembers_names, text};
 use homefs::abi::op;
 use nix::unistd::{AccessFlags, access};
 
@@ -289,6 +289,27 @@ fn results(m: &Mounted) {
     }
 }
 
+/// A compiler looks for each header in folder after folder. Then home makes one of these.
+fn searches(m: &Mounted) {
+    const HEADERS: u64 = 40;
+    let folders: Vec<PathBuf> = (0..5).map(|n| m.scratch.join(format!("include{n}"))).collect();
+    folders.iter().for_each(|folder| fs::create_dir(folder).expect("made"));
+    let find = |n: u64| folders.iter().position(|folder| m.path(folder.join(format!("{n}.h"))).exists());
+    let requests = || {
+        let before = m.host.requests();
+        assert_eq!((0..HEADERS).find_map(find), None);
+        m.host.requests() - before
+    };
+    assert!((0..100).any(|_| requests() < HEADERS) || !remembers_names(), "each miss is a request");
+    for (n, folder) in folders.iter().enumerate().rev() {
+        fs::write(folder.join("7.h"), b"").expect("written");
+        m.arrive();
+        assert_eq!(find(7), Some(n));
+    }
+    fs::write(m.path(folders[0].join("8.h")), b"").expect("written");
+    assert_eq!(find(8), Some(0));
+}
+
 #[test]
 fn changes_at_home_are_seen_behind_its_next_word() {
     in_own_process!();
@@ -298,5 +319,6 @@ fn changes_at_home_are_seen_behind_its_next_word() {
     mounted(Join::Tcp, a_file_changes_and_its_neighbours_stay_known);
     mounted(Join::Tcp, a_busy_folder_and_a_pipe);
     mounted(Join::Tcp, results);
+    mounted(Join::Tcp, searches);
     mounted(Join::Tcp, hammer);
 }

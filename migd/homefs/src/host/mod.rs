@@ -57,6 +57,7 @@ mod removals;
 mod replies;
 mod requests;
 mod retreat;
+mod searches;
 mod seat;
 mod semaphores;
 mod spares;

@@ -8,7 +8,7 @@
 //! If only the attributes of a regular file have changed, this holds for that file's names alone.
 //!
 //! A path to a name that was missing makes no request that could be refused. So the kernel remembers missing names only
-//! among installed software, where most are looked for, and where no job waits for another one's files.
+//! where most are looked for, and where no job waits for another one's files: among installed software, and in [searches](super::searches).
 
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
@@ -21,6 +21,7 @@ use linux::proc::call_of_asker;
 
 use super::HostView;
 use super::board::{Boards, Closure};
+use super::searches::Searches;
 use crate::abi::{
     ATTR, ENTRY, ITS_NAMES, InHeader, MODE_AT, NAME_SECONDS, NOTIFY_INVAL_ENTRY, ROOT_ID, Reader, Reply, op,
 };
@@ -73,6 +74,7 @@ struct State {
     missing: HashSet<u64>,
     /// Folders of installed software.
     software: HashSet<u64>,
+    searches: Searches,
     passes: VecDeque<Pass>,
     /// The pass that is under way.
     passing: Option<Pass>,
@@ -236,7 +238,9 @@ impl Remembered {
             view.moved_folders.found(folder, name, node);
         }
         let may_miss = state.software.contains(&folder) || (folder, name) == (ROOT_ID, SELINUX);
-        if !is_to_be(entry) || node == 0 && !may_miss {
+        // The names that are there keep half of the room.
+        let mut is_searched = || state.searches.miss(thread, folder, name) && state.count < MOST / 2;
+        if !is_to_be(entry) || node == 0 && !may_miss && !is_searched() {
             return take_back(entry);
         }
         if !self.is_able.load(Ordering::Acquire) || state.count >= MOST || !self.start(view) {
@@ -287,6 +291,7 @@ impl Remembered {
                 continue;
             } else {
                 has_missing |= state.missing.remove(&folder);
+                state.searches.forget(folder);
                 state.names.remove_entry(&folder).into_iter().collect()
             };
             for (folder, names) in all {
