@@ -47,6 +47,7 @@ pub mod rights;
 pub mod rlimit;
 pub mod rw_flags;
 pub mod sched;
+mod sealed_memory;
 pub mod seccomp;
 pub mod semaphore;
 pub mod shared_memory;

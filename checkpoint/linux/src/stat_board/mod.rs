@@ -16,14 +16,13 @@
 
 pub mod code;
 
+use crate::sealed_memory::SealedMemory;
 use crate::statx::Statx;
-use nix::fcntl::{FcntlArg, SealFlag, fcntl};
-use nix::sys::memfd::{MFdFlags, memfd_create};
+use nix::fcntl::SealFlag;
 use std::ffi::CStr;
-use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Name of the board's memory (memfd_create(2)).
@@ -120,45 +119,30 @@ fn pair(low: u32, high: u32) -> u64 {
 /// The server's side of a board. Others can map it for reading only.
 #[derive(Debug)]
 pub struct Board {
-    file: File,
-    at: usize,
+    memory: SealedMemory,
     last_turn: AtomicU64,
 }
 
 impl Board {
     /// Makes an empty board, which is not to be used yet, for the mount with this device number.
     pub fn new(mount: u64) -> io::Result<Board> {
-        let file = File::from(memfd_create(NAME, MFdFlags::MFD_CLOEXEC | MFdFlags::MFD_ALLOW_SEALING)?);
-        file.set_len(LEN as u64)?;
-        let rights = libc::PROT_READ | libc::PROT_WRITE;
-        // SAFETY: a new mapping where the kernel finds room: no memory of ours is touched.
-        let at =
-            unsafe { libc::mmap(std::ptr::null_mut(), LEN, rights, libc::MAP_SHARED, file.as_raw_fd(), 0) };
-        if at == libc::MAP_FAILED {
-            return Err(io::Error::last_os_error());
-        }
+        let memory = SealedMemory::new(NAME, LEN, SealFlag::F_SEAL_FUTURE_WRITE)?;
         // A call may begin with one board and end with another, on another node: their turns must differ.
         let first_turn = RandomState::new().hash_one(mount) >> 1;
-        let board = Board { file, at: at as usize, last_turn: AtomicU64::new(first_turn) };
-        let seals = SealFlag::F_SEAL_SHRINK | SealFlag::F_SEAL_GROW | SealFlag::F_SEAL_FUTURE_WRITE;
-        fcntl(&board.file, FcntlArg::F_ADD_SEALS(seals))?;
-        board.words()[MOUNT / 8].store(pair(libc::major(mount), libc::minor(mount)), Ordering::Release);
+        let board = Board { memory, last_turn: AtomicU64::new(first_turn) };
+        board.memory.words()[MOUNT / 8]
+            .store(pair(libc::major(mount), libc::minor(mount)), Ordering::Release);
         Ok(board)
-    }
-
-    fn words(&self) -> &[AtomicU64] {
-        // SAFETY: the mapping is aligned, lives as long as `self`, and cannot shrink. Nobody else writes to it.
-        unsafe { std::slice::from_raw_parts(self.at as *const AtomicU64, LEN / 8) }
     }
 
     fn bucket(&self, notice: &Notice) -> &[AtomicU64] {
         let number = (notice.digest >> (64 - BUCKET_BITS)) as usize;
-        &self.words()[DIGESTS / 8 + number * BUCKET..][..BUCKET]
+        &self.memory.words()[DIGESTS / 8 + number * BUCKET..][..BUCKET]
     }
 
     /// Says whether the board is to be used. A call that has begun before it was closed does not use it.
     pub fn set_open(&self, is_open: bool) {
-        let turn = &self.words()[TURN / 8];
+        let turn = &self.memory.words()[TURN / 8];
         if is_open != (turn.load(Ordering::SeqCst) != 0) {
             let next = if is_open { self.last_turn.fetch_add(1, Ordering::SeqCst) + 1 } else { 0 };
             turn.store(next, Ordering::SeqCst);
@@ -170,7 +154,7 @@ impl Board {
         let (bucket, (major, minor)) = (self.bucket(notice), notice.device);
         let place_of = |digest| bucket.iter().find(|place| place.load(Ordering::Relaxed) == digest);
         let Some(place) = place_of(notice.digest).or_else(|| place_of(0)) else { return };
-        let device = &self.words()[DEVICES / 8 + 2 * usize::from(notice.index)..];
+        let device = &self.memory.words()[DEVICES / 8 + 2 * usize::from(notice.index)..];
         device[0].store(pair(major, minor), Ordering::Relaxed);
         device[1].store(libc::makedev(major, minor), Ordering::Relaxed);
         place.store(notice.digest, Ordering::Release);
@@ -187,15 +171,13 @@ impl Board {
 
 impl AsFd for Board {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.file.as_fd()
+        self.memory.as_fd()
     }
 }
 
 impl Drop for Board {
     fn drop(&mut self) {
         self.set_open(false);
-        // SAFETY: mapped by `new`, and no reference into it outlives `self`.
-        unsafe { libc::munmap(self.at as *mut libc::c_void, LEN) };
     }
 }
 

@@ -3,6 +3,8 @@
 use super::code::{self, PAGE, Site};
 use super::*;
 use std::ffi::CString;
+use std::fs::File;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 
 const ELSEWHERE: (u32, u32) = (259, 70_000);
@@ -171,7 +173,7 @@ fn errors_are_the_kernels() {
 fn others_cannot_write_to_a_board() {
     let board = Board::new(0).expect("a board");
     let again =
-        File::options().read(true).write(true).open(format!("/proc/self/fd/{}", board.file.as_raw_fd()));
+        File::options().read(true).write(true).open(format!("/proc/self/fd/{}", board.as_fd().as_raw_fd()));
     let mut again = again.expect("opened");
     assert!(io::Write::write(&mut again, b"x").is_err() && again.set_len(0).is_err());
 }

@@ -17,14 +17,13 @@
 
 pub mod code;
 
+use crate::sealed_memory::SealedMemory;
 use crate::statx::Statx;
-use nix::fcntl::{FcntlArg, SealFlag, fcntl};
-use nix::sys::memfd::{MFdFlags, memfd_create};
+use nix::fcntl::SealFlag;
 use std::ffi::CStr;
-use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 /// Name of a tray's memory (memfd_create(2)).
@@ -55,8 +54,7 @@ const COUNT_BITS: u32 = 40;
 /// The server's side of a tray. One thread at a time may change its file, and one its log.
 #[derive(Debug)]
 pub struct Tray {
-    file: File,
-    at: usize,
+    memory: SealedMemory,
     last_turn: AtomicU64,
     /// The log's bytes that were taken.
     taken: AtomicU64,
@@ -65,38 +63,16 @@ pub struct Tray {
 impl Tray {
     /// Makes an empty tray for the mount with this id (`/proc/PID/mountinfo`).
     pub fn new(mount: u32) -> io::Result<Tray> {
-        let file = File::from(memfd_create(NAME, MFdFlags::MFD_CLOEXEC | MFdFlags::MFD_ALLOW_SEALING)?);
-        file.set_len(LEN as u64)?;
-        fcntl(&file, FcntlArg::F_ADD_SEALS(SealFlag::F_SEAL_SHRINK | SealFlag::F_SEAL_GROW))?;
-        let rights = libc::PROT_READ | libc::PROT_WRITE;
-        // SAFETY: a new mapping where the kernel finds room: no memory of ours is touched.
-        let at =
-            unsafe { libc::mmap(std::ptr::null_mut(), LEN, rights, libc::MAP_SHARED, file.as_raw_fd(), 0) };
-        if at == libc::MAP_FAILED {
-            return Err(io::Error::last_os_error());
-        }
+        let memory = SealedMemory::new(NAME, LEN, SealFlag::empty())?;
         // A call may begin with one tray and end with another, on another node: their turns must differ.
         let last_turn = AtomicU64::new(RandomState::new().hash_one(mount) >> 1);
-        let tray = Tray { file, at: at as usize, last_turn, taken: AtomicU64::new(0) };
+        let tray = Tray { memory, last_turn, taken: AtomicU64::new(0) };
         tray.word(MOUNT).store(mount.into(), SeqCst);
         Ok(tray)
     }
 
     fn word(&self, place: usize) -> &AtomicU64 {
-        assert!(place < CONTENTS && place.is_multiple_of(8));
-        // SAFETY: the word is aligned, and lies in a mapping that lives as long as `self` and cannot shrink.
-        unsafe { AtomicU64::from_ptr((self.at + place) as *mut u64) }
-    }
-
-    /// Copies bytes from or to the tray. The process may change them meanwhile, so the compiler must not see them.
-    ///
-    /// # Safety
-    /// Both ranges must be mapped, and no reference may lead to the target.
-    unsafe fn copy(from: usize, to: usize, length: usize) {
-        // SAFETY: see above. The instruction changes only the target and these registers.
-        unsafe {
-            std::arch::asm!("rep movsb", inout("rsi") from => _, inout("rdi") to => _, inout("rcx") length => _, options(nostack));
-        }
+        &self.memory.words()[place / 8]
     }
 
     /// A turn whose lowest bit is set, so that it is not 0 in any number of bits.
@@ -110,8 +86,7 @@ impl Tray {
         self.hide();
         self.word(FILE + NODE).store(node, SeqCst);
         self.word(FILE + LENGTH).store(contents.len() as u64, SeqCst);
-        // SAFETY: the contents fit, and nothing refers to that part of the mapping.
-        unsafe { Tray::copy(contents.as_ptr() as usize, self.at + CONTENTS, contents.len()) };
+        self.memory.write(CONTENTS, contents);
         self.word(FILE).store(self.next_turn(), SeqCst);
     }
 
@@ -151,12 +126,9 @@ impl Tray {
             return Vec::new();
         };
         let (mut bytes, start) = (vec![0; length], from as usize % RING_LEN);
-        let (target, first) = (bytes.as_mut_ptr() as usize, length.min(RING_LEN - start));
-        // SAFETY: both parts lie in the ring, and together they are as long as the vector.
-        unsafe {
-            Tray::copy(self.at + RING + start, target, first);
-            Tray::copy(self.at + RING, target + first, length - first);
-        }
+        let (first, rest) = bytes.split_at_mut(length.min(RING_LEN - start));
+        self.memory.read(RING + start, first);
+        self.memory.read(RING, rest);
         self.taken.store(to, SeqCst);
         self.word(LOG + TAKEN).store(to, SeqCst);
         bytes
@@ -165,7 +137,7 @@ impl Tray {
 
 impl AsFd for Tray {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.file.as_fd()
+        self.memory.as_fd()
     }
 }
 
@@ -173,8 +145,6 @@ impl Drop for Tray {
     fn drop(&mut self) {
         self.hide();
         self.word(LOG).store(0, SeqCst);
-        // SAFETY: mapped by `new`, and no reference into it outlives `self`.
-        unsafe { libc::munmap(self.at as *mut libc::c_void, LEN) };
     }
 }
 

@@ -2,7 +2,9 @@
 
 use super::code::{self, PAGE, SITE_LEN, Site};
 use super::*;
+use std::fs::File;
 use std::io::{Seek, SeekFrom};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::sync::atomic::AtomicBool;
 
@@ -42,7 +44,7 @@ impl Bench {
             (&mut *at.cast::<[[u8; PAGE]; 3]>(), at as u64)
         };
         *page = code::new_page();
-        data[..8].copy_from_slice(&tray.at.to_le_bytes());
+        data[..8].copy_from_slice(&(tray.memory.words().as_ptr() as usize).to_le_bytes());
         let calls = [(0, READ, 13), (32, WRITE, 7), (64, IOCTL, 7), (96, LATER_READ, 9)].map(
             |(start, function, end)| {
                 sites[start..][..function.len()].copy_from_slice(function);
@@ -248,5 +250,5 @@ fn a_process_that_scribbles_gets_no_other_bytes_sent() {
         tray.word(LOG).store(count, SeqCst);
         assert!(tray.take_appends().is_empty());
     }
-    assert!(tray.file.set_len(0).is_err());
+    assert!(nix::unistd::ftruncate(&tray, 0).is_err());
 }
