@@ -92,6 +92,11 @@ fn renew_size(file: BorrowedFd<'_>, mut size: u64) -> io::Result<()> {
     Err(io::Error::other("the file changes all the time"))
 }
 
+/// Whether an error says that the file, the house or home is gone.
+fn is_gone(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::ESTALE | libc::ENOENT | libc::ENOTCONN | libc::ECONNABORTED))
+}
+
 impl HostView {
     /// Drops the pages of a file, and corrects its length if that is not `size`. This waits for answers of home's.
     /// Returns whether it was done. The log tells of the first failure.
@@ -103,11 +108,7 @@ impl HostView {
             size.map_or(Ok(()), |size| renew_size(file.as_fd(), size))
         };
         let Err(error) = AsksHome::ask(renew).and_then(|renewed| renewed) else { return true };
-        // The file, the house or home is gone.
-        if !matches!(
-            error.raw_os_error(),
-            Some(libc::ESTALE | libc::ENOENT | libc::ENOTCONN | libc::ECONNABORTED)
-        ) {
+        if !is_gone(&error) {
             WARNED.call_once(|| {
                 tracing::warn!(%error, "a guest may see the old length or old bytes of a file: see `mosctl doctor`")
             });
@@ -118,6 +119,7 @@ impl HostView {
     /// Has the kernel learn that a file has grown to this length, unless it was cut since. It discards each answer until a write
     /// that was refused has ended, whose thread may have to wait for a CPU.
     pub(super) fn lengthen(&self, node: u64, length: u64) {
+        static WARNED: Once = Once::new();
         let Some(root) = self.names.root() else { return };
         let lengthen = || {
             let file = self.stale_pages.open(root, node, fopen::KEEP_CACHE)?;
@@ -131,8 +133,12 @@ impl HostView {
             }
             Err(io::ErrorKind::TimedOut.into())
         };
-        if let Err(error) = AsksHome::ask(lengthen).and_then(|done| done) {
-            tracing::debug!(%error, "the position of a guest that appends may lack some bytes");
+        if let Err(error) = AsksHome::ask(lengthen).and_then(|done| done)
+            && !is_gone(&error)
+        {
+            WARNED.call_once(|| {
+                tracing::warn!(%error, "a guest that appends to a file may be told too low a position: see `mosctl doctor`")
+            });
         }
     }
 
