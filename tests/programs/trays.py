@@ -27,8 +27,8 @@ def on_tray(path):
         os.close(fd)
         assert not is_late()
 
-def append(path):
-    return os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
+def append(path, flag=os.O_APPEND):
+    return os.open(path, os.O_WRONLY | flag | os.O_CREAT, 0o644)
 
 def rush(fd):
     """Appends lines until some make no request. Returns the number of bytes."""
@@ -40,9 +40,9 @@ def rush(fd):
             return written
     raise TimeoutError("each append makes a request")
 
-def failure(name, act):
+def failure(name, act, flag):
     """What is wrong if `act` gets the descriptor of a new file after a rush, and its length."""
-    length = rush(fd := append(name))
+    length = rush(fd := append(name, flag))
     seen = outcome(act, fd, length)
     return None if seen is True else f"{name}: {seen} after {length} bytes, now at {outcome(position, fd)} of {os.stat(name).st_size}"
 
@@ -97,5 +97,16 @@ AFTER_A_RUSH = {
     "threads": threads,
 }
 
-def failures():
-    return [wrong for case in AFTER_A_RUSH.items() if (wrong := failure(*case))]
+# Likewise, without O_APPEND.
+AT_A_POSITION = {
+    "cut": lambda fd, length: os.ftruncate(fd, 2) or os.write(fd, b"t") and open("cut").read() == "li" + (length - 2) * "\0" + "t",
+    "back": lambda fd, length: os.lseek(fd, -5, os.SEEK_CUR) and os.write(fd, b"L") and open("back").read()[-10:] == "line\nLine\n",
+    "hole": lambda fd, length: os.lseek(fd, 2, os.SEEK_CUR) and os.write(fd, b"h") and open("hole").read()[length - 1:] == "\n\0\0h",
+    "pwrite": lambda fd, length: os.pwrite(fd, b"L", length - 5) and os.write(fd, b"p") and open("pwrite").read()[-6:] == "Line\np",
+    "other": lambda fd, length: os.write(other := append("other"), b"12") and position(other) == length + 2
+        and os.write(fd, b"o") and open("other").read()[length:] == "o2",
+}
+
+def failures(flag):
+    cases = AFTER_A_RUSH if flag else AFTER_A_RUSH | AT_A_POSITION
+    return [wrong for case in cases.items() if (wrong := failure(*case, flag))]

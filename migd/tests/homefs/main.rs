@@ -29,6 +29,7 @@ mod new_files;
 mod places;
 mod programs;
 mod scripts;
+mod spares;
 mod streams;
 mod support;
 mod trees;

@@ -14,7 +14,7 @@ use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use nix::sys::statfs::{EXT4_SUPER_MAGIC, statfs};
 
 /// Number of requests that hosts have sent since the last call, by opcode.
-fn sent() -> impl Fn(u32) -> u64 {
+pub fn sent() -> impl Fn(u32) -> u64 {
     let sent = std::mem::take(&mut *SENT.lock().expect("no panic holds it"));
     move |opcode| sent.get(&opcode).copied().unwrap_or(0)
 }
@@ -70,7 +70,7 @@ fn an_archive_is_unpacked_over_its_files(m: &Mounted) {
 }
 
 /// A way to make a file, and to write "guest" into it.
-type Making = fn(&Path) -> io::Result<()>;
+pub type Making = fn(&Path) -> io::Result<()>;
 
 const PLAIN: Making = |path| fs::write(path, "guest");
 const EXCLUSIVE: Making = |path| exclusive(path).map(drop);
@@ -82,7 +82,7 @@ fn exclusive(path: &Path) -> io::Result<File> {
 }
 
 /// Makes files until one is made ahead. `false`: none of so many is.
-fn gets_ahead(m: &Mounted, folder: &Path, making: Making, most: usize) -> bool {
+pub fn gets_ahead(m: &Mounted, folder: &Path, making: Making, most: usize) -> bool {
     m.arrive();
     drop(sent());
     (0..most).any(|n| {
@@ -91,13 +91,13 @@ fn gets_ahead(m: &Mounted, folder: &Path, making: Making, most: usize) -> bool {
     })
 }
 
-fn new_folder(m: &Mounted, name: &str) -> PathBuf {
+pub fn new_folder(m: &Mounted, name: &str) -> PathBuf {
     fs::create_dir(m.path(m.scratch.join(name))).expect("made");
     m.scratch.join(name)
 }
 
 /// A new folder in which this thread's next file is made ahead.
-fn folder_with_permit(m: &Mounted, name: &str, making: Making) -> PathBuf {
+pub fn folder_with_permit(m: &Mounted, name: &str, making: Making) -> PathBuf {
     let folder = new_folder(m, name);
     assert!(gets_ahead(m, &folder, making, 5000), "{name}");
     folder

@@ -85,6 +85,7 @@ mod settings;
 mod shared_memory;
 mod shelves;
 mod soak;
+mod spares;
 mod spreading;
 mod staying;
 mod steps;

@@ -68,9 +68,14 @@ fn a_file_on_a_tray_shows_each_change_at_once() {
 fn appends_without_a_request_are_there_for_the_next_call() {
     require_trays!();
     let (lab, mut home, mut away) = with_trays("");
-    lab.sh("node1", "mkdir /srv/home /srv/away").ok();
-    assert_eq!(home.ask("os.chdir('home') or failures()"), "[]");
-    assert_eq!(away.ask("os.chdir('away') or failures(), has_tray()"), "([], True)");
+    for flag in ["os.O_APPEND", "0"] {
+        lab.sh("node1", &format!("mkdir /srv/home{flag} /srv/away{flag}")).ok();
+        assert_eq!(home.ask(&format!("os.chdir('/srv/home{flag}') or failures({flag})")), "[]");
+        assert_eq!(
+            away.ask(&format!("os.chdir('/srv/away{flag}') or failures({flag}), has_tray()")),
+            "([], True)"
+        );
+    }
 }
 
 #[test]
@@ -148,9 +153,19 @@ fn await_tray(lab: &Lab, node: &str, program: &str) {
 #[test]
 fn loggers_on_several_nodes_lose_no_line_while_they_move() {
     require_trays!();
+    log_from_three_nodes(">>log");
+}
+
+#[test]
+fn loggers_that_share_a_position_lose_no_line_while_they_move() {
+    require_trays!();
+    log_from_three_nodes(">log");
+}
+
+fn log_from_three_nodes(output: &str) {
     let lab = lab_with_logger();
-    let script = "cd /srv && { mosrun -J one perl logger.pl one & mosrun -J two perl logger.pl two & perl logger.pl home; wait; } >>log";
-    let running = lab.start("node1", script);
+    let script = "cd /srv && { mosrun -J one perl logger.pl one & mosrun -J two perl logger.pl two & perl logger.pl home; wait; }";
+    let running = lab.start("node1", &format!("{script} {output}"));
     ["one", "two"].into_iter().for_each(|job| _ = lab.await_job("node1", job));
     lab.migrate("two", "node3");
     await_tray(&lab, "node3", "perl");

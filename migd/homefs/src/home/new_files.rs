@@ -96,7 +96,8 @@ pub(super) fn create_ahead(call: &mut Call<'_>, mut r: Reader<'_>) -> Answer<()>
     let (node, handle) = (r.u64()?, r.u64()?);
     // The folder may have got a default access control list, or another group, since its permit.
     let wanted = r.u64().ok().and_then(|inode| Some((inode, spares::kind_in(call, &parent)?)));
-    let spare = wanted.and_then(|(inode, kind)| spares::take(call, inode, kind));
+    let rights = creation.mode.bits() & !(creation.umask & 0o777);
+    let spare = wanted.and_then(|(inode, kind)| spares::take(call, inode, kind, rights));
     if let Some((_, kind)) = wanted.filter(|_| spare.is_some()) {
         spares::make(call, (&parent, kind), creation.mode, 1);
     }

@@ -31,8 +31,8 @@ const HARMLESS: u32 = 0x1000 | 0x2_0000 | 0x8_0000 | 0x1000_0000;
 
 struct Spare {
     file: OwnedFd,
-    inode: u64,
-    kind: u64,
+    /// The inode number, the kind of the folder, and the rights. A later spare may get the number of one that was freed.
+    key: (u64, u64, u32),
     made: Instant,
 }
 
@@ -77,8 +77,8 @@ pub(super) fn make(call: &Call<'_>, (folder, kind): (&Node, u64), mode: Mode, co
         let found = call.shared.devices.find(file.as_fd())?;
         put_attr(&mut notice, &found, Shown::Plain);
         found.home_stat().put(&mut notice);
-        let spare = Spare { file, inode: found.st.stx_ino, kind, made: Instant::now() };
-        call.connection.spares.lock().push_back(spare);
+        let key = (found.st.stx_ino, kind, u32::from(found.st.stx_mode) & 0o7777);
+        call.connection.spares.lock().push_back(Spare { file, key, made: Instant::now() });
         Answer::Ok(())
     };
     // Without spares, the guest waits for each file.
@@ -86,10 +86,10 @@ pub(super) fn make(call: &Call<'_>, (folder, kind): (&Node, u64), mode: Mode, co
     call.connection.send_by(|wire| wire.send_soon(notice.finish_notification(NOTIFY_SPARES)));
 }
 
-/// Takes the spare with this inode number, if it suits a folder of this kind.
-pub(super) fn take(call: &Call<'_>, inode: u64, kind: u64) -> Option<OwnedFd> {
+/// Takes the spare with this inode number, if it has these rights and suits a folder of this kind.
+pub(super) fn take(call: &Call<'_>, inode: u64, kind: u64, rights: u32) -> Option<OwnedFd> {
     let mut all = call.connection.spares.lock();
-    let at = all.iter().position(|spare| (spare.inode, spare.kind) == (inode, kind))?;
+    let at = all.iter().position(|spare| spare.key == (inode, kind, rights))?;
     all.remove(at).map(|spare| spare.file)
 }
 

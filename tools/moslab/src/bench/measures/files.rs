@@ -32,7 +32,7 @@ impl Case {
 /// Hosts keep no copy of a file that only its owner may read, so each first read of `large` crosses the link.
 const PREPARE: &str = "head -c MIBM /dev/urandom >large && chmod 600 large && tar cf tree.tar --exclude .git tree && head -n 100 program.c >small.c \
     && mkdir flat && seq $((COUNT * 20)) | split -a 3 -l 100 - flat/ && sync -f .";
-const CASES: [Case; 24] = [
+const CASES: [Case; 27] = [
     Case::again("computing", "perl -e '$x = ($x * 31 + $_) % 65521 for 1..COUNT * 1000'", 1.01),
     Case::first("read a large file", "cat large", None),
     Case::again("read it again", "cat large", 1.05),
@@ -71,9 +71,16 @@ const CASES: [Case; 24] = [
         "perl -e 'open F, q(>>out); syswrite F, qq($_\\n) for 1..COUNT * 10'",
         1.5,
     ),
+    Case::again("a log without O_APPEND", "perl -e 'syswrite STDOUT, qq($_\\n) for 1..COUNT * 10' >out", 1.5),
     Case::first(
         "a log, opened for each line",
         "for ((n = 0; n < COUNT / 5; n++)); do echo line $n >>out; done",
+        None,
+    ),
+    Case::first("cp -r and rm -r", "cp -r flat out && rm -r out", None),
+    Case::first(
+        "new files of python3",
+        "mkdir out && python3 -c 'for n in range(COUNT // 5): open(f\"out/{n}\", \"w\").write(n * \"x\")' && rm -r out",
         None,
     ),
     Case::first("cd and back", "for ((n = 0; n < COUNT / 10; n++)); do cd tree; cd ..; done", None),
