@@ -167,6 +167,15 @@ fn a_folder_that_is_filled_shows_each_change(m: &Mounted) {
     assert_eq!(stat(&there).as_ref().map(modified), stat(&here).as_ref().map(modified));
 }
 
+/// A file for which its maker has waited is delegated, and so its reader does not wait.
+fn the_input_of_the_next_program_is_not_made_ahead(m: &Mounted) {
+    let is_read: Making = |path| {
+        LOOKING(path)?;
+        std::thread::scope(|scope| scope.spawn(|| fs::read(path)).join().expect("read")).map(drop)
+    };
+    assert!(!gets_ahead(m, &new_folder(m, "inputs"), is_read, 40));
+}
+
 fn real_programs_seldom_wait_and_make_the_same_files(m: &Mounted) {
     const FILES: u64 = 600;
     let tree = "mkdir -p tree/{a,b} && seq 30000 >all && for n in a b; do split -l 100 all tree/$n/; done && chmod 755 tree/a/a? \
@@ -207,6 +216,7 @@ fn files_that_are_looked_at_are_made_ahead() {
         each_new_file_has_its_own_rights,
         a_stranger_takes_the_name_of_a_spare,
         a_folder_that_is_filled_shows_each_change,
+        the_input_of_the_next_program_is_not_made_ahead,
         real_programs_seldom_wait_and_make_the_same_files,
     ] {
         mounted(Join::Tcp, move |m| {

@@ -21,6 +21,7 @@ const PROGRAMS: [(&str, &str); 22] = [
     (
         "unpacker",
         "sh -ec 'cd /srv/tmp; mkdir u; tar c -C /usr/include linux | tar x -C u; rsync -a u/linux/netfilter u; \
+         cp -a u/linux u/copy; \
          tar c --sort=name u/*; rm -r u' | sha256sum",
     ),
     ("managers", "python3 /srv/managers.py"),

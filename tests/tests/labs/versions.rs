@@ -114,3 +114,19 @@ print(pool.apply(os.getpid), file=open('pids', 'w'), flush=True); wait('0'); pri
     steps::go_on(&lab, "0");
     assert_eq!(running.end().ok(), "7\n");
 }
+
+#[test]
+#[ignore = "needs an older migd in OLDER_MIGD"]
+fn folders_are_filled_with_an_older_home_or_host() {
+    require_labs!();
+    const COPIES: &str = "cd /srv; mkdir tree; seq 30000 | split -l 50 - tree/; mosrun -J copies sh -ec 'until [ -e go ]; do sleep 0.01; done
+        cp -r tree copy; python3 -m zipfile -c zip tree; python3 -m zipfile -e zip unzipped' && diff -r tree copy && diff -r tree unzipped/tree";
+    let lab = lab_with_older_host();
+    for (home, host) in [("node1", "node2"), ("node2", "node1")] {
+        let running = lab.start(home, COPIES);
+        lab.await_job(home, "copies");
+        lab.sh(home, &format!("mosctl policy set balance=off; migrate job:copies {host} && touch /srv/go"))
+            .ok();
+        running.end().ok();
+    }
+}

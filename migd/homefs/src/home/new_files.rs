@@ -1,4 +1,4 @@
-//! Files that are made as they are opened, also those that a guest takes for made already (`host/makers.rs`).
+//! Files that are made as they are opened, also those that a guest takes for made already (`host/new_files.rs`).
 
 use std::ffi::CString;
 use std::os::fd::{AsFd, OwnedFd};

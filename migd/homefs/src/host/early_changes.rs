@@ -4,7 +4,7 @@ use std::io;
 
 use super::ahead::Early;
 use super::answers::Question;
-use super::makers::node_of_spare;
+use super::new_files::node_of_spare;
 use super::requests::names_of;
 use super::{HostView, Request, changing};
 use crate::abi::{self, InHeader, Reader, op};

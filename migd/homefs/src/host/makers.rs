@@ -1,4 +1,4 @@
-//! Threads that make one file after the other, and go on before home has made each (`home/new_files.rs`).
+//! Recognizes threads that make one file after the other, and may [go on](super::new_files) before home has made each.
 //!
 //! Home gives a *permit* for a folder of which the host knows all names, with numbers for the new nodes and handles. Only home
 //! knows a new file's inode number. So a thread that looks at its files before it writes them needs [spares](super::spares).
@@ -9,23 +9,15 @@
 //!
 //! A thread that renames each new file does not wait for that either, if the new name is free and in the same folder.
 
-use std::io;
-use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use foldhash::{HashMap, HashSet};
 
-use super::answers::Question;
 use super::filled_folders::FilledFolder;
 use super::listings::Renames;
-use super::removals::made_up_entry;
 use super::spares::{Spare, Spares};
-use super::{HostView, Request};
-use crate::abi::{
-    self, ATTR, Answer, ENTRY, IN_HEADER, InHeader, OUT_HEADER, PROVISIONAL, Reader, WANTS_PERMIT,
-    WANTS_SPARES, fattr, fopen, op,
-};
-use crate::home_stat::{self, HomeStat};
+use crate::abi::{Answer, IN_HEADER, InHeader, Reader, WANTS_PERMIT, WANTS_SPARES, fattr, op};
+use crate::home_stat;
 
 /// Files in a row after which a thread asks for permits.
 const MANY: u32 = 8;
@@ -38,6 +30,8 @@ const MOST: usize = 1024;
 const MOST_FOLDERS: usize = 1 << 16;
 /// Rights that a spare needs, as home opens it anew.
 const OF_SPARES: u32 = libc::S_IRUSR | libc::S_IWUSR;
+/// Bits of a mode with which a file is not made ahead.
+pub const SPECIAL: u32 = libc::S_ISUID | libc::S_ISGID | libc::S_ISVTX;
 /// Flags of open(2) with which each write waits for home.
 pub const WAITS: i32 = libc::O_SYNC | libc::O_DSYNC | libc::O_DIRECT;
 
@@ -56,8 +50,8 @@ struct Maker {
     is_unpacked: bool,
     is_written: bool,
     is_used: bool,
-    /// The last file was made ahead, after so many renames and removals of all guests.
-    is_ahead: Option<Renames>,
+    /// The last file was made ahead: after so many renames and removals of all guests, and under the permit of this time.
+    ahead: Option<(Renames, Instant)>,
     /// The thread has looked at a file of this row before it has written it.
     looks: bool,
     /// Folders that the thread has made.
@@ -83,7 +77,7 @@ impl Maker {
             && (self.is_unpacked || !self.is_exclusive());
         (self.count, self.looks) =
             if goes_on { (self.count.saturating_add(1), self.looks) } else { (0, false) };
-        (self.flags, self.folder, self.node, self.is_ahead) = (flags, folder, 0, None);
+        (self.flags, self.folder, self.node, self.ahead) = (flags, folder, 0, None);
         (self.is_unpacked, self.is_written, self.is_used) = (false, false, false);
         name.clone_into(&mut self.name);
     }
@@ -120,6 +114,8 @@ impl Permit {
 pub struct Makers {
     threads: HashMap<u32, Maker>,
     permits: HashMap<u64, Permit>,
+    /// The node of the newest file, and its maker.
+    newest: (u64, u32),
     pub spares: Spares,
 }
 
@@ -134,6 +130,10 @@ impl Makers {
                 self.threads.entry(header.pid).or_default();
             }
             op::SETATTR | op::SETXATTR => self.forget(header.nodeid),
+            // A script writes the input of its next program. Only a file for which it has waited is delegated.
+            op::OPEN if header.nodeid == self.newest.0 => {
+                self.threads.entry(self.newest.1).and_modify(|maker| maker.is_used = true);
+            }
             _ => {}
         }
         let maker = self.threads.get_mut(&header.pid)?;
@@ -168,7 +168,7 @@ impl Makers {
         }
         match opcode {
             op::MKDIR => _ = maker.folders.insert(node),
-            _ => maker.node = node,
+            _ => (maker.node, self.newest) = (node, (node, thread)),
         }
     }
 
@@ -184,7 +184,8 @@ impl Makers {
         let needs_spares =
             header.opcode == op::CREATE && maker.may_go_ahead(header.nodeid) && maker.needs_spares();
         let kind = self.permits.get(&header.nodeid).and_then(|permit| permit.kind).filter(|_| needs_spares);
-        let rights = rights_of(&frame[IN_HEADER..]).filter(|rights| rights & OF_SPARES == OF_SPARES);
+        let rights =
+            rights_of(&frame[IN_HEADER..]).filter(|rights| rights & (SPECIAL | OF_SPARES) == OF_SPARES);
         let lacks_spares = kind.zip(rights).is_some_and(|(kind, rights)| !self.spares.has(kind, rights));
         let wish = if lacks_spares { WANTS_PERMIT | WANTS_SPARES } else { WANTS_PERMIT };
         let mut frame = frame.to_vec();
@@ -238,8 +239,39 @@ impl Makers {
         self.threads.entry(thread).and_modify(|maker| (maker.failed, maker.count) = (Some(error), 0));
     }
 
+    /// Takes such an error.
+    pub fn take_failure(&mut self, thread: u32) -> Option<i32> {
+        self.threads.get_mut(&thread)?.failed.take()
+    }
+
+    /// The node and the new name for a RENAME that need not wait.
+    pub fn renames_ahead<'a>(&self, header: &InHeader, body: &'a [u8]) -> Option<(u64, &'a [u8])> {
+        let maker =
+            self.threads.get(&header.pid).filter(|maker| maker.renames > MANY && self.has_permit(header))?;
+        Some((maker.node, maker.new_name(header, body)?))
+    }
+
+    /// The thread of a request about a folder and its permit there, if the thread is in a row.
+    fn at_work(&self, header: &InHeader) -> Option<(&Maker, &Permit)> {
+        let maker = self.threads.get(&header.pid).filter(|maker| maker.count >= MANY)?;
+        Some((maker, self.permits.get(&header.nodeid).filter(|permit| permit.serves(header))?))
+    }
+
+    /// Home's last answer about the folder of a request, if its thread is filling that.
+    pub fn filled_folder(&self, header: &InHeader) -> Option<&FilledFolder> {
+        self.at_work(header)?.1.seen.as_ref()
+    }
+
+    /// The node of the file that a thread has just made ahead, if its LOOKUP has that name, and the renames before that.
+    pub fn last_file(&self, header: &InHeader, name: &[u8]) -> Option<(u64, Renames)> {
+        let (maker, permit) = self.at_work(header)?;
+        let (renames, since) = maker.ahead?;
+        ((maker.folder, &maker.name[..], since) == (header.nodeid, name, permit.since))
+            .then_some((maker.node, renames))
+    }
+
     /// Node, handle and spare for a CREATE that need not wait.
-    fn take_file(
+    pub fn take_file(
         &mut self,
         header: &InHeader,
         rights: u32,
@@ -249,112 +281,15 @@ impl Makers {
         let permit = self.permits.get_mut(&header.nodeid).filter(|permit| permit.serves(header))?;
         let left = permit.left.checked_sub(1)?;
         let spare = if maker.needs_spares() { Some(self.spares.take(permit.kind?, rights)?) } else { None };
-        (permit.left, maker.node, maker.is_ahead) = (left, permit.first.0.checked_add(left)?, Some(renames));
+        (permit.left, maker.node, maker.ahead) =
+            (left, permit.first.0.checked_add(left)?, Some((renames, permit.since)));
+        self.newest = (maker.node, header.pid);
         Some((maker.node, permit.first.1.checked_add(left)?, spare))
     }
 }
 
 /// The rights of the file that a CREATE makes (`struct fuse_create_in`).
-fn rights_of(body: &[u8]) -> Option<u32> {
+pub fn rights_of(body: &[u8]) -> Option<u32> {
     let mut r = Reader(body.get(4..)?);
     Some(r.u32().ok()? & !r.u32().ok()? & 0o7777)
-}
-
-/// The node of an [`op::CREATE_AHEAD`], if its file is a spare.
-pub fn node_of_spare(body: &[u8]) -> Option<u64> {
-    let mut r = Reader(body.get(16..)?);
-    let (_name, node, _handle, _inode) = (r.name().ok()?, r.u64().ok()?, r.u64().ok()?, r.u64().ok()?);
-    Some(node)
-}
-
-impl HostView {
-    pub(super) fn makers(&self) -> MutexGuard<'_, Makers> {
-        self.makers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Answers a RENAME that home will make. `None`: it has to wait for home.
-    pub(super) fn rename_ahead(&self, header: &InHeader, frame: &[u8]) -> Option<io::Result<()>> {
-        let makers = self.makers();
-        let maker = makers
-            .threads
-            .get(&header.pid)
-            .filter(|maker| maker.renames > MANY && makers.has_permit(header))?;
-        let (node, name) = (maker.node, maker.new_name(header, &frame[IN_HEADER..])?);
-        drop(makers);
-        // A file that has the new name might be a mount point.
-        (self.ahead.has_room() && self.listings.is_missing(header.nodeid, name)).then_some(())?;
-        self.delegated.forget(node);
-        Some(self.send_ahead(header, frame, (0, self.ahead.change(header.nodeid)), &[]))
-    }
-
-    /// Answers a CREATE, with a file that home will make or with the error of an earlier one. `None`: it has to wait for home.
-    pub(super) fn create_ahead(&self, header: &InHeader, body: &[u8]) -> Option<io::Result<()>> {
-        let failed = self.makers().threads.get_mut(&header.pid)?.failed.take();
-        if let Some(error) = failed {
-            return Some(self.write(&abi::bare_reply(header.unique, error)));
-        }
-        let (rights, mut r) = (rights_of(body)?, Reader(body.get(16..)?));
-        let name = r.name().ok()?;
-        let is_plain = rights & 0o7000 == 0 && r.0.is_empty();
-        (is_plain && self.ahead.has_room() && self.listings.is_missing(header.nodeid, name)).then_some(())?;
-        let renames = self.listings.renames();
-        let (node, handle, spare) = self.makers().take_file(header, rights, renames)?;
-        let mut answer = made_up_entry(header, node, PROVISIONAL | node, rights);
-        let mut numbers = vec![node, handle];
-        if let Some(Spare { attributes, numbers: at_home, .. }) = &spare {
-            answer.truncate_body(ENTRY - ATTR);
-            answer.bytes(attributes);
-            numbers.push(HomeStat::split_off(at_home).ok()?.1.inode);
-            // Nobody else can change the file before home has made it.
-            let stat = Question::new(op::GETATTR, node, (header.uid, header.gid), &[]);
-            self.answers.keep(stat, node, 0, &[&[0; 16][..], attributes, at_home].concat());
-        }
-        answer.u64(handle);
-        answer.u64(fopen::NOFLUSH.into());
-        self.owned.made(answer.body());
-        self.ahead.allow(handle);
-        let numbers: Vec<u8> = numbers.into_iter().flat_map(u64::to_le_bytes).collect();
-        let longer = InHeader { len: header.len + numbers.len() as u32, ..*header };
-        let frame = [&longer.to_bytes()[..], body, &numbers].concat();
-        Some(self.send_ahead(header, &frame, (handle, self.ahead.change(header.nodeid)), answer.body()))
-    }
-
-    /// Takes home's answer to an early CREATE: a `struct fuse_entry_out`, or nothing after an error.
-    pub(super) fn was_made(&self, request: &Request, entry: &[u8], is_fresh: bool) {
-        self.owned.was_made(entry);
-        if let Some(node) = request.spare {
-            if is_fresh {
-                self.fresh.note_found(entry);
-            }
-            self.answers.changed(&node.to_le_bytes());
-        }
-    }
-
-    /// Answers what a thread asks between two files that it makes ahead: the name of the last one, and the attributes of its folder.
-    pub(super) fn known_to_maker(&self, header: &InHeader, body: &[u8]) -> Option<Vec<u8>> {
-        (matches!(header.opcode, op::LOOKUP | op::GETATTR) && self.may_know(header)).then_some(())?;
-        let makers = self.makers();
-        let maker = makers.threads.get(&header.pid).filter(|maker| maker.count >= MANY)?;
-        let permit = makers.permits.get(&header.nodeid).filter(|permit| permit.serves(header))?;
-        if header.opcode == op::GETATTR {
-            return permit
-                .seen
-                .as_ref()
-                .filter(|_| home_stat::is_asked(header.opcode, body))?
-                .answer(header, self.fresh.news());
-        }
-        let (node, renames) = (
-            maker.node,
-            maker.is_ahead.filter(|_| (maker.folder, &maker.name[..]) == (header.nodeid, body))?,
-        );
-        drop(makers);
-        (self.listings.renames() == renames && self.listings.has(header.nodeid, Reader(body).name().ok()?))
-            .then_some(())?;
-        let attributes = self.owned.find(node, || self.answers.count_found(node))?;
-        // The zeros are time-outs.
-        let mut reply =
-            [&[0; OUT_HEADER][..], &node.to_le_bytes(), &[0; ENTRY - ATTR - 8], &attributes].concat();
-        abi::put_header(&mut reply, header.unique, 0);
-        Some(reply)
-    }
 }

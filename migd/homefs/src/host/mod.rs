@@ -41,6 +41,7 @@ mod makers;
 mod mapped;
 mod moved_folders;
 mod names;
+mod new_files;
 mod old_names;
 mod openings;
 mod owned;
