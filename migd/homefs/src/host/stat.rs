@@ -274,6 +274,11 @@ impl HostView {
 
     fn hold_thread(&self, tid: i32, stat: &Stat, has_locks: bool) -> bool {
         let (begun, mut refusals) = (Instant::now(), 0);
+        let pause = || {
+            // Another reader has to bring the kernel's notice of the interrupt.
+            self.attention.call_back();
+            thread::sleep(LOOK_AGAIN);
+        };
         while !self.stopping.load(Ordering::SeqCst) {
             match self.hooks.may_hold(tid) {
                 Hold::Yes if hold(tid) => return true,
@@ -283,12 +288,12 @@ impl HostView {
                 Hold::Yes if is_traced_here(tid) && begun.elapsed() < INTERRUPTED_WITHIN => {
                     match stat.is_stopped_by_others(tid) {
                         true => return false,
-                        false => thread::sleep(LOOK_AGAIN),
+                        false => pause(),
                     }
                 }
                 // The tracer may just have gone.
                 Hold::Yes if refusals < REFUSALS && thread_goes_on(tid) => refusals += 1,
-                Hold::Later if !stat.is_stopped_by_others(tid) => thread::sleep(LOOK_AGAIN),
+                Hold::Later if !stat.is_stopped_by_others(tid) => pause(),
                 Hold::Yes | Hold::Later | Hold::No => return false,
             }
         }
