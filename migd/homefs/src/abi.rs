@@ -167,6 +167,8 @@ pub mod op {
     pub const RENAME_AHEAD: u32 = AHEAD | RENAME;
     /// An UNLINK that is marked in this way.
     pub const UNLINK_AHEAD: u32 = AHEAD | UNLINK;
+    /// An RMDIR that is marked in this way, of a folder for which home has allowed that ([`super::NOTIFY_REMOVALS`]).
+    pub const RMDIR_AHEAD: u32 = AHEAD | RMDIR;
     /// An OPEN that is marked in this way. The file's handle (u64) follows ([`super::NOTIFY_HANDLES`]). The answer has no body,
     /// and is [`super::OWNED`] if further opens may be early.
     pub const OPEN_AHEAD: u32 = AHEAD | OPEN;
@@ -359,6 +361,7 @@ impl InHeader {
                 | op::SETATTR_AHEAD
                 | op::SETXATTR_AHEAD
                 | op::UNLINK_AHEAD
+                | op::RMDIR_AHEAD
                 | op::CREATE_AHEAD
                 | op::RENAME_AHEAD
                 | op::OPEN_AHEAD

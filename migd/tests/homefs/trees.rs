@@ -213,14 +213,18 @@ fn a_copy_waits_once_a_file(m: &Mounted) {
     }
 }
 
-fn a_removal_waits_twice_a_folder(m: &Mounted) {
+fn a_removal_waits_once_a_folder(m: &Mounted) {
     let top = tree(m, "removed");
     text(native(&top, "find -type l -delete"));
     m.arrive();
     asked();
     text(native(&m.path(&m.scratch), "rm -r removed"));
+    m.arrive();
+    let early = SENT.lock().expect("no panic holds it").get(&op::RMDIR_AHEAD).copied().unwrap_or(0) as usize;
     let asked = asked();
-    assert!(!top.exists() && (!shows_changes(m) || asked < 3 * FOLDERS), "{asked} requests");
+    assert!(!top.exists() && (!shows_changes(m) || asked + early < 3 * FOLDERS), "{asked} requests");
+    // On a busy machine, a pause may end the row again and again.
+    assert!(early > 0 || !shows_changes(m), "each folder was waited for");
 }
 
 fn a_removal_leaves_what_its_user_may_not_remove(m: &Mounted) {
@@ -373,7 +377,7 @@ fn trees() {
         changes_ahead_of_a_walk_are_seen,
         a_search_path_is_asked_for_once,
         a_copy_waits_once_a_file,
-        a_removal_waits_twice_a_folder,
+        a_removal_waits_once_a_folder,
         a_removal_leaves_what_its_user_may_not_remove,
         a_library_and_its_link_are_asked_for_once,
         rights_come_with_a_name,

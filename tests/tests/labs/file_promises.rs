@@ -268,6 +268,45 @@ fn a_restart_takes_back_files_that_were_made_and_renamed_ahead() {
     assert_eq!(job.end().ok(), "[]\n");
 }
 
+/// Makes the tree `$top`: 36 folders with four files each, in six others.
+const TREE: &str = "for at in $top/{1..6}/{1..6}; do mkdir -p $at; touch $at/{a,b,c,d}; done";
+
+#[test]
+fn a_removal_leaves_mount_points_and_folders_that_are_not_empty() {
+    require_labs!();
+    let lab = lab();
+    let guard = "for at in $top/?; do mount -t tmpfs -o size=4G over $at/2; mount --bind $at/3 $at/3; touch $at/4/kept; done";
+    lab.sh("node1", &format!("cd /srv/disk; bash -ec 'for top in home away; do {TREE}; {guard}; done'")).ok();
+    let remove = "find . -mindepth 1 ! -name kept -delete 2>&1 | sort; find | sort";
+    let job = format!(
+        "cd /srv/disk/away; mosrun -J remover sh -c 'until [ -e /srv/go ]; do sleep 0.01; done; {remove}'"
+    );
+    let job = lab.start("node1", &job);
+    lab.await_job("node1", "remover");
+    lab.migrate("remover", "node2");
+    let wanted = lab.sh("node1", &format!("touch /srv/go; cd /srv/disk/home; {remove}")).ok();
+    assert_eq!(job.end().ok(), wanted);
+}
+
+#[test]
+fn a_restart_brings_back_folders_that_were_removed_ahead() {
+    require_labs!();
+    const REMOVER: &str = "until [ -e /srv/go ]; do sleep 0.01; done; [ -e /srv/gone ] && exec find tree; rm -r tree; sleep 1000";
+    let lab = lab();
+    let wanted = lab.sh("node1", &format!("cd /srv/disk; top=tree bash -ec '{TREE}'; find tree | sort")).ok();
+    let job = lab.start(
+        "node1",
+        &format!("cd /srv/disk && mosrun -J remover -A 1h -C /srv/saved sh -c '{REMOVER}' | sort"),
+    );
+    lab.await_job("node1", "remover");
+    lab.migrate("remover", "node2");
+    lab.sh("node1", "mosctl checkpoint job:remover && touch /srv/go").ok();
+    wait_for("the removal", || (!lab.srv("node1", "disk/tree").exists()).then_some(()));
+    lab.sh("node1", "touch /srv/gone").ok();
+    lab.sh("node2", "pkill -9 -f '[m]igd shepherd host'").ok();
+    assert_eq!(job.end().ok(), wanted);
+}
+
 #[test]
 fn a_time_of_last_access_that_is_set_alone_shows_at_once() {
     require_labs!();

@@ -53,7 +53,8 @@ pub const NOTIFY_CROWDED: i32 = 0x4d55;
 /// Home has counted a look-up for each record of a LOOKUP, and that of the request itself only once. A READDIR has the
 /// entries alone, and the handle as its question if they are all.
 pub const NOTIFY_GLIMPSE: i32 = 0x4d56;
-/// Files of a folder (u64) may be removed ahead by a user and a group (u32 each), since protocol [`WITH_REMOVERS`](super::WITH_REMOVERS).
+/// Files of a folder (u64) may be removed ahead by a user and a group (u32 each), since protocol [`WITH_REMOVERS`](super::WITH_REMOVERS). If a 1
+/// follows (u32), so may the folder itself when it is empty, if the one above allows removals too.
 pub const NOTIFY_REMOVALS: i32 = 0x4d57;
 /// Files without a name, for the folders of one kind (u64). Each has its `struct fuse_attr` and its [`HomeStat`](crate::home_stat::HomeStat).
 /// The notice is no word of its own.

@@ -326,7 +326,7 @@ fn dispatch(call: &mut Call<'_>, body: Body) -> Answer<Done> {
         op::MKNOD => names::mknod(call, r),
         op::MKDIR => names::mkdir(call, r),
         op::UNLINK | op::UNLINK_AHEAD => names::unlink(call, r, false),
-        op::RMDIR => names::unlink(call, r, true),
+        op::RMDIR | op::RMDIR_AHEAD => names::unlink(call, r, true),
         op::RENAME | op::RENAME_AHEAD => names::rename(call, r, false),
         op::RENAME2 => names::rename(call, r, true),
         op::LINK => names::link(call, r),

@@ -56,7 +56,7 @@ impl Promise {
             op::SETATTR_AHEAD | op::SETXATTR_AHEAD => Some(Promise::Attributes),
             op::CREATE_AHEAD => name(16),
             op::RENAME_AHEAD => name(8),
-            op::UNLINK_AHEAD => name(0),
+            op::UNLINK_AHEAD | op::RMDIR_AHEAD => name(0),
             _ => None,
         }
     }
@@ -65,7 +65,9 @@ impl Promise {
     pub fn check(self, call: &Call<'_>, error: Option<Errno>) {
         let error = match (&self, error) {
             // Somebody else has removed the file.
-            (_, Some(Errno::ENOENT)) if call.header.opcode == op::UNLINK_AHEAD => return,
+            (_, Some(Errno::ENOENT)) if matches!(call.header.opcode, op::UNLINK_AHEAD | op::RMDIR_AHEAD) => {
+                return;
+            }
             (_, Some(error)) => error,
             (Promise::Bytes(size), None) if Reader(call.thread.reply.body()).u32() != Ok(*size) => {
                 Errno::ENOSPC

@@ -42,8 +42,17 @@ pub(super) fn permit(call: &mut Call<'_>, folder: u64) -> Option<()> {
     notice.u64(folder);
     notice.u32(call.header.uid);
     notice.u32(call.header.gid);
+    notice.u32(is_ordinary(call, &node).is_some().into());
     call.connection.send_by(|wire| wire.send_soon(notice.finish_notification(NOTIFY_REMOVALS)));
     Some(())
+}
+
+/// `None`: a folder may be a mount point or a subvolume, which rmdir(2) refuses.
+fn is_ordinary(call: &Call<'_>, folder: &Node) -> Option<()> {
+    const MOUNT_ROOT: u64 = libc::STATX_ATTR_MOUNT_ROOT as u64;
+    let above = call.shared.nodes.get(folder.place.get()?.0).ok()?;
+    let found = call.shared.devices.find(folder.fd().ok()?.as_fd()).ok()?;
+    (above.device == folder.device && found.st.stx_attributes & MOUNT_ROOT == 0).then_some(())
 }
 
 /// Takes the mark of a remover off a wish. `false`: it has none.

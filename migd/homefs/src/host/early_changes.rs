@@ -38,7 +38,8 @@ impl HostView {
         frame[4..8].copy_from_slice(&(op::AHEAD | header.opcode).to_le_bytes());
         let (opcode, node) = (header.opcode, header.nodeid);
         let names = names_of(header, &frame[abi::IN_HEADER..]).unwrap_or_default();
-        let (tid, made) = (header.pid as i32, if opcode == op::UNLINK { &[] } else { &names[..] });
+        let (tid, made) =
+            (header.pid as i32, if matches!(opcode, op::UNLINK | op::RMDIR) { &[] } else { &names[..] });
         let request = Request {
             tid,
             opcode,

@@ -172,6 +172,13 @@ impl Listings {
         self.lock().folders.get(&folder).is_some_and(|names| names.contains(name))
     }
 
+    /// The folder with this name, if it is known to be empty.
+    pub fn empty_folder(&self, above: u64, name: &[u8]) -> Option<u64> {
+        let state = self.lock();
+        let folder = Reader(state.entries.get(&above)?.get(name)?).u64().ok()?;
+        state.folders.get(&folder)?.iter().all(|name| matches!(&name[..], b"." | b"..")).then_some(folder)
+    }
+
     /// Forgets the names in these folders (u64 each).
     pub fn changed(&self, folders: &[u8]) {
         let (mut state, mut r) = (self.lock(), Reader(folders));

@@ -130,6 +130,8 @@ impl Makers {
                 self.threads.entry(header.pid).or_default();
             }
             op::SETATTR | op::SETXATTR => self.forget(header.nodeid),
+            // The folder has one link less.
+            op::RMDIR => _ = self.permits.entry(header.nodeid).and_modify(|permit| permit.seen = None),
             // A script writes the input of its next program. Only a file for which it has waited is delegated.
             op::OPEN if header.nodeid == self.newest.0 => {
                 self.threads.entry(self.newest.1).and_modify(|maker| maker.is_used = true);

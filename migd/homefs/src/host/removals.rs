@@ -6,7 +6,7 @@
 //! When home has removed a file, or a remover comes to a folder (`home/removers.rs`), it may allow the next ones to be removed
 //! ahead: it has no reason to refuse them, and nobody else changes names in that folder (`home/listings.rs`). That is done only
 //! for programs that remove many files at once: a program may also remove a file to show others that it was the first. If home
-//! cannot remove a file all the same, the next removal in the folder reports it.
+//! cannot remove a file all the same, the next removal in the folder reports it. A folder that has been emptied is removed in the same way.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use foldhash::{HashMap, HashSet};
 use linux::proc::call_of;
 
-use crate::abi::{Dirent, InHeader, Reader, Reply, op};
+use crate::abi::{Answer, Dirent, InHeader, Reader, Reply, op};
 
 /// Most files and folders that are known. Beyond them, all are forgotten.
 const MOST: usize = 1 << 17;
@@ -33,6 +33,8 @@ struct Folder {
     files: HashMap<Vec<u8>, u64>,
     /// Users and groups as whom files may be removed ahead.
     allowed: HashSet<(u32, u32)>,
+    /// The folder itself may be removed ahead.
+    is_ordinary: bool,
     /// The error of a removal that was answered before.
     failed: Option<i32>,
 }
@@ -120,38 +122,47 @@ impl Removals {
     }
 
     /// Notes an UNLINK or RMDIR, and says whether it may be answered before home has made it. An error is that of an
-    /// earlier removal. `is_listed`: home tells when others change this name.
+    /// earlier removal. `is_listed`: home tells when others change this name. `empty`: the folder that has it, if that is known to be empty.
     pub fn removes(
         &self,
         header: &InHeader,
         name: &[u8],
         is_listed: impl FnOnce() -> bool,
+        empty: Option<u64>,
     ) -> Result<bool, i32> {
         let mut state = self.lock();
         let State { folders, threads, names, .. } = &mut *state;
+        let is_ordinary = empty.and_then(|empty| folders.get(&empty)).is_some_and(|empty| empty.is_ordinary);
         let Some(folder) = folders.get_mut(&header.nodeid) else { return Ok(false) };
         let was_there = folder.files.remove(name).is_some();
         *names -= usize::from(was_there);
         if let Some(error) = folder.failed.take() {
             return Err(error);
         }
-        if header.opcode == op::RMDIR {
-            // The removal of a folder goes on with a row, and begins none.
-            threads.entry(header.pid).and_modify(|(count, last)| *count *= u32::from(last.elapsed() < PAUSE));
-            return Ok(false);
-        }
         if threads.len() >= MOST_THREADS {
             threads.clear();
         }
         let (count, last) = threads.entry(header.pid).or_insert((0, Instant::now()));
-        *count = if last.elapsed() < PAUSE { *count + 1 } else { 1 };
+        // The removal of a folder goes on with a row, and begins none.
+        let is_file = header.opcode == op::UNLINK;
+        *count = u32::from(is_file) + if last.elapsed() < PAUSE { *count } else { 0 };
         *last = Instant::now();
-        Ok(was_there && *count > MANY && folder.allowed.contains(&(header.uid, header.gid)) && is_listed())
+        let is_known = if is_file { was_there } else { is_ordinary };
+        Ok(is_known && *count > MANY && folder.allowed.contains(&(header.uid, header.gid)) && is_listed())
     }
 
     /// Allows early answers to the next removals by this user in a folder.
     pub fn allow(&self, folder: u64, user: (u32, u32)) {
         self.lock().folder(folder).allowed.insert(user);
+    }
+
+    /// Takes a [`crate::abi::NOTIFY_REMOVALS`].
+    pub fn permit(&self, body: &[u8]) -> Answer<()> {
+        let mut r = Reader(body);
+        let (folder, user) = (r.u64()?, (r.u32()?, r.u32()?));
+        self.allow(folder, user);
+        self.lock().folder(folder).is_ordinary = r.u32() == Ok(1);
+        Ok(())
     }
 
     /// Notes that a thread has waited for home to remove something. That is no pause of its own.

@@ -78,11 +78,7 @@ impl HostView {
                     Ok(())
                 }
                 abi::NOTIFY_PERMIT => Ok(self.makers().permit(body)?),
-                abi::NOTIFY_REMOVALS => {
-                    let mut r = Reader(body);
-                    self.removals.allow(r.u64()?, (r.u32()?, r.u32()?));
-                    Ok(())
-                }
+                abi::NOTIFY_REMOVALS => Ok(self.removals.permit(body)?),
                 abi::NOTIFY_HANDLES => Ok(self.early_opens().supply(body)?),
                 abi::NOTIFY_LISTED => {
                     self.makers().forget(Reader(body).u64()?);
@@ -240,7 +236,10 @@ impl HostView {
             let end = request.offset.saturating_add(Reader(body).u32().unwrap_or(0).into());
             self.changing.written(request.node, request.tid as u32, request.offset..end);
         }
-        if matches!(request.opcode, op::UNLINK | op::RMDIR | op::RENAME | op::RENAME2) {
+        // An early one was noted when it was sent, and no later look-up has overtaken it.
+        if matches!(request.opcode, op::UNLINK | op::RMDIR | op::RENAME | op::RENAME2)
+            && request.ahead.is_none()
+        {
             self.listings.renamed(&request.names);
         }
         if matches!(request.opcode, op::UNLINK | op::RMDIR) && request.ahead.is_none() {
@@ -279,7 +278,7 @@ impl HostView {
                 self.ahead.made(request.node, size);
                 return Ok(());
             }
-            (op::UNLINK, Some(size)) => {
+            (op::UNLINK | op::RMDIR, Some(size)) => {
                 if header.error != 0 {
                     self.removals.failed(request.node, header.error);
                     // The name has been taken off the list.
@@ -524,7 +523,7 @@ impl HostView {
     fn names_being_made(&self, folder: u64) -> Vec<Vec<u8>> {
         let table = self.table();
         let makers = table.requests.values().filter(|request| {
-            !matches!((request.opcode, request.ahead), (op::LOOKUP, _) | (op::UNLINK, Some(_)))
+            !matches!((request.opcode, request.ahead), (op::LOOKUP, _) | (op::UNLINK | op::RMDIR, Some(_)))
         });
         let names = makers.flat_map(|request| &request.names).filter(|(of, _)| *of == folder);
         names.map(|(_, name)| name.clone()).collect()

@@ -259,9 +259,11 @@ impl HostView {
             }
             op::UNLINK | op::RMDIR => {
                 let name = Reader(body).string()?;
-                let is_listed = || header.opcode == op::UNLINK && self.listings.has(header.nodeid, name);
-                match self.removals.removes(header, name, is_listed) {
+                let is_listed = || self.listings.has(header.nodeid, name);
+                let empty = self.listings.empty_folder(header.nodeid, name);
+                match self.removals.removes(header, name, is_listed, empty) {
                     Ok(true) if self.ahead.has_room() => {
+                        empty.inspect(|folder| self.answers.changed(&folder.to_le_bytes()));
                         return self.send_ahead(header, frame, (0, self.ahead.change(header.nodeid)), &[]);
                     }
                     Ok(_) => {}

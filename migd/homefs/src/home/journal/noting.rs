@@ -157,7 +157,9 @@ fn change_of(call: &Call<'_>, mut r: Reader<'_>) -> Answer<Option<Change>> {
             })?;
             make(name_in(here, &mut r), opcode != op::LINK, false)?
         }
-        op::UNLINK | op::UNLINK_AHEAD | op::RMDIR => Some(Change::Remove(name_in(here, &mut r)?)),
+        op::UNLINK | op::UNLINK_AHEAD | op::RMDIR | op::RMDIR_AHEAD => {
+            Some(Change::Remove(name_in(here, &mut r)?))
+        }
         op::RENAME | op::RENAME_AHEAD | op::RENAME2 => {
             let there = r.u64()?;
             let flags = if opcode == op::RENAME2 { r.u64()? as u32 } else { 0 };
