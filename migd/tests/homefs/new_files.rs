@@ -538,6 +538,15 @@ fn kind(path: &Path) -> Option<(bool, u64, Vec<u8>)> {
     Some((found.is_dir(), size, fs::read(path).unwrap_or_default()))
 }
 
+/// Runs a test with a host that can open files by itself, and a home that knows the job's rights.
+pub fn as_in_a_house(test: fn(&Mounted)) {
+    mounted(Join::Tcp, move |m| {
+        m.home.set_deputy(std::process::id() as i32).expect("this process");
+        m.host.follow_names(m.at.clone(), crate::support::TOKEN);
+        test(m);
+    });
+}
+
 #[test]
 fn new_files_are_right_here_and_at_home() {
     in_own_process!();
@@ -562,10 +571,6 @@ fn new_files_are_right_here_and_at_home() {
         no_change_of_an_open_file_escapes_the_kernel,
         a_thread_reads_its_own_write_beside_a_reader,
     ] {
-        mounted(Join::Tcp, move |m| {
-            m.home.set_deputy(std::process::id() as i32).expect("this process");
-            m.host.follow_names(m.at.clone(), crate::support::TOKEN);
-            test(m);
-        });
+        as_in_a_house(test);
     }
 }

@@ -12,8 +12,8 @@ use homefs::abi::{Reader, op};
 use linux::inotify;
 use nix::sys::stat::{FileStat, fstat, stat};
 
-use crate::new_files::{Making, folder_with_permit, gets_ahead, new_folder, sent};
-use crate::support::{Join, Mounted, mounted, native, text};
+use crate::new_files::{Making, as_in_a_house, folder_with_permit, gets_ahead, new_folder, sent};
+use crate::support::{Mounted, native, text};
 
 /// Makes an empty file, and looks at it as Python does.
 fn looked_at(path: &Path) -> io::Result<(File, FileStat)> {
@@ -219,10 +219,6 @@ fn files_that_are_looked_at_are_made_ahead() {
         the_input_of_the_next_program_is_not_made_ahead,
         real_programs_seldom_wait_and_make_the_same_files,
     ] {
-        mounted(Join::Tcp, move |m| {
-            m.home.set_deputy(std::process::id() as i32).expect("this process");
-            m.host.follow_names(m.at.clone(), crate::support::TOKEN);
-            test(m);
-        });
+        as_in_a_house(test);
     }
 }
