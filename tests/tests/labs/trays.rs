@@ -50,6 +50,9 @@ fn a_file_on_a_tray_shows_each_change_at_once() {
         ("os.dup2(os.open('rest/0/2', os.O_RDONLY), fd)", r"b'1\n2\n'"),
         ("os.dup2(os.open(path, os.O_WRONLY), fd)", "EBADF"),
     ];
+    // From an older host, a guest goes home for such a mapping.
+    let own =
+        own.into_iter().filter(|(change, _)| !change.contains("mmap") || linux::kernel::version() >= (6, 7));
     for (number, (change, now)) in (10..).zip(own) {
         away.ask(&format!("(fd := on_tray(path := 'w{number}/d/f'))"));
         assert_eq!(away.ask(&format!("[({change}), outcome(whole, fd)].pop()")), now, "{change}");
