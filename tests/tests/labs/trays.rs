@@ -115,8 +115,9 @@ fn appends_are_home_before_the_next_word_and_the_end() {
     }
 }
 
-/// Appends numbered lines to its output until there is a file `enough`. Then it leaves their number in a file of its name.
+/// Waits while there is a file `wait`. Appends numbered lines to its output until there is a file `enough`. Then it leaves their number in a file of its name.
 const LOGGER: &str = r#"my ($name, $n) = (shift, 0);
+    select undef, undef, undef, 0.01 while -e 'wait';
     until (-e 'enough') { syswrite STDOUT, "$name " . $n++ . ' ' . 'x' x ($n % 61) . "\n" or die for 1..5000; select undef, undef, undef, 0.01 }
     open F, ">$name.lines"; print F $n"#;
 
@@ -167,14 +168,16 @@ fn loggers_that_share_a_position_lose_no_line_while_they_move() {
 
 fn log_from_three_nodes(output: &str) {
     let lab = lab_with_logger();
-    let script = "cd /srv && { mosrun -J one perl logger.pl one & mosrun -J two perl logger.pl two & perl logger.pl home; wait; }";
+    let script = "cd /srv && touch wait && { mosrun -J one perl logger.pl one & mosrun -J two perl logger.pl two & perl logger.pl home; wait; }";
     let running = lab.start("node1", &format!("{script} {output}"));
     ["one", "two"].into_iter().for_each(|job| _ = lab.await_job("node1", job));
     lab.migrate("two", "node3");
+    lab.sh("node1", "rm /srv/wait").ok();
     await_tray(&lab, "node3", "perl");
     for to in ["node2", "home", "node2", "node3", "node2", "home"] {
         lab.migrate("one", to);
-        if to == "node2" {
+        // At a shared position, a logger first has to make up for what the others have written during its move.
+        if to == "node2" && output == ">>log" {
             await_tray(&lab, to, "perl");
         }
     }
