@@ -101,8 +101,12 @@ fn a_file_has_what_was_written_wherever_its_writer_goes() {
     let (end, mut moves) = (end(), 0);
     let mut ways = ["node2", "node3", "home", "node3", "node2", "home"].into_iter().cycle();
     for seed in 1.. {
-        let command = format!("cd /srv/t && mosrun -J fsx /srv/fsx -f /srv/fsx.toml -S {seed} -N 2000 file");
-        let mut job = lab.start("node1", &command);
+        let fsx = format!("/srv/fsx -f /srv/fsx.toml -S {seed} -N 2000 file");
+        // With some seeds, such as 519, fsx allocates 0 bytes, which fails on any file system.
+        if lab.sh("node1", &format!("cd /srv/t && {fsx} 2>&1 | tail -n 1")).stdout.contains(" 0x0 bytes)") {
+            continue;
+        }
+        let mut job = lab.start("node1", &format!("cd /srv/t && mosrun -J fsx {fsx}"));
         while job.runs() {
             let to = ways.next().expect("a circle");
             // The job may not have begun yet, may have ended, or may be there already.
