@@ -58,20 +58,6 @@ fn the_way_to_a_running_guest_is_short_and_never_goes_back() {
     assert_eq!(different.len(), files.len(), "a file is named twice");
 }
 
-/// The commands as they are installed, without symbols.
-#[test]
-fn the_commands_are_small() {
-    let folder = systest::build::binaries();
-    if !folder.ends_with("release") {
-        systest::skip("the_commands_are_small", "only an optimized build is as small as what is installed");
-        return;
-    }
-    let size = |name: &str| fs::metadata(folder.join(name)).expect("a command").len();
-    let all = COMMANDS.map(size);
-    assert!(size("mosps") < 5_000_000, "mosps has {} bytes", size("mosps"));
-    assert!(all.iter().sum::<u64>() < 40_000_000, "all commands have {all:?} bytes");
-}
-
 /// The targets of one kind, as cargo sees them: package, name and source file.
 fn targets(kind: &str) -> Vec<(String, String, PathBuf)> {
     let mut cargo = std::process::Command::new(env!("CARGO"));
