@@ -17,20 +17,15 @@ fn epolls(image: &ProcessImage) -> impl Iterator<Item = (u32, &[EpollTarget])> {
     })
 }
 
-/// Whether processes have an epoll in common.
-pub fn any(images: &[ProcessImage]) -> bool {
-    images.iter().flat_map(epolls).any(|(shared, _)| shared != 0)
-}
-
 /// Whether any process has the target at this place of a shared epoll at hand.
 fn sharer_has(images: &[ProcessImage], shared: u32, place: usize) -> bool {
     let mut same = images.iter().flat_map(epolls).filter(|other| shared != 0 && other.0 == shared);
     same.any(|(_, targets)| targets.get(place).is_some_and(is_at_hand))
 }
 
-/// Describes a target of `image` that cannot be added. `adds_closed`: the node adds those that no process has at hand. A signalfd
+/// Describes a target of `image` that cannot be added. The node adds those that no process has at hand, and a signalfd
 /// would then wait for the signals of its shepherd.
-pub fn lost_target(image: &ProcessImage, images: &[ProcessImage], adds_closed: bool) -> Option<String> {
+pub fn lost_target(image: &ProcessImage, images: &[ProcessImage]) -> Option<String> {
     let kind = |(pid, fd): (i32, i32)| {
         let files = &images.iter().find(|other| other.pid == pid).unwrap_or(image).files;
         Some(&files.files.get(files.fds.iter().find(|it| it.fd == fd)?.file as usize)?.kind)
@@ -39,7 +34,7 @@ pub fn lost_target(image: &ProcessImage, images: &[ProcessImage], adds_closed: b
         let is_closed =
             |(place, target): &(usize, &_)| !is_at_hand(target) && !sharer_has(images, shared, *place);
         let mut closed = targets.iter().enumerate().filter(is_closed);
-        closed.find(|(_, target)| !adds_closed || matches!(kind(target.at), Some(FileKind::SignalFd { .. })))
+        closed.find(|(_, target)| matches!(kind(target.at), Some(FileKind::SignalFd { .. })))
     })?;
     Some(format!("an epoll that watches a file which was closed as fd {}", lost.fd))
 }

@@ -11,10 +11,8 @@ pub struct Cluster {
     #[serde(flatten)]
     pub snapshot: Snapshot,
     /// The latest events of all nodes, newest first, each without its job or move.
-    #[serde(default)]
     pub events: Vec<Event>,
     /// The nodes that are not down, and have not told their processes.
-    #[serde(default)]
     pub unanswered: Vec<Unanswered>,
 }
 

@@ -22,7 +22,6 @@ mod request;
 mod response;
 mod snapshot;
 pub mod spelling;
-mod text_only;
 
 pub use error::{ApiError, Blocker, ErrorKind};
 pub use limits::{MAX_COMMAND, MAX_PLACES, MAX_TEXT, is_job_name, program_of, shortened_command};

@@ -243,7 +243,7 @@ pub struct Will {
     pub series: String,
     /// How long it runs without a renewal of its lease, milliseconds. 0: the job has ended, and the will is void.
     pub lease_ms: u64,
-    /// Time between two of its checkpoints, milliseconds. 0: an older home has not told that, and the heir takes none.
+    /// Time between two of its checkpoints, milliseconds. 0: the heir takes none.
     #[serde(default)]
     pub every_ms: u64,
     /// How many of them stay.

@@ -25,9 +25,6 @@ pub enum Response {
     Registered {
         /// The job's number on this node.
         job: u64,
-        /// The daemon has understood that the job wants checkpoints. An older one does not.
-        #[serde(default)]
-        has_checkpoints: bool,
         /// The reason why the job cannot start where it was asked to, with advice.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         warning: Option<String>,
@@ -60,7 +57,6 @@ pub enum Response {
         /// The settings in force, by name.
         settings: std::collections::BTreeMap<String, String>,
         /// Settings that were asked for and are not in force, with the reason.
-        #[serde(default)]
         remarks: Vec<String>,
     },
     /// Answers [`Request::Reload`].
@@ -128,14 +124,12 @@ pub struct Explanation {
     /// PID at home.
     pub pid: i32,
     /// The process and its descendants, which would move together.
-    #[serde(default)]
     pub pids: Vec<i32>,
     /// The node to which it would go.
     pub to: String,
     /// The reasons why it cannot move. Empty: it can.
     pub blockers: Vec<Blocker>,
     /// Advice on how to remove the blockers.
-    #[serde(default)]
     pub next: String,
     /// Bytes that would travel before compression.
     pub predicted_bytes: u64,

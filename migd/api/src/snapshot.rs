@@ -14,7 +14,6 @@ pub struct Snapshot {
     /// Migrations: those in flight first, then recent ones, newest first.
     pub migrations: Vec<MigrationInfo>,
     /// Remarks for the administrator: see `mosctl doctor`.
-    #[serde(default)]
     pub remarks: Vec<String>,
 }
 
@@ -78,7 +77,6 @@ pub struct NodeInfo {
     /// No process whose home is this node leaves by the balancer's choice.
     pub lstay: bool,
     /// The node tells no load to the others.
-    #[serde(with = "crate::text_only")]
     pub quiet: bool,
     /// The node is being emptied of guests.
     pub draining: bool,

@@ -1,10 +1,7 @@
 //! Facts about a process before and during a move, gathered without stopping it.
 
 use super::home::outsiders::Shareable;
-use super::messages::session::{
-    WITH_CLIENTS, WITH_CLOSED_TARGETS, WITH_CONFINEMENT, WITH_HOME_SOCKETS, WITH_HOME_TCP, WITH_USERS,
-};
-use super::rights::{self, Users};
+use super::rights;
 use super::sandbox::Kin;
 use api::{Blocker, Explanation};
 use checkpoint::dump::sockets::moving;
@@ -40,18 +37,12 @@ pub(crate) fn is_restorer(pid: i32) -> bool {
     program == Some(b"migckpt") && words.next() == Some(b"restore")
 }
 
-/// The subject of each blocker that an upgrade of the target removes.
-pub(crate) const OLDER: &str = "the older migd of that node";
-
 /// Advice for the user about blockers.
 pub fn advice(blockers: &[Blocker]) -> String {
     if blockers.iter().any(|blocker| blocker.what == RESTORED) {
         return "let it end on this node, or take a checkpoint and go on from it on another one: `mosctl checkpoint`, \
                 `mosrun -R`"
             .into();
-    }
-    if blockers.iter().any(|blocker| blocker.what.contains(OLDER)) {
-        return "upgrade migd on that node, or choose another one".into();
     }
     inspect::advice(blockers.iter().map(|blocker| blocker.kind.as_str()), Rules::Homed)
 }
@@ -115,13 +106,13 @@ pub(crate) fn of_each(root: i32, found: impl IntoIterator<Item = (i32, inspect::
     found.into_iter().flat_map(name).collect()
 }
 
-/// Blockers in images that were just read, for a target that speaks this version of the session protocol.
-pub fn blockers_of_images(images: &[ProcessImage], version: u32) -> Vec<Blocker> {
+/// Blockers in images that were just read.
+pub fn blockers_of_images(images: &[ProcessImage]) -> Vec<Blocker> {
     let root = images.first().map_or(0, |image| image.pid);
     let mut out = Vec::new();
     for image in images {
         let mut blockers = named(inspect::image_blockers(image, Rules::Homed));
-        let lost = inspect::shared_epolls::lost_target(image, images, version >= WITH_CLOSED_TARGETS);
+        let lost = inspect::shared_epolls::lost_target(image, images);
         if let Some(what) = lost.filter(|_| blockers.is_empty()) {
             blockers.push(Blocker { kind: "fd".into(), what });
         }
@@ -151,20 +142,6 @@ pub fn blockers_for_hosts(images: &[ProcessImage]) -> Vec<Blocker> {
         found.into_iter().map(move |blocker| of_one(root, pid, blocker))
     };
     images.iter().flat_map(of_image).collect()
-}
-
-/// Further blockers for a host that speaks this version of the session protocol.
-pub(crate) fn blockers_for_version<'a>(
-    mut images: impl Iterator<Item = &'a ProcessImage>,
-    users: &Users,
-    version: u32,
-) -> Vec<Blocker> {
-    let confined = images.find(|image| image.supplement.is_confined && version < WITH_CONFINEMENT);
-    let what = confined
-        .map(|image| format!("process {} is in a Landlock sandbox, which {OLDER} would not keep", image.pid));
-    let mixed = || format!("its processes have several users, which {OLDER} would confuse");
-    let what = what.or_else(|| (users.are_mixed() && version < WITH_USERS).then(mixed));
-    what.map(|what| Blocker { kind: "identity".into(), what }).into_iter().collect()
 }
 
 /// Whether a process has to be treated as one in a sandbox of landlock(7).
@@ -212,21 +189,10 @@ fn tables_of(found: &Found) -> Vec<(i32, &FilesImage)> {
     found.iter().map(|(pid, inventory)| (*pid, &inventory.files)).collect()
 }
 
-/// If the processes have sockets that stay at home: the version of the protocol that their host needs.
-pub(crate) fn version_for_sockets(found: &Found, relatives: &[i32]) -> Option<u32> {
+/// Whether the processes have sockets that stay at home.
+pub(crate) fn leaves_sockets(found: &Found, relatives: &[i32]) -> bool {
     let tables = tables_of(found);
-    version_for(&tables, &staying::among(&tables, true), &staying::of_internet(&tables, relatives, false))
-}
-
-/// The version of the protocol that a host needs for these sockets of the tables, if there are any.
-pub(crate) fn version_for(
-    tables: &[(i32, &FilesImage)],
-    unix: &BTreeSet<u64>,
-    internet: &[staying::Staying],
-) -> Option<u32> {
-    let of_unix = (!unix.is_empty())
-        .then(|| if staying::have_time_outs(tables, unix) { WITH_CLIENTS } else { WITH_HOME_SOCKETS });
-    internet.iter().map(|one| if one.is_of_job { WITH_HOME_TCP } else { WITH_CLIENTS }).max().max(of_unix)
+    !staying::among(&tables, true).is_empty() || !staying::of_internet(&tables, relatives, false).is_empty()
 }
 
 /// Predicted time of a move of so much memory, ms. The freeze is a part of it.

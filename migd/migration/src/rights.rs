@@ -35,11 +35,6 @@ impl Users {
         users
     }
 
-    /// Whether there are several.
-    pub fn are_mixed(&self) -> bool {
-        self.0.len() > 1
-    }
-
     /// The credentials of the processes with this user and group.
     pub fn find(&self, owner: Owner) -> Option<&CredsImage> {
         self.0.iter().find(|creds| creds.owner() == owner)

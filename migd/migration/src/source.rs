@@ -10,7 +10,7 @@ mod side_by_side;
 pub(crate) mod throttle;
 
 use crate::messages::rounds;
-use crate::messages::session::{SendFigures, WITH_LOST_PAGES};
+use crate::messages::session::SendFigures;
 use crate::move_error::MoveError;
 use crate::preflight;
 use crate::transport::link::{IMAGE_FRAME, ImageWriter};
@@ -34,8 +34,6 @@ use std::time::{Duration, Instant};
 
 /// The node that processes leave, as far as home and a host differ.
 pub(crate) trait SourceNode {
-    /// The version of the session protocol that the target speaks.
-    fn target_version(&self) -> u32;
     /// Reads the sockets that go along, and marks those that stay on this node.
     fn read_sockets(&mut self, tree: &mut FrozenTree, images: &mut [ProcessImage]) -> Result<(), MoveError>;
     /// All processes, as they are related at home, if the target may go on before their state comes.
@@ -163,7 +161,7 @@ impl Leaving {
         let mut images = images.map_err(|error| MoveError::while_("reading its state", error))?;
         node.read_sockets(tree, &mut images)?;
         node.translate(tree, &mut images)?;
-        let blockers = preflight::blockers_of_images(&images, node.target_version());
+        let blockers = preflight::blockers_of_images(&images);
         if !blockers.is_empty() {
             return Err(MoveError::Blocked(blockers));
         }
@@ -194,8 +192,7 @@ impl Leaving {
         let (late, lanes) = memory.take_late();
         let late_pages = late.values().map(PageSet::pages).sum();
         if !late.is_empty() {
-            let tells_losses = node.target_version() >= WITH_LOST_PAGES;
-            let push = Push::start(node.requests()?, late, tells_losses, |pid| node.pid_here(pid));
+            let push = Push::start(node.requests()?, late, |pid| node.pid_here(pid));
             let push = push.map_err(|error| MoveError::while_("keeping pages that come late", error))?;
             self.push = Some((push, lanes));
         }

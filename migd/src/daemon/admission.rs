@@ -16,7 +16,6 @@ const MAX_ANNOUNCED: usize = 64;
 const KEEP_FREE: f64 = 0.05;
 
 /// The kind of a refusal for the node's memory or its owner's limits. Home may then ask again with common pages counted once.
-/// Older nodes name other kinds, and must not be asked so: they would make copies until their memory is full.
 pub const LIMITED: &str = "limits";
 
 /// A guest that may come in an announced session.

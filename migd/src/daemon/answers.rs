@@ -11,10 +11,6 @@ pub async fn answer(daemon: &Arc<Daemon>, from: &str, question: Question) -> Ans
         Question::PrepareGuest(guest) => admission::answer(daemon, from, guest),
         Question::MayLeave => admission::pass_gate(daemon, from),
         Question::Figures => daemon.tell_figures(),
-        Question::AllFigures => {
-            let figures = Box::new(daemon.lock().own_info());
-            Answer::AllFigures { quiet: figures.quiet, figures }
-        }
         Question::Relay { json } => relay::serve(daemon, from, &json).await,
         Question::TakeAway { pid, to, limit_ms } => {
             eviction::take_away(daemon, from, pid, &to, Duration::from_millis(limit_ms)).await

@@ -142,7 +142,6 @@ async fn serve_peer(daemon: &Arc<Daemon>, stream: PeerStream) -> io::Result<()> 
         return Err(io::Error::other("another version of the protocol"));
     }
     let (answers, to_write) = mpsc::channel(MAX_QUESTIONS);
-    let _ = answers.try_send(protocol::RELAYS);
     let mut writing = tokio::spawn(write_answers(BufWriter::new(writer), to_write));
     let questions = Arc::new(Semaphore::new(MAX_QUESTIONS));
     loop {

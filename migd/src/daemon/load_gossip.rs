@@ -97,10 +97,8 @@ async fn ask(daemon: &Arc<Daemon>, nodes: Vec<SocketAddr>) {
     for address in nodes.into_iter().take(MAX_ASKED) {
         let peers = Arc::clone(&daemon.peers);
         asking.spawn(async move {
-            let question = if peers.relays(address) { Question::AllFigures } else { Question::Figures };
-            match peers.ask(address, question, ASK_LIMIT).await.ok()? {
+            match peers.ask(address, Question::Figures, ASK_LIMIT).await.ok()? {
                 Answer::Figures(figures) => Some((address, *figures)),
-                Answer::AllFigures { figures, quiet } => Some((address, NodeInfo { quiet, ..*figures })),
                 _ => None,
             }
         });

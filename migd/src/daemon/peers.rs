@@ -12,7 +12,7 @@ use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::io::{AsyncWriteExt, BufReader, BufWriter};
@@ -52,8 +52,6 @@ type Waiting = Arc<Mutex<HashMap<u64, oneshot::Sender<Answer>>>>;
 struct Link {
     queue: mpsc::Sender<PeerMessage>,
     waiting: Waiting,
-    /// The other daemon has said [`protocol::RELAYS`].
-    relays: Arc<AtomicBool>,
     number: u64,
 }
 
@@ -120,11 +118,6 @@ impl Peers {
         lock(&self.round_trips).clone()
     }
 
-    /// Whether there is a link to `address`, and its daemon has said [`protocol::RELAYS`].
-    pub fn relays(&self, address: SocketAddr) -> bool {
-        lock(&self.links).get(&address).is_some_and(|link| link.relays.load(Ordering::Acquire))
-    }
-
     /// Sends a message if that is possible soon. `false`: the message is dropped.
     pub fn send(self: &Arc<Self>, address: SocketAddr, message: PeerMessage) -> bool {
         self.link(address).is_some_and(|(queue, _)| queue.try_send(message).is_ok())
@@ -180,13 +173,11 @@ impl Peers {
         let (queue, outgoing) = mpsc::channel(QUEUE);
         let waiting = Waiting::default();
         let number = self.numbers.fetch_add(1, Ordering::Relaxed);
-        let relays = Arc::<AtomicBool>::default();
-        let link =
-            Link { queue: queue.clone(), waiting: Arc::clone(&waiting), relays: Arc::clone(&relays), number };
+        let link = Link { queue: queue.clone(), waiting: Arc::clone(&waiting), number };
         links.insert(address, link);
         let (peers, answers) = (Arc::clone(self), Arc::clone(&waiting));
         tokio::spawn(async move {
-            let result = peers.run(address, outgoing, &answers, &relays).await;
+            let result = peers.run(address, outgoing, &answers).await;
             tracing::debug!(%address, ?result, "link ended");
             // All tasks that wait for an answer hear that there is none.
             lock(&answers).clear();
@@ -210,7 +201,6 @@ impl Peers {
         address: SocketAddr,
         mut outgoing: mpsc::Receiver<PeerMessage>,
         waiting: &Waiting,
-        relays: &AtomicBool,
     ) -> io::Result<()> {
         let dialled = timeout(DIAL_LIMIT, self.dial(address))
             .await
@@ -231,7 +221,7 @@ impl Peers {
         let (reader, writer) = tokio::io::split(stream);
         tokio::select! {
             result = transmit(BufWriter::new(writer), &self.hello, &mut outgoing) => result,
-            result = receive(BufReader::new(reader), waiting, relays) => {
+            result = receive(BufReader::new(reader), waiting) => {
                 if let Err(error) = &result
                     && error.kind() == io::ErrorKind::Unsupported
                 {
@@ -281,15 +271,11 @@ async fn transmit<W: tokio::io::AsyncWrite + Unpin>(
 async fn receive<R: tokio::io::AsyncRead + Unpin>(
     mut reader: BufReader<R>,
     waiting: &Waiting,
-    relays: &AtomicBool,
 ) -> io::Result<()> {
     loop {
         let PeerMessage::Answer { id, answer } = protocol::read(&mut reader).await? else { continue };
         if let (protocol::TO_HELLO, Answer::Refused { reason, .. }) = (id, &answer) {
             return Err(io::Error::new(io::ErrorKind::Unsupported, reason.clone()));
-        }
-        if id == protocol::TO_HELLO {
-            relays.store(true, Ordering::Release);
         }
         if let Some(waiter) = lock(waiting).remove(&id) {
             let _ = waiter.send(answer);

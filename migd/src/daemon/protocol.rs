@@ -8,22 +8,20 @@
 //!
 //! The dialling side says [`PeerMessage::Hello`] first. It sends gossip, load and questions; the other
 //! side only answers. So two daemons that both have something to say have two connections.
+//!
+//! The frame, the hello and its refusal ([`TO_HELLO`]) never change: by them, two versions tell each other that they differ.
 
 use api::NodeInfo;
 use checkpoint::image::codec;
+pub use migration::messages::session::VERSION;
 use serde::{Deserialize, Serialize};
 use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// Largest body of a frame, bytes.
 pub const MAX_FRAME: usize = 256 << 10;
-/// The version of this protocol, which is told in the hello.
-pub const VERSION: u32 = 2;
 /// The number of the answer that refuses a hello. Questions have larger numbers.
 pub const TO_HELLO: u64 = 0;
-/// The first message of a daemon that has accepted a hello, if it knows [`Question::Relay`]. An older daemon does not
-/// send it, and overlooks it as an answer that nobody waits for.
-pub const RELAYS: PeerMessage = PeerMessage::Answer { id: TO_HELLO, answer: Answer::Ok };
 const MAGIC: &[u8; 4] = b"mgP1";
 const HEADER: usize = 12;
 
@@ -84,9 +82,7 @@ pub enum Question {
     },
     /// Lets guests come to the node again.
     Undrain,
-    /// Asks as [`Question::Figures`] does, for [`Answer::AllFigures`]. Only for a daemon that has said [`RELAYS`].
-    AllFigures,
-    /// A request for a user ([`super::relay`]). Only for a daemon that has said [`RELAYS`].
+    /// A request for a user ([`super::relay`]).  
     Relay {
         /// The user and the request.
         json: String,
@@ -123,17 +119,10 @@ pub enum Answer {
     Figures(Box<NodeInfo>),
     /// No, for this reason.
     Refused {
-        /// The kind of reason: `cpu`, `limits`, `policy`, `kernel`, `drain` or `version`; `memory` from older nodes.
+        /// The kind of reason: `cpu`, `limits`, `policy`, `kernel`, `drain` or `version`.
         kind: String,
         /// The reason in words.
         reason: String,
-    },
-    /// The node's figures, and the switch that their binary form lacks.
-    AllFigures {
-        /// The figures.
-        figures: Box<NodeInfo>,
-        /// The node tells no load.
-        quiet: bool,
     },
     /// The answer to [`Question::Relay`]: JSON, compressed with zstd.
     Relayed(Vec<u8>),
@@ -202,13 +191,6 @@ mod tests {
             }
             assert!(read(&mut &bytes[..bytes.len() - 1]).await.is_err());
         });
-    }
-
-    #[test]
-    fn figures_have_the_length_that_older_daemons_read() {
-        let figures = NodeInfo { quiet: true, ..NodeInfo::default() };
-        assert_eq!(codec::encode(&figures).expect("encodes").len(), 200);
-        assert_eq!(serde_json::to_value(figures).expect("JSON")["quiet"], true);
     }
 
     proptest! {

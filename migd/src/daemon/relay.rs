@@ -1,7 +1,6 @@
 //! Requests that one daemon puts to another for a user: to look at the processes of that home, or to act on them.
 //!
-//! Requests travel as JSON in [`Question::Relay`], so that they can grow without a new version of the protocol. A daemon
-//! that does not know this question would close its connection at it, and so is never asked.
+//! Requests travel as JSON in [`Question::Relay`], which is the form that the API has.
 //!
 //! A user is the same on two nodes if both number and name agree. Root is root everywhere: it holds the cluster key.
 
@@ -54,9 +53,6 @@ pub struct Asker {
 /// The reason why an errand has no answer.
 #[derive(Debug, thiserror::Error)]
 pub enum RelayError {
-    /// The node was not asked.
-    #[error("its migd is too old to be asked")]
-    Older,
     /// The node may or may not have done the errand.
     #[error(transparent)]
     Silent(#[from] PeerError),
@@ -113,13 +109,6 @@ pub async fn ask<T: DeserializeOwned>(
 ) -> Result<T, RelayError> {
     let unreadable =
         |why: &dyn std::fmt::Display| RelayError::Refused(format!("its answer is not readable: {why}"));
-    // A daemon that relays says so before its first answer.
-    if !peers.relays(address) {
-        peers.ask(address, Question::Figures, limit).await?;
-        if !peers.relays(address) {
-            return Err(RelayError::Older);
-        }
-    }
     let json = serde_json::to_string(&(asker, errand)).map_err(|why| unreadable(&why))?;
     match peers.ask(address, Question::Relay { json }, limit).await? {
         Answer::Relayed(packed) => {
@@ -129,7 +118,6 @@ pub async fn ask<T: DeserializeOwned>(
             std::io::copy(&mut reader, &mut json).map_err(|why| unreadable(&why))?;
             serde_json::from_slice(&json).map_err(|why| unreadable(&why))
         }
-        Answer::Refused { kind, .. } if kind == "version" => Err(RelayError::Older),
         Answer::Refused { reason, .. } => Err(RelayError::Refused(reason)),
         _ => Err(unreadable(&"it belongs to another question")),
     }
@@ -223,7 +211,6 @@ pub async fn request(
     };
     answer.map_err(|why| {
         let (kind, next) = match why {
-            RelayError::Older => (ErrorKind::Failed, format!("update migd on {node}")),
             RelayError::Silent(_) => {
                 (ErrorKind::NodeDown, "see `mosctl nodes`; is it up and reachable?".into())
             }
@@ -236,37 +223,6 @@ pub async fn request(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::daemon::protocol::{self, PeerMessage};
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
-
-    #[tokio::test]
-    async fn an_older_daemon_gets_no_question_that_it_cannot_read() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("key");
-        let key =
-            cluster_key::create(&path).and_then(|()| cluster_key::ClusterKey::load(&path)).expect("a key");
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("listens");
-        let address = listener.local_addr().expect("an address");
-        let acceptor = tokio_rustls::TlsAcceptor::from(key.server_config().expect("TLS"));
-        let older = tokio::spawn(async move {
-            let (mut stream, _) = listener.accept().await.expect("dialled");
-            stream.read_exact(&mut [0; cluster_key::preamble::PREAMBLE_LEN]).await.expect("a preamble");
-            let mut stream = acceptor.accept(stream).await.expect("a handshake");
-            while let Ok(message) = protocol::read(&mut stream).await {
-                let PeerMessage::Ask { id, question } = message else { continue };
-                assert!(matches!(question, Question::Figures), "{question:?}");
-                let answer = PeerMessage::Answer { id, answer: Answer::Figures(Box::default()) };
-                protocol::write(&mut stream, &answer).await.and(stream.flush().await).expect("answered");
-            }
-        });
-        let peers = Arc::new(Peers::new(key.client_config().expect("TLS"), "new", address, Arc::default()));
-        let (asker, limit) = (Asker { uid: 0, name: "root".into() }, Duration::from_secs(60));
-        for _ in 0..2 {
-            let answer = ask::<Response>(&peers, address, &asker, &Errand::Part, limit).await;
-            assert!(matches!(answer, Err(RelayError::Older)), "{answer:?}");
-        }
-        assert!(!older.is_finished(), "the connection holds");
-    }
 
     #[tokio::test]
     async fn a_number_with_another_name_is_a_stranger() {

@@ -213,7 +213,7 @@ pub async fn to_guests(daemon: &Arc<Daemon>, from: &str, caller: Caller, order: 
         let ours = processes::read(std::process::id() as i32, daemon.units)?.comm;
         let reached = signal_all(&daemon, caller, order.signal, |stats| {
             let inside = stats.values().filter(|stat| namespace(stat.pid).as_ref() == Some(&house));
-            // The house's PID 1 and the stand-ins for ancestors run the daemon's program. Older builds gave them no name.
+            // The house's PID 1 and the stand-ins for ancestors run the daemon's program.
             let is_ours =
                 |stat: &Stat| stat.is_ours() || [ours.as_str(), "exe"].contains(&stat.comm.as_str());
             let members = inside.filter(|stat| guests.contains(&stat.pid) || !is_ours(stat));

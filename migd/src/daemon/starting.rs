@@ -73,7 +73,7 @@ pub async fn register(daemon: &Arc<Daemon>, caller: Caller, spec: JobSpec) -> Re
     {
         daemon.lock().jobs.name_users(vec![(caller.uid, name)]);
     }
-    let (is_spread, has_checkpoints) = (spec.spread, owner.is_some());
+    let is_spread = spec.spread;
     let mut state = daemon.lock();
     let warning = closed_nodes(&state, &spec)
         .map(|names| format!("the job starts here, as {names} takes no guests; see `mosctl nodes`"));
@@ -87,7 +87,7 @@ pub async fn register(daemon: &Arc<Daemon>, caller: Caller, spec: JobSpec) -> Re
     if is_spread {
         spreading::begin(daemon);
     }
-    Ok(Response::Registered { job: number, has_checkpoints, warning })
+    Ok(Response::Registered { job: number, warning })
 }
 
 /// The user's words for the nodes on which a job is to start, if none of them takes guests.

@@ -127,7 +127,7 @@ fn tell(daemon: &Arc<Daemon>, asker: Asker, wills: &[Will]) {
         let (daemon, asker, errands) = (Arc::clone(daemon), asker.clone(), Arc::clone(&errands));
         tokio::spawn(async move {
             for errand in errands.iter() {
-                // A node that does not hear of a will only looks at its lease, and an older one takes nothing over.
+                // A node that does not hear of a will only looks at its lease.
                 if relay::ask::<()>(&daemon.peers, member.identity.address, &asker, errand, TELL_EVERY)
                     .await
                     .is_err()

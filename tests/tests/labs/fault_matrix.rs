@@ -83,7 +83,7 @@ enum Fault {
     Flapping,
     DaemonKilled(&'static str),
     DaemonStopped(&'static str),
-    /// The daemon ends in order, and another file starts. Before, the node runs `OLDER_MIGD` if that is set.
+    /// The daemon ends in order, and another file starts.
     DaemonUpgraded(&'static str),
     DiskFull,
     HomeShepherdKilled,
@@ -193,8 +193,7 @@ fn meet(fault: Fault, round: u64) {
     let user = lab.user();
     let limit = (fault == Fault::OutOfMemory).then(|| Limit::of(lab.init("node2"), 400 << 20)).flatten();
     if let Fault::DaemonUpgraded(node) = fault {
-        let older = std::env::var_os("OLDER_MIGD").map_or_else(|| program("migd"), Into::into);
-        fs::copy(older, lab.srv(node, "older")).expect("copied");
+        fs::copy(program("migd"), lab.srv(node, "older")).expect("copied");
         lab.sh(node, "mount --bind /srv/older /run/mos/bin/migd").ok();
         lab.verb("restart", &["--daemon", node]).ok();
         ["node1", "node2"].iter().for_each(|node| lab.await_up(node, 2));

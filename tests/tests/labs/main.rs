@@ -101,7 +101,6 @@ mod trays;
 mod trees;
 mod unix_sockets;
 mod urings;
-mod versions;
 mod victims;
 mod walkers;
 mod watching;

@@ -372,7 +372,7 @@ fn the_last_writes_are_home_when_the_parent_hears_of_any_end() {
     require_labs!();
     let lab = lab(2, &[]);
     fs::write(lab.srv("node1", "jobs/script"), ENDS).expect("written");
-    // Older hosts send a guest home for such a mapping.
+    // Older kernels send a guest home for such a mapping.
     let places = if linux::kernel::version() < (6, 7) { 2 } else { 4 };
     for place in ["home", "child", "away", "mprotect"].into_iter().take(places) {
         for how in ["exit", "abort", "exec", "TERM", "KILL", "munmap"] {

@@ -165,7 +165,7 @@ fn register(args: &Args) -> Result<Client, ApiError> {
         stdin_and_stdout: [identity(std::io::stdin()), identity(std::io::stdout())],
         checkpoints: args.checkpoints.wishes()?,
     };
-    let (mut client, wants_checkpoints) = (args.socket.connect()?, spec.checkpoints.is_some());
+    let mut client = args.socket.connect()?;
     if let Some(wishes) = &spec.checkpoints {
         args.checkpoints.start_escort(
             wishes,
@@ -174,11 +174,6 @@ fn register(args: &Args) -> Result<Client, ApiError> {
         )?;
     }
     match client.call(&Request::Register(Box::new(spec)))? {
-        Response::Registered { has_checkpoints: false, .. } if wants_checkpoints => {
-            let (why, next) =
-                ("the daemon is of a version without checkpoints", "restart it: `systemctl restart migd`");
-            Err(output::error(ErrorKind::Failed, "the job was not taken in", why, next))
-        }
         Response::Registered { warning: Some(text), .. } => {
             warn(&text);
             Ok(client)

@@ -41,7 +41,7 @@ pub struct Staying {
     pub pid: i32,
     /// Its descriptor there.
     pub fd: i32,
-    /// The socket joins the processes to the rest of their job, and has no time-outs.
+    /// The socket joins the processes to the rest of their job.
     pub is_of_job: bool,
 }
 
@@ -129,7 +129,7 @@ pub fn of_internet(tables: &[(i32, &FilesImage)], relatives: &[i32], with_sender
     };
     let mut found = Vec::new();
     for (own, of_job) in ours.iter().filter_map(|own| Some((own.socket, stays(own)?))) {
-        found.push(Staying { is_of_job: of_job && has_no_time_outs(own.pid, own.fd), ..own });
+        found.push(Staying { is_of_job: of_job, ..own });
     }
     found
 }
@@ -171,19 +171,4 @@ impl Sockets {
         let stays = |&ino: &u64| self.is_stream_to_others(ino, &ours) || is_common(ino) || is_client(ino);
         ours.iter().copied().filter(stays).collect()
     }
-}
-
-/// Whether any of these sockets of the tables has a time-out.
-pub fn have_time_outs(tables: &[(i32, &FilesImage)], sockets: &BTreeSet<u64>) -> bool {
-    tables.iter().any(|&(pid, files)| {
-        super::of_table(files)
-            .into_iter()
-            .any(|(ino, fd, _)| sockets.contains(&ino) && !has_no_time_outs(pid, fd))
-    })
-}
-
-/// Whether a socket waits without end. Older hosts know no time-outs.
-fn has_no_time_outs(pid: i32, fd: i32) -> bool {
-    copy_of(pid, fd)
-        .is_ok_and(|copy| [false, true].map(|sends| socket::time_out(copy.as_fd(), sends)) == [None; 2])
 }

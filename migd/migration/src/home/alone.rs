@@ -6,7 +6,7 @@
 use super::peer::Host;
 use super::{Home, How, MoveError};
 use crate::messages::rounds::{self, Outline};
-use crate::messages::session::{ToHost, WITH_EARLY_TASKS, WITH_OUTLINES};
+use crate::messages::session::ToHost;
 use crate::sandbox::Kin;
 use crate::source::candidates::Candidate;
 use crate::transport::link::ImageWriter;
@@ -17,10 +17,7 @@ use std::io::Write;
 impl Home {
     /// Has a host make the task of the process as it was welcomed, if that is of use. Returns how the task is related.
     pub(super) fn order_task(&self, host: &Host, how: How) -> Option<Kin> {
-        let is_of_use = how.manner.stop
-            && !how.is_restless
-            && host.link.version() >= WITH_OUTLINES
-            && tree::children(self.args.pid).is_empty();
+        let is_of_use = how.manner.stop && !how.is_restless && tree::children(self.args.pid).is_empty();
         let kin = host.welcomed().filter(|_| is_of_use)?;
         host.tell(&ToHost::ComesAlone).ok().map(|()| Kin { ppid: 0, ..kin })
     }
@@ -32,7 +29,6 @@ impl Home {
         &self,
         out: &mut ImageWriter,
         frozen: &FrozenTree,
-        version: u32,
         ordered: Option<Kin>,
     ) -> Result<(), MoveError> {
         let Some(tracee) = frozen.tracees().next().filter(|_| !frozen.has_children()) else { return Ok(()) };
@@ -50,7 +46,7 @@ impl Home {
             (Some(_), ..) => {}
             (None, maps, _) => {
                 rounds::family(out, &[kin]).map_err(MoveError::failed)?;
-                if let Some(maps) = maps.filter(|_| version >= WITH_EARLY_TASKS) {
+                if let Some(maps) = maps {
                     let vmas = linux::proc::maps::parse(maps);
                     let ranges: Vec<_> = vmas.iter().map(|vma| (vma.start, vma.end)).collect();
                     rounds::alone(out, pid, &ranges).map_err(MoveError::failed)?;

@@ -3,7 +3,7 @@
 use super::move_home::Homewards;
 use super::{Home, MoveError};
 use crate::commit::HomeEvent;
-use crate::messages::session::{StepKind, ToHost, WITH_BACKLOGS};
+use crate::messages::session::{StepKind, ToHost};
 use checkpoint::image::codec;
 use checkpoint::image::sockets::Unaccepted;
 use checkpoint::restore::backlog;
@@ -12,9 +12,7 @@ impl Homewards {
     /// Lets the host leave such connections out of the image.
     pub(super) fn offer_backlog(&self, home: &mut Home) {
         home.backlog.clear();
-        if self.host.link.version() >= WITH_BACKLOGS
-            && let Some(most) = backlog::room()
-        {
+        if let Some(most) = backlog::room() {
             // A link that is lost shows in the next step.
             let _ = self.host.tell(&ToHost::TakesBacklog { epoch: self.course.epoch, most });
         }

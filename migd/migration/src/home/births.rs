@@ -20,8 +20,7 @@ use std::collections::BTreeSet;
 
 impl Home {
     /// Makes deputies for processes that were born on the host, parents first, and tells the host which of them have one.
-    /// An older host names no users, and gets no subtree that has several.
-    pub(super) fn born(&mut self, all: &[(Kin, Option<Owner>)]) {
+    pub(super) fn born(&mut self, all: &[(Kin, Owner)]) {
         let kins: Vec<Kin> = all.iter().map(|(kin, _)| *kin).collect();
         let Place::Away(away) = &mut self.place else { return };
         if let Err(error) = record::name(&self.args.record, away.pids(), kins.iter().map(|kin| kin.pid)) {
@@ -58,10 +57,10 @@ impl Home {
 }
 
 impl Away {
-    fn bear(&mut self, kin: Kin, owner: Option<Owner>, users: &Users) -> Result<(), MoveError> {
+    fn bear(&mut self, kin: Kin, owner: Owner, users: &Users) -> Result<(), MoveError> {
         let unknown = || MoveError::Failed("no process of the job has its user".into());
-        let creds = owner.map(|owner| users.find(owner).ok_or_else(unknown)).transpose()?;
-        let maker = Maker::among(&self.pids(), kin, creds)?;
+        let creds = users.find(owner).ok_or_else(unknown)?;
+        let maker = Maker::among(&self.pids(), kin, Some(creds))?;
         let (mut made, family) = (None, &mut self.family);
         let maker_pid = self.members[maker.at].deputy.pid();
         let relative = self.members.remove(maker.at).with_deputy(|deputy, image| {

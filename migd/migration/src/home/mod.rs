@@ -198,8 +198,6 @@ struct Member {
     kept_until: Option<Instant>,
     /// The deputy's settings when they were last looked at.
     settings: Vec<Setting>,
-    /// Bytes in common with the parent, until they are passed on with the guest's other figures.
-    common_bytes: u64,
 }
 
 impl Member {
@@ -212,7 +210,6 @@ impl Member {
             carried,
             born,
             is_being_filled: false,
-            common_bytes: 0,
             stopping,
             continued: false,
             looked: Instant::now(),
@@ -291,7 +288,6 @@ pub(super) struct Home {
     needs_home: Option<(String, Instant)>,
     sockets: sockets::Staying,
     users: crate::rights::Users,
-    queues: queues::Queues,
     /// The user has been told that it cannot.
     is_held: bool,
     /// The processes that share writable memory, and the connection of the host that has told so.
@@ -396,7 +392,6 @@ impl Home {
             needs_home: None,
             sockets: Default::default(),
             users: Default::default(),
-            queues: Default::default(),
             is_held: false,
             joined: Default::default(),
             no_room: None,

@@ -10,7 +10,7 @@ use super::run::{Course, Phases};
 use super::{Away, Home, How, Member, MoveError, Place, STEP_LIMIT};
 use crate::commit::{HomeEvent, Outcome};
 use crate::messages::control::MoveFigures;
-use crate::messages::session::{StepKind, ToHost, VERSION, WITH_DESCRIPTORS_IN_FLIGHT};
+use crate::messages::session::{StepKind, ToHost};
 use crate::preflight;
 use crate::target::arrivals::Arrivals;
 use crate::target::intake::NO_ROOM;
@@ -189,12 +189,9 @@ impl Phases for Homewards {
         home.progress(self.course.id, "pre-copy", 0, 0);
         match self.begin_to_read(home) {
             Ok(kept) => {
-                self.host.name_target(self.course.epoch, VERSION);
                 self.offer_backlog(home);
-                if self.host.link.version() >= WITH_DESCRIPTORS_IN_FLIGHT {
-                    // A link that is lost shows in the next step.
-                    let _ = self.host.tell(&ToHost::TakesDescriptors(self.course.epoch));
-                }
+                // A link that is lost shows in the next step.
+                let _ = self.host.tell(&ToHost::TakesDescriptors(self.course.epoch));
                 let step = StepKind::PreCopy { manner: self.course.manner, kept };
                 self.course.tell_source(home, &self.host, step)
             }

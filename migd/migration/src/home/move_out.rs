@@ -13,7 +13,7 @@ use super::{Away, Event, Home, How, Member, MoveError, Place, SILENCE_LIMIT, STA
 use crate::commit::{HomeEvent, Outcome};
 use crate::messages::control::{MoveFigures, TargetNode};
 use crate::messages::rounds::{self, FilesAhead};
-use crate::messages::session::{self, StepKind, Welcome};
+use crate::messages::session::{StepKind, Welcome};
 use crate::preflight;
 use crate::rights::{self, Users};
 use crate::sandbox::{Kin, Setup};
@@ -57,8 +57,7 @@ impl Home {
         let clocks = Offsets::of(self.args.pid).ok();
         let (back, known) = back.unzip();
         // A vacant house makes the task while this node looks at the process.
-        let looks_later =
-            back.as_ref().is_some_and(|host| manner.stop && host.link.version() >= session::WITH_OUTLINES);
+        let looks_later = back.is_some() && manner.stop;
         let prepared = match back {
             Some(host) if looks_later => Ok((host, Cleared::default())),
             back => self.look_and_connect(node, how, keeps, back),
@@ -132,9 +131,9 @@ impl Home {
 
     /// Does what follows from a look that has found no blocker.
     fn clear_way(&mut self, host: &Host, shareable: Shareable) -> Result<Cleared, MoveError> {
-        self.prepare_for_connections(host);
-        self.announce_what_stays(host)?;
-        self.clear_outsiders(shareable, host.link.version())
+        self.prepare_for_connections();
+        self.announce_what_stays(host);
+        self.clear_outsiders(shareable)
     }
 
     /// Connects to the host, and tells it who comes.
@@ -193,7 +192,6 @@ impl Home {
         let (root, ancestors) = preflight::relations(pid).ok_or(MoveError::Ended)?;
         let (hostname, domainname) = preflight::utsname();
         Ok(Welcome {
-            version: session::VERSION,
             home: self.args.name.clone(),
             pid: self.args.pid,
             uid: preflight::owner(pid).ok_or(MoveError::Ended)?,
@@ -381,9 +379,7 @@ impl Out {
         let out = ImageWriter::new(link, credits, epoch, SILENCE_LIMIT);
         let candidates = if manner.stop { Vec::new() } else { Candidate::at_home(pid) };
         let mut leaving = Leaving::begin(epoch, out, &candidates, manner, std::mem::take(&mut self.known));
-        if self.host.link.version() >= crate::messages::session::WITH_FILES_AHEAD {
-            leaving.parts()?.0.follow_files(BTreeMap::new());
-        }
+        leaving.parts()?.0.follow_files(BTreeMap::new());
         let sent = match leaving.goes_ahead() {
             true => self.send_rounds(home, &mut leaving, &candidates),
             false => Ok(()),
@@ -462,14 +458,13 @@ impl Out {
             return Err(MoveError::Failed("it has just entered another time namespace".into()));
         }
         if self.course.manner.stop {
-            home.announce_alone(leaving.parts()?.1, tree, self.host.link.version(), self.task)?;
+            home.announce_alone(leaving.parts()?.1, tree, self.task)?;
         }
         if !leaving.goes_ahead() {
             home.progress(self.course.id, "copying", 0, 0);
         }
         let mut node = FromHome {
             home,
-            version: self.host.link.version(),
             ahead: &self.ahead,
             cleared: &self.cleared,
             shareable: Shareable::default(),
@@ -526,8 +521,6 @@ fn settle(
 /// Home as the source of a move.
 struct FromHome<'a> {
     home: &'a Home,
-    /// The version of the session protocol that the target speaks.
-    version: u32,
     ahead: &'a Ahead,
     cleared: &'a Cleared,
     shareable: Shareable,
@@ -536,10 +529,6 @@ struct FromHome<'a> {
 }
 
 impl SourceNode for FromHome<'_> {
-    fn target_version(&self) -> u32 {
-        self.version
-    }
-
     fn relations(&self) -> Option<Vec<Candidate>> {
         Candidate::all_at_home(self.home.args.pid)
     }
@@ -567,8 +556,6 @@ impl SourceNode for FromHome<'_> {
             inspect::new_surroundings(tree.pids(), Rules::Homed),
         ));
         blockers.extend(rights::blockers(images.iter().map(|image| (image.pid, &image.creds))));
-        let users = Users::of(images.iter().map(|image| &image.creds));
-        blockers.extend(preflight::blockers_for_version(images.iter(), &users, self.version));
         if !blockers.is_empty() {
             return Err(MoveError::Blocked(blockers));
         }
@@ -576,9 +563,8 @@ impl SourceNode for FromHome<'_> {
         self.shareable =
             Shareable::of(images.iter().map(|image| (image.pid, &image.mm.vmas[..], &image.files)));
         let semaphores = self.shareable.take_common_semaphores(self.home.args.pid, self.cleared);
-        self.home.leave_semaphores(&semaphores, images, self.version)?;
-        self.home.note_queues(images);
-        self.home.check_queues(self.version)?;
+        self.home.leave_semaphores(&semaphores, images)?;
+        self.home.check_queues(images)?;
         super::carry::choose_pipes(images);
         tree.read_pipes(images).map_err(|error| MoveError::while_("reading its pipes", error))
     }

@@ -95,28 +95,7 @@ impl Home {
         let view = self.view.clone().ok_or_else(|| MoveError::Failed("there is no home view".into()))?;
         self.connections += 1;
         let target = Host::connect(node, self.connections, &self.key, &view, self.sender.clone())?;
-        if let Place::Away(away) = &self.place {
-            let images = away.members.iter().map(|member| &member.image);
-            let blockers = crate::preflight::blockers_for_version(images, &self.users, target.link.version());
-            let fits = if blockers.is_empty() {
-                self.check_queues(target.link.version())
-                    .and_then(|()| {
-                        if view.has_semaphores() {
-                            self.check_semaphores(target.link.version())
-                        } else {
-                            Ok(())
-                        }
-                    })
-                    .and_then(|()| self.announce_what_stays(&target))
-            } else {
-                Err(MoveError::Blocked(blockers))
-            };
-            if let Err(error) = fits {
-                target.link.close();
-                view.disconnect(target.view_connection);
-                return Err(error);
-            }
-        }
+        self.announce_what_stays(&target);
         let terminal = self.terminal(&view);
         target.welcome(self.welcome(terminal, false)?)?;
         Ok(target)
@@ -179,7 +158,6 @@ impl Phases for Over<'_> {
             self.course.explain(error);
             return vec![HomeEvent::TargetFailed];
         }
-        self.source.name_target(self.course.epoch, self.target.link.version());
         let step = StepKind::PreCopy { manner: self.course.manner, kept: Vec::new() };
         self.course.tell_source(home, self.source, step)
     }

@@ -105,15 +105,11 @@ impl Shareable {
 }
 
 impl Home {
-    /// Looks at all other processes, while the subtree runs. The target speaks this version of the protocol.
-    pub(super) fn clear_outsiders(
-        &self,
-        mut shareable: Shareable,
-        version: u32,
-    ) -> Result<Cleared, MoveError> {
+    /// Looks at all other processes, while the subtree runs.
+    pub(super) fn clear_outsiders(&self, mut shareable: Shareable) -> Result<Cleared, MoveError> {
         let semaphores = shareable.take_common_semaphores(self.args.pid, &Cleared::default());
         if !semaphores.is_empty() {
-            self.check_semaphores(version)?;
+            self.check_semaphores()?;
         }
         Ok(Cleared { semaphores, ..self.find_cleared(shareable).unwrap_or_default() })
     }

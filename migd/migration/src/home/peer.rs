@@ -5,9 +5,7 @@ use super::{Event, MoveError, SILENCE_LIMIT};
 use crate::commit::lease;
 use crate::inbox::Sender;
 use crate::messages::control::TargetNode;
-use crate::messages::session::{
-    OLDEST, Reply, Step, StepKind, ToHome, ToHost, WITH_SHORTAGE, WITH_STOP_NUMBERS, WITH_WRITE_LAG, Welcome,
-};
+use crate::messages::session::{Reply, Step, StepKind, ToHome, ToHost, Welcome};
 use crate::sandbox::Kin;
 use crate::transport::link::{Channel, Credits, DIAL_EVERY, Errand, ImageQueue, Link, LinkSink};
 use crate::transport::page_streams::{self, TlsStream};
@@ -376,10 +374,8 @@ impl Host {
 
     /// Asks which guests are stopped. What the host has said of that so far is out of date.
     pub fn ask_stops(&self) {
-        if self.link.version() >= WITH_STOP_NUMBERS {
-            // If the host is lost, its link tells that.
-            let _ = self.tell(&ToHost::AskStops(self.stops_asked.fetch_add(1, Ordering::Relaxed) + 1));
-        }
+        // If the host is lost, its link tells that.
+        let _ = self.tell(&ToHost::AskStops(self.stops_asked.fetch_add(1, Ordering::Relaxed) + 1));
     }
 
     /// The number of the last of these questions.
@@ -389,7 +385,7 @@ impl Host {
 
     pub fn welcome(&self, welcome: Welcome) -> Result<(), MoveError> {
         *lock(&self.welcomed) = Some(welcome.setup.root);
-        self.tell(&ToHost::Welcome(Box::new(Welcome { version: self.link.version(), ..welcome })))
+        self.tell(&ToHost::Welcome(Box::new(welcome)))
     }
 
     /// How the first process was related when the host was last told who comes.
@@ -401,22 +397,16 @@ impl Host {
     /// `restarts` if it is lost.
     pub fn tell_terms(&self, patience: Duration, write_lag: Duration, restarts: bool) {
         // If the host is lost, its link tells that.
-        if self.link.version() > OLDEST {
-            let _ = self.tell(&ToHost::Patience { ms: patience.as_millis() as u64 });
-        }
-        if self.link.version() >= WITH_WRITE_LAG {
-            let _ = self.tell(&ToHost::WriteLag(write_lag.as_millis() as u64));
-        }
-        if restarts && self.link.version() >= WITH_SHORTAGE {
+        let _ = self.tell(&ToHost::Patience { ms: patience.as_millis() as u64 });
+        let _ = self.tell(&ToHost::WriteLag(write_lag.as_millis() as u64));
+        if restarts {
             let _ = self.tell(&ToHost::Restarts);
         }
     }
 
     /// Waits for a silent host until its guests, which have this patience, have surely been ended.
     pub fn outwait(&self, patience: Duration) {
-        if self.link.version() > OLDEST {
-            self.link.set_patience(lease::at_home(patience));
-        }
+        self.link.set_patience(lease::at_home(patience));
     }
 
     /// Has home's files marked when the guests stand for this checkpoint.
@@ -448,13 +438,6 @@ impl Host {
     pub fn end_relay(&self, target: &Host) {
         *lock(&self.relay.image_to) = None;
         *lock(&target.relay.credit_to) = None;
-    }
-
-    /// Tells the source of a move which version its target speaks. A link that is lost shows in the next step.
-    pub fn name_target(&self, epoch: u64, version: u32) {
-        if self.link.version() >= crate::messages::session::WITH_FILES_AHEAD {
-            let _ = self.tell(&ToHost::TargetSpeaks { epoch, version });
-        }
     }
 }
 

@@ -5,7 +5,7 @@
 
 use super::Home;
 use super::peer::Host;
-use crate::messages::session::{ToHost, WITH_SEEKS};
+use crate::messages::session::ToHost;
 use crate::preflight;
 use linux::{file_identity, kcmp, proc};
 use std::path::Path;
@@ -17,7 +17,7 @@ impl Home {
     /// Tells the target of a move these descriptors, if there are any.
     pub(super) fn announce_positions(&self, target: &Host) {
         let fds = inherited_files(self.args.pid);
-        if !fds.is_empty() && target.link.version() >= WITH_SEEKS {
+        if !fds.is_empty() {
             // If the host is lost, its link tells that.
             let _ = target.tell(&ToHost::SharesPositions(fds));
         }

@@ -13,7 +13,7 @@ const LARGE: u64 = 256 << 20;
 
 impl Home {
     /// Gives a deputy the appearance of its guest, and its program if the host has named that. `true`: the shepherd's work is done.
-    pub(super) fn appears(&mut self, pid: i32, appearance: &Appearance, program: Option<&Program>) -> bool {
+    pub(super) fn appears(&mut self, pid: i32, appearance: &Appearance, program: &Program) -> bool {
         let Place::Away(away) = &mut self.place else { return false };
         self.witnesses.look_again();
         // The host tells it again if the move fails.
@@ -22,9 +22,7 @@ impl Home {
         let Some(at) = away.members.iter().position(may_change) else { return false };
         let mut member = away.members.remove(at);
         let now = self.view.as_ref().and_then(|view| view.inode_of_program(pid));
-        if let Some(program) =
-            program.filter(|it| it.path.len() < libc::PATH_MAX as usize && Some(it.inode) != now)
-        {
+        if program.path.len() < libc::PATH_MAX as usize && Some(program.inode) != now {
             member.kept_until = None;
             let open = || self.view.as_ref()?.file_for_reading(program.inode);
             member.deputy =

@@ -144,7 +144,7 @@ impl Home {
                 let ask = || fcntl(&file, wanted.map_or(FcntlArg::F_GETPIPE_SZ, FcntlArg::F_SETPIPE_SZ));
                 Reply::number(self.users.rights(person)?.act(ask).map_err(|_| Errno::ENOMEM)??)
             }
-            Question::MakesUring(layout) | Question::MakesPolledUring(layout) => {
+            Question::MakesUring(layout) => {
                 let made = self.users.first()?.act(linux::uring::Layout::of_new_ring);
                 Reply::number(made.is_ok_and(|made| made == Ok(layout)))
             }

@@ -1,8 +1,7 @@
 //! Makes the calls of guests on POSIX message queues ([`QueueRequest`]).
 
 use super::{Home, MoveError};
-use crate::messages::session::{Reply, WITH_QUEUES};
-use crate::preflight::OLDER;
+use crate::messages::session::Reply;
 use crate::syscalls::{AT_HOME_ONLY, QueueRequest};
 use api::Blocker;
 use checkpoint::image::{OpenFile, ProcessImage};
@@ -12,38 +11,18 @@ use linux::rights::Rights;
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::stat::{Mode, umask};
-use std::cell::Cell;
 use std::ffi::CString;
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStringExt;
 
-/// Keeps queues away from hosts that cannot serve them. Both facts count from the job's last departure from home.
-#[derive(Default)]
-pub(super) struct Queues {
-    were_open: Cell<bool>,
-    has_met_older_host: Cell<bool>,
-}
-
 impl Home {
-    /// Notes whether processes that leave home have queues.
-    pub(super) fn note_queues(&self, images: &[ProcessImage]) {
-        self.queues.were_open.set(images.iter().flat_map(|image| &image.files.files).any(OpenFile::is_queue));
-        self.queues.has_met_older_host.set(false);
-    }
-
-    /// Checks that the job could use its queues on a host with this version of the protocol.
-    pub(super) fn check_queues(&self, version: u32) -> Result<(), MoveError> {
-        let why = if !self.queues.were_open.get() {
-            self.queues.has_met_older_host.update(|has| has || version < WITH_QUEUES);
+    /// Refuses the move of a job that has both checkpoints and an open queue.
+    pub(super) fn check_queues(&self, images: &[ProcessImage]) -> Result<(), MoveError> {
+        let has_queue = images.iter().flat_map(|image| &image.files.files).any(OpenFile::is_queue);
+        if !has_queue || !self.checkpoints.are_planned() {
             return Ok(());
-        } else if version < WITH_QUEUES {
-            &format!("{OLDER} cannot serve")
-        } else if self.checkpoints.are_planned() {
-            "a job with checkpoints cannot use away"
-        } else {
-            return Ok(());
-        };
-        let what = format!("a POSIX message queue, which {why}");
+        }
+        let what = "a POSIX message queue, which a job with checkpoints cannot use away".into();
         Err(MoveError::Blocked(vec![Blocker { kind: "fd".into(), what }]))
     }
 
@@ -54,7 +33,7 @@ impl Home {
         caller: &Rights,
         request: QueueRequest,
     ) -> Result<Reply, Errno> {
-        if self.checkpoints.are_planned() || self.queues.has_met_older_host.get() {
+        if self.checkpoints.are_planned() {
             return Err(AT_HOME_ONLY);
         }
         // The kernel judges a new queue by the limit of the process that makes it.
@@ -63,7 +42,6 @@ impl Home {
         {
             return Err(AT_HOME_ONLY);
         }
-        self.queues.were_open.set(true);
         let view = self.view.as_deref().ok_or(Errno::EBADF)?;
         caller.act(|| carry_out(view, request)).map_err(|_| AT_HOME_ONLY)?
     }

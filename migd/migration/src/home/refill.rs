@@ -8,7 +8,6 @@ use super::pull::Pull;
 use super::record::{self, Record};
 use super::serve::is_echo;
 use super::{Home, Member, MoveError, addresses, descriptors, leaders};
-use crate::messages::session::WITH_AFFINITIES;
 use crate::target::{Filling, ImageInput, Pages, in_order, receive_objects};
 use checkpoint::deputy::{self, SigInfo, births};
 use checkpoint::dump::sockets::moving;
@@ -186,7 +185,7 @@ impl Homewards {
             let late = (&mut self.pull, &self.memory.pages);
             let takes_locks = self.takes_locks;
             // The images of a checkpoint have the masks of the host.
-            let has_affinities = !takes_locks && self.host.link.version() >= WITH_AFFINITIES;
+            let has_affinities = !takes_locks;
             let mut files =
                 Files { parent, makers: &mut makers, sockets: &sockets, late, takes_locks, has_affinities };
             let then = home.refill(frozen, image, &self.family, &mut files, stream)?;

@@ -1,23 +1,20 @@
 //! Leaves POSIX semaphores at home that a subtree shares with others (`docs/internals/semaphores.md`).
 
 use super::{Home, MoveError};
-use crate::preflight::OLDER;
 use api::Blocker;
 use checkpoint::image::{Backing, ProcessImage};
 use checkpoint::inspect::semaphores::{file_of, open};
 use std::os::unix::ffi::OsStringExt;
 
 impl Home {
-    /// Checks that the job could use such semaphores on a host with this version of the protocol.
-    pub(super) fn check_semaphores(&self, version: u32) -> Result<(), MoveError> {
-        let why = if version < homefs::WITH_SEMAPHORES {
-            &format!("{OLDER} cannot serve")
-        } else if self.checkpoints.are_planned() {
-            "a job with checkpoints cannot use away"
-        } else {
+    /// Refuses the move of a job with checkpoints that shares a semaphore.
+    pub(super) fn check_semaphores(&self) -> Result<(), MoveError> {
+        if !self.checkpoints.are_planned() {
             return Ok(());
-        };
-        let what = format!("it shares a POSIX semaphore with another process, which {why}");
+        }
+        let what =
+            "it shares a POSIX semaphore with another process, which a job with checkpoints cannot use away"
+                .into();
         Err(MoveError::Blocked(vec![Blocker { kind: "mapping".into(), what }]))
     }
 
@@ -26,10 +23,9 @@ impl Home {
         &self,
         staying: &[(u64, u64)],
         images: &mut [ProcessImage],
-        version: u32,
     ) -> Result<(), MoveError> {
         let Some(view) = self.view.as_ref().filter(|_| !staying.is_empty()) else { return Ok(()) };
-        self.check_semaphores(version)?;
+        self.check_semaphores()?;
         let mut paths = vec![Vec::new(); staying.len()];
         for image in images {
             for vma in &mut image.mm.vmas {

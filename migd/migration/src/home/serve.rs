@@ -30,17 +30,9 @@ impl Home {
         match message {
             ToHome::Ask { pid, id, question } => self.answer(connection, pid, id, question),
             ToHome::Retreat { reason } => self.retreat(reason),
-            ToHome::Stop { pid, signal, asked } => return self.follow_guest(pid, signal, Some(asked)),
-            ToHome::Event(HouseEvent::Stopped { pid, signal }) => {
-                return self.follow_guest(pid, Some(signal), None);
-            }
-            ToHome::Event(HouseEvent::Continued { pid }) => return self.follow_guest(pid, None, None),
+            ToHome::Stop { pid, signal, asked } => return self.follow_guest(pid, signal, asked),
             ToHome::Joined(pids) => self.joined = (connection, pids),
-            ToHome::Common { pid, bytes } => {
-                away.member(pid).into_iter().for_each(|one| one.common_bytes = bytes)
-            }
-            ToHome::Stat { pid, cpu_ms, rss_bytes, state, runnable } => {
-                let common_bytes = away.member(pid).map_or(0, |one| std::mem::take(&mut one.common_bytes));
+            ToHome::Stat { pid, cpu_ms, rss_bytes, common_bytes, state, runnable } => {
                 let [home_calls, home_bytes] = away.host.traffic.of_one(away.members.len());
                 self.control.send(&HomeEvent::GuestStat {
                     pid,
@@ -63,6 +55,8 @@ impl Home {
             ToHome::Event(HouseEvent::Ended { pid, status }) => return self.guest_ended(pid, status),
             // The link itself tells when a host is gone.
             ToHome::Event(HouseEvent::Gone) => {}
+            // Stops come as `ToHome::Stop`.
+            ToHome::Event(HouseEvent::Stopped { .. } | HouseEvent::Continued { .. }) => {}
             // The loss of the link follows.
             ToHome::Over => {}
             ToHome::Stays => self.vacancy.is_offered = true,
@@ -71,15 +65,11 @@ impl Home {
                     member.born = true;
                 }
             }
-            ToHome::Appears { pid, appearance } => return Ok(self.appears(pid, &appearance, None)),
             ToHome::Runs { pid, program, appearance } => {
-                return Ok(self.appears(pid, &appearance, Some(&program)));
+                return Ok(self.appears(pid, &appearance, &program));
             }
             ToHome::Used { cpu_ms } => _ = self.control.send(&HomeEvent::Used { cpu_ms }),
-            ToHome::Born { kins } => self.born(&kins.into_iter().map(|kin| (kin, None)).collect::<Vec<_>>()),
-            ToHome::BornAs(all) => {
-                self.born(&all.into_iter().map(|(kin, owner)| (kin, Some(owner))).collect::<Vec<_>>())
-            }
+            ToHome::Born(all) => self.born(&all),
             ToHome::Pulled { figures } => self.pulled = Some(figures),
             ToHome::Closes { handles } => self.confirm_closes(&handles),
             // The link's sink has taken these.

@@ -61,13 +61,8 @@ fn carry_out(
     let bytes = match request {
         SocketRequest::Name => socket::name(file)?,
         SocketRequest::PeerName => socket::peer_name(file)?,
-        SocketRequest::Option(name) => get(file, libc::SOL_SOCKET, name, size_of::<libc::ucred>())?,
-        SocketRequest::OptionOf { level, name, room } => get(file, level, name, room as usize)?,
-        SocketRequest::SetOption { level, name, value } => {
-            set(file, &SocketOption { level, name, value: value.to_ne_bytes().into() })
-                .map(|()| Vec::new())?
-        }
-        SocketRequest::SetBytes(option) => set(file, &option).map(|()| Vec::new())?,
+        SocketRequest::Option { level, name, room } => get(file, level, name, room as usize)?,
+        SocketRequest::SetOption(option) => set(file, &option).map(|()| Vec::new())?,
         SocketRequest::Shutdown(how) => socket::shutdown(file, how).map(|()| Vec::new())?,
         // The name of a Unix socket would be looked up with this process' rights.
         SocketRequest::Connect(to) if is_internet(file) => connect(file, &to).map(|()| Vec::new())?,
@@ -75,15 +70,7 @@ fn carry_out(
             return socket_message::send(file, &bytes, &to, &[], None)
                 .map(|length| Reply::number(length as i64));
         }
-        SocketRequest::Send(sent) if !is_stream || is_sent_whole(file, sent.bytes.len()) => {
-            return send(&sent);
-        }
         SocketRequest::SendPart { sent, is_all } if is_stream || is_all => return send(&sent),
-        SocketRequest::Receive { most, peeks } if is_stream => receive(file, most as usize, peeks)?.bytes,
-        SocketRequest::ReceivePart { most } if is_stream => {
-            let part = receive_part(file, most, false)?;
-            return Ok(Reply { result: part.has_more.into(), bytes: part.bytes });
-        }
         SocketRequest::ReceiveFrom { most, peeks, wants_preview } if is_stream => {
             let mut part = receive_part(file, most, peeks)?;
             if wants_preview && part.bytes.len() == most as usize {
@@ -181,13 +168,6 @@ pub(super) fn begin_wait(
         host.answer(id, Waited { is_ready, time_out }.into());
     };
     linux::threads::spawn("socket", wait).map(drop).map_err(|_| Errno::EAGAIN)
-}
-
-/// Whether a Unix stream takes all of so many bytes or none, as they fit into one buffer (`unix_stream_sendmsg`, net/unix/af_unix.c).
-fn is_sent_whole(file: BorrowedFd<'_>, length: usize) -> bool {
-    length <= 32 << 10
-        && socket::number(file, libc::SOL_SOCKET, libc::SO_SNDBUF)
-            .is_ok_and(|room| length as i32 <= room / 2 - 64)
 }
 
 /// The next message, which stays in the socket. Descriptors, credentials and their like are for the kernel at home to give.

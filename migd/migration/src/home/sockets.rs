@@ -3,7 +3,7 @@
 use super::outsiders::Shareable;
 use super::peer::Host;
 use super::{Home, How, MoveError, Place, socket_calls};
-use crate::messages::session::{Reply, ToHost, WITH_CLIENTS};
+use crate::messages::session::{Reply, ToHost};
 use crate::preflight;
 use crate::syscalls::{AT_HOME_ONLY, NewSocket};
 use api::Blocker;
@@ -28,15 +28,8 @@ pub(super) struct Staying {
     pub is_client: bool,
     /// A freeze has found a connection that the look before it had not.
     connects_often: Cell<bool>,
-    /// If sockets stay: the version of the protocol that a host needs for them.
-    version: Option<u32>,
-}
-
-fn blocked(why: &str) -> MoveError {
-    MoveError::Blocked(vec![Blocker {
-        kind: "fd".into(),
-        what: format!("a socket to another process, {why}"),
-    }])
+    /// Sockets stay, so the guests need the filter that reports calls on them.
+    any_stay: bool,
 }
 
 /// Whether a socket is connected to `migd`. A `mosrun` within a job must be at home, and the daemon must learn its own PID.
@@ -51,10 +44,10 @@ fn leads_to_daemon(socket: BorrowedFd<'_>) -> bool {
 
 impl Home {
     /// Lets a client that leaves home connect from away. Its filter cannot be changed later, and makes all calls on sockets slower.
-    pub(super) fn prepare_for_connections(&mut self, target: &Host) {
+    pub(super) fn prepare_for_connections(&mut self) {
         let is_client = self.sockets.is_client || self.sockets.connects_often.get();
-        if is_client && target.link.version() >= WITH_CLIENTS && !self.checkpoints.are_planned() {
-            self.sockets.version = Some(WITH_CLIENTS);
+        if is_client && !self.checkpoints.are_planned() {
+            self.sockets.any_stay = true;
         }
     }
 
@@ -105,33 +98,29 @@ impl Home {
         }
         let handle = view.add_handle(socket, HandleKind::Stream).map_err(|_| AT_HOME_ONLY)?;
         view.allow_previews(handle);
-        self.sockets.version = Some(WITH_CLIENTS);
+        self.sockets.any_stay = true;
         Ok(Reply { result: 0, bytes: view.handle_path(handle).into_os_string().into_vec() })
     }
 
     /// Tells the target of a move if sockets or positions of files stay, as its guests need another filter then.
-    pub(super) fn announce_what_stays(&self, target: &Host) -> Result<(), MoveError> {
+    pub(super) fn announce_what_stays(&self, target: &Host) {
         self.announce_positions(target);
-        let Some(version) = self.sockets.version else { return Ok(()) };
-        if target.link.version() < version {
-            return Err(blocked(&format!("which {} cannot serve", preflight::OLDER)));
+        if self.sockets.any_stay {
+            // If the host is lost, its link tells that.
+            let _ = target.tell(&ToHost::KeepsSockets);
         }
-        // If the host is lost, its link tells that.
-        let _ = target.tell(&ToHost::KeepsSockets);
-        Ok(())
     }
 
     /// Has the sockets of frozen processes that stay be treated like pipes to others.
     pub(super) fn leave_sockets(&self, images: &mut [ProcessImage]) -> Result<(), MoveError> {
         let tables: Vec<_> = images.iter().map(|image| (image.pid, &image.files)).collect();
-        let Staying { relatives, version, is_client, connects_often } = &self.sockets;
-        let mut staying = staying::among(&tables, version.is_some());
-        let internet = staying::of_internet(&tables, relatives, *is_client && *version >= Some(WITH_CLIENTS));
+        let Staying { relatives, any_stay, is_client, connects_often } = &self.sockets;
+        let mut staying = staying::among(&tables, *any_stay);
+        let internet = staying::of_internet(&tables, relatives, *is_client && *any_stay);
         // Workers connect just after their start, when the balancer moves them. The next attempt knows of these sockets.
-        let needed = preflight::version_for(&tables, &staying, &internet);
-        if *version < needed {
+        if !any_stay && staying.len() + internet.len() > 0 {
             // The connections of a script are gone by then, and it has new ones in the next freeze.
-            connects_often.set(needed == Some(WITH_CLIENTS));
+            connects_often.set(internet.iter().any(|one| !one.is_of_job));
             return Err(MoveError::Unsettled);
         }
         staying.extend(internet.iter().map(|one| one.ino));
@@ -146,7 +135,7 @@ impl Home {
     /// Looks for blockers of a job that runs at home, and notes whether sockets are to stay when it leaves.
     pub(super) fn check_leaving(&mut self, how: How) -> Result<Shareable, MoveError> {
         if how.is_plain {
-            self.sockets.version = None;
+            self.sockets.any_stay = false;
             return Ok(Shareable::default());
         }
         let (found, blockers) = preflight::inspect(self.args.pid, &self.sockets.relatives, how.manner.stop)
@@ -154,10 +143,11 @@ impl Home {
         if !blockers.is_empty() {
             return Err(MoveError::Blocked(blockers));
         }
-        self.sockets.version = preflight::version_for_sockets(&found, &self.sockets.relatives);
-        match self.sockets.version.is_some() && self.checkpoints.are_planned() {
-            true => Err(blocked("which a job with checkpoints cannot use away; files and pipes it can")),
-            false => Ok(Shareable::of_found(&found)),
+        self.sockets.any_stay = preflight::leaves_sockets(&found, &self.sockets.relatives);
+        if self.sockets.any_stay && self.checkpoints.are_planned() {
+            let what = "a socket to another process, which a job with checkpoints cannot use away; files and pipes it can";
+            return Err(MoveError::Blocked(vec![Blocker { kind: "fd".into(), what: what.into() }]));
         }
+        Ok(Shareable::of_found(&found))
     }
 }

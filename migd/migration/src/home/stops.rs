@@ -10,13 +10,8 @@ use checkpoint::deputy::{SigInfo, signal_number};
 
 impl Home {
     /// Takes a host's word that a guest is stopped by a signal, or runs. `asked` is the number of the last question that the
-    /// host had heard; older hosts tell none. `true`: the shepherd's work is done.
-    pub(super) fn follow_guest(
-        &mut self,
-        pid: i32,
-        signal: Option<u8>,
-        asked: Option<u64>,
-    ) -> anyhow::Result<bool> {
+    /// host had heard. `true`: the shepherd's work is done.
+    pub(super) fn follow_guest(&mut self, pid: i32, signal: Option<u8>, asked: u64) -> anyhow::Result<bool> {
         let Place::Away(away) = &mut self.place else { return Ok(false) };
         let differs = |member: &&mut Member| member.stopping.is_some() != signal.is_some();
         let Some(member) = away.member(pid).filter(differs) else { return Ok(false) };
@@ -27,7 +22,7 @@ impl Home {
             return Ok(true);
         }
         let Place::Away(away) = &mut self.place else { return Ok(false) };
-        let is_current = asked.is_none_or(|asked| asked == away.host.stops_asked());
+        let is_current = asked == away.host.stops_asked();
         match (away.member(pid).filter(|_| is_current), signal) {
             (Some(member), Some(signal)) => member.stop_deputy(signal)?,
             (Some(member), None) => member.continue_deputy(),

@@ -7,7 +7,7 @@ use super::peer::Host;
 use super::{Event, Home, HomeArgs, How, SILENCE_LIMIT};
 use crate::fork_server::title;
 use crate::messages::control::{HomeOrder, TargetNode};
-use crate::messages::session::{ToHost, WITH_VACANCIES};
+use crate::messages::session::ToHost;
 use crate::preflight;
 use linux::fd::pidfd_open;
 use linux::proc::status::Status;
@@ -81,7 +81,7 @@ impl Vacancy {
     }
 
     fn tell(&self, host: &Host) {
-        if self.wish.is_some() && host.link.version() >= WITH_VACANCIES {
+        if self.wish.is_some() {
             // If the host is lost, its link tells that.
             let _ = host.tell(&ToHost::MayStay);
         }

@@ -2,7 +2,7 @@
 //! the settings that others have given to deputies.
 
 use super::{Host, lock};
-use crate::messages::session::{Program, ToHome, WITH_PROGRAMS};
+use crate::messages::session::{Program, ToHome};
 use crate::messages::settings::Setting;
 use checkpoint::deputy::Appearance;
 use linux::proc::{self, status::Stat};
@@ -42,11 +42,6 @@ fn inode_of_program(pid: i32) -> Option<u64> {
 }
 
 impl Host {
-    /// Whether home's deputies take on the programs of their guests.
-    pub(super) fn names_programs(&self) -> bool {
-        self.wiring.link.get().is_some_and(|link| link.version() >= WITH_PROGRAMS)
-    }
-
     /// Tells home of guests that have begun another program, or have changed their name or group.
     pub(super) fn tell_appearances(&mut self) {
         let mut before = std::mem::take(&mut self.appearances);
@@ -63,7 +58,7 @@ impl Host {
             return;
         }
         changed.order_by(|(inside, .., (pgid, _))| inside != pgid);
-        let (wiring, names_programs) = (Arc::clone(&self.wiring), self.names_programs());
+        let wiring = Arc::clone(&self.wiring);
         let (done, telling) = mpsc::channel::<()>();
         let earlier = self.telling.replace(telling);
         // The command line is in the guest's memory, which is locked while the guest waits for some answers of home's.
@@ -75,10 +70,7 @@ impl Host {
                 command.truncate(LONGEST);
                 let appearance = Appearance { name, command, pgid, sid };
                 // A lost link is reported by the link itself.
-                let _ = wiring.tell(&match names_programs {
-                    true => ToHome::Runs { pid: inside, program, appearance },
-                    false => ToHome::Appears { pid: inside, appearance },
-                });
+                let _ = wiring.tell(&ToHome::Runs { pid: inside, program, appearance });
             }
             drop(done);
         };

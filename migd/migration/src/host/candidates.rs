@@ -18,7 +18,7 @@ impl Host {
     /// Has the deputies of guests that were born here run their programs before any memory comes.
     pub(super) fn name_programs(&mut self) -> io::Result<()> {
         self.named.clear();
-        if self.manner.stop || !self.names_programs() {
+        if self.manner.stop {
             return Ok(());
         }
         let young = self.natives().into_iter().filter_map(|found| preflight::usage(found.pid));

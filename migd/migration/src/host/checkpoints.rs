@@ -2,7 +2,7 @@
 
 use super::send::FromHost;
 use super::{Host, STEP_LIMIT};
-use crate::messages::session::{CheckpointWish, Stands, ToHome, WITH_SHARED_EPOLLS};
+use crate::messages::session::{CheckpointWish, Stands, ToHome};
 use crate::move_error::MoveError;
 use crate::preflight;
 use crate::source::SourceNode;
@@ -118,14 +118,9 @@ impl Host {
         let mut images = tree.read_states().map_err(|error| MoveError::while_("reading its state", error))?;
         node.read_sockets(tree, &mut images)?;
         node.translate(tree, &mut images)?;
-        let blockers = preflight::blockers_of_images(&images, node.target_version());
+        let blockers = preflight::blockers_of_images(&images);
         if !blockers.is_empty() {
             return Err(MoveError::Blocked(blockers));
-        }
-        if node.target_version() < WITH_SHARED_EPOLLS && checkpoint::inspect::shared_epolls::any(&images) {
-            return Err(MoveError::Failed(
-                "its processes share an epoll, which needs a newer migd at home".into(),
-            ));
         }
         let objects = objects::collect(&tree.pids(), &mut images, Rules::Homed, &BTreeSet::new());
         let mut objects = objects.map_err(|error| MoveError::while_("looking at what they share", error))?;

@@ -53,11 +53,6 @@ pub(super) struct Coming {
     pub stands: bool,
 }
 
-/// The facts about home on which a guest's filter depends: those that home has `told` so far, and those of its version.
-pub(super) fn left_at_home(told: &Mutex<LeftAtHome>, link: &Link) -> LeftAtHome {
-    LeftAtHome { tests_terminals: link.version() >= homefs::WITH_TERMINAL_TESTS, ..super::lock(told).clone() }
-}
-
 impl Coming {
     pub fn new(
         inbound: Arc<Inbound>,

@@ -1,7 +1,7 @@
 //! Tells home which processes share writable memory. They cannot part, so the balancer must not bring them home for that.
 
 use super::Host;
-use crate::messages::session::{ToHome, WITH_COMMON_PAGES};
+use crate::messages::session::ToHome;
 use linux::proc;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,10 +17,6 @@ pub(super) type Look = JoinHandle<(BTreeSet<i32>, Instant)>;
 impl Host {
     /// Looks at the processes on another thread: their mappings are locked while they wait for some answers of home's.
     pub(super) fn tell_joined(&mut self) {
-        let version = self.wiring.link.get().map_or(0, |link| link.version());
-        if version < WITH_COMMON_PAGES {
-            return;
-        }
         let guests: Vec<(i32, i32)> = self.guests.iter().map(|guest| (guest.inside, guest.pid)).collect();
         let natives = self.natives().into_iter().map(|found| (found.kin.pid, found.pid));
         let all: Vec<(i32, i32)> = natives.chain(guests).collect();
@@ -37,7 +33,6 @@ impl Host {
             }
             let now = joined(
                 all.into_iter().filter_map(|(inside, pid)| Some((inside, proc::read(pid, "maps").ok()?))),
-                version >= homefs::WITH_SEMAPHORES,
             );
             if now != told {
                 // A lost link is reported by the link itself.
@@ -50,14 +45,14 @@ impl Host {
 }
 
 /// The processes that write to the same shared mapping as another one, by the texts of their `/proc/PID/maps`.
-fn joined(all: impl Iterator<Item = (i32, Vec<u8>)>, semaphores_may_stay: bool) -> BTreeSet<i32> {
+fn joined(all: impl Iterator<Item = (i32, Vec<u8>)>) -> BTreeSet<i32> {
     let mut writers: BTreeMap<Vec<u8>, BTreeSet<i32>> = BTreeMap::new();
     for (pid, maps) in all {
         for line in maps.split(|&byte| byte == b'\n') {
             let mut words = line.split(|&byte| byte == b' ');
             if let (Some([_, b'w', _, b's']), Some(device), Some(inode)) =
                 (words.nth(1), words.nth(1), words.next())
-                && !(semaphores_may_stay && may_be_semaphore(line))
+                && !may_be_semaphore(line)
             {
                 writers.entry([device, inode].join(&b' ')).or_default().insert(pid);
             }
@@ -91,6 +86,6 @@ mod tests {
         let maps = all.map(|(pid, rights, inode)| {
             (pid, format!("1000-2000 {rights} 0000 00:01 {inode}   /x\n").into_bytes())
         });
-        assert_eq!(joined(maps.into_iter(), true), [1, 2].into());
+        assert_eq!(joined(maps.into_iter()), [1, 2].into());
     }
 }

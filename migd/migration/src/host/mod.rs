@@ -200,8 +200,6 @@ struct Host {
     manner: Manner,
     /// PIDs at home of guests whose memory the next target has as it was when they came here.
     known: Vec<i32>,
-    /// The number of the next move away, and the version that its target speaks.
-    target_speaks: Option<(u64, u32)>,
     /// See [`ToHost::TakesBacklog`].
     backlog_move: Option<(u64, u32)>,
     /// See [`ToHost::TakesDescriptors`].
@@ -339,9 +337,6 @@ impl Host {
                 self.tell_stops();
             }
             Event::Message(ToHost::Set { pid, setting }) => self.set(pid, &setting),
-            Event::Message(ToHost::TargetSpeaks { epoch, version }) => {
-                self.target_speaks = Some((epoch, version))
-            }
             Event::Message(ToHost::TakesDescriptors(epoch)) => self.move_home = Some(epoch),
             Event::Message(ToHost::TakesBacklog { epoch, most }) => self.backlog_move = Some((epoch, most)),
             Event::Message(ToHost::NothingKept) => self.forget_writes(),

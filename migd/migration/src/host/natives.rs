@@ -7,7 +7,7 @@
 
 use super::{Event, Guest, Host, Wiring, lock};
 use crate::common_pages::Resident;
-use crate::messages::session::{ToHome, WITH_USERS};
+use crate::messages::session::ToHome;
 use crate::preflight::{self, Usage};
 use crate::sandbox::{self, Kin};
 use checkpoint::inspect::tree;
@@ -297,10 +297,7 @@ impl Host {
         // Home must hear of the end of those for which it makes a deputy.
         self.natives.extend(known.into_iter().filter(|(_, native)| native.is_awaited()));
         if !kins.is_empty() {
-            self.tell(&match self.wiring.link.get().is_some_and(|link| link.version() >= WITH_USERS) {
-                true => ToHome::BornAs(kins),
-                false => ToHome::Born { kins: kins.into_iter().map(|(kin, _)| kin).collect() },
-            });
+            self.tell(&ToHome::Born(kins));
         }
     }
 

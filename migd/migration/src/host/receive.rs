@@ -1,6 +1,6 @@
 //! The target's side of a move: makes a place, builds processes in it, and releases them at the commit.
 
-use super::coming::{Coming, left_at_home};
+use super::coming::Coming;
 use super::file_sources::{ByPath, InHouse};
 use super::files::{Program, enter_directory, note_directory};
 use super::natives::Staff;
@@ -8,14 +8,14 @@ use super::objects::{self, Known};
 use super::stops::Stop;
 use super::{Event, Guest, Host, Next, STEP_LIMIT, lock};
 use crate::commit::{Order, TargetAction, TargetEvent};
-use crate::messages::session::{StepKind, WITH_DEATH_SIGNALS};
+use crate::messages::session::StepKind;
 use crate::preflight;
 use crate::sandbox::{self, GuestHouse, Kin, Setup};
 use crate::syscalls::{self, Supervisor};
 use crate::target::arrivals::Arrivals;
 use crate::target::pull::Late;
 use crate::target::{Filling, Pages, in_order, receive_objects};
-use crate::transport::link::{ImageReader, Link};
+use crate::transport::link::ImageReader;
 use anyhow::{Context, bail};
 use checkpoint::deputy::groups;
 use checkpoint::image::objects::ObjectKey;
@@ -60,9 +60,6 @@ impl Host {
             return Ok(());
         }
         let welcome = self.welcome.clone().context("home has not said who comes")?;
-        if Some(welcome.version) != self.wiring.link.get().map(Link::version) {
-            bail!("home speaks version {} of the session protocol", welcome.version);
-        }
         if let Some(house) = &mut self.house {
             self.wiring.queue.reset();
             return house.settle(&welcome.setup).context("readying a vacant place");
@@ -480,7 +477,7 @@ fn fill(
     reports::continue_again(tracee, image).context("renewing what its parent is to hear")?;
     // A returning guest has the memory of its program already.
     let exe = !coming.is_back && program != Program::IsSet;
-    let pdeathsig = image.ppid != 0 && coming.link.0.version() >= WITH_DEATH_SIGNALS;
+    let pdeathsig = image.ppid != 0;
     let filling = Filling {
         options: RebuildOptions { exe, pdeathsig, ..RebuildOptions::guest() },
         prefill,
@@ -500,7 +497,7 @@ fn fill(
     late.context("making ready for memory that comes late")?;
     // Threads are made before the filter is installed, as all of them are to have it.
     rebuild.make_threads().context("making its threads")?;
-    let left = left_at_home(&coming.left_at_home, &coming.link.0);
+    let left = lock(&coming.left_at_home).clone();
     let listener = match listener {
         Some(_) if image.supplement.is_confined => bail!("it has a filter that does not keep its sandbox"),
         Some(listener) => listener,

@@ -3,7 +3,7 @@
 use super::listen::NoStep;
 use super::{Host, Next, STEP_LIMIT};
 use crate::commit::{Order, SourceAction, SourceEvent};
-use crate::messages::session::{SendFigures, StepKind, WITH_FILES_AHEAD};
+use crate::messages::session::{SendFigures, StepKind};
 use crate::move_error::MoveError;
 use crate::source::precopy::Followable;
 use crate::source::{Leaving, SourceNode};
@@ -208,9 +208,7 @@ impl Host {
         });
         let mut leaving = Leaving::begin(epoch, out, &candidates, self.manner, known.collect());
         self.thawed();
-        if self.target_speaks.is_some_and(|(of, version)| of == epoch && version >= WITH_FILES_AHEAD) {
-            leaving.parts()?.0.follow_files(self.objects.names_at_home());
-        }
+        leaving.parts()?.0.follow_files(self.objects.names_at_home());
         let sent = if leaving.goes_ahead() { self.send_rounds(&mut leaving) } else { Ok(()) };
         self.leaving = Some(leaving);
         sent
@@ -328,13 +326,6 @@ impl FromHost<'_> {
 }
 
 impl SourceNode for FromHost<'_> {
-    fn target_version(&self) -> u32 {
-        match self.host.target_speaks {
-            Some((epoch, version)) if epoch == self.epoch => version,
-            _ => self.host.wiring.link.get().map_or(0, |link| link.version()),
-        }
-    }
-
     fn read_sockets(&mut self, tree: &mut FrozenTree, images: &mut [ProcessImage]) -> Result<(), MoveError> {
         let waiting = match self.host.backlog_move {
             Some((epoch, most)) if epoch == self.epoch => Waiting::Later(most),

@@ -1,9 +1,7 @@
 //! Serves a running guest: signals from home, questions and retreats.
 
 use super::{Host, Wiring, lock};
-use crate::messages::session::{
-    IdentityQuestion, OLDEST, Question, Reply, ToHome, ToHost, WITH_COMMON_PAGES, WITH_EFFORT,
-};
+use crate::messages::session::{IdentityQuestion, Question, Reply, ToHome, ToHost};
 use crate::preflight::{Usage, further_runnable, is_fed};
 use crate::syscalls::affinity::Affinities;
 use crate::syscalls::{LockRequest, OwnAddresses, OwnLocks, SupervisorHooks};
@@ -118,9 +116,7 @@ impl Host {
 
     /// Has home give up the addresses of closed sockets.
     pub(super) fn release_addresses(&self) {
-        if let Some(own) = self.wiring.addresses_to_release() {
-            own.release_closed(|question| self.ask_without_waiting(question));
-        }
+        self.wiring.own_addresses.release_closed(|question| self.ask_without_waiting(question));
     }
 
     fn ask_without_waiting(&self, question: Question) {
@@ -148,12 +144,9 @@ impl Host {
             }
             self.release_addresses();
         }
-        let (all, version) =
-            (self.usage_of_all(), self.wiring.link.get().map_or(OLDEST, |link| link.version()));
+        let all = self.usage_of_all();
         self.let_writers_yield(all.iter().map(|(_, here, ..)| *here));
-        if let Some(view) =
-            self.wiring.view.get().filter(|_| self.released && !all.is_empty() && version >= WITH_EFFORT)
-        {
+        if let Some(view) = self.wiring.view.get().filter(|_| self.released && !all.is_empty()) {
             let further = all
                 .iter()
                 .filter(|(.., usage)| usage.threads > 1)
@@ -163,10 +156,7 @@ impl Host {
             self.tell(&ToHome::Effort { requests: view.requests(), runnable, fed });
         }
         for (pid, .., Usage { cpu_ms, rss_bytes, common_bytes, state, runnable, .. }) in all {
-            if common_bytes > 0 && version >= WITH_COMMON_PAGES {
-                self.tell(&ToHome::Common { pid, bytes: common_bytes });
-            }
-            self.tell(&ToHome::Stat { pid, cpu_ms, rss_bytes, state, runnable });
+            self.tell(&ToHome::Stat { pid, cpu_ms, rss_bytes, common_bytes, state, runnable });
         }
         self.tell_stops();
     }
@@ -237,9 +227,6 @@ impl SupervisorHooks for Hooks {
 
     fn ask(&self, question: Question) -> io::Result<Reply> {
         static SERIAL: AtomicU64 = AtomicU64::new(1);
-        if question.first_version() > self.version() {
-            return Ok(Reply::refused(nix::errno::Errno::ENOSYS));
-        }
         let is_word = matches!(
             question,
             Question::Errand { .. }
@@ -327,7 +314,7 @@ impl SupervisorHooks for Hooks {
     }
 
     fn own_addresses(&self) -> Option<&OwnAddresses> {
-        self.wiring.addresses_to_release()
+        Some(&self.wiring.own_addresses)
     }
 
     fn is_freezing(&self) -> bool {
@@ -360,10 +347,6 @@ impl SupervisorHooks for Hooks {
 
     fn all_guests(&self) -> Vec<i32> {
         self.wiring.all_guests()
-    }
-
-    fn version(&self) -> u32 {
-        self.wiring.link.get().map_or(OLDEST, |link| link.version())
     }
 
     fn make_in_freeze(&self, call: crate::syscalls::SegmentCall) {

@@ -3,7 +3,7 @@
 //! If the processes are those that were announced, their tasks need not make any others. They stop being programs of
 //! the house, and get their programs and filters. Both nodes work at the same time, which shortens the freeze.
 
-use super::coming::{Coming, left_at_home};
+use super::coming::Coming;
 use super::file_sources::WithProgram;
 use super::files::{Opened, Program, enter_directory};
 use super::receive::outlive_parent;
@@ -81,7 +81,7 @@ impl Coming {
                 None => enter_directory(tracee, kin.pid, &self.token).ok(),
             };
             let at_home = if kin.ppid == 0 { Kin { ppid: self.root.ppid, ..kin } } else { kin };
-            let left = left_at_home(&self.left_at_home, &self.link.0);
+            let left = super::lock(&self.left_at_home).clone();
             let listener = syscalls::install(tracee, &at_home, &left);
             readied.listener = Some(listener.context("installing the filter")?);
         }

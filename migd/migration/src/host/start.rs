@@ -143,7 +143,6 @@ impl Host {
             leaving: None,
             manner: Manner::default(),
             known: Vec::new(),
-            target_speaks: None,
             backlog_move: None,
             move_home: None,
             stops_asked: 0,

@@ -4,8 +4,7 @@
 //! report may be older than a signal from home. So a report counts only while `/proc` agrees with it.
 
 use super::Host;
-use crate::messages::session::{ToHome, WITH_STOP_NUMBERS};
-use crate::sandbox::HouseEvent;
+use crate::messages::session::ToHome;
 use linux::proc::status::Status;
 
 const SIGSTOP: u8 = libc::SIGSTOP as u8;
@@ -74,7 +73,6 @@ impl Host {
 
     /// Tells home of guests that have stopped, or go on.
     pub(super) fn tell_stops(&mut self) {
-        let has_numbers = self.wiring.link.get().is_some_and(|link| link.version() >= WITH_STOP_NUMBERS);
         for guest in &mut self.guests {
             let news = is_stopped(guest.pid).and_then(|is_stopped| guest.stop.news(is_stopped, guest.top));
             let (pid, Some(signal)) = (guest.inside, news) else { continue };
@@ -83,11 +81,7 @@ impl Host {
                 self.wiring.own_locks.narrow_all();
             }
             // A lost link is reported by the link itself.
-            let _ = self.wiring.tell(&match signal {
-                _ if has_numbers => ToHome::Stop { pid, signal, asked: self.stops_asked },
-                Some(signal) => ToHome::Event(HouseEvent::Stopped { pid, signal }),
-                None => ToHome::Event(HouseEvent::Continued { pid }),
-            });
+            let _ = self.wiring.tell(&ToHome::Stop { pid, signal, asked: self.stops_asked });
         }
     }
 }

@@ -13,9 +13,7 @@ use std::sync::atomic::Ordering;
 
 /// Whether a message leaves nothing at home that outlasts its guest.
 pub(super) fn leaves_nothing(message: &ToHome) -> bool {
-    use Question::{
-        FileSystem, HasProtectionKeys, Identity, MakesPolledUring, MakesUring, PipeSize, Terminal,
-    };
+    use Question::{FileSystem, HasProtectionKeys, Identity, MakesUring, PipeSize, Terminal};
     match message {
         ToHome::Ask { question, .. } => matches!(
             question,
@@ -25,18 +23,15 @@ pub(super) fn leaves_nothing(message: &ToHome) -> bool {
                 | PipeSize { .. }
                 | HasProtectionKeys
                 | MakesUring(_)
-                | MakesPolledUring(_)
         ),
         ToHome::Move(_)
         | ToHome::Event(_)
         | ToHome::Stop { .. }
         | ToHome::Stat { .. }
         | ToHome::Effort { .. }
-        | ToHome::Common { .. }
         | ToHome::Used { .. }
         | ToHome::Executes { .. }
-        | ToHome::Runs { .. }
-        | ToHome::Appears { .. } => true,
+        | ToHome::Runs { .. } => true,
         _ => false,
     }
 }

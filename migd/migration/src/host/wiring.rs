@@ -3,7 +3,7 @@
 use super::shortage::Shortage;
 use super::{Event, interrupts, lock, machine_files, natives, vacancy};
 use crate::inbox::Sender;
-use crate::messages::session::{Reply, Step, StepKind, ToHome, ToHost, WITH_RELEASE};
+use crate::messages::session::{Reply, Step, StepKind, ToHome, ToHost};
 use crate::syscalls::{OwnAddresses, OwnLocks};
 use crate::transport::link::{Channel, Credits, ImageQueue, Link, LinkSink};
 use crate::transport::page_streams::arrivals::Lanes;
@@ -171,11 +171,6 @@ impl Questions {
 }
 
 impl Wiring {
-    /// The addresses that home holds for the guests, if it can give them up.
-    pub(super) fn addresses_to_release(&self) -> Option<&OwnAddresses> {
-        (self.link.get()?.version() >= WITH_RELEASE).then_some(&self.own_addresses)
-    }
-
     /// Sends home a message.
     pub(super) fn tell(&self, message: &ToHome) -> io::Result<()> {
         if !vacancy::leaves_nothing(message) {
@@ -236,10 +231,6 @@ impl Wire for Wiring {
     fn append(&self, more: &[u8], prepare: &dyn Fn(&mut [u8]) -> bool) -> bool {
         self.link_home().is_ok_and(|link| link.append(Channel::Home, more, prepare))
     }
-
-    fn version(&self) -> u32 {
-        self.link.get().map_or(0, Link::version)
-    }
 }
 
 impl HostHooks for Wiring {
@@ -281,8 +272,7 @@ impl HostHooks for Wiring {
     fn has_untold_closes(&self) -> bool {
         self.may_remember()
             && !self.is_freezing()
-            && (self.own_locks.have_ended()
-                || self.addresses_to_release().is_some_and(OwnAddresses::may_be_closed))
+            && (self.own_locks.have_ended() || self.own_addresses.may_be_closed())
     }
 
     fn tell_closes(&self) {

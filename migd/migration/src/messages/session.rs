@@ -17,10 +17,6 @@
 //!   T-->>H: Ask, Retreat, Event …
 //! ```
 
-mod versions;
-
-pub use versions::*;
-
 use super::control::PulledFigures;
 use crate::sandbox::{HouseEvent, Kin, Setup};
 use crate::syscalls::{AddressRequest, Errand, LockRequest, QueueRequest, SocketRequest, WatchRequest};
@@ -28,6 +24,10 @@ use api::move_options::Manner;
 use checkpoint::image::{Backing, FileKind, LockImage, ProcessImage};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+
+/// The version of everything that daemons and shepherds of two nodes say to each other. Each change of a message raises it.
+/// Nodes of different versions refuse each other.
+pub const VERSION: u32 = 56;
 
 /// A message from the home shepherd to a host shepherd.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -106,19 +106,12 @@ pub enum ToHost {
     },
     /// The job starts again if it is lost, so a kill for lack of memory is to count as a loss.
     Restarts,
-    /// Sockets of the job stay at home. This comes before the first step of a move; from [`WITH_OUTLINES`] on, before its stream.
+    /// Sockets of the job stay at home. This comes before the stream of a move.
     KeepsSockets,
     /// Somebody opens a file that has a wide lock. The answer is a [`Question::Narrow`] for each such lock.
     Narrow,
     /// The house may stay for another program of the job when these guests have ended. This follows the welcome.
     MayStay,
-    /// Tells the source of a move what it may send. This comes before [`StepKind::PreCopy`].
-    TargetSpeaks {
-        /// The number of the move.
-        epoch: u64,
-        /// The newest version that the target and home know.
-        version: u32,
-    },
     /// Home is the target of this move, and takes [`StepKind::Backlog`].
     TakesBacklog {
         /// The number of the move.
@@ -156,8 +149,6 @@ impl ToHost {
 /// The processes that come, and what their place must look like.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Welcome {
-    /// The version that the link has agreed on.
-    pub version: u32,
     /// The home node's name.
     pub home: String,
     /// PID at home of the first process.
@@ -195,25 +186,16 @@ pub enum ToHome {
         /// PID at home of the guest.
         pid: i32,
     },
-    /// A guest that was born away, or has begun a program there, looks different from its deputy.
-    Appears {
-        /// PID at home of the guest.
-        pid: i32,
-        /// Its name, command line, group and session.
-        appearance: checkpoint::deputy::Appearance,
-    },
     /// A guest needs something that it can have only at home. All guests go there.
     Retreat {
         /// The system call or condition.
         reason: String,
     },
-    /// A guest was stopped, goes on, or has ended.
+    /// A guest has ended.
     Event(HouseEvent),
-    /// These processes were born on the host, and are to have deputies. Parents come first.
-    Born {
-        /// The processes. The parent is 0 if it has ended.
-        kins: Vec<Kin>,
-    },
+    /// These processes were born on the host, and are to have deputies. Each comes with its user and group, and parents come
+    /// first. The parent is 0 if it has ended.
+    Born(Vec<(Kin, (u32, u32))>),
     /// The guests have all of their memory, a part of which was missing when they were let run.
     Pulled {
         /// Figures of post-copy on this host.
@@ -227,6 +209,8 @@ pub enum ToHome {
         cpu_ms: u64,
         /// Resident bytes.
         rss_bytes: u64,
+        /// The part of these that its parent has too.
+        common_bytes: u64,
         /// `R`, `S`, `T`, …
         state: char,
         /// Number of processes that want to run, those included that the guest has started on its host.
@@ -248,9 +232,7 @@ pub enum ToHome {
     OutOfMemory,
     /// The end of the last guest follows, and the house stays until home closes the link.
     Stays,
-    /// Like [`ToHome::Born`], with the user and the group of each process.
-    BornAs(Vec<(Kin, (u32, u32))>),
-    /// Like [`ToHome::Appears`], with the guest's program.
+    /// A guest that was born away, or has begun a program there, looks different from its deputy.
     Runs {
         /// PID at home of the guest.
         pid: i32,
@@ -259,16 +241,9 @@ pub enum ToHome {
         /// Its name, command line, group and session.
         appearance: checkpoint::deputy::Appearance,
     },
-    /// A part of the memory in a guest's next [`ToHome::Stat`] is its parent's too.
-    Common {
-        /// PID at home of the guest.
-        pid: i32,
-        /// The size of that part.
-        bytes: u64,
-    },
     /// All processes that share writable memory with another one, by their PIDs at home.
     Joined(BTreeSet<i32>),
-    /// A guest is stopped, or runs. This takes the place of such a [`ToHome::Event`].
+    /// A guest is stopped, or runs.
     Stop {
         /// PID at home of the guest.
         pid: i32,
@@ -561,8 +536,6 @@ pub enum Question {
         /// The locks that are to stay.
         locks: Vec<LockImage>,
     },
-    /// Like [`Question::MakesUring`], for a ring with a thread ([`linux::uring::polled`]).
-    MakesPolledUring(linux::uring::Layout),
     /// An lseek(2) of a file whose position is shared.
     Seek(crate::syscalls::Seek),
     /// Makes a socket that takes the place of a guest's own. The answer has the path of the new handle.
@@ -572,25 +545,6 @@ pub enum Question {
 }
 
 impl Question {
-    /// The first version of the protocol that has the question.
-    pub fn first_version(&self) -> u32 {
-        match self {
-            Question::Socket { request, .. } => request.first_version(),
-            Question::Segments | Question::Errand { errand: Errand::Setting(_) | Errand::Lease(_), .. } => {
-                WITH_LEASES
-            }
-            Question::Address(AddressRequest::Device(_) | AddressRequest::TryRoutePort(_)) => WITH_DEVICES,
-            Question::NewSocket(_) => WITH_CLIENTS,
-            Question::MakesPolledUring(_) => 37,
-            Question::Widen { .. } | Question::Narrow { .. } => 32,
-            Question::Queue { .. } => WITH_QUEUES,
-            Question::Flush(_) | Question::Errand { errand: Errand::Ipc(_), .. } => 28,
-            Question::MakesUring(_) | Question::HasMultipath => 27,
-            Question::Address(AddressRequest::Release(_)) => WITH_RELEASE,
-            _ => OLDEST,
-        }
-    }
-
     /// Whether the asker cannot be frozen before home has answered, as its call must not be repeated.
     pub fn holds_freeze_up(&self) -> bool {
         use Question::{Address, Bind, HasMultipath, IsOwnSocket, Seek, Watch};

@@ -70,14 +70,8 @@ pub struct Push {
 
 impl Push {
     /// Begins to answer the target's requests for pages. The processes are frozen, and their memory stays as
-    /// it is. `here`: gives the PID on this node for a PID at home. `tells_losses`: the target knows the answer for a
-    /// process that was killed.
-    pub fn start(
-        mut lane: TlsStream,
-        late: Late,
-        tells_losses: bool,
-        here: impl Fn(i32) -> i32,
-    ) -> io::Result<Push> {
+    /// it is. `here`: gives the PID on this node for a PID at home.
+    pub fn start(mut lane: TlsStream, late: Late, here: impl Fn(i32) -> i32) -> io::Result<Push> {
         let memory = |&pid: &i32| Memory::of(here(pid)).map(|memory| (pid, memory)).map_err(io::Error::other);
         let memory = late.keys().map(memory).collect::<io::Result<_>>()?;
         let state = State { left: late, near: (0, 0), pages: 0, runs: Runs::default() };
@@ -88,7 +82,7 @@ impl Push {
             priority::hurry();
             let answered =
                 asking::answer(&mut lane, |pid, addr, pages| match answering.asked(pid, addr, pages) {
-                    Err(_) if tells_losses && answering.is_killed(pid) => {
+                    Err(_) if answering.is_killed(pid) => {
                         pages.clear();
                         Ok(())
                     }

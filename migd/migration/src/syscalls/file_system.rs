@@ -6,7 +6,6 @@ use crate::messages::session::Question;
 use linux::path_call::path_at;
 use linux::seccomp::Call;
 use linux::statx::statx;
-use nix::errno::Errno;
 use nix::fcntl::AT_FDCWD;
 use std::collections::BTreeSet;
 use std::ffi::CString;
@@ -114,9 +113,7 @@ pub fn flush(call: &Call, guest: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) ->
         },
     };
     match hooks.ask(Question::Flush(handle)) {
-        Ok(reply) if ![AT_HOME_ONLY, Errno::ENOSYS].contains(&errno_of(reply.result)) => {
-            Outcome::of(Ok(reply))
-        }
+        Ok(reply) if errno_of(reply.result) != AT_HOME_ONLY => Outcome::of(Ok(reply)),
         _ => retreat(call),
     }
 }

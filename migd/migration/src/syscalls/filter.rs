@@ -255,11 +255,9 @@ impl Assembler<'_> {
                 self.tell_if_in(&[libc::S_IFCHR, libc::S_IFBLK], told);
                 return self.push(RET, 0, 0, ALLOW);
             }
-            When::DeviceRequest | When::DeviceRequestButTests => {
+            When::DeviceRequest => {
                 self.push(LD, 0, 0, low(1));
-                if when == When::DeviceRequestButTests {
-                    self.allow_if_in(&homefs::IS_TERMINAL.map(|request| request as u32));
-                }
+                self.allow_if_in(&homefs::IS_TERMINAL.map(|request| request as u32));
                 self.allow_if_in(&LOCAL_REQUESTS);
                 self.push(AND, 0, 0, 0xff00);
                 self.tell_if_in(&REQUEST_TYPES, told);
@@ -482,14 +480,11 @@ mod tests {
     }
 
     #[test]
-    fn isatty_is_told_only_if_the_view_cannot_answer_it() {
-        for (terminal_tests, wanted) in [(true, ALLOW), (false, NOTIFY)] {
-            let program = program(OWN, STUB, Native { terminal_tests, ..Native::default() }, &[]);
-            let decide =
-                |request| run(&program, ARCH_X86_64, libc::SYS_ioctl, 0x40_1000, args(&[0, request]));
-            assert_eq!(homefs::IS_TERMINAL.map(decide), [wanted; 3]);
-            assert_eq!([libc::TCSETS, libc::TIOCGPGRP, libc::FIONREAD].map(decide), [NOTIFY; 3]);
-        }
+    fn isatty_is_left_to_the_view() {
+        let program = program(OWN, STUB, Native::default(), &[]);
+        let decide = |request| run(&program, ARCH_X86_64, libc::SYS_ioctl, 0x40_1000, args(&[0, request]));
+        assert_eq!(homefs::IS_TERMINAL.map(decide), [ALLOW; 3]);
+        assert_eq!([libc::TCSETS, libc::TIOCGPGRP, libc::FIONREAD].map(decide), [NOTIFY; 3]);
     }
 
     #[test]

@@ -12,7 +12,7 @@ pub use requests::{NewSocket, Received, Sent, SocketRequest, Waited};
 use super::errands::AT_HOME_ONLY;
 use super::sleep::Sleep;
 use super::{Outcome, Shared, descriptors, errno_of, memory, own_locks};
-use crate::messages::session::{Question, Reply, WITH_CLIENTS};
+use crate::messages::session::{Question, Reply};
 use checkpoint::image::sockets::SocketOption;
 use linux::proc;
 use linux::seccomp::{Answer, Call};
@@ -47,20 +47,20 @@ fn blocks(call: &Call) -> bool {
 }
 
 /// The request for a call that neither sends nor receives. `None`: home cannot make the call.
-fn request_of(call: &Call, version: u32) -> Option<SocketRequest> {
+fn request_of(call: &Call) -> Option<SocketRequest> {
     let (level, name) = (call.args[1] as i32, call.args[2] as i32);
     Some(match call.nr {
         libc::SYS_getsockname => SocketRequest::Name,
         libc::SYS_getpeername => SocketRequest::PeerName,
         libc::SYS_connect => SocketRequest::Connect(address_at(call, call.args[1], call.args[2])?),
-        libc::SYS_getsockopt if version >= WITH_CLIENTS => {
-            SocketRequest::OptionOf { level, name, room: room_at(call, call.args[4]).ok()? }
+        libc::SYS_getsockopt => {
+            SocketRequest::Option { level, name, room: room_at(call, call.args[4]).ok()? }
         }
-        libc::SYS_getsockopt if level == libc::SOL_SOCKET => SocketRequest::Option(name),
-        libc::SYS_setsockopt => match <[u8; 4]>::try_from(address_at(call, call.args[3], call.args[4])?) {
-            Ok(number) => SocketRequest::SetOption { level, name, value: i32::from_le_bytes(number) },
-            Err(value) => SocketRequest::SetBytes(SocketOption { level, name, value }),
-        },
+        libc::SYS_setsockopt => SocketRequest::SetOption(SocketOption {
+            level,
+            name,
+            value: address_at(call, call.args[3], call.args[4])?,
+        }),
         libc::SYS_shutdown => SocketRequest::Shutdown(call.args[1] as i32),
         _ => return None,
     })
@@ -85,7 +85,7 @@ impl Shared {
             Ok(handle) => handle,
             Err(outcome) => return outcome,
         };
-        let outcome = match Transfer::of(call, self.hooks.version()) {
+        let outcome = match Transfer::of(call) {
             Some(transfer) => self.transfer(handle, transfer),
             None => self.ask_about_socket(handle, call),
         };
@@ -100,7 +100,7 @@ impl Shared {
 
     /// Carries out a call that moves no bytes. `None`: it must be made at home.
     fn ask_about_socket(&self, handle: u64, call: &Call) -> Option<Outcome> {
-        let request = request_of(call, self.hooks.version()).unwrap_or(SocketRequest::Other);
+        let request = request_of(call).unwrap_or(SocketRequest::Other);
         let mut sleep = Sleep::new(self, call, None);
         loop {
             let pinned = request.happens_once().then(|| self.pin(call)).flatten();
@@ -108,8 +108,7 @@ impl Shared {
                 return Some(Outcome::Nothing);
             }
             match self.ask_socket(handle, request.clone()) {
-                // `ENOSYS`: home is too old for the request.
-                Err(AT_HOME_ONLY | Errno::ENOSYS) => return None,
+                Err(AT_HOME_ONLY) => return None,
                 Err(Errno::ENOLINK) => return Some(Outcome::Again),
                 Err(Errno::EINTR) => {
                     drop(pinned);

@@ -25,7 +25,7 @@ pub trait SupervisorHooks: Send + Sync {
     fn own_locks(&self) -> Option<&Arc<OwnLocks>> {
         None
     }
-    /// The addresses that home holds for the house. Without them, it holds each until the job is back.
+    /// The addresses that home holds for the house.
     fn own_addresses(&self) -> Option<&OwnAddresses> {
         None
     }
@@ -49,10 +49,6 @@ pub trait SupervisorHooks: Send + Sync {
     fn close_stale_copies(&self) {}
     /// A guest maps a file of home's, whose pages are to be written back from here on.
     fn has_mapped(&self) {}
-    /// The version of the session protocol that home speaks.
-    fn version(&self) -> u32 {
-        crate::messages::session::OLDEST
-    }
     /// Whether the guest is in a sandbox of landlock(7) at home.
     fn is_confined(&self) -> bool {
         false

@@ -21,13 +21,11 @@ pub struct LeftAtHome {
     pub sockets: bool,
     /// The descriptors whose positions processes at home share.
     pub positions: Vec<u32>,
-    /// Home's view tells whether a file is a terminal, so that question need not be told ([`homefs::WITH_TERMINAL_TESTS`]).
-    pub tests_terminals: bool,
 }
 
 impl LeftAtHome {
     fn native(&self, pid: i32, home: &Kin) -> Native {
-        Native { sockets: !self.sockets, terminal_tests: self.tests_terminals, ..Native::of(pid, home) }
+        Native { sockets: !self.sockets, ..Native::of(pid, home) }
     }
 }
 

@@ -69,7 +69,7 @@ impl Shared {
         };
         let told = match errno_of(reply.result) {
             _ if reply.result == 0 => Ok(reply.bytes),
-            AT_HOME_ONLY | Errno::ENOSYS | Errno::ESRCH => return at_home(),
+            AT_HOME_ONLY | Errno::ESRCH => return at_home(),
             errno => Err(errno),
         };
         let Some(pinned) = self.pin(call) else { return Outcome::Nothing };

@@ -49,9 +49,8 @@ pub enum When {
     /// mknod(2): if this argument, the mode, is that of a device.
     Device(u8),
     /// ioctl(2): if the request asks the terminal, the file system, the block device or the network behind a file.
+    /// The home view answers [`homefs::IS_TERMINAL`] itself.
     DeviceRequest,
-    /// ioctl(2): as [`Self::DeviceRequest`], unless the request is one of [`homefs::IS_TERMINAL`].
-    DeviceRequestButTests,
 }
 
 /// The supervisor's action for a call that it is told of.
@@ -146,8 +145,6 @@ pub struct Native {
     pub children: bool,
     /// All sockets of the job are here.
     pub sockets: bool,
-    /// The home view tells whether a file is a terminal.
-    pub terminal_tests: bool,
 }
 
 impl Native {
@@ -174,9 +171,6 @@ impl Native {
             }
             (What::Fork, _) if self.children => return None,
             (What::HomeSocket, _) if self.sockets => return None,
-            (What::Ioctl, When::DeviceRequest) if self.terminal_tests => {
-                return Some(Rule { when: When::DeviceRequestButTests, ..*rule });
-            }
             _ if rule.names_socket() && !self.sockets => return Some(Rule { when: When::Always, ..*rule }),
             _ => {}
         }

@@ -60,7 +60,7 @@ impl Segment {
 
 impl Shared {
     fn segments(&self) -> io::Result<Vec<Segment>> {
-        // An older home's refusal has no list.
+        // A refusal has no list.
         Ok(codec::decode(&self.hooks.ask(Question::Segments)?.bytes).unwrap_or_default())
     }
 

@@ -117,7 +117,6 @@ pub fn follows_parent_here(call: &Call, hooks: &dyn SupervisorHooks) -> bool {
     let parent = || Status::read(crate::preflight::parent(call.tid)?).ok()?.inner_id();
     call.args[0] as i32 == libc::PR_SET_PDEATHSIG
         && call.args[1] != 0
-        && hooks.version() >= crate::messages::session::WITH_DEATH_SIGNALS
         && hooks.is_native(call.tid)
         && parent().is_some_and(|parent| hooks.is_relative(parent))
 }

@@ -18,7 +18,7 @@ pub(super) fn decide(shared: &Shared, call: &Call, name: &str, guest: BorrowedFd
             Ok(layout) if can_come_home(call) => {
                 Outcome::native_if(hooks.ask(Question::MakesUring(layout)), 1, name)
             }
-            Ok(layout) if wants_polled(call) => match hooks.ask(Question::MakesPolledUring(layout)) {
+            Ok(layout) if wants_polled(call) => match hooks.ask(Question::MakesUring(layout)) {
                 Ok(reply) if reply.result == 1 => match give_stand_in(shared, call) {
                     Ok(()) => Outcome::Answered,
                     Err(errno) => Outcome::Answer(Answer::Error(errno)),

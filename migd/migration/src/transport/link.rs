@@ -32,7 +32,7 @@ use self::incoming::Incoming;
 use self::mending::Mending;
 use self::outgoing::Outgoing;
 use self::readers::Readers;
-use crate::messages::session::{OLDEST, VERSION};
+use crate::messages::session::VERSION;
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::os::fd::AsFd;
@@ -102,7 +102,6 @@ pub struct Link(Option<Arc<End>>);
 struct End {
     out: Arc<Outgoing>,
     mending: Arc<Mending>,
-    version: u32,
 }
 
 impl Drop for End {
@@ -153,11 +152,6 @@ impl Link {
         self.end().map_or(0, |end| end.out.under_way())
     }
 
-    /// The newest version of the session's messages that both ends know.
-    pub fn version(&self) -> u32 {
-        self.end().map_or(VERSION, |end| end.version)
-    }
-
     /// Sets after how much silence the peer is lost.
     pub fn set_patience(&self, patience: Duration) {
         self.0.iter().for_each(|end| end.out.cable().set_patience(patience));
@@ -170,7 +164,7 @@ impl Link {
 
     /// Has this end make a new connection whenever the peer is silent.
     pub fn redial_by(&self, dial: Dial) {
-        if let Some(end) = self.0.as_ref().filter(|end| end.version > OLDEST) {
+        if let Some(end) = &self.0 {
             let _ = end.mending.dial.set(dial);
         }
     }
@@ -196,7 +190,7 @@ impl Link {
         sink: Box<dyn LinkSink>,
     ) -> io::Result<Link> {
         let mut config = Arc::unwrap_or_clone(config);
-        config.alpn_protocols = protocols().map(|(_, name)| name).collect();
+        config.alpn_protocols = vec![protocol()];
         let tls = rustls::ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)?;
         start(stream, tls.into(), patience, sink)
     }
@@ -209,15 +203,15 @@ impl Link {
         sink: Box<dyn LinkSink>,
     ) -> io::Result<Link> {
         let mut config = Arc::unwrap_or_clone(config);
-        config.alpn_protocols = protocols().map(|(_, name)| name).collect();
+        config.alpn_protocols = vec![protocol()];
         let tls = rustls::ServerConnection::new(Arc::new(config)).map_err(io::Error::other)?;
         start(stream, tls.into(), patience, sink)
     }
 }
 
-/// The versions that this program speaks, the newest first, each with its name in the handshake (RFC 7301).
-fn protocols() -> impl Iterator<Item = (u32, Vec<u8>)> {
-    (OLDEST..=VERSION).rev().map(|version| (version, format!("migd-session/{version}").into_bytes()))
+/// The name of [`VERSION`] in the handshake (RFC 7301), which fails if the peer has another one.
+fn protocol() -> Vec<u8> {
+    format!("migd-session/{VERSION}").into_bytes()
 }
 
 /// A connection during the handshake, whose bytes count like all later ones.
@@ -256,17 +250,14 @@ fn start(
     }
     let so_far = counted.1;
     tls.set_buffer_limit(None);
-    // The oldest version names none.
-    let agreed = protocols().find(|(_, name)| tls.alpn_protocol() == Some(name));
-    let version = agreed.map_or(OLDEST, |(version, _)| version);
     let tls = Arc::new(Mutex::new(tls));
-    let out = Outgoing::new(Cable::new(stream, so_far, patience, version > OLDEST)?, Arc::clone(&tls));
+    let out = Outgoing::new(Cable::new(stream, so_far, patience)?, Arc::clone(&tls));
     let mending = Mending::new(&tls.lock().unwrap_or_else(PoisonError::into_inner), Arc::clone(&out));
     let mending = Arc::new(mending?);
     let incoming = Incoming::new(Arc::clone(&out), tls, Arc::clone(&mending));
     let writer = Arc::clone(&out);
     linux::threads::spawn("link-out", move || writer.run())?;
-    let link = Link(Some(Arc::new(End { out: Arc::clone(&out), mending, version })));
+    let link = Link(Some(Arc::new(End { out: Arc::clone(&out), mending })));
     Readers::start(incoming, sink, out)?;
     Ok(link)
 }

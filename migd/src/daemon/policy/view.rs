@@ -16,7 +16,7 @@ use migration::preflight;
 use std::collections::HashMap;
 use std::time::Instant;
 
-/// The time by which a host has sent its first counts, ms. Hosts before protocol 46 send none.
+/// The time by which a host has sent its first counts, ms.
 const FIRST_COUNTS_MS: u64 = 3000;
 /// The time in which children that run side by side turn out to be workers or a batch, ms.
 const PARTS_WITHIN_MS: u64 = 5500;

@@ -5,7 +5,7 @@
 
 use super::{Checkpoints, Standby};
 use crate::home::{Event, Home, Place};
-use crate::messages::session::{OLDEST, ToHost};
+use crate::messages::session::ToHost;
 use homefs::HomeView;
 use linux::file_identity;
 use std::collections::{BTreeMap, BTreeSet};
@@ -106,9 +106,7 @@ impl Home {
         }
         let handles: Vec<u64> = closes.handles.iter().copied().collect();
         match &self.place {
-            Place::Away(away)
-                if restarts && away.host.link.version() > OLDEST && away.pids().contains(&self.args.pid) =>
-            {
+            Place::Away(away) if restarts && away.pids().contains(&self.args.pid) => {
                 closes.asked = Some(Instant::now());
                 // If the host is lost, its link tells that.
                 let _ = away.host.tell(&ToHost::Closes { handles });

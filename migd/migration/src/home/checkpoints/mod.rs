@@ -29,7 +29,7 @@ pub(super) use standby::Standby;
 use super::peer::Host;
 use super::{Home, Place, notice};
 use crate::messages::control::{HomeEvent, Plan, Shelf};
-use crate::messages::session::{CheckpointWish, OLDEST, StepKind};
+use crate::messages::session::{CheckpointWish, StepKind};
 use api::CheckpointInfo;
 use checkpoint::deputy::{SigInfo, signal_number};
 use checkpoint::inspect::tree;
@@ -247,9 +247,6 @@ impl Home {
             }
             Place::Gone => return Err("it has ended".into()),
         };
-        if host.link.version() == OLDEST {
-            return Err(format!("the migd of node {}, where it runs, is too old for checkpoints", host.name));
-        }
         let has_leased = || self.view.as_ref().is_some_and(|view| view.has_leased());
         if !self.segments.is_empty() || has_leased() {
             let what = if self.segments.is_empty() { "lease" } else { "System V shared memory" };

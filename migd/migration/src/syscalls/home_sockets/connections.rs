@@ -7,7 +7,7 @@ use super::super::errands::{AT_HOME_ONLY, inside};
 use super::super::sleep::Sleep;
 use super::super::{Outcome, Shared, descriptors, errno_of, net_devices, own_locks, person_of, unix_sockets};
 use super::NewSocket;
-use crate::messages::session::{Question, WITH_BOUND_SOCKETS};
+use crate::messages::session::Question;
 use checkpoint::dump::sockets::options::{self, SO_BUF_LOCK};
 use checkpoint::image::sockets::SocketOption;
 use linux::fd::pidfd_getfd;
@@ -32,12 +32,7 @@ impl Shared {
         let is_alone = || call.nr == libc::SYS_connect || proc::thread_count(call.tid) == 1;
         let old = pidfd_getfd(guest, fd).ok()?;
         let wanted = describe(call, old.as_fd()).filter(|wanted| {
-            let is_known = wanted.family == libc::AF_UNIX
-                || wanted.to.is_empty()
-                || self.hooks.version() >= WITH_BOUND_SOCKETS;
-            is_known
-                && (wanted.family == libc::AF_NETLINK || is_alone())
-                && self.is_only_descriptor(call.tid, fd)
+            (wanted.family == libc::AF_NETLINK || is_alone()) && self.is_only_descriptor(call.tid, fd)
         })?;
         let flags = own_locks::info_of(call.tid, fd)?.flags as i32 & (libc::O_NONBLOCK | libc::O_CLOEXEC)
             | libc::O_RDWR;
@@ -58,7 +53,7 @@ impl Shared {
                 }
                 Errno::EINTR => {}
                 // `ESRCH`: home does not know the guest in whose name it was asked.
-                AT_HOME_ONLY | Errno::ENOSYS | Errno::ESRCH | Errno::EADDRINUSE => return None,
+                AT_HOME_ONLY | Errno::ESRCH | Errno::EADDRINUSE => return None,
                 refusal => return Some(Outcome::Answer(Answer::Error(refusal))),
             }
             drop(pinned);

@@ -1,6 +1,6 @@
 //! The questions about sockets that a host asks home, and their answers.
 
-use crate::messages::session::{Reply, WITH_CLIENTS, WITH_HOME_SOCKETS, WITH_HOME_TCP};
+use crate::messages::session::Reply;
 use checkpoint::image::sockets::SocketOption;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -15,7 +15,7 @@ pub struct NewSocket {
     /// The options that the guest has set, as setsockopt(2) takes them.
     pub options: Vec<SocketOption>,
     /// For a Unix socket: its server's address. The deputy connects, as the server asks who has done that.
-    /// For any other: its own address, if it has one (protocol 55).
+    /// For any other: its own address, if it has one.
     pub to: Vec<u8>,
     /// The guest's PID at home.
     pub owner: i32,
@@ -30,41 +30,16 @@ pub enum SocketRequest {
     Name,
     /// getpeername(2).
     PeerName,
-    /// getsockopt(2) of this option of `SOL_SOCKET`.
-    Option(i32),
     /// shutdown(2).
     Shutdown(i32),
-    /// send(2) of a message, of which no part is sent without the rest.
-    Send(Sent),
     /// Any other call. Home only tells whether the file is a socket.
     Other,
-    /// recv(2) from a stream.
-    Receive {
-        /// The caller's room, bytes.
-        most: u32,
-        /// The bytes stay in the stream.
-        peeks: bool,
-    },
     /// send(2), of which a stream takes as much as it has room for.
     SendPart {
         /// The next bytes of the call.
         sent: Sent,
         /// The call has no other bytes, so these may be a datagram.
         is_all: bool,
-    },
-    /// recv(2) from a stream. The result is 1 if the answer has no room for all bytes that wait.
-    ReceivePart {
-        /// The caller's room, bytes.
-        most: u32,
-    },
-    /// setsockopt(2) of a number.
-    SetOption {
-        /// The protocol.
-        level: i32,
-        /// The option.
-        name: i32,
-        /// The number.
-        value: i32,
     },
     /// connect(2) to this address. The call is made again to learn how it has ended.
     Connect(Vec<u8>),
@@ -74,7 +49,7 @@ pub enum SocketRequest {
         sends: bool,
     },
     /// getsockopt(2).
-    OptionOf {
+    Option {
         /// The protocol.
         level: i32,
         /// The option.
@@ -82,8 +57,8 @@ pub enum SocketRequest {
         /// The caller's room, bytes.
         room: u32,
     },
-    /// setsockopt(2) of any length.
-    SetBytes(SocketOption),
+    /// setsockopt(2).
+    SetOption(SocketOption),
     /// sendto(2) of a datagram of UDP, or of a [`linux::netdevice::List`].
     SendTo {
         /// The datagram.
@@ -116,32 +91,9 @@ pub struct Sent {
 }
 
 impl SocketRequest {
-    /// The first version of the protocol that has the request.
-    pub fn first_version(&self) -> u32 {
-        match self {
-            Self::SendPart { .. } | Self::ReceivePart { .. } | Self::SetOption { .. } => WITH_HOME_TCP,
-            Self::Receive { .. } => 47,
-            Self::Name
-            | Self::PeerName
-            | Self::Option(_)
-            | Self::Shutdown(_)
-            | Self::Send(_)
-            | Self::Other => WITH_HOME_SOCKETS,
-            _ => WITH_CLIENTS,
-        }
-    }
-
     /// Whether the request sends or receives.
     pub fn moves_bytes(&self) -> bool {
-        matches!(
-            self,
-            Self::Send(_)
-                | Self::SendPart { .. }
-                | Self::Receive { .. }
-                | Self::ReceivePart { .. }
-                | Self::SendTo { .. }
-                | Self::ReceiveFrom { .. }
-        )
+        matches!(self, Self::SendPart { .. } | Self::SendTo { .. } | Self::ReceiveFrom { .. })
     }
 
     /// Whether the request would have another answer the second time.
@@ -149,17 +101,8 @@ impl SocketRequest {
         self.moves_bytes()
             || matches!(
                 self,
-                Self::Connect(_) | Self::OptionOf { level: libc::SOL_SOCKET, name: libc::SO_ERROR, .. }
+                Self::Connect(_) | Self::Option { level: libc::SOL_SOCKET, name: libc::SO_ERROR, .. }
             )
-    }
-
-    /// The request for a home that knows no parts.
-    pub(super) fn whole(self) -> SocketRequest {
-        match self {
-            Self::SendPart { sent, is_all: true } => Self::Send(sent),
-            Self::ReceivePart { most } => Self::Receive { most, peeks: false },
-            other => other,
-        }
     }
 }
 

@@ -4,7 +4,7 @@ use super::super::errands::{AT_HOME_ONLY, inside};
 use super::super::sleep::Sleep;
 use super::super::{Outcome, Shared, memory, person_of};
 use super::{Received, Sent, SocketRequest, address_at, blocks, give_address};
-use crate::messages::session::{Reply, WITH_CLIENTS};
+use crate::messages::session::Reply;
 use linux::seccomp::{Answer, Call};
 use nix::errno::Errno;
 
@@ -49,8 +49,6 @@ pub(super) struct Transfer<'a> {
     /// The bytes of all buffers, and those that have been moved.
     length: u64,
     done: u64,
-    /// Home knows [`SocketRequest::ReceiveFrom`].
-    tells_senders: bool,
 }
 
 /// The step after a part of a transfer.
@@ -63,8 +61,7 @@ enum Next {
 
 impl Transfer<'_> {
     /// `None`: the call is of another kind, or sends more than bytes. Of several messages, only the first one is sent.
-    pub fn of(call: &Call, version: u32) -> Option<Transfer<'_>> {
-        let tells_senders = version >= WITH_CLIENTS;
+    pub fn of(call: &Call) -> Option<Transfer<'_>> {
         let flags =
             call.args[if matches!(call.nr, libc::SYS_sendmsg | libc::SYS_recvmsg) { 2 } else { 3 }] as i32;
         let waits_for_all = if flags & libc::MSG_PEEK == 0 { libc::MSG_WAITALL } else { 0 };
@@ -92,17 +89,8 @@ impl Transfer<'_> {
             },
         };
         let length = length_of(&buffers);
-        let is_known = flags & !(known | libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT) == 0
-            && (peer[0] == 0 || tells_senders);
-        (is_known && length < most).then_some(Transfer {
-            call,
-            flags,
-            buffers,
-            peer,
-            length,
-            done: 0,
-            tells_senders,
-        })
+        let is_known = flags & !(known | libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT) == 0;
+        (is_known && length < most).then_some(Transfer { call, flags, buffers, peer, length, done: 0 })
     }
 
     fn sends(&self) -> bool {
@@ -129,7 +117,7 @@ impl Transfer<'_> {
             memory::read(tid, address, &mut bytes[start..]).map_err(|_| AT_HOME_ONLY)?;
         }
         // A datagram may be put together by several calls.
-        let is_all = self.length <= MOST && (self.flags & libc::MSG_MORE == 0 || !self.tells_senders);
+        let is_all = self.length <= MOST && self.flags & libc::MSG_MORE == 0;
         match self.peer {
             [0, _] => Ok(SocketRequest::SendPart {
                 sent: Sent { owner: inside(tid), person: person_of(tid), bytes },
@@ -193,27 +181,9 @@ impl Transfer<'_> {
 }
 
 impl Shared {
-    fn send_part(&self, handle: u64, transfer: &Transfer<'_>) -> Result<Reply, Errno> {
-        match self.ask_socket(handle, transfer.request()?) {
-            Err(Errno::ENOSYS) => self.ask_socket(handle, transfer.request()?.whole()),
-            reply => reply,
-        }
-    }
-
     fn receive_part(&self, handle: u64, transfer: &Transfer<'_>) -> Result<Received, Errno> {
         let (most, peeks) = ((transfer.length - transfer.done) as u32, transfer.flags & libc::MSG_PEEK != 0);
-        let Some(view) = self.hooks.view().filter(|_| transfer.tells_senders) else {
-            let request = if peeks {
-                SocketRequest::Receive { most, peeks }
-            } else {
-                SocketRequest::ReceivePart { most }
-            };
-            let reply = match self.ask_socket(handle, request.clone()) {
-                Err(Errno::ENOSYS) => self.ask_socket(handle, request.whole()),
-                reply => reply,
-            }?;
-            return Ok(Received { has_more: reply.result == 1, bytes: reply.bytes, ..Received::default() });
-        };
+        let view = self.hooks.view().ok_or(AT_HOME_ONLY)?;
         let mut got = Ok(Received::default());
         let bytes = view.receive(handle, most as usize, peeks, &mut |wants_preview| {
             let reply = self.ask_socket(handle, SocketRequest::ReceiveFrom { most, peeks, wants_preview });
@@ -235,7 +205,10 @@ impl Shared {
                 return Some(Outcome::Nothing);
             }
             let next = match transfer.sends() {
-                true => self.send_part(handle, &transfer).and_then(|reply| transfer.advance(reply)),
+                true => transfer
+                    .request()
+                    .and_then(|request| self.ask_socket(handle, request))
+                    .and_then(|reply| transfer.advance(reply)),
                 false => self.receive_part(handle, &transfer).and_then(|got| transfer.take(got)),
             };
             if matches!(next, Ok(Next::Part | Next::Wait)) {
@@ -265,7 +238,7 @@ impl Shared {
                     pinned = None;
                     sleep.pause();
                 }
-                Err(AT_HOME_ONLY | Errno::ENOSYS) if transfer.done == 0 => return None,
+                Err(AT_HOME_ONLY) if transfer.done == 0 => return None,
                 Err(Errno::ENOLINK) if transfer.done == 0 => return Some(Outcome::Again),
                 other => break or_error(other.err().unwrap_or(Errno::EAGAIN)),
             }

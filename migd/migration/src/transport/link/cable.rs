@@ -81,8 +81,6 @@ pub struct Cable {
     mended: Condvar,
     /// Wakes a reader that stands by ([`super::readers`]).
     bell: Epoll,
-    /// The peer can go on with a new connection.
-    can_be_mended: bool,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -119,12 +117,7 @@ impl Sending {
 
 impl Cable {
     /// Goes on with a connection on which so many bytes have gone already.
-    pub fn new(
-        socket: TcpStream,
-        so_far: Counts,
-        patience: Duration,
-        can_be_mended: bool,
-    ) -> io::Result<Cable> {
+    pub fn new(socket: TcpStream, so_far: Counts, patience: Duration) -> io::Result<Cable> {
         let (socket, bell) = (Arc::new(socket), Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?);
         socket.set_read_timeout(Some(LOOK_EVERY))?;
         bell.add(&socket, EpollEvent::new(EpollFlags::EPOLLONESHOT, 0))?;
@@ -149,7 +142,7 @@ impl Cable {
             end: None,
         };
         let (sending, receiving) = (Mutex::new(sending), Mutex::new(receiving));
-        Ok(Cable { sending, receiving, mended: Condvar::new(), bell, can_be_mended })
+        Ok(Cable { sending, receiving, mended: Condvar::new(), bell })
     }
 
     /// Lets `add` append to the stream, and sends as much as goes without waiting. Returns whether all has gone.
@@ -157,9 +150,6 @@ impl Cable {
         let mut sending = lock(&self.sending);
         add(&mut sending.backlog)?;
         sending.write();
-        if !self.can_be_mended {
-            sending.drop_before(u64::MAX);
-        }
         Ok(sending.written == sending.end())
     }
 
@@ -237,7 +227,7 @@ impl Cable {
             }
         }
         state.has_waited = true;
-        state.judge(self.can_be_mended);
+        state.judge();
         state.end.clone().map_or(Ok(0..0), |why| Err(io::Error::other(why)))
     }
 
@@ -336,15 +326,14 @@ impl Receiving {
     }
 
     /// Gives the peer up if it has been waited for long enough.
-    fn judge(&mut self, can_be_mended: bool) {
+    fn judge(&mut self) {
         let silence = self.heard.elapsed();
-        let why = match self.failure {
-            _ if self.is_reset() && (silence >= RESET_LIMIT || !can_be_mended) => super::ENDED.into(),
-            Some(errno) if !can_be_mended => errno.desc().into(),
-            _ if silence >= self.patience => {
-                format!("nothing was heard from there for {} s", silence.as_secs())
-            }
-            _ => return,
+        let why = if self.is_reset() && silence >= RESET_LIMIT {
+            super::ENDED.into()
+        } else if silence >= self.patience {
+            format!("nothing was heard from there for {} s", silence.as_secs())
+        } else {
+            return;
         };
         self.end.get_or_insert(why);
     }
