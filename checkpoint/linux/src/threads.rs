@@ -17,31 +17,16 @@ fn builder(name: &str) -> Builder {
     Builder::new().name(name.into())
 }
 
-/// Starts a thread with a name. The work is boxed, as the standard library would add some 5 kB of code for each closure.
+/// Starts a thread with a name.
 pub fn spawn<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
-) -> io::Result<JoinHandle<T>> {
-    spawn_boxed(name, Box::new(work))
-}
-
-#[inline(never)]
-fn spawn_boxed<T: Send + 'static>(
-    name: &str,
-    work: Box<dyn FnOnce() -> T + Send>,
 ) -> io::Result<JoinHandle<T>> {
     builder(name).spawn(work)
 }
 
 /// Does `work` in a new thread and waits for it, so that changes of ids, namespaces or descriptors end with that thread.
 pub fn aside<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -> io::Result<T> {
-    let mut result = None;
-    aside_boxed(name, Box::new(|| result = Some(work())))?;
-    Ok(result.expect("the work is done"))
-}
-
-#[inline(never)]
-fn aside_boxed(name: &str, work: Box<dyn FnOnce() + Send + '_>) -> io::Result<()> {
     std::thread::scope(|scope| {
         let thread = builder(name).spawn_scoped(scope, work)?;
         thread.join().map_err(|panic| std::panic::resume_unwind(panic))

@@ -10,7 +10,6 @@ use crate::restore::locks::range;
 use crate::tracee::{Call, Tracee, TraceeError};
 use linux::file_lock::{self, RANGE_BYTES};
 use linux::proc::{self, fdinfo::FdInfo};
-use linux::sorting::Sorting;
 use nix::errno::Errno;
 use nix::sys::stat::{FileStat, fstat, stat};
 use std::collections::BTreeSet;
@@ -182,7 +181,7 @@ pub fn whole_file(exclusive: bool) -> [u8; RANGE_BYTES] {
 /// The calls that leave these locks of a lock of the whole file. None of them is given up on the way.
 fn narrowing(locks: &[LockImage]) -> Vec<[u8; RANGE_BYTES]> {
     let mut locks: Vec<&LockImage> = locks.iter().collect();
-    locks.order_by(|lock| lock.start);
+    locks.sort_by_key(|lock| lock.start);
     let (mut steps, mut free) = (Vec::new(), Some(0));
     for lock in locks {
         steps.extend(free.filter(|&free| free < lock.start).map(|free| unlock(free, lock.start - 1)));

@@ -25,7 +25,6 @@ use linux::proc::status::Status;
 use linux::proc::timer_list::{self, Timer};
 use linux::process_vm;
 use linux::ptrace::Regs;
-use linux::sorting::Sorting;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Limit on the product of threads and timers that are matched. Beyond it, no timer is matched.
@@ -450,7 +449,7 @@ fn assign(waiting: &[&Waiting], gone: &[Timer], looked_ns: u64, frozen_ns: u64) 
         return BTreeMap::new();
     }
     let mut waiting = waiting.to_vec();
-    waiting.order_by(|thread| thread.estimate_ns);
+    waiting.sort_by_key(|thread| thread.estimate_ns);
     let late = lateness(&waiting, gone);
     let fits = |thread: &Waiting, timer: &Timer| {
         let last = looked_ns.saturating_add(thread.whole_ns).saturating_add(TOLERANCE_NS);

@@ -13,7 +13,6 @@ use linux::kcmp;
 use linux::proc;
 use linux::proc::status::Stat;
 use linux::rlimit::Lifted;
-use linux::sorting::Sorting;
 use linux::userfaultfd::{TRACKING_FLAGS, Tracking};
 use nix::errno::Errno;
 use std::os::fd::OwnedFd;
@@ -81,7 +80,7 @@ fn in_order(tids: &[i32]) -> Vec<i32> {
     };
     // Only some of a thousand threads are asked for their state.
     let mut some: Vec<i32> = tids.iter().copied().take(8 * TRIES).collect();
-    some.order_by(waits);
+    some.sort_by_cached_key(waits);
     some
 }
 

@@ -13,7 +13,6 @@ use crate::inspect::timers::readable;
 use crate::tracee::siginfo::is_of_timer;
 use crate::tracee::{Call, Tracee, TraceeError, restart};
 use linux::proc::status::Status;
-use linux::sorting::Sorting;
 use linux::timerfd::{PR_TIMER_CREATE_RESTORE_IDS, TFD_IOC_SET_TICKS};
 use nix::errno::Errno;
 use nix::time::ClockId;
@@ -57,7 +56,7 @@ pub fn set(
     let kept = kept(tracee, image)?;
     // In this order ids only grow.
     let mut posix: Vec<&PosixTimer> = image.timers.posix.iter().collect();
-    posix.order_by(|timer| timer.id);
+    posix.sort_by_key(|timer| timer.id);
     for timer in posix {
         if !kept.contains(&timer.id) {
             match (create(tracee, thread(timer.owner), timer), stand_in(timer, image)) {

@@ -5,7 +5,6 @@ use super::tasks::{self, Seized};
 use super::vdso::Vdso;
 use super::{MAX_THREADS, Seizing, Thread, Tracee, TraceeError, Turn, goes_on, is_in_exec, pass_end_on};
 use linux::ptrace;
-use linux::sorting::Sorting;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -92,7 +91,7 @@ impl Tracee {
                 return Err(TraceeError::Died { tid: pid });
             }
             if fresh.is_empty() {
-                self.threads.order_by(|thread| (thread.found.tid != pid, thread.found.tid));
+                self.threads.sort_by_key(|thread| (thread.found.tid != pid, thread.found.tid));
                 let maps = self.maps_as_told()?;
                 self.stub = self.find_stub(&String::from_utf8_lossy(&maps));
                 self.maps = self.stub.is_none().then_some(maps);

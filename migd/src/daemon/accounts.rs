@@ -15,7 +15,6 @@ use super::{Daemon, sampler};
 use api::jobs::JobInfo;
 use api::{ApiError, ErrorKind, MigrationInfo, Response};
 use finished::Finished;
-use linux::sorting::Sorting;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::path::Path;
@@ -232,7 +231,7 @@ pub async fn list(daemon: &Daemon, caller: Caller, choice: Choice) -> Result<Res
         };
         (state.accounts.open.values().map(row).collect::<Vec<_>>(), state.accounts.finished.folder())
     };
-    open.order_by(|job| job.ended_unix_ms.wrapping_sub(1));
+    open.sort_by_key(|job| job.ended_unix_ms.wrapping_sub(1));
     let listed = tokio::task::spawn_blocking(move || {
         // An account may have been closed since the lock was released.
         let known: HashSet<(u64, u64)> = open.iter().map(|job| (job.id, job.started_unix_ms)).collect();

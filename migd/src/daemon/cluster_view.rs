@@ -8,7 +8,6 @@ use super::{Daemon, load_gossip, views};
 use api::cluster::{Cluster, Unanswered};
 use api::events::Event;
 use api::{MigrationInfo, ProcessInfo, Response, Snapshot};
-use linux::sorting::Sorting;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -128,16 +127,16 @@ fn merge(mut cluster: Cluster, parts: Vec<(String, Result<Part, String>)>) -> Cl
             .processes
             .extend(processes.into_iter().filter(|one| one.home == node || !homes.contains(&one.home)));
     }
-    snapshot.processes.order_by(|process| (natural(&process.home), process.pid));
+    snapshot.processes.sort_by_cached_key(|process| (natural(&process.home), process.pid));
     // A move that is in flight has 0 as its end, and so comes first.
     snapshot
         .migrations
-        .order_by(|one| (Reverse(one.ended_unix_ms.wrapping_sub(1)), one.from.clone(), one.id));
+        .sort_by_cached_key(|one| (Reverse(one.ended_unix_ms.wrapping_sub(1)), one.from.clone(), one.id));
     let in_flight = snapshot.migrations.iter().filter(|migration| migration.ended_unix_ms == 0).count();
     snapshot.migrations.truncate(in_flight + RECENT);
-    cluster.events.order_by(|event| (Reverse(event.unix_ms), event.node.clone()));
+    cluster.events.sort_by_cached_key(|event| (Reverse(event.unix_ms), event.node.clone()));
     cluster.events.truncate(RECENT);
-    cluster.unanswered.order_by(|one| natural(&one.node));
+    cluster.unanswered.sort_by_cached_key(|one| natural(&one.node));
     cluster
 }
 

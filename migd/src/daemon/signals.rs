@@ -11,7 +11,6 @@ use super::{Daemon, moves};
 use api::{ApiError, ErrorKind, Response};
 use linux::fd::{pidfd_open, pidfd_send_signal};
 use linux::proc::status::Status;
-use linux::sorting::Sorting;
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -254,7 +253,7 @@ fn signal_all(
         let depth = |stat: &Stat| {
             std::iter::successors(Some(stat), |one| stats.get(&one.parent)).take(stats.len()).count()
         };
-        fresh.order_by(|stat| depth(stat));
+        fresh.sort_by_cached_key(|stat| depth(stat));
         if signal == Signal::SIGCONT as i32 {
             fresh.reverse();
         }

@@ -2,7 +2,6 @@
 
 use crate::image::sockets::{Peer, SocketImage};
 use crate::inspect::sockets::{Sockets, reuse};
-use linux::sorting::Sorting;
 use linux::{socket, socket_address as address};
 use nix::errno::Errno;
 use std::collections::BTreeMap;
@@ -52,7 +51,7 @@ pub fn in_order(found: BTreeMap<u64, SocketImage>, sockets: &Sockets) -> Result<
     let (mut udp, mut all): (Vec<SocketImage>, Vec<SocketImage>) = found.into_values().partition(is_udp);
     if !udp.is_empty() {
         let internet = sockets.internet()?;
-        udp.order_by(|image| internet.order_of_binding(image.ino));
+        udp.sort_by_cached_key(|image| internet.order_of_binding(image.ino));
     }
     all.append(&mut udp);
     Ok(all)

@@ -16,7 +16,6 @@ use crate::image::ProcessImage;
 use code::{CODE, CODE_AT, ENTRY, FUNCTIONS, MAGIC, NUMBERS, TABLE};
 use library::{Library, long, word};
 use linux::proc::status::Stat;
-use linux::sorting::Sorting;
 
 /// One tick of times(2), µs. A process that has used less stays as it is: no shell shows the difference.
 const TICK_US: u64 = 10_000;
@@ -157,7 +156,7 @@ impl Added {
         self.children.extend(before.extract_if(.., is_zombie));
         let whole_ms = |&(_, [user, system]): &(i32, [u32; 2])| u64::from(user) + u64::from(system);
         self.children.retain(|child| whole_ms(child) * 1000 >= TICK_US);
-        self.children.order_by(|child| std::cmp::Reverse(whole_ms(child)));
+        self.children.sort_by_key(|child| std::cmp::Reverse(whole_ms(child)));
         self.children.truncate(most);
         // The process has waited for the others.
         for (_, ms) in before {

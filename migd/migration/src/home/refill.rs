@@ -20,7 +20,6 @@ use checkpoint::restore::prefill::Prefill;
 use checkpoint::restore::{self, MovingSockets, RebuildOptions, RestoreError, reports};
 use checkpoint::tracee::Tracee;
 use linux::rlimit::{self, Lifted};
-use linux::sorting::Sorting;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::OwnedFd;
 
@@ -95,7 +94,7 @@ impl Homewards {
         self.bear_all(images, &home.users)?;
         self.end_leaders(images)?;
         let places: BTreeMap<i32, usize> = images.iter().map(|image| image.pid).zip(0..).collect();
-        self.frozen.order_by(|frozen| places.get(&frozen.image.pid).copied());
+        self.frozen.sort_by_key(|frozen| places.get(&frozen.image.pid).copied());
         for (frozen, image) in
             self.frozen.iter_mut().zip(images).filter(|(_, image)| !image.zombies.is_empty())
         {

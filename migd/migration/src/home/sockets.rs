@@ -12,7 +12,6 @@ use checkpoint::inspect::sockets::staying;
 use homefs::{HandleKind, HomeView};
 use linux::netdevice;
 use linux::proc::status::Status;
-use linux::sorting::Sorting;
 use nix::errno::Errno;
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use std::cell::Cell;
@@ -70,7 +69,7 @@ impl Home {
         };
         let free = away.members.iter().filter(|member| !member.image.supplement.is_confined);
         let mut deputies: Vec<i32> = free.map(|member| member.deputy.pid()).collect();
-        deputies.order_by(|&pid| pid != owner);
+        deputies.sort_by_key(|&pid| pid != owner);
         let (mut made, server) = (None, if family == libc::AF_UNIX { &to[..] } else { &[] });
         // A deputy that is stopped makes none.
         let found = deputies.into_iter().filter(|&pid| fits(pid)).find_map(|pid| {

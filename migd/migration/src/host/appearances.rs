@@ -6,7 +6,6 @@ use crate::messages::session::{Program, ToHome};
 use crate::messages::settings::Setting;
 use checkpoint::deputy::Appearance;
 use linux::proc::{self, status::Stat};
-use linux::sorting::Sorting;
 use std::sync::{Arc, mpsc};
 
 /// Fields of `/proc/PID/stat` that change with the appearance: group, session, and the place of the command line.
@@ -57,7 +56,7 @@ impl Host {
         if changed.is_empty() {
             return;
         }
-        changed.order_by(|(inside, .., (pgid, _))| inside != pgid);
+        changed.sort_by_key(|(inside, .., (pgid, _))| inside != pgid);
         let wiring = Arc::clone(&self.wiring);
         let (done, telling) = mpsc::channel::<()>();
         let earlier = self.telling.replace(telling);

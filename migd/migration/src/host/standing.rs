@@ -15,7 +15,6 @@ use anyhow::{Context, bail};
 use checkpoint::image::ProcessImage;
 use checkpoint::restore::prefill::{self, Prefill};
 use checkpoint::tracee::{Alongside, Tracee};
-use linux::sorting::Sorting;
 use std::os::fd::OwnedFd;
 
 use std::sync::{Arc, Mutex};
@@ -63,7 +62,7 @@ impl Coming {
             bail!("no memory has come of some processes");
         }
         // The filter depends on the groups. One whose number cannot be had here goes to its first member.
-        tasks.order_by(|(kin, _)| kins.iter().position(|other| other == kin));
+        tasks.sort_by_cached_key(|(kin, _)| kins.iter().position(|other| other == kin));
         sandbox::join_groups(&mut tasks);
         for (kin, tracee) in tasks {
             if !self.is_back {

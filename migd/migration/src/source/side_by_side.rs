@@ -1,7 +1,6 @@
 //! Lets several threads write the parts of one stream, which keep their order.
 
 use linux::sched;
-use linux::sorting::Sorting;
 use std::io::{self, Write};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Mutex, PoisonError};
@@ -84,7 +83,7 @@ pub fn write_parts<T: Send, A: Send, R: Send>(
         for worker in workers {
             results.extend(worker.join().map_err(|_| io::Error::other("a thread has ended"))?);
         }
-        results.order_by(|(at, _)| *at);
+        results.sort_by_key(|(at, _)| *at);
         Ok(results.into_iter().map(|(_, result)| result).collect())
     })
 }

@@ -4,7 +4,6 @@
 //! files that it has open. It goes home for each call that the rules might refuse, and the kernel there decides.
 
 use super::policy::{Rule, What, When};
-use linux::sorting::Sorting;
 
 /// Calls that Landlock judges and that other guests make without a word (security/landlock).
 const JUDGED: [(&str, i64); 21] = [
@@ -38,7 +37,7 @@ fn judged() -> impl Iterator<Item = Rule> {
 /// The rules for the filter of such a guest, by rising number, from those of others.
 pub fn rules(usual: Vec<Rule>) -> Vec<Rule> {
     let mut all: Vec<Rule> = judged().chain(usual).collect();
-    all.order_by(|rule| rule.nr);
+    all.sort_by_key(|rule| rule.nr);
     all.dedup_by_key(|rule| rule.nr);
     all
 }

@@ -4,7 +4,6 @@ use super::super::jobs::{Jobs, LOOK_MS, Process};
 use super::super::state::State;
 use super::REMEMBER;
 use api::NodeInfo;
-use linux::sorting::Sorting;
 use loadsched::UnderWay;
 use std::cmp::Reverse;
 use std::time::Instant;
@@ -59,7 +58,7 @@ pub fn under_way(state: &State, nodes: &[NodeInfo]) -> Vec<UnderWay> {
     let mut all = starts_and_ends(&state.jobs, nodes);
     all.extend(moving.chain(recent).chain(coming).chain(came));
     // No load falls below zero, so a departure would be lost if it came before its arrival.
-    all.order_by(|change| Reverse(change.arrived_ms));
+    all.sort_by_key(|change| Reverse(change.arrived_ms));
     all
 }
 
