@@ -1,9 +1,9 @@
-//! Images of earlier releases must open in this one. `tests/released` has a folder for each of them, made by `make`
-//! there.
+//! Images and checkpoints of earlier releases must open in this one. `tests/released` has a folder for each release, made
+//! by the scripts there.
 
 use super::harness::{can_run, installed, migckpt, skip};
 use std::fs::{self, File};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// Restores the sample in the place where it was saved, `/var/tmp/released-sample`, with a `/var/tmp` and PIDs of its
@@ -24,6 +24,47 @@ fn unpack(from: &Path, to: &Path) {
     zstd::stream::copy_decode(packed, File::create(to).expect("creates")).expect("unpacks");
 }
 
+fn released() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("checkpoint/tests/released")
+}
+
+/// The folders of the releases that have a sample of this name.
+fn releases_with(sample: &str) -> Vec<PathBuf> {
+    let folders = fs::read_dir(released()).expect("lists").flatten().map(|entry| entry.path());
+    let folders: Vec<_> = folders.filter(|folder| folder.join(sample).exists()).collect();
+    assert!(!folders.is_empty());
+    folders
+}
+
+/// Runs a script that restores the sample in `unpacked`, and checks that the output ends with `wanted`.
+fn restore(test: &str, release: &Path, script: &str, unpacked: &Path, wanted: &str) {
+    let mut command = Command::new("unshare");
+    command.args(["-mpf", "--kill-child", "--mount-proc", "bash", "-c", script, "bash"]);
+    let done =
+        command.arg(unpacked).arg(migckpt().get_program()).stdin(Stdio::null()).output().expect("runs");
+    let (said, errors) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
+    let lacks_registers = errors.contains("(AVX-512)") && !is_x86_feature_detected!("avx512f");
+    if lacks_registers || done.status.code() == Some(128 + libc::SIGILL) {
+        return skip(test, &format!("{} uses instructions that this CPU lacks", release.display()));
+    }
+    assert!(done.status.success() && said.ends_with(wanted), "{release:?}: {said}{errors}");
+}
+
+/// The guest of `ee226f4d` has jumps in its `stat`, `read` and `write` that lead to code which its host had put there.
+#[test]
+fn checkpoints_and_journals_of_earlier_releases() {
+    let test = "checkpoints_and_journals_of_earlier_releases";
+    if !can_run(test) || !installed(test, "unshare") {
+        return;
+    }
+    for folder in releases_with("series.tar.zst") {
+        let unpacked = tempfile::tempdir().expect("a directory");
+        unpack(&folder.join("series.tar.zst"), &unpacked.path().join("series.tar"));
+        let wanted = if folder.ends_with("ee226f4d") { "\n3 patches\nall there\n" } else { "\nall there\n" };
+        restore(test, &folder, include_str!("../released/restore-series"), unpacked.path(), wanted);
+    }
+}
+
 #[test]
 fn images_of_earlier_releases() {
     use std::os::unix::fs::PermissionsExt;
@@ -31,11 +72,7 @@ fn images_of_earlier_releases() {
     if !can_run(test) || !installed(test, "unshare") {
         return;
     }
-    let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("checkpoint/tests/released");
-    let folders = fs::read_dir(releases).expect("lists").flatten().filter(|entry| entry.path().is_dir());
-    let folders: Vec<_> = folders.map(|entry| entry.path()).collect();
-    assert!(!folders.is_empty());
-    for folder in folders {
+    for folder in releases_with("process.img.zst") {
         let unpacked = tempfile::tempdir().expect("a directory");
         let at = |name: &str| unpacked.path().join(name);
         fs::create_dir(at("img")).expect("creates");
@@ -46,16 +83,6 @@ fn images_of_earlier_releases() {
         // The image can be read to its end on any CPU.
         let verified = migckpt().arg("verify").arg(at("img")).output().expect("runs");
         assert!(verified.status.success(), "{folder:?}: {}", String::from_utf8_lossy(&verified.stderr));
-        let mut command = Command::new("unshare");
-        command.args(["-mpf", "--kill-child", "--mount-proc", "bash", "-c", RESTORE, "bash"]);
-        let done = command.arg(unpacked.path()).arg(migckpt().get_program()).stdin(Stdio::null()).output();
-        let done = done.expect("runs");
-        let (said, errors) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
-        let lacks_registers = errors.contains("(AVX-512)") && !is_x86_feature_detected!("avx512f");
-        if lacks_registers || done.status.code() == Some(128 + libc::SIGILL) {
-            skip(test, &format!("{} uses instructions that this CPU lacks", folder.display()));
-            continue;
-        }
-        assert!(done.status.success() && said.ends_with("all there\n"), "{folder:?}: {said}{errors}");
+        restore(test, &folder, RESTORE, unpacked.path(), "all there\n");
     }
 }

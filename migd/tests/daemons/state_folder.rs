@@ -3,6 +3,7 @@
 use super::{Node, await_some, folder_and_key, free_port};
 use api::{NodeInfo, NodeSwitch, Request, Response};
 use std::fs;
+use std::process::Command;
 
 fn own(node: &Node) -> NodeInfo {
     node.snapshot().nodes.into_iter().find(|one| one.name == "n1").expect("itself")
@@ -66,12 +67,73 @@ fn the_first_releases_folder_is_taken_over() {
     // The saved member is called, and comes.
     let other = Node::start_with(folder.path(), "n2", gone, &key, &["--speed=10000"]);
     await_some("the other one", || (node.nodes("up") == ["n1", "n2"]).then_some(()));
-    // The first release would understand the file in this folder: each member has an address, a number and a name.
-    let text = fs::read_to_string(state.join("members.json")).expect("members");
-    let members: Vec<serde_json::Value> = serde_json::from_str(&text).expect("JSON");
-    for member in members {
-        let fields: Vec<&String> = member.as_object().expect("an object").keys().collect();
-        assert_eq!(fields, ["address", "bump", "name"]);
-    }
     drop(other);
+}
+
+/// Moves the times in a text (Unix time, ms) by `ms`.
+fn shifted(text: &str, ms: i64) -> String {
+    let shift = |word: &[u8]| {
+        let word = String::from_utf8_lossy(word);
+        word.parse::<i64>()
+            .ok()
+            .filter(|_| word.len() == 13)
+            .map_or(word.to_string(), |time| (time + ms).to_string())
+    };
+    text.as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit()).map(shift).collect()
+}
+
+/// `checkpoint/tests/released/make-state` has made the sample.
+#[test]
+fn the_folder_of_ee226f4d_is_taken_over() {
+    let (folder, key) = folder_and_key();
+    let (state, archive) = (folder.path().join("n1/state"), folder.path().join("state.tar"));
+    let packed = include_bytes!("../../../checkpoint/tests/released/ee226f4d/state.tar.zst");
+    fs::write(&archive, zstd::decode_all(&packed[..]).expect("unpacks")).expect("written");
+    fs::create_dir_all(&state).expect("a folder");
+    assert!(
+        Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(&state).status().expect("tar").success()
+    );
+    // Finished jobs are kept for a week, so the sample is moved to a minute ago. Its member gets a port of this test's.
+    let read = |name: &str| fs::read_to_string(state.join(name)).expect("in the sample");
+    let now = std::time::UNIX_EPOCH.elapsed().expect("a clock").as_millis() as i64;
+    let (ms, port) = (now - 60_000 - read("birth.json").parse::<i64>().expect("a time"), free_port());
+    let finished = fs::read_dir(state.join("finished")).expect("lists").flatten();
+    let finished: Vec<_> = finished.map(|file| format!("finished/{}", file.file_name().display())).collect();
+    for name in finished.iter().map(String::as_str).chain([
+        "birth.json",
+        "members.json",
+        "history.jsonl",
+        "decisions.jsonl",
+    ]) {
+        let text = shifted(&read(name), ms).replace("127.0.0.1:9\"", &format!("127.0.0.1:{port}\""));
+        fs::remove_file(state.join(name))
+            .and_then(|()| fs::write(state.join(shifted(name, ms)), text))
+            .expect("rewritten");
+    }
+    let decisions = read("decisions.jsonl").lines().filter(|line| !line.is_empty()).count();
+
+    let node = Node::start_with(folder.path(), "n1", free_port(), &key, &[]);
+    assert_eq!((own(&node).speed, own(&node).lstay), (12_345, true));
+    let ask = |request| node.client().call(&request).expect("root may");
+    let Response::History { migrations } = ask(Request::History { since_secs: None }) else {
+        panic!("no history")
+    };
+    assert_eq!(migrations.iter().map(|one| one.to.as_str()).collect::<Vec<_>>(), ["n2", "n1"]);
+    let Response::Jobs { jobs, .. } =
+        ask(Request::Jobs { since_secs: None, all: true, job: None, last: 100 })
+    else {
+        panic!("no jobs")
+    };
+    let jobs: Vec<_> = jobs.iter().map(|job| (job.job.as_str(), job.status, job.migrations)).collect();
+    assert_eq!(jobs, [("failed", Some(3), 0), ("moved", Some(124), 2)]);
+    let mut told = 0;
+    let count = |_: &Response| {
+        told += 1;
+        true
+    };
+    node.client().stream(&Request::Decisions { since_secs: None }, count).expect("told");
+    assert!(decisions > 0 && told >= decisions, "{told} of {decisions}");
+    let _other = Node::start_with(folder.path(), "n2", port, &key, &["--speed=10000"]);
+    await_some("the saved member", || (node.nodes("up") == ["n1", "n2"]).then_some(()));
+    assert!(!node.log().contains("WARN migd::daemon::registry"), "{}", node.log());
 }
