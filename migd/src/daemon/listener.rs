@@ -141,6 +141,7 @@ async fn serve_peer(daemon: &Arc<Daemon>, stream: PeerStream) -> io::Result<()> 
         writer.shutdown().await?;
         return Err(io::Error::other("another version of the protocol"));
     }
+    daemon.troubles.solved(Kind::Version, from);
     let (answers, to_write) = mpsc::channel(MAX_QUESTIONS);
     let mut writing = tokio::spawn(write_answers(BufWriter::new(writer), to_write));
     let questions = Arc::new(Semaphore::new(MAX_QUESTIONS));

@@ -178,10 +178,10 @@ async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()
     let address = config.own_address(port);
     let api = api_server::bind(&config.socket)?;
     let (membership, inputs) = mpsc::channel(MEMBERSHIP_QUEUE);
-    let troubles = Arc::<troubles::Troubles>::default();
     let birth = membership::birth(&config.state_dir);
     let orders = switches::Orders::load(&config.state_dir);
     let state = State::new(&config, address, birth, &orders).map_err(anyhow::Error::msg)?;
+    let troubles = Arc::clone(&state.troubles);
     let daemon = Arc::new(Daemon {
         peers: Arc::new(peers::Peers::new(
             key.client_config()?,

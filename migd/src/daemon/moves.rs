@@ -308,11 +308,36 @@ pub async fn gather(daemon: &Arc<Daemon>, id: u64, wish: &Wish) {
 /// notes what its process writes, in case that it goes back. Two shepherds that do so in one memory would each miss
 /// what the other has seen.
 pub async fn be_let_go(daemon: &Daemon, root: i32) {
-    let members = daemon.lock().jobs.moves_with(root);
+    let mut members = daemon.lock().jobs.moves_with(root);
+    members.retain(|pid| *pid != root);
+    end_shepherds(daemon, &members).await;
+}
+
+/// Has a shepherd from before an upgrade give way to a new one, which it does only while its processes are at home.
+async fn replace_outdated(daemon: &Daemon, root: i32, pid: i32, what: &str) -> Result<(), ApiError> {
+    let is_outdated = || daemon.lock().homes.get(&root).is_some_and(|shepherd| shepherd.is_outdated);
+    if is_outdated()
+        && daemon.lock().jobs.processes.get(&pid).is_some_and(|one| one.node == daemon.config.name)
+    {
+        end_shepherds(daemon, &[root]).await;
+    }
+    if is_outdated() {
+        let why = "it has left home before migd was upgraded there";
+        return Err(error(
+            ErrorKind::Refused,
+            what,
+            why,
+            format!("`migrate {pid} home` first; from there it goes anywhere"),
+        ));
+    }
+    Ok(())
+}
+
+/// Ends the shepherds of processes that are at home.
+async fn end_shepherds(daemon: &Daemon, pids: &[i32]) {
     let others = || {
         let state = daemon.lock();
-        let others = members.iter().filter(|pid| **pid != root).filter_map(|pid| state.homes.get(pid));
-        others.cloned().collect::<Vec<HomeShepherd>>()
+        pids.iter().filter_map(|pid| state.homes.get(pid)).cloned().collect::<Vec<HomeShepherd>>()
     };
     let deadline = Instant::now() + LET_GO_LIMIT;
     for shepherd in others() {
@@ -360,6 +385,9 @@ fn is_restless(daemon: &Daemon, id: u64) -> bool {
 async fn attempt(daemon: &Arc<Daemon>, id: u64, root: i32, wish: &Wish) -> Result<MoveFigures, ApiError> {
     let what = format!("process {} was not moved to {}", wish.pid, wish.to);
     let homewards = wish.to == daemon.config.name;
+    if !homewards {
+        replace_outdated(daemon, root, wish.pid, &what).await?;
+    }
     if !homewards && wish.cause == Cause::User && !wish.dry_run {
         Box::pin(gather(daemon, id, wish)).await;
     }
@@ -554,7 +582,8 @@ async fn prepare(daemon: &Arc<Daemon>, wish: &Wish, what: &str) -> Result<(Targe
         Ok(_) => {}
         Err(why) => {
             let next = "see `mosctl nodes`; is it up and reachable?";
-            return Err(error(ErrorKind::NodeDown, what, format!("node {}: {why}", wish.to), next));
+            let silent = || error(ErrorKind::NodeDown, what, format!("node {}: {why}", wish.to), next);
+            return Err(daemon.troubles.other_version(&wish.to).unwrap_or_else(silent));
         }
     }
     Ok((TargetNode { name: wish.to.clone(), address: address.to_string(), token: hex(&token) }, is_plain))

@@ -76,6 +76,17 @@ pub fn means(list: &[String], node: &NodeInfo) -> bool {
 }
 
 impl State {
+    /// The node that a user means by `text`. One that is missing or down because of its version is refused.
+    pub fn node(&self, text: &str) -> Result<NodeInfo, ApiError> {
+        match find_node(&self.nodes(), &self.own.name, text) {
+            Ok(node) if node.state == "up" => Ok(node.clone()),
+            found => {
+                let name = found.as_ref().map_or(text, |node| &node.name);
+                self.troubles.other_version(name).map_or(found.cloned(), Err)
+            }
+        }
+    }
+
     /// Whether a job has asked for this very node.
     pub fn names(&self, spec: &JobSpec, node: &str) -> bool {
         let nodes = self.nodes();
@@ -91,14 +102,13 @@ impl State {
             "balance" => return Ok(Destination::Balance),
             _ => {}
         }
-        let nodes = self.nodes();
-        let node = find_node(&nodes, &self.own.name, text)?;
+        let node = self.node(text)?;
         if node.state == "down" {
             let what = format!("node {} is down", node.name);
             let why = format!("nothing has been heard from {} for a while", node.address);
             return Err(error(ErrorKind::NodeDown, what, why, "see `mosctl nodes`; name another node"));
         }
-        Ok(Destination::Node(node.name.clone()))
+        Ok(Destination::Node(node.name))
     }
 
     /// The nodes and classes in a list such as `N1,N2,N5-N7` (elements already split), by their names.

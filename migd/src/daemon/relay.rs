@@ -4,7 +4,7 @@
 //!
 //! A user is the same on two nodes if both number and name agree. Root is root everywhere: it holds the cluster key.
 
-use super::names::{Caller, error, find_node};
+use super::names::{Caller, error};
 use super::peers::{PeerError, Peers};
 use super::protocol::{Answer, MAX_FRAME, Question};
 use super::{Daemon, cluster_view, moves, sampler, signals, verbs, wills};
@@ -181,9 +181,8 @@ pub fn addressee(daemon: &Daemon, node: &str, request: &Request) -> Result<Optio
         let (what, why) = ("the request was not passed on", "only requests about processes and jobs are");
         return Err(error(ErrorKind::Usage, what, why, "run the command on that node"));
     }
-    let nodes = daemon.lock().nodes();
-    let found = find_node(&nodes, &daemon.config.name, node)?;
-    Ok((found.name != daemon.config.name).then(|| found.name.clone()))
+    let found = daemon.lock().node(node)?;
+    Ok((found.name != daemon.config.name).then_some(found.name))
 }
 
 /// Has another node answer a request of the API.

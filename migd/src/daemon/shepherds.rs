@@ -37,6 +37,7 @@ use std::fs;
 use std::io;
 use std::net::TcpStream;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -54,6 +55,8 @@ const ORDERS: usize = 16;
 #[derive(Debug, Clone)]
 pub struct HomeShepherd {
     orders: mpsc::Sender<HomeOrder>,
+    /// The shepherd has outlived an upgrade. It serves its guests and brings them home, but no new host speaks its version.
+    pub is_outdated: bool,
 }
 
 /// Whether a process calls itself a home shepherd. Anybody can, so no right follows from it.
@@ -332,13 +335,22 @@ async fn next_event<E: DeserializeOwned>(reader: &mut BufReader<OwnedReadHalf>) 
     }
 }
 
+/// Whether the process at the other end runs another file than this daemon.
+fn runs_other_program(stream: &UnixStream) -> bool {
+    let program =
+        |pid: i32| fs::metadata(format!("/proc/{pid}/exe")).ok().map(|file| (file.dev(), file.ino()));
+    let theirs = stream.peer_cred().ok().and_then(|peer| program(peer.pid()?));
+    theirs.is_some() && theirs != program(std::process::id() as i32)
+}
+
 /// Serves the connection to the home shepherd of a process.
 pub fn attach_home(daemon: &Arc<Daemon>, pid: i32, stream: UnixStream) {
+    let is_outdated = runs_other_program(&stream);
     let (reader, writer) = stream.into_split();
     let (orders, to_write) = mpsc::channel(ORDERS);
     let ours = orders.clone();
     {
-        let (mut state, shepherd) = (daemon.lock(), HomeShepherd { orders });
+        let (mut state, shepherd) = (daemon.lock(), HomeShepherd { orders, is_outdated });
         shepherd.instruct(&state, pid);
         state.homes.insert(pid, shepherd);
     }

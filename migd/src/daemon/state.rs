@@ -10,6 +10,7 @@ use super::names::natural;
 use super::policy::Policy;
 use super::shepherds::{Guest, HomeShepherd, KeptMemory};
 use super::switches::Orders;
+use super::troubles::Troubles;
 use super::{Daemon, settings};
 use api::{MigrationInfo, NodeInfo, Snapshot};
 use loadsched::gossip::Gossip;
@@ -21,6 +22,7 @@ use setup::limits::Limits;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
@@ -96,6 +98,8 @@ pub struct State {
     pub forsaken: BTreeSet<i32>,
     /// Tells the outcomes of checkpoints to the tasks that wait for them, by numbers that are counted with those of moves.
     pub checkpoints: HashMap<u64, oneshot::Sender<super::checkpoints::Outcome>>,
+    /// What keeps other nodes from being members.
+    pub troubles: Arc<Troubles>,
     /// The other members, as the membership protocol sees them.
     pub members: Vec<Member>,
     down_since: HashMap<SocketAddr, Instant>,
@@ -156,6 +160,7 @@ impl State {
         let mut state = State {
             seeds: config.seeds.clone(),
             seed_addresses: HashMap::new(),
+            troubles: Arc::default(),
             known_names: BTreeSet::new(),
             loaded: BTreeMap::new(),
             refused_settings: None,

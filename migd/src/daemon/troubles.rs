@@ -1,7 +1,8 @@
 //! Troubles between nodes, as far as this one notices them: another cluster key, another version of the protocol, a
 //! wrong clock. `mosctl doctor` and `mosctl status` show them, and the log has each once.
 
-use api::DoctorCheck;
+use super::names::error;
+use api::{ApiError, DoctorCheck, ErrorKind};
 use rustls::{AlertDescription, CertificateError};
 use std::collections::BTreeMap;
 use std::io;
@@ -42,7 +43,9 @@ impl Kind {
             Kind::Key => {
                 "if it belongs to this cluster: `mosctl cluster leave` there, then `mosctl cluster token` here"
             }
-            Kind::Version => "install the same version of migd on all nodes",
+            Kind::Version => {
+                "install the same version of migd on all nodes, one after another. Jobs run on meanwhile, but none moves between two versions"
+            }
             Kind::Clock => {
                 "set both clocks by a time server (`timedatectl set-ntp true`): programs that move see the difference"
             }
@@ -84,6 +87,17 @@ impl Troubles {
         if self.lock().remove(&(kind, peer)).is_some() {
             tracing::info!(%peer, what = kind.name(), "right again");
         }
+    }
+
+    /// The refusal of any request for a node, by name or address, that has another version. Its trouble begins with its name.
+    pub fn other_version(&self, node: &str) -> Option<ApiError> {
+        let all = self.lock();
+        let (_, trouble) = all.iter().find(|((kind, peer), trouble)| {
+            let is_meant = trouble.what.split(' ').next() == Some(node) || peer.to_string() == node;
+            *kind == Kind::Version && is_meant && trouble.at.elapsed() < LASTS
+        })?;
+        let what = format!("node {node} has another version of migd");
+        Some(error(ErrorKind::Refused, what, &trouble.what, Kind::Version.next()))
     }
 
     /// Takes in a failed handshake between daemons, on either side. `false`: the error is no sign of another key or a
@@ -209,7 +223,7 @@ mod tests {
         assert!(found(&troubles).is_some_and(|found| found.contains("1000 s behind ours")));
         troubles.heard_clock(PEER, &Clock::heard(&Clock::told()).expect("ours"));
         assert_eq!(found(&troubles), None);
-        assert!(Clock::heard(&[0; 16]).is_none(), "the first release tells none");
+        assert!(Clock::heard(&[0; 16]).is_none(), "a peer may tell none");
     }
 
     #[test]

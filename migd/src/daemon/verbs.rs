@@ -2,7 +2,7 @@
 
 use super::api_server::Answers;
 use super::moves::{self, Cause, Moving, Wish};
-use super::names::{Caller, Destination, error, find_node};
+use super::names::{Caller, Destination, error};
 use super::protocol::Question;
 use super::{
     Daemon, accounts, checkpoints, cluster_view, doctor, events, eviction, load_gossip, page, policy,
@@ -198,9 +198,8 @@ async fn node_wide(daemon: &Arc<Daemon>, request: Request, answers: &Answers) ->
 
 /// The name of the node that is meant, if it is not this one.
 fn another(daemon: &Daemon, node: &str) -> Result<Option<String>, ApiError> {
-    let nodes = daemon.lock().nodes();
-    let found = find_node(&nodes, &daemon.config.name, node)?;
-    Ok((found.name != daemon.config.name).then(|| found.name.clone()))
+    let found = daemon.lock().node(node)?;
+    Ok((found.name != daemon.config.name).then_some(found.name))
 }
 
 /// Sends the balancer's records line by line: all of them at once would take much memory.

@@ -67,6 +67,14 @@ fn another_version_and_another_time_are_told() {
     assert!(String::from_utf8_lossy(&answer).contains("we speak 99"), "the one who dialled hears why");
     let found = node.doctor("version of others");
     assert!(found.iter().any(|found| found.contains("n7 speaks version 99")), "{found:?}");
+    let start = api::JobSpec { start_on: Some("n7".into()), ..Default::default() };
+    let refused =
+        node.client().call(&api::Request::Register(Box::new(start))).expect_err("no job goes there");
+    assert_eq!(refused.kind, api::ErrorKind::Refused);
+    assert!(
+        refused.why.contains("n7 has another version") && refused.next.contains("same version"),
+        "{refused:?}"
+    );
     let found = node.doctor("clocks");
     assert!(found.iter().any(|found| found.contains("s behind ours")), "{found:?}");
 }

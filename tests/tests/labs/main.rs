@@ -100,6 +100,7 @@ mod transfers;
 mod trays;
 mod trees;
 mod unix_sockets;
+mod upgrades;
 mod urings;
 mod victims;
 mod walkers;

@@ -274,12 +274,15 @@ impl Keeper {
         Ok(())
     }
 
-    /// Waits until a node's daemon sees `wanted` nodes up.
+    /// Waits until a node's daemon sees `wanted` nodes up, or knows that they have another version.
     fn await_daemon(&mut self, index: usize, wanted: usize, until: Instant) -> Result<()> {
         let node = &self.state.nodes[index];
         let init = node.init.context("the node has no PID 1")?;
         loop {
-            let seen = daemon::snapshot(init.pid).map(|s| s.nodes.iter().filter(|n| n.state == "up").count());
+            let seen = daemon::snapshot(init.pid).map(|seen| {
+                let others = seen.remarks.iter().filter(|remark| remark.contains(" speaks version "));
+                seen.nodes.iter().filter(|node| node.state == "up").count() + others.count()
+            });
             match seen {
                 Ok(seen) if seen >= wanted => return Ok(()),
                 _ if self.tied && input_ended() => bail!("interrupted"),

@@ -12,6 +12,9 @@
 //! hands the raw connection (as descriptor 4) to a new host shepherd, and the two shepherds speak mutually
 //! authenticated TLS over it. The daemons are not in the data path, so that a restart of a daemon costs no
 //! job.
+//!
+//! Shepherds outlive an upgrade too. So a daemon must understand the events of the release before, whose shepherds must
+//! understand its orders: a new field has a default, and none is taken away.
 
 use super::session::RoundFigures;
 use api::move_options::Manner;
@@ -60,7 +63,7 @@ pub enum HomeOrder {
     Patience {
         /// The time, ms.
         ms: u64,
-        /// The setting `write_lag`, ms. An older daemon has none.
+        /// The setting `write_lag`, ms.
         write_lag_ms: Option<u64>,
     },
     /// Take checkpoints from now on.
