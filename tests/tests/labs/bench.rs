@@ -8,9 +8,9 @@ use std::process::Stdio;
 use systest::lab::{Ran, moslab, unique_name, wait_for};
 use systest::require_labs;
 
-const MEASURES: [&str; 15] = [
-    "freeze", "total", "heaps", "revisit", "slowdown", "cpu", "memory", "start", "families", "files", "link",
-    "balancer", "faults", "shares", "spread",
+const MEASURES: [&str; 20] = [
+    "freeze", "total", "heaps", "revisit", "slowdown", "cpu", "memory", "start", "families", "large", "cc",
+    "python", "walks", "files", "link", "balancer", "faults", "shares", "make", "spread",
 ];
 
 #[test]

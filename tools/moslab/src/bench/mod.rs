@@ -51,6 +51,9 @@ pub struct BenchArgs {
     /// Print the figures as JSON
     #[arg(long)]
     json: bool,
+    /// Print the figures as a page of Markdown, with this command, the machine and the method
+    #[arg(long, conflicts_with = "json")]
+    markdown: bool,
     /// A little of everything, once, within a minute
     #[arg(long)]
     short: bool,
@@ -78,7 +81,7 @@ pub struct BenchArgs {
     /// Rate of the slow link, as `tc` takes it
     #[arg(long, value_name = "RATE", default_value = "100mbit")]
     bandwidth: String,
-    /// A folder with sources that `make` builds, for `spread`; tests/setup puts Lua's into target/programs/lua
+    /// A folder with sources that `make` builds, for `make`; tests/setup puts Lua's into target/programs/lua
     #[arg(long, value_name = "DIR")]
     package: Option<std::path::PathBuf>,
 }
@@ -87,7 +90,8 @@ pub struct BenchArgs {
 pub fn main(arguments: &BenchArgs) -> Result<u8> {
     let place = Place::new(&arguments.name)?;
     let plan = Plan::new(arguments.short, arguments.repeat, arguments.sizes.clone(), arguments.rates.clone());
-    let plan = Plan { package: arguments.package.clone(), ..plan };
+    let link_mbit_per_s = arguments.network.as_deref().and_then(plan::mbit_per_s);
+    let plan = Plan { package: arguments.package.clone(), link_mbit_per_s, ..plan };
     let topics: Vec<Topic> = Topic::value_variants()
         .iter()
         .copied()
@@ -110,6 +114,10 @@ pub fn main(arguments: &BenchArgs) -> Result<u8> {
     labs.run(&plan, &limited, arguments.network.as_deref(), &mut results)?;
     if arguments.json {
         println!("{}", serde_json::to_string_pretty(&results)?);
+    } else if arguments.markdown {
+        let words: Vec<_> =
+            std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
+        print!("{}", table::markdown(&results, &format!("moslab {}", words.join(" ")), &plan::machine()));
     } else {
         print!("{}", table::text(&results));
     }

@@ -37,9 +37,19 @@ pub enum Topic {
     Shares,
     /// Jobs of several processes, and with mapped files: starting programs, pipes, freezes
     Families,
-    /// Work on home's files, away against at home
+    /// Reading and writing a large file of home's, against the link's rate
+    Large,
+    /// `cc -O2`, away against at home
+    Cc,
+    /// The start of python3, away against at home
+    Python,
+    /// `git status` and `find`, away against at home
+    Walks,
+    /// Other work on home's files, away against at home
     Files,
-    /// A build and a dozen jobs on three nodes, against one node
+    /// The build of `--package` with `--spread` on three nodes, against one node
+    Make,
+    /// A dozen jobs on three nodes, against one node
     Spread,
     /// The cost of checkpoints, and the time until a job goes on after a fault
     Faults,
@@ -53,12 +63,16 @@ impl Topic {
 
     /// Number of nodes that the topic needs.
     pub fn nodes(self) -> u32 {
-        if matches!(self, Topic::Balancer | Topic::Shares | Topic::Spread | Topic::Faults) { 3 } else { 2 }
+        if matches!(self, Topic::Balancer | Topic::Shares | Topic::Make | Topic::Spread | Topic::Faults) {
+            3
+        } else {
+            2
+        }
     }
 
     /// Whether each node of the topic's lab has a share of the CPUs for itself.
     pub fn has_share_of_cpus(self) -> bool {
-        matches!(self, Topic::Shares | Topic::Spread)
+        matches!(self, Topic::Shares | Topic::Make | Topic::Spread)
     }
 
     /// Whether the topic is measured in the lab with slow links.
@@ -86,6 +100,8 @@ pub struct Plan {
     pub link_mib: u64,
     /// The folder of a package that `make` builds.
     pub package: Option<std::path::PathBuf>,
+    /// The rate of the links, if they have one.
+    pub link_mbit_per_s: Option<f64>,
 }
 
 impl Plan {
@@ -106,8 +122,25 @@ impl Plan {
             heap_mib,
             link_mib,
             package: None,
+            link_mbit_per_s: None,
         }
     }
+}
+
+/// A rate as `tc` takes it, such as `1gbit`, in Mbit/s.
+pub fn mbit_per_s(rate: &str) -> Option<f64> {
+    let of =
+        |(unit, mbit): (&str, f64)| Some(rate.to_lowercase().strip_suffix(unit)?.parse::<f64>().ok()? * mbit);
+    [("gbit", 1e3), ("mbit", 1.0), ("kbit", 1e-3)].into_iter().find_map(of)
+}
+
+/// This machine in words.
+pub fn machine() -> String {
+    let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let model = cpuinfo.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
+    let (cpus, (major, minor)) =
+        (std::thread::available_parallelism().map_or(1, usize::from), linux::kernel::version());
+    format!("{cpus} CPUs ({}) and Linux {major}.{minor}", model.map_or("unknown", |(_, name)| name))
 }
 
 /// The CPUs of a node that has its own: one, or as much as leaves a fourth share for the daemons and the links.

@@ -54,11 +54,20 @@ impl Measure {
     }
 
     /// Adds a goal: the value is to be at most `wanted`.
-    pub fn want(&mut self, what: impl Into<String>, value: Option<f64>, wanted: f64) -> &mut Goal {
+    pub fn want(&mut self, what: impl Into<String>, value: Option<f64>, wanted: f64) {
         let reached = value.map(|value| value <= wanted);
-        self.goals.push(Goal { what: what.into(), value, wanted, aim: None, reached });
-        let last = self.goals.len() - 1;
-        &mut self.goals[last]
+        self.goals.push(Goal { what: what.into(), value, wanted: Some(wanted), is_least: false, reached });
+    }
+
+    /// Adds a goal: the value is to be at least `wanted`.
+    pub fn want_at_least(&mut self, what: impl Into<String>, value: Option<f64>, wanted: f64) {
+        let reached = value.map(|value| value >= wanted);
+        self.goals.push(Goal { what: what.into(), value, wanted: Some(wanted), is_least: true, reached });
+    }
+
+    /// Adds a figure for the summary, of which nothing is wanted.
+    pub fn show(&mut self, what: impl Into<String>, value: Option<f64>) {
+        self.goals.push(Goal { what: what.into(), value, wanted: None, is_least: false, reached: None });
     }
 }
 
@@ -105,7 +114,7 @@ fn in_order<S: Serializer>(values: &[(&'static str, f64)], serializer: S) -> Res
     serializer.collect_map(values.iter().copied())
 }
 
-/// A goal, and whether it was reached.
+/// A figure of the summary, with its goal if it has one.
 #[derive(Debug, Serialize)]
 pub struct Goal {
     /// The quantity, in words.
@@ -113,10 +122,9 @@ pub struct Goal {
     /// The measured value, if there is one.
     pub value: Option<f64>,
     /// The value is to be at most this.
-    pub wanted: f64,
-    /// A still better value, as an aim.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub aim: Option<f64>,
+    pub wanted: Option<f64>,
+    /// The value is to be at least `wanted` instead.
+    pub is_least: bool,
     /// Whether the goal was reached, if there is a value.
     pub reached: Option<bool>,
 }
@@ -129,8 +137,11 @@ mod tests {
     fn a_goal_is_reached_missed_or_not_measured() {
         let mut measure = Measure::new(Topic::Total, "");
         for (value, reached) in [(Some(1.3), Some(true)), (Some(1.31), Some(false)), (None, None)] {
-            assert_eq!(measure.want("x", value, 1.3).reached, reached);
+            measure.want("x", value, 1.3);
+            assert_eq!(measure.goals.pop().expect("a goal").reached, reached);
         }
+        measure.want_at_least("x", Some(1.31), 1.3);
+        assert_eq!(measure.goals[0].reached, Some(true));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The results as text: one table for each measure, followed by its goals.
+//! The results as text: one table for each measure, followed by its goals. And the goals alone as a page of Markdown.
 
 use super::results::{Goal, Measure, Missing, Results, Row};
 use command_line::output;
@@ -14,7 +14,8 @@ pub fn text(results: &Results) -> String {
     for (word, missing) in [("skipped", &results.skipped), ("FAILED", &results.failed)] {
         missing.iter().for_each(|one| text.push_str(&of_missing(word, one)));
     }
-    let goals = || results.measures.iter().flat_map(|measure| &measure.goals);
+    let goals =
+        || results.measures.iter().flat_map(|measure| &measure.goals).filter(|goal| goal.wanted.is_some());
     let count = |reached| goals().filter(|goal| goal.reached == reached).count();
     let _ = writeln!(
         text,
@@ -88,16 +89,42 @@ fn number(value: f64) -> String {
     }
 }
 
+/// The value of a goal, and what was wanted of it.
+fn cells(goal: &Goal) -> (String, String) {
+    let wanted = goal.wanted.map(|wanted| {
+        let missed = if goal.reached == Some(false) { ": NOT reached" } else { "" };
+        format!("{} {}{missed}", if goal.is_least { "≥" } else { "≤" }, number(wanted))
+    });
+    (goal.value.map_or("not measured".into(), number), wanted.unwrap_or_default())
+}
+
 fn of_goal(goal: &Goal) -> String {
-    let aim = goal.aim.map_or_else(String::new, |aim| format!(" (aim {})", number(aim)));
-    let wanted = format!("wanted <= {}{aim}", number(goal.wanted));
-    match (goal.value, goal.reached) {
-        (Some(value), Some(reached)) => {
-            let word = if reached { "reached" } else { "NOT reached" };
-            format!("  {}: {}; {wanted}: {word}\n", goal.what, number(value))
+    let (value, wanted) = cells(goal);
+    format!("  {}: {value}{}{wanted}\n", goal.what, if wanted.is_empty() { "" } else { "; wanted " })
+}
+
+/// The page `docs/figures.md`. `command` has made the results on `machine`.
+pub fn markdown(results: &Results, command: &str, machine: &str) -> String {
+    let mut rows = String::new();
+    for measure in &results.measures {
+        let _ = writeln!(rows, "| `{}` | *{}* | | |", measure.name.word(), measure.what);
+        for goal in &measure.goals {
+            let (value, wanted) = cells(goal);
+            let _ = writeln!(rows, "| | {} | {value} | {wanted} |", goal.what);
         }
-        _ => format!("  {}: {wanted}: not measured\n", goal.what),
     }
+    for (word, missing) in [("skipped", &results.skipped), ("FAILED", &results.failed)] {
+        for one in missing {
+            let _ = writeln!(rows, "| | {} | | |", of_missing(word, one).trim_end().replace('|', "\\|"));
+        }
+    }
+    format!(
+        include_str!("figures.md"),
+        command = command,
+        machine = machine,
+        repeat = results.repeat,
+        rows = rows
+    )
 }
 
 #[cfg(test)]
@@ -113,15 +140,27 @@ mod tests {
         row.report.insert("rounds.count".into(), 3.0);
         measure.rows.push(row);
         measure.rows.push(Row::new("1 GiB"));
-        measure.want("total", Some(1.25), 1.3).aim = Some(1.15);
+        measure.want("total", Some(1.25), 1.3);
         measure.want("other", None, 2.0);
         let wanted = "total: all\n\
                       subject  total_ms  total_to_raw  rounds.count\n\
                       64 MiB        123          1.25             3\n\
                       1 GiB           -             -             -\n  \
-                      total: 1.25; wanted <= 1.30 (aim 1.15): reached\n  \
-                      other: wanted <= 2: not measured\n";
+                      total: 1.25; wanted ≤ 1.30\n  \
+                      other: not measured; wanted ≤ 2\n";
         assert_eq!(of_measure(&measure), wanted);
+    }
+
+    #[test]
+    fn the_page_has_a_row_for_each_figure() {
+        let mut measure = Measure::new(Topic::Make, "a build");
+        measure.want_at_least("speed-up", Some(2.0), 2.2);
+        measure.show("time, s", Some(35.0));
+        let page =
+            markdown(&Results { measures: vec![measure], ..Results::default() }, "moslab bench", "a box");
+        let rows =
+            "| `make` | *a build* | | |\n| | speed-up | 2 | ≥ 2.20: NOT reached |\n| | time, s | 35 |  |\n";
+        assert!(page.contains(rows) && page.contains("a box"), "{page}");
     }
 
     #[test]

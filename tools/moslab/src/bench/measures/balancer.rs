@@ -138,8 +138,11 @@ pub fn measure(session: &Session<'_>) -> Result<Measure> {
     Ok(measure)
 }
 
-/// Makes a tree of small files, a text and a program, all in node 1's `/srv`.
+/// Makes a tree of small files, a text and a program, all in node 1's `/srv`, unless an earlier measure has.
 pub fn prepare(session: &Session<'_>) -> Result<()> {
+    if session.cluster.file("tree").exists() {
+        return Ok(());
+    }
     let (files, lines) = if session.plan.short { (200, 20_000) } else { (12_000, 600_000) };
     for number in 0..files {
         let folder = session.cluster.file(&format!("tree/{}/files", number / IN_FOLDER));

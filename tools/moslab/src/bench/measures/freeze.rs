@@ -29,6 +29,7 @@ pub fn measure(session: &Session<'_>) -> Result<Measure> {
         let ratio = stats::median(&ratios(&runs));
         let freeze_ms = runs.median(Moved::freeze_ms);
         measure.rows.push(row(&spec, &runs));
+        measure.show(format!("freeze, {spec}, ms"), freeze_ms);
         found.push((spec, freeze_ms, ratio));
     }
     want_ratios(&mut measure, session.plan, &found);

@@ -52,7 +52,10 @@ impl Session<'_> {
             Topic::Balancer => balancer::measure(self),
             Topic::Shares => shares::measure(self),
             Topic::Families => families::measure(self),
-            Topic::Files => files::measure(self),
+            Topic::Large | Topic::Cc | Topic::Python | Topic::Walks | Topic::Files => {
+                files::measure(self, topic)
+            }
+            Topic::Make => spread::make(self),
             Topic::Spread => spread::measure(self),
             Topic::Faults => faults::measure(self),
         }

@@ -12,18 +12,24 @@ use std::time::Instant;
 const NODES: f64 = 3.0;
 const JOBS: usize = 12;
 
-/// Measures a build, and a dozen jobs at once.
-pub fn measure(session: &Session<'_>) -> Result<Measure> {
-    let mut measure =
-        Measure::new(Topic::Spread, "work that starts on one node: time on three nodes ÷ time on that one");
+/// Measures a build with `--spread`.
+pub fn make(session: &Session<'_>) -> Result<Measure> {
+    let mut measure = Measure::new(Topic::Make, "a build that starts on one of three nodes");
+    let Some(package) = &session.plan.package else {
+        session.skip(Topic::Make, "make -j6", "no package was named with --package".into());
+        return Ok(measure);
+    };
     session.cluster.balance(true)?;
-    match &session.plan.package {
-        Some(package) => {
-            let ratio = build(session, package, &mut measure)?;
-            measure.want("make -j6 with --spread ÷ on one node", ratio, 1.0 / 2.2);
-        }
-        None => session.skip(Topic::Spread, "make -j6", "no package was named with --package".into()),
-    }
+    let ratio = build(session, package, &mut measure)?;
+    measure.want_at_least("make -j6: time on one node ÷ time with --spread", ratio.map(f64::recip), 2.2);
+    session.cluster.balance(false)?;
+    Ok(measure)
+}
+
+/// Measures a dozen jobs at once.
+pub fn measure(session: &Session<'_>) -> Result<Measure> {
+    let mut measure = Measure::new(Topic::Spread, "jobs that start on one of three nodes");
+    session.cluster.balance(true)?;
     let ratio = dozen(session, &mut measure)?;
     measure.want("twelve jobs ÷ a third of their time on one node", ratio.map(|ratio| ratio * NODES), 1.25);
     session.cluster.balance(false)?;

@@ -15,6 +15,7 @@ pub fn measure(session: &Session<'_>) -> Result<Measure> {
         .value("mosrun_ms", Some(mosrun))
         .value("mosrun_adds_ms", Some(mosrun - plain));
     measure.rows.push(row);
+    measure.show("time that `mosrun` adds, ms", Some(mosrun - plain));
     Ok(measure)
 }
 

@@ -10,7 +10,6 @@ use super::Session;
 use anyhow::Result;
 
 const WANTED: f64 = 1.3;
-const AIM: f64 = 1.15;
 
 /// Measures the moves.
 pub fn measure(session: &Session<'_>) -> Result<Measure> {
@@ -20,8 +19,10 @@ pub fn measure(session: &Session<'_>) -> Result<Measure> {
         let spec = Spec { quiet: true, ..Spec::synthetic(kind, session.plan.size_mib) };
         let runs = session.runs(Topic::Total, &spec, PLAIN)?;
         if kind == Kind::Random {
-            measure.want(format!("total ÷ raw copy, {spec}"), ratio(runs.as_ref()), WANTED).aim = Some(AIM);
+            measure.want(format!("total ÷ raw copy, {spec}"), ratio(runs.as_ref()), WANTED);
         }
+        measure
+            .show(format!("total, {spec}, ms"), runs.as_ref().and_then(|runs| runs.median(Moved::total_ms)));
         measure.rows.extend(runs.map(|runs| row(&spec, &runs)));
     }
     Ok(measure)
