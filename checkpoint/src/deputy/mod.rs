@@ -37,7 +37,7 @@ pub use taken::not_taken;
 pub use witness::{WITNESS_NAME, Witness, is_pending};
 
 use crate::tracee::naps::Naps;
-use crate::tracee::{ALL_SIGNALS, STOP_LIMIT, Tracee, TraceeError, is_continued, set_call, stub};
+use crate::tracee::{ALL_SIGNALS, STOP_LIMIT, Tracee, TraceeError, is_continued, is_overdue, set_call, stub};
 use linux::file_lock::RANGE_BYTES;
 use linux::ptrace::{self, Regs, SIGINFO_LEN, Stop, SyscallSide};
 use nix::errno::Errno;
@@ -268,39 +268,60 @@ impl Deputy {
     /// Kills the process, and waits for its end as its tracer, so that its parent hears of it at once.
     pub fn kill_and_reap(self) {
         self.kill(libc::SIGKILL);
-        let deadline = Instant::now() + STOP_LIMIT;
-        while Instant::now() < deadline {
+        let (deadline, mut naps) = (Instant::now() + STOP_LIMIT, Naps::default());
+        while !is_overdue(self.pid, deadline) {
             // The only stop that is left is the one in front of its end.
             let _ = ptrace::cont(self.pid, 0);
             match ptrace::wait(self.pid, false) {
                 Ok(Some(Stop::Gone(_))) | Err(_) => return,
-                Ok(_) => std::thread::sleep(Duration::from_micros(50)),
+                Ok(_) => naps.nap(),
             }
         }
     }
 
     /// Freezes the deputy for the home-coming. Returns a [`Tracee`] with the stub in place, and the signals that were
-    /// caught but not reported yet.
+    /// caught but not reported yet. After an error the deputy is killed, as nobody would ever end it.
     pub fn freeze(mut self) -> Result<(Tracee, Vec<SigInfo>), TraceeError> {
-        self.interrupted()?;
-        self.enter_park_loop()?;
-        self.detach()?;
-        let mut tracee = Tracee::freeze(self.pid)?;
-        // The leader has run its park loop untraced for a moment, and may have caught one more.
-        self.caught.extend(take_slot(&mut tracee)?);
-        Ok((tracee, self.caught.into()))
+        /// A deputy runs only the stub, so it stops as soon as it gets a CPU.
+        const PATIENCE: Duration = Duration::from_secs(365 * 24 * 3600);
+        let mut freeze = || {
+            self.interrupted()?;
+            self.enter_park_loop()?;
+            self.detach()?;
+            let mut tracee = Tracee::freeze_within(self.pid, PATIENCE, &mut |_| {})?;
+            // The leader has run its park loop untraced for a moment, and may have caught one more.
+            self.caught.extend(take_slot(&mut tracee)?);
+            Ok(tracee)
+        };
+        match freeze() {
+            Ok(tracee) => Ok((tracee, self.caught.into())),
+            Err(error @ TraceeError::Died { .. }) => Err(error),
+            Err(error) => {
+                self.kill_and_reap();
+                Err(error)
+            }
+        }
     }
 
     /// Brings the leader to a stop. A signal that it catches on the way is kept for later.
+    ///
+    /// The wait has no limit. The leader runs only the stub, so it stops as soon as it gets a CPU, and a niced job on a crowded
+    /// node waits many seconds for one.
     fn interrupted(&mut self) -> Result<(), TraceeError> {
         if self.holding {
-            self.keep_caught()?;
-            return Ok(());
+            return self.keep_caught();
         }
+        let mut naps = Naps::default();
         ptrace::interrupt(self.pid).map_err(|e| self.kernel("PTRACE_INTERRUPT", e))?;
-        let (deadline, mut naps) = (Instant::now() + STOP_LIMIT, Naps::default());
-        while Instant::now() < deadline {
-            match self.next_stop(false)? {
+        loop {
+            // A step that has failed may have left the leader in a stop whose report is taken.
+            let stands = !naps.is_eager() && ptrace::regs(self.pid).is_ok();
+            let signal = match self.next_stop(false)? {
+                None if stands => return Ok(()),
+                None => {
+                    naps.nap();
+                    continue;
+                }
                 Some(Stop::Event) => return Ok(()),
                 Some(Stop::Group(signal)) => {
                     if !std::mem::replace(&mut self.stopped, true) {
@@ -308,27 +329,16 @@ impl Deputy {
                     }
                     return Ok(());
                 }
-                Some(Stop::Syscall) if self.caught()?.is_some() => {
-                    self.holding = true;
-                    return self.keep_caught();
-                }
-                Some(Stop::Gone(_)) => return Err(TraceeError::Died { tid: self.pid }),
-                Some(Stop::Signal(signal)) => self.go(signal)?,
-                // Any stop takes the place of the interrupt (kernel/signal.c, `ptrace_stop`). At the exit of the
-                // interrupted call, this stop will do. At an entry, the interrupt is asked for again.
+                Some(Stop::Syscall) if self.caught()?.is_some() => return self.keep_caught(),
                 Some(Stop::Syscall) if self.side()? == SyscallSide::Exit => return Ok(()),
-                Some(Stop::Syscall | Stop::Clone | Stop::Ending) => {
-                    self.go(0)?;
-                    ptrace::interrupt(self.pid).map_err(|e| self.kernel("PTRACE_INTERRUPT", e))?;
-                }
-                None => naps.nap(),
-            }
+                Some(Stop::Gone(_)) => return Err(TraceeError::Died { tid: self.pid }),
+                Some(Stop::Signal(signal)) => signal,
+                Some(Stop::Syscall | Stop::Clone | Stop::Ending) => 0,
+            };
+            // Any stop takes the place of the interrupt (kernel/signal.c, `ptrace_stop`), so it is asked for again.
+            self.go(signal)?;
+            ptrace::interrupt(self.pid).map_err(|e| self.kernel("PTRACE_INTERRUPT", e))?;
         }
-        Err(TraceeError::WontStop {
-            tid: self.pid,
-            millis: STOP_LIMIT.as_millis() as u64,
-            doing: "in a call of its own".into(),
-        })
     }
 
     fn keep_caught(&mut self) -> Result<(), TraceeError> {
@@ -472,5 +482,51 @@ impl Deputy {
     fn io(&self, operation: &'static str, error: &std::io::Error) -> TraceeError {
         let errno = error.raw_os_error().map_or(Errno::EFAULT, Errno::from_raw);
         TraceeError::kernel(operation, self.pid, errno)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::inspect::tree::children;
+    use std::process::{Child, Command};
+
+    /// A deputy that stands in a stop whose report is taken.
+    fn standing() -> (Child, Deputy) {
+        let child = Command::new("sleep").arg("1000").spawn().expect("sleep starts");
+        let mut tracee = Tracee::freeze(child.id() as i32).expect("it freezes");
+        tracee.install_stub(&[]).expect("it gets a stub");
+        let mut deputy = Deputy::park_prefilled(tracee, Vec::new()).expect("it is parked");
+        deputy.interrupted().expect("it stops");
+        (child, deputy)
+    }
+
+    fn freeze_and_end(mut child: Child, deputy: Deputy) {
+        let (tracee, _) = deputy.freeze().expect("it freezes");
+        Deputy::park_prefilled(tracee, Vec::new()).and_then(|it| it.end(End::Exited(7))).expect("it ends");
+        assert_eq!(child.wait().expect("it has ended").code(), Some(7));
+    }
+
+    #[test]
+    fn a_deputy_that_was_left_standing_freezes() {
+        let (child, deputy) = standing();
+        freeze_and_end(child, deputy);
+    }
+
+    #[test]
+    fn a_deputy_that_cannot_run_for_long_freezes() {
+        let (child, deputy) = standing();
+        // The leader cannot run until its child of vfork(2) ends, which sleeps in the hold loop.
+        let (pid, mut regs) = (deputy.pid, deputy.regs_at(stub::CODE_SYSCALL).expect("registers"));
+        let flags = (libc::CLONE_VFORK | libc::SIGCHLD) as u64;
+        set_call(&mut regs, deputy.stub + stub::CODE_SYSCALL, libc::SYS_clone, [flags, 0, 0, 0, 0, 0]);
+        deputy.set_regs(&regs).expect("it stands");
+        ptrace::cont(pid, 0).expect("it goes on");
+        let holder = std::iter::repeat_with(|| children(pid).pop()).flatten().next().expect("a child");
+        std::thread::spawn(move || {
+            std::thread::sleep(STOP_LIMIT + Duration::from_millis(300));
+            linux::wait::kill(holder, libc::SIGKILL)
+        });
+        freeze_and_end(child, deputy);
     }
 }

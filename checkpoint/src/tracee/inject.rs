@@ -418,7 +418,7 @@ impl Tracee {
         let deadline = Instant::now() + STOP_LIMIT;
         while !tids.is_empty() {
             tids.retain(|&tid| !matches!(ptrace::wait(tid, false), Ok(Some(Stop::Gone(_))) | Err(_)));
-            if Instant::now() >= deadline {
+            if !tids.is_empty() && tids.iter().all(|&tid| tasks::is_overdue(tid, deadline)) {
                 return Err(TraceeError::Unfit { pid, what: "it does not end" });
             }
             std::thread::sleep(Duration::from_micros(50));

@@ -60,6 +60,7 @@ pub use one_thread::{Stopping, Turn, repeat_call, set_supervision};
 pub use pause::Pause;
 pub use seizing::{Seizing, Yielding};
 pub use stops::is_continued;
+pub(crate) use tasks::is_overdue;
 pub use tasks::{cannot_be_woken, let_late_go, stop_soon};
 pub use vdso::mark_copy as mark_copy_of_vdso;
 pub use way_back::forget_additions;

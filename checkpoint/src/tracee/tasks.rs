@@ -15,8 +15,10 @@ use std::time::{Duration, Instant};
 
 /// Most stops of a task on the way to its event stop.
 const MAX_STOPS: usize = 1000;
-/// How much longer than others a task may take to stop if it is able to run.
-const CPU_LIMIT: Duration = Duration::from_secs(20);
+/// How much longer than others a task may take to stop if a signal can wake it.
+const SLEEP_LIMIT: Duration = Duration::from_secs(20);
+/// How much longer a task may take that only waits for a CPU. A niced job on a crowded node gets one every few seconds.
+const CPU_LIMIT: Duration = Duration::from_secs(300);
 /// Naps between two looks whether a task that does not stop has ended.
 const LOOK_EVERY: u32 = 64;
 /// How long a task that is to be let go may take to stop.
@@ -102,7 +104,7 @@ pub fn seize(
             }
             // The process executes a program.
             Err(TraceeError::Kernel { errno: Errno::EAGAIN, .. })
-                if Instant::now() < deadline + CPU_LIMIT =>
+                if Instant::now() < deadline + SLEEP_LIMIT =>
             {
                 take_ends_beside(tid)
             }
@@ -175,11 +177,11 @@ pub fn wait_for_stop_telling(
     let (mut naps, mut looks) = (Naps::default(), 0u32);
     for _ in 0..MAX_STOPS {
         let stop = loop {
+            // This comes first, so that a stop in between is not missed.
+            let is_late = Instant::now() > deadline && !may_stop_yet(tid, deadline);
             match ptrace::wait_own(tid, false) {
                 Ok(Some(stop)) => break stop,
-                Ok(None) if Instant::now() > deadline && !may_stop_yet(tid, deadline) => {
-                    return Err(wont_stop(tid, began.elapsed()));
-                }
+                Ok(None) if is_late => return Err(wont_stop(tid, began.elapsed())),
                 Ok(None) => {
                     looks = looks.wrapping_add(1);
                     if looks % LOOK_EVERY == 0 && is_zombie(tid) && list(tid).is_ok_and(|tids| tids.len() > 1)
@@ -291,14 +293,17 @@ pub fn await_ends(tids: &BTreeSet<i32>) {
     }
 }
 
-/// Whether a task that has not stopped in time gets more time. A task that is able to run only waits for a CPU, where
-/// many want one. It is interrupted once more, which changes nothing if the first interrupt has reached it.
+/// Whether a deadline for a task has passed. A task that only waits for a CPU gets more time.
+pub fn is_overdue(tid: i32, deadline: Instant) -> bool {
+    let can_run = || linux::proc::status::Stat::read(tid).is_ok_and(|stat| stat.field(3) == Some("R"));
+    Instant::now() > deadline && (Instant::now() > deadline + CPU_LIMIT || !can_run())
+}
+
+/// Whether a task that has not stopped in time gets more time. It is interrupted once more, which changes nothing if the first
+/// interrupt has reached it.
 fn may_stop_yet(tid: i32, deadline: Instant) -> bool {
-    let may = !cannot_be_woken(tid) && Instant::now() < deadline + CPU_LIMIT;
-    if may {
-        std::thread::sleep(Duration::from_millis(1));
-    }
-    may && ptrace::interrupt(tid).is_ok()
+    let may = !cannot_be_woken(tid) && !is_overdue(tid, deadline + SLEEP_LIMIT);
+    may && (ptrace::sigmask(tid).is_ok() || ptrace::interrupt(tid).is_ok())
 }
 
 /// The error for a task that has not stopped after `waited`.
@@ -522,7 +527,7 @@ mod tests {
         // This is how home's file system ends a call that is to be made again.
         regs.set_rax(-libc::ENOMEM as u64);
         ptrace::set_regs(pid, &regs).and_then(|()| ptrace::interrupt(pid)).expect("it stands");
-        wait_for_stop(pid, Instant::now() + CPU_LIMIT).and_then(|_| detach(pid)).expect("it stops");
+        wait_for_stop(pid, Instant::now() + SLEEP_LIMIT).and_then(|_| detach(pid)).expect("it stops");
         assert_eq!(String::from_utf8_lossy(&child.wait_with_output().expect("it ends").stdout), "signal 0");
     }
 
