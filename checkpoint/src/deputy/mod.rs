@@ -18,6 +18,7 @@ mod killed;
 mod locks;
 mod park;
 pub mod program;
+mod program_hold;
 pub mod refork;
 pub mod rights;
 pub mod segments;
@@ -33,6 +34,7 @@ pub use home_coming::{
 };
 pub use locks::{Locks, copy_locks, locks_of_description, set_locks_of_description, whole_file};
 pub use park::pages_of_command;
+pub use program_hold::{HOLDER_NAME, ProgramHold};
 pub use taken::not_taken;
 pub use witness::{WITNESS_NAME, Witness, is_pending};
 

@@ -181,10 +181,18 @@ fn empty_but(
     }
     let is_kernels = |vma: &&Vma| matches!(vma.backing, Backing::Vdso | Backing::Vvar | Backing::Vsyscall);
     keep.extend(image.mm.vmas.iter().filter(is_kernels).map(|vma| (vma.start, vma.end)));
-    if let Some((at, len)) = tracee.stub_range() {
-        keep.push((at, at + len));
-    }
     keep.extend(pages_of_command(image));
+    unmap_but(tracee, keep)
+}
+
+/// Unmaps everything but the stub.
+pub(super) fn unmap_all(tracee: &mut Tracee) -> Result<(), TraceeError> {
+    unregister_rseq(tracee)?;
+    unmap_but(tracee, Vec::new())
+}
+
+fn unmap_but(tracee: &mut Tracee, mut keep: Vec<(u64, u64)>) -> Result<(), TraceeError> {
+    keep.extend(tracee.stub_range().map(|(at, len)| (at, at + len)));
     keep.sort_unstable();
     let unmap = |(start, end): (u64, u64)| {
         Call::must("unmapping", libc::SYS_munmap, [start, end - start, 0, 0, 0, 0])
