@@ -304,14 +304,20 @@ fn a_killed_tracer_loses_nothing() {
     }
 }
 
-/// TIDs that nobody has, from that of the newest process down: the kernel reuses the latest ones last.
-fn free_tids(count: usize) -> Vec<i32> {
-    let mut newest = std::process::Command::new("true").spawn().expect("starts");
-    let newest = newest.wait().map(|_| newest.id() as i32).expect("ends");
-    let most = fs::read_to_string("/proc/sys/kernel/pid_max").expect("pid_max");
-    let most: i32 = most.trim().parse().expect("a number");
-    let downwards = (301..newest).rev().chain((newest..most).rev());
-    downwards.filter(|tid| !fs::exists(format!("/proc/{tid}")).expect("looks")).take(count).collect()
+/// TIDs that nobody else can take, as the test is alone in a PID namespace. `None`: the calling test has been run there, and has passed.
+fn free_tids(count: usize) -> Option<Vec<i32>> {
+    if std::process::id() == 1 {
+        return Some((1000..).take(count).collect());
+    }
+    let mut alone = Command::new("unshare");
+    alone.args(["--pid", "--fork", "--mount-proc"]).arg(std::env::current_exe().expect("this program"));
+    let ran = alone
+        .args(["--exact", std::thread::current().name().expect("a test")])
+        .output()
+        .expect("unshare starts");
+    let said = String::from_utf8_lossy(&ran.stdout) + String::from_utf8_lossy(&ran.stderr);
+    assert!(said.contains("ok. 1 passed"), "{said}");
+    None
 }
 
 fn name(text: &str) -> Call {
@@ -327,12 +333,12 @@ fn end_others(tracee: &mut Tracee) {
 
 #[test]
 fn new_threads_have_made_their_calls_when_they_stand() {
+    let Some(tids) = free_tids(700) else { return };
     let victim = Victim::idle();
     let mut tracee = victim.frozen();
     // There are more threads than a round has room for, and some of them have no calls to make.
     let calls = |n: usize| (0..n % 7).map(|k| name(&format!("{n} {k}"))).collect::<Vec<Call>>();
     let thread = |(n, &tid): (usize, &i32)| NewThread { tid, clear_child_tid: 0, calls: calls(n) };
-    let tids = free_tids(700);
     let new: Vec<NewThread> = tids.iter().enumerate().map(thread).collect();
     tracee.add_threads(0, &new).expect("makes them");
     assert_eq!(tracee.thread_count(), 701);
@@ -355,9 +361,9 @@ fn new_threads_have_made_their_calls_when_they_stand() {
 
 #[test]
 fn what_fails_of_new_threads_is_named() {
+    let Some(tids) = free_tids(3) else { return };
     let victim = Victim::idle();
     let mut tracee = victim.frozen();
-    let tids = free_tids(3);
     let new = |calls: [Vec<Call>; 3]| -> Vec<NewThread> {
         let thread = |(&tid, calls)| NewThread { tid, clear_child_tid: 0, calls };
         tids.iter().zip(calls).map(thread).collect()
@@ -393,11 +399,12 @@ fn what_fails_of_new_threads_is_named() {
 
 #[test]
 fn a_stop_meanwhile_does_not_keep_new_threads_from_their_calls() {
+    let Some(tids) = free_tids(5) else { return };
     let victim = Victim::idle();
     let pid = victim.pid();
     let mut tracee = victim.frozen();
     let thread = |tid: i32| NewThread { tid, clear_child_tid: 0, calls: vec![nap(400), name("through")] };
-    let new: Vec<NewThread> = free_tids(5).into_iter().map(thread).collect();
+    let new: Vec<NewThread> = tids.into_iter().map(thread).collect();
     let stopper = std::thread::spawn(move || {
         std::thread::sleep(Duration::from_millis(150));
         kill(Pid::from_raw(pid), Signal::SIGSTOP).expect("sent");

@@ -112,7 +112,9 @@ pub fn unique_name() -> String {
 pub fn moslab() -> Command {
     // A pipe of whoever has started the tests would be a part of each job, and keep it from checkpoints.
     linux::close_range::keep_from_programs().expect("descriptors can be marked");
-    let mut command = Command::new(program("moslab"));
+    // So would the signals that `nohup` or `&` have set to be ignored.
+    let mut command = Command::new("env");
+    command.arg("--default-signal").arg(program("moslab"));
     command.stdin(Stdio::null()).env_remove("CARGO");
     command
 }

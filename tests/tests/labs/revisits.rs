@@ -18,12 +18,18 @@ fn lab() -> Lab {
     lab
 }
 
-/// Starts a worker, and waits until it has filled its memory.
+/// Starts a worker, and waits until it has filled its memory. It lives until [`end`], however long the moves take.
 fn start(lab: &Lab, steps: u32) -> (Running, i64) {
-    let running = lab.start("node1", &format!("mosrun -J w {}", worker::command(MIB, steps, 0.02)));
+    let running = lab.start("node1", &format!("mosrun -J w {} /srv/end", worker::command(MIB, steps, 0.02)));
     let pid = lab.await_job("node1", "w");
     worker::await_filled(lab, pid, MIB);
     (running, pid)
+}
+
+#[track_caller]
+fn end(lab: &Lab, running: Running, steps: u32) {
+    lab.sh("node1", "touch /srv/end").ok();
+    assert_eq!(running.end().ok(), worker::expected(lab, "node1", MIB, steps));
 }
 
 fn has_shepherds(lab: &Lab, node: &str) -> bool {
@@ -36,7 +42,7 @@ fn who_comes_again_brings_only_what_has_changed() {
     if linux::kernel::version() < (6, 7) {
         return skips::skip_this(NO_TRACKING);
     }
-    const STEPS: u32 = 600;
+    const STEPS: u32 = 250;
     let lab = lab();
     let (running, pid) = start(&lab, STEPS);
     assert!(lab.migrate_bytes("w", "node2") >= ALL);
@@ -48,7 +54,7 @@ fn who_comes_again_brings_only_what_has_changed() {
         assert!(lab.migrate_bytes("w", "node2") < ALL / 4);
     }
     lab.migrate("w", "home");
-    assert_eq!(running.end().ok(), worker::expected(&lab, "node1", MIB, STEPS));
+    end(&lab, running, STEPS);
     wait_for("what was kept to be given back", || {
         (!has_shepherds(&lab, "node1") && !has_shepherds(&lab, "node2")).then_some(())
     });
@@ -87,7 +93,7 @@ fn who_keeps_memory_dies() {
         assert_eq!(ran.status, 0, "after the end of {who}: {}", ran.stderr);
         lab.migrate("w", "home");
     }
-    assert_eq!(running.end().ok(), worker::expected(&lab, "node1", MIB, STEPS));
+    end(&lab, running, STEPS);
 }
 
 #[test]
@@ -104,7 +110,7 @@ fn what_nobody_comes_back_for_is_forgotten() {
     });
     assert!(running.runs(), "it is the worker that goes on");
     assert!(lab.migrate_bytes("w", "node2") >= ALL, "nothing was left to come back to");
-    assert_eq!(running.end().ok(), worker::expected(&lab, "node1", MIB, STEPS));
+    end(&lab, running, STEPS);
 }
 
 #[test]
