@@ -27,3 +27,8 @@ pub mod target;
 pub mod terminal;
 pub mod transport;
 pub mod watchdog;
+
+/// How much longer a step of a move may take for so many processes. Each one needs some 5 ms on an idle node.
+fn time_for(processes: usize) -> std::time::Duration {
+    std::time::Duration::from_millis(50) * processes as u32
+}

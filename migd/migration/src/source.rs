@@ -147,6 +147,8 @@ impl Leaving {
         let mut out = self.out.take().ok_or_else(already_sent)?;
         let memory = &mut self.memory;
         let pids = tree.pids();
+        // The target takes no memory before it has made all tasks.
+        out.extend_stall_limit(crate::time_for(pids.len()));
         node.tell_directories(tree)?;
         let now = memory.is_wanted().then(|| node.relations()).flatten();
         memory.tell_standing(&mut out, now.as_deref(), node.work_where_shown(&pids))?;

@@ -516,3 +516,39 @@ fn they_signal_each_other_where_they_are() {
     assert_eq!(running.end().ok(), "stopped True\ncontinued True\nended True\n");
     assert_eq!(fs::read(&conts).expect("there"), b"c", "one SIGCONT was sent");
 }
+
+/// Starts the job `many`, and waits until it has so many sleeping children.
+fn sleepers(lab: &Lab, count: usize) -> systest::lab::Running {
+    std::fs::write(lab.srv("node1", "jobs/job.pl"), include_str!("../../programs/sleepers.pl"))
+        .expect("written");
+    let running = lab.start("node1", &format!("cd /srv/jobs && mosrun -J many perl job.pl {count}"));
+    crate::steps::await_step(lab, "ready");
+    running
+}
+
+#[test]
+fn a_large_job_needs_few_descriptors_at_home() {
+    require_labs!();
+    const CHILDREN: usize = 250;
+    let lab = crate::steps::lab();
+    let running = sleepers(&lab, CHILDREN);
+    lab.migrate("many", "node2 --stop");
+    let open = lab.sh("node1", "ls /proc/$(pgrep -f '[s]hepherd home')/fd").ok().lines().count();
+    assert!((CHILDREN..4 * CHILDREN).contains(&open), "{open} descriptors");
+    lab.sh("node1", "touch /srv/jobs/end").ok();
+    assert_eq!(running.end().ok(), format!("{CHILDREN}\n"));
+}
+
+#[test]
+fn a_job_of_too_many_processes_is_refused_before_it_is_frozen() {
+    require_labs!();
+    let lab = crate::steps::lab();
+    let running = sleepers(&lab, 4096);
+    let switches = || lab.sh("node1", "grep ctxt /proc/$(pgrep -nx perl)/status").ok();
+    let before = switches();
+    let refused = lab.sh("node1", "migrate job:many node2");
+    assert!(refused.status == 4 && refused.stderr.contains("more than 4096"), "{refused:?}");
+    assert_eq!(switches(), before, "a child was woken");
+    lab.sh("node1", "touch /srv/jobs/end").ok();
+    assert_eq!(running.end().ok(), "4096\n");
+}

@@ -296,7 +296,8 @@ impl Phases for Homewards {
         if !self.course.is_frozen() {
             return self.follow(home);
         }
-        let heard = home.hear(self.parties(), Some(Instant::now() + STEP_LIMIT));
+        let heard =
+            home.hear(self.parties(), Some(Instant::now() + STEP_LIMIT + crate::time_for(home.pids.len())));
         if let (HomeEvent::Sent, false, Some(why)) = (heard.event, self.filled, &self.course.why) {
             // The source has sent everything, and it could not be read here. There is nothing more to wait
             // for while the process is frozen.

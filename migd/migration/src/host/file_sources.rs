@@ -1,12 +1,15 @@
 //! The sources from which a task gets the files that its guest has mapped.
 
 use super::files::Opened;
+use crate::sandbox::GuestHouse;
 use checkpoint::image::MappedFile;
 use checkpoint::image::objects::ObjectKey;
 use checkpoint::restore::objects::{Objects, Source};
 use checkpoint::restore::{self, FileSource, RestoreError};
-use checkpoint::tracee::Tracee;
+use checkpoint::tracee::{Call, Tracee};
 use homefs::HostView;
+use linux::proc::status::Status;
+use linux::rlimit::Lifted;
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -60,6 +63,60 @@ pub(super) struct InHouse<'a> {
     pub objects: &'a Objects,
     /// Descriptors of the house's PID 1, by those of this shepherd.
     pub numbers: HashMap<i32, i32>,
+    /// Only a large job has this.
+    pub common: Option<CommonFiles<'a>>,
+}
+
+/// Files that the processes of a large job map for reading. They share one open file of each, as after fork(2). Otherwise each
+/// process would cost home a request and a descriptor for each library.
+pub(super) struct CommonFiles<'a> {
+    house: &'a mut GuestHouse,
+    /// Descriptors of the house's PID 1, by path, device and inode number.
+    kept: HashMap<(Vec<u8>, u64, u64), i32>,
+}
+
+impl<'a> CommonFiles<'a> {
+    /// `None`: so few processes would gain nothing.
+    pub fn of(house: &'a mut GuestHouse, processes: usize) -> Option<CommonFiles<'a>> {
+        const MANY: usize = 16;
+        (processes >= MANY).then(|| CommonFiles { house, kept: HashMap::new() })
+    }
+
+    fn open_all(
+        &mut self,
+        by_path: &mut ByPath,
+        tracee: &mut Tracee,
+        files: &[(&MappedFile, bool)],
+    ) -> Result<Vec<i32>, RestoreError> {
+        /// Most files that PID 1 keeps.
+        const MOST: usize = 2048;
+        let key = |file: &MappedFile| (file.path.clone(), file.dev, file.ino);
+        let kept = |&(file, writable): &(&MappedFile, bool)| {
+            self.kept.get(&key(file)).filter(|_| !writable).copied()
+        };
+        let kept: Vec<Option<i32>> = files.iter().map(kept).collect();
+        let new: Vec<_> =
+            files.iter().zip(&kept).filter(|(_, kept)| kept.is_none()).map(|(file, _)| *file).collect();
+        let opened = if new.is_empty() { Vec::new() } else { by_path.open_all_mapped(tracee, &new)? };
+        let to_keep = new.iter().zip(&opened).filter(|((_, writable), _)| !writable);
+        let (keys, fds): (Vec<_>, Vec<i32>) =
+            to_keep.map(|((file, _), fd)| (key(file), *fd)).take(MOST - self.kept.len()).unzip();
+        if !fds.is_empty() {
+            let inside = Status::read(tracee.pid()).ok().and_then(|status| status.inner_id()).unwrap_or(0);
+            let numbers =
+                self.house.keep(inside, fds).map_err(|error| RestoreError::Unfit(error.to_string()))?;
+            self.kept.extend(keys.into_iter().zip(numbers));
+        }
+        let _lifted = Lifted::of(tracee.pid(), &[libc::RLIMIT_NOFILE]);
+        let init = tracee.must(0, "finding PID 1", libc::SYS_pidfd_open, [1, 0, 0, 0, 0, 0])? as u64;
+        let take =
+            |&fd: &i32| Call::must("taking a file", libc::SYS_pidfd_getfd, [init, fd as u64, 0, 0, 0, 0]);
+        let close = Call::must("closing a file", libc::SYS_close, [init, 0, 0, 0, 0, 0]);
+        let taken =
+            tracee.must_all(0, &kept.iter().flatten().map(take).chain([close]).collect::<Vec<_>>())?;
+        let (mut opened, mut taken) = (opened.into_iter(), taken.iter().map(|reply| reply.value as i32));
+        Ok(kept.iter().filter_map(|kept| if kept.is_some() { taken.next() } else { opened.next() }).collect())
+    }
 }
 
 impl FileSource for InHouse<'_> {
@@ -68,7 +125,10 @@ impl FileSource for InHouse<'_> {
         tracee: &mut Tracee,
         files: &[(&MappedFile, bool)],
     ) -> Result<Vec<i32>, RestoreError> {
-        self.by_path.open_all_mapped(tracee, files)
+        match &mut self.common {
+            Some(common) => common.open_all(&mut self.by_path, tracee, files),
+            None => self.by_path.open_all_mapped(tracee, files),
+        }
     }
 
     fn object(&mut self, key: ObjectKey) -> Result<Source, RestoreError> {

@@ -1,7 +1,7 @@
 //! The target's side of a move: makes a place, builds processes in it, and releases them at the commit.
 
 use super::coming::Coming;
-use super::file_sources::{ByPath, InHouse};
+use super::file_sources::{ByPath, CommonFiles, InHouse};
 use super::files::{Program, enter_directory, note_directory};
 use super::natives::Staff;
 use super::objects::{self, Known};
@@ -322,7 +322,6 @@ impl Host {
             objects.files().map(|(image, file)| (image.key, file.as_fd())).collect();
         let numbers = house.give(&given).context("handing on what they share")?;
         let numbers = objects.files().map(|(_, file)| file.as_raw_fd()).zip(numbers).collect();
-        let mut files = InHouse { by_path: coming.tasks.files.clone(), objects: &objects, numbers };
         let is_new = |image: &ProcessImage| !coming.tasks.pids.contains_key(&image.pid);
         let makes_children = images.iter().any(|image| is_new(image) || !image.zombies.is_empty());
         // Dropping the tracees on an error would let them go. Here they stay, and die with their house.
@@ -378,6 +377,8 @@ impl Host {
                 note_directory(image, tracee, &token)?;
             }
         }
+        let common = CommonFiles::of(house, images.len());
+        let mut files = InHouse { by_path: coming.tasks.files.clone(), objects: &objects, numbers, common };
         let mut filled = Vec::with_capacity(images.len());
         let mut next = Some(0);
         while let Some(who) = next {

@@ -1,9 +1,15 @@
 //! Finds the processes of a house from outside.
 
 use linux::proc::status::Status;
+use std::collections::HashMap;
 
 /// The child of `parent` that has the PID `inside` in its own PID namespace.
 pub fn find_child(parent: i32, inside: i32) -> Option<i32> {
+    children_of(parent).remove(&inside)
+}
+
+/// The children of `parent`, by their PIDs in their own PID namespace.
+pub fn children_of(parent: i32) -> HashMap<i32, i32> {
     let children = match linux::proc::read(parent, &format!("task/{parent}/children")) {
         Ok(children) => {
             let children = String::from_utf8_lossy(&children).into_owned();
@@ -12,7 +18,9 @@ pub fn find_child(parent: i32, inside: i32) -> Option<i32> {
         // The kernel has no CONFIG_PROC_CHILDREN.
         Err(_) => linux::proc::pids(),
     };
-    children.into_iter().find(|&child| relations(child) == Some((parent, inside)))
+    let inside =
+        |child| relations(child).filter(|(above, _)| *above == parent).map(|(_, inside)| (inside, child));
+    children.into_iter().filter_map(inside).collect()
 }
 
 /// The PID of a process' parent, and its own PID in its own PID namespace.

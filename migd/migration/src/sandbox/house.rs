@@ -1,8 +1,9 @@
 //! The host shepherd's handle of a house.
 
-use super::children::find_child;
+use super::children::{children_of, find_child};
 use super::files::have_names;
 use super::protocol::{self, Command, HouseEvent, Kin, Member, Report, Setup, Spawn};
+use crate::time_for;
 use checkpoint::image::objects::ObjectKey;
 use checkpoint::image::{FileKind, FilesImage, OpenFile, ProcessImage};
 use homefs::HostView;
@@ -200,10 +201,12 @@ impl GuestHouse {
         }
         let mut known: HashMap<i32, i32> = HashMap::new();
         self.guests.clear();
-        let line = self.line();
+        let (line, mut children) = (self.line(), HashMap::new());
         for &(pid, ppid) in &wanted {
             let parents = known.get(&ppid).map_or(&line[..], std::slice::from_ref);
-            let guest = parents.iter().rev().find_map(|&parent| find_child(parent, pid));
+            let of =
+                |&parent: &i32| children.entry(parent).or_insert_with(|| children_of(parent)).remove(&pid);
+            let guest = parents.iter().rev().find_map(of);
             let guest = guest.ok_or(HouseError::NoProcess(pid))?;
             known.insert(pid, guest);
             self.guests.push(guest);
@@ -238,7 +241,9 @@ impl GuestHouse {
         self.opening(
             images.iter().map(|image| &image.files),
             |_| true,
-            |house| house.ask(&Command::Spawn(Spawn { members }), SPAWN_LIMIT)?.done(),
+            |house| {
+                house.ask(&Command::Spawn(Spawn { members }), SPAWN_LIMIT + time_for(images.len()))?.done()
+            },
         )?;
         self.find(images.iter().map(|image| (image.pid, image.ppid)))
     }
@@ -254,6 +259,12 @@ impl GuestHouse {
         protocol::send_files(&self.socket, &files).map_err(HouseError::Talk)?;
         let numbers = self.answer(SPAWN_LIMIT)?.numbers()?;
         if numbers.len() == files.len() { Ok(numbers) } else { Err(HouseError::OutOfTurn) }
+    }
+
+    /// Has PID 1 keep copies of descriptors of a task until [`GuestHouse::let_go`], and returns its numbers of them. `inside`: the
+    /// task's PID in the house.
+    pub fn keep(&mut self, inside: i32, fds: Vec<i32>) -> Result<Vec<i32>, HouseError> {
+        self.ask(&Command::Keep { pid: inside, fds }, SPAWN_LIMIT)?.numbers()
     }
 
     /// Has PID 1 close the files that it has opened or was given: the guests have what they need of them.

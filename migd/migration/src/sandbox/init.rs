@@ -225,6 +225,16 @@ impl<'a> Init<'a> {
                 let opened = offered.and_then(|offered| offered.open_of(who, &self.setup, &self.objects));
                 self.answer(opened.map(Report::Open))?;
             }
+            Ok(Some(Command::Keep { pid, fds })) => {
+                let copies: Result<Vec<_>, _> =
+                    fds.into_iter().map(|fd| linux::fd::copy_of(pid, fd)).collect();
+                let kept = copies.context("cannot keep a mapped file").map(|copies| {
+                    let numbers = copies.iter().map(AsRawFd::as_raw_fd).collect();
+                    self.opened.extend(copies);
+                    Report::Open(numbers)
+                });
+                self.answer(kept)?;
+            }
             Ok(Some(Command::LetGo)) => {
                 self.offered = None;
                 self.objects.clear();

@@ -173,6 +173,13 @@ pub enum Command {
     Share(Spawn),
     /// Open the other files of the process with this index, instead of those of the one before.
     OpenOf(usize),
+    /// Keep copies of a task's descriptors, which further tasks take from PID 1.
+    Keep {
+        /// The task's PID in the house.
+        pid: i32,
+        /// The task's descriptors.
+        fds: Vec<i32>,
+    },
     /// Close the objects, and the files that PID 1 has opened: the guests have what they need of them.
     LetGo,
     /// Begin to write back mapped files: the guests are built, and write into some.

@@ -138,6 +138,11 @@ impl ImageWriter {
         self.stall_limit = limit;
     }
 
+    /// Gives the peer so much more time in which it takes nothing.
+    pub fn extend_stall_limit(&mut self, more: Duration) {
+        self.stall_limit += more;
+    }
+
     /// Waits until so many bytes may be sent. The peer may need an answer first that travels behind the whole window, so on a slow
     /// link it takes nothing for long. That is no stall while the network's backlog shrinks.
     fn await_credit(&self, bytes: usize) -> io::Result<()> {
