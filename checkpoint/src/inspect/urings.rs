@@ -3,6 +3,26 @@
 //! The kernel does not show everything that a program may have registered with a ring. So a process leaves its home, or
 //! is saved, only with rings that are used as libuv uses them. A guest's rings need no such test to come home: its host
 //! has seen each call on them.
+//!
+//! | step | how |
+//! |---|---|
+//! | tell the ring | It holds 256 requests, none under way and all for an epoll. No files, buffers or eventfd are registered |
+//! | make it again | As many empty requests as the old ring has seen move the kernel's counters. Then the ring gets the old one's memory (`checkpoint/linux/src/uring.rs`) |
+//! | map it | The kernel chooses the address of a ring, so all other free addresses are occupied for a moment (`checkpoint/src/restore/urings.rs`) |
+//! | use it away | The host looks at the requests before each `io_uring_enter`. The job goes home for any other request, and to register something (`migd/migration/src/syscalls/urings.rs`) |
+//!
+//! A guest or deputy submits the empty requests itself. A request has the rights of the caller, and the job's user can
+//! write to the ring.
+//!
+//! - Kernels lay rings out in different ways, and a program keeps pointers into them. A process with a ring moves only
+//!   between kernels of one layout. On a host with another layout than home's, a job goes home to make a ring.
+//! - A ring that has seen more than 4 million requests stays at home.
+//! - No socket passes a ring. After a move, a child has a copy of a ring that it has inherited.
+//! - A limit of address space keeps a process with a ring at home, unless `migd` has `CAP_SYS_RESOURCE`.
+//! - A ring of 256 that was never used passes for libuv's if its process has an epoll. Flags of its set-up and rings of
+//!   provided buffers, which the kernel does not show, are lost.
+//!
+//! With `UV_USE_IO_URING=0`, libuv makes no ring with a thread, which helps a program that would use it.
 
 use super::Blocker;
 use crate::image::{Backing, FileKind, FilesImage, Vma};

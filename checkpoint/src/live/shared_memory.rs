@@ -10,6 +10,13 @@
 //!
 //! Memory that has a descriptor (memfds, deleted files) may also be changed by write(2), which nothing reports. So the last
 //! look at it is never sure. It is given up when its length changes.
+//!
+//! A page of shared memory is dirty if it is not armed in the page table of each process that maps it. A process may also
+//! write, and end before the next look. The kernel reports births, and mappings are compared with those of the last look.
+//! Where somebody may have written unseen, the source compares digests of all pages with those that it has sent.
+//!
+//! A page that is removed (`MADV_REMOVE`) and read again is zero, and still armed. The shepherd maps the memory too, and
+//! finds such pages missing in its own page table. So the memory counts in its RSS during the move.
 
 use super::tracker::SharedMapping;
 use super::{LiveError, Tracker, in_flight};

@@ -1,4 +1,13 @@
 //! Tracks the dirty pages of a running process, round by round.
+//!
+//! - Without `PAGEMAP_SCAN` and without soft-dirty marks, the whole copy happens in the freeze.
+//! - The 16 random bytes that the kernel gives each program reveal an `execve`.
+//! - The buffers of asynchronous reads are unknown, so a process with such a context has all pages of the rounds given
+//!   again in the freeze.
+//! - The last look comes after the state is read, because reading it may change memory.
+//!
+//! A huge page that is written while armed is mapped as small pages until khugepaged joins them. Two neighbouring mappings
+//! that the kernel would have merged stay apart while they are tracked, and an `mremap` of both as one fails then.
 
 mod digests;
 mod noted;

@@ -8,6 +8,11 @@
 //!
 //! Pages without a place are kept aside: those where the task has memory of its own, and those of files that could
 //! not be opened. So are read-only pages that the kernel lets only the tracer write.
+//!
+//! `UFFDIO_COPY` makes fresh pages with their contents, as a write to a missing page would clear it first. Memory with
+//! advice for transparent huge pages is written instead, so that the target has huge pages too.
+//!
+//! Tasks with one thread are filled on the CPU of their tracer (`checkpoint/src/tracee/alongside.rs`).
 
 mod heritage;
 mod told_mappings;

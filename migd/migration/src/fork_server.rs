@@ -9,6 +9,11 @@
 //!
 //! The fork server has one thread, and knows neither the cluster key nor any job. It ends with the daemon, or when it
 //! has had nothing to do for a minute. Its shepherds go on. Without a fork server, the daemon starts `migd`.
+//!
+//! A new shepherd waits for a last word of the daemon's. If the daemon has given up waiting for it, it ends.
+//!
+//! All shepherds of a node have the same layout of memory. guest-init is therefore started as a program of its own: guests
+//! with the rights of root can see the layout of their PID 1, and learn nothing about the shepherds from it.
 
 pub(crate) mod title;
 

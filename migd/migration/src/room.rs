@@ -2,6 +2,9 @@
 //!
 //! The kernel cannot take retained memory back. It would kill the largest process instead, which may be a job's deputy. So the
 //! less memory is free, the more often it is looked at.
+//!
+//! A node is short if less than a quarter of its memory is available; at home, the job's own control groups count. The
+//! shepherd looks every 15 ms at most, so a program that takes the last quarter within that time is still too quick.
 
 use crate::machine::Machine;
 use std::time::{Duration, Instant};

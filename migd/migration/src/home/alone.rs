@@ -2,6 +2,14 @@
 //!
 //! The host makes its task while the process still runs. It maps the task's files while home reads the frozen process. So the
 //! freeze has little more than the state and the pages.
+//!
+//! | home | the host |
+//! |---|---|
+//! | looks for blockers while the process runs, if the house is vacant | makes the task, and enters its directory |
+//! | freezes the process, tells its mappings, and reads its state | maps its files, and installs its filter |
+//! | sends the state and the pages | completes the task |
+//!
+//! If the process has changed its directory or its relations by the freeze, the host fits the task to the state.
 
 use super::peer::Host;
 use super::{Home, How, MoveError};

@@ -1,4 +1,7 @@
 //! Post-copy on the way home: processes run here, and miss pages that are still on the host that they have left.
+//!
+//! A process whose userfaultfd is closed would read zeros. A second process, the guard (`migd/migration/src/watchdog.rs`),
+//! therefore holds the userfaultfd as well, and ends the job if the home shepherd is killed.
 
 use super::listen::{Heard, Parties};
 use super::peer::Host;

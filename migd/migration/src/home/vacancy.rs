@@ -2,6 +2,15 @@
 //!
 //! Meanwhile the control socket has a name that the daemon has chosen. The daemon takes the shepherd by renaming the socket,
 //! and the shepherd ends by removing it, so only one of the two can happen.
+//!
+//! The next program needs no new link and no namespaces, and finds the headers and libraries that the host knows already.
+//!
+//! | | |
+//! |---|---|
+//! | a house stays | for 3 s, or until the job's first process ends. It takes programs for a minute, as its clocks drift |
+//! | it does not stay | if its guest has held a lock or an address, written a file through memory, had a child with a deputy, or was to move again (`migd/migration/src/host/vacancy.rs`) |
+//! | the next program | must have the same ids, groups, root, clocks and terminal. Otherwise it gets a new house, as it does if the vacant one is lost |
+//! | home's files | pipes, written files and inherited ones are closed before the parent hears of the end. Files that were only read may stay open until the house ends |
 
 use super::peer::Host;
 use super::{Event, Home, HomeArgs, How, SILENCE_LIMIT};

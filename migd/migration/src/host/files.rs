@@ -4,6 +4,11 @@
 //! Most files of a process that comes alone are opened while the process still runs at its source ([`FilesAhead`]), as each one is opened
 //! at home. Changes follow when the process is frozen. Until then the task keeps the socket by which PID 1
 //! could give it orders: if the process has got children meanwhile, the task has to make them itself.
+//!
+//! The target also opens the program ahead, and the files of a process that comes alone, several at the same time. The
+//! process may still close such a file, so home keeps only an `O_PATH` descriptor of it until the freeze. Otherwise a lock
+//! would stay, and a program that was just written could not be run. Pipes and files that are locked already wait for the
+//! freeze.
 
 use crate::messages::rounds::FilesAhead;
 use crate::sandbox::{GuestHouse, HouseError, files_to_open, most_descriptors, orders_at};

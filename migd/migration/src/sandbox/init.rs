@@ -1,4 +1,7 @@
 //! `migd shepherd guest-init`: makes the house, and is its PID 1.
+//!
+//! PID 1 has no descriptors but its socket, its log, the house's `/proc`, the counter of its PIDs and what it opens for
+//! guests, as guests with the rights of root can reach all of them in `/proc/1/fd`.
 
 use super::ancestors::Ancestors;
 use super::guard::Guard;

@@ -2,6 +2,13 @@
 //!
 //! No estimate beforehand can do that: jobs grow while they move, children may get copies of their parent's pages, and some
 //! caches give way although the kernel does not count them as available. So the node is measured while the pages come.
+//!
+//! The move is given up before less than 2 % is left, but at least 24 MiB and at most 256 MiB.
+//!
+//! - Free swap counts as room. Limits of control groups hold: at home the job's own, on a host the daemon's. Of a group
+//!   that the daemon is not in, 8 MiB stay free.
+//! - Pages of a post-copy must have room before the commit. Nothing keeps that room free for them.
+//! - The first 4 MiB of a move are not checked.
 
 use crate::machine::{Headroom, Machine};
 use std::io;

@@ -1,4 +1,28 @@
 //! Post-copy, the target's side: processes run, and miss pages that are still at the source.
+//!
+//! - Short rounds before the freeze only tell which pages are stale. The target drops these while the process still runs at
+//!   home.
+//! - Until the memory is registered with the userfaultfd, the kernel may fill those holes with zeros to make huge pages. So
+//!   the target looks at its page table after registering, and drops such pages again.
+//! - The pages are kept and sent as one bit a page (`checkpoint/src/page_set.rs`), as there may be hundreds of thousands of
+//!   ranges.
+//! - A thread that touches a missing page waits for it in the kernel. A connection of its own asks for such pages, and its
+//!   threads run before all else on both nodes (`migd/migration/src/priority.rs`): on busy CPUs a page would wait ten times
+//!   as long as it takes.
+//! - The rest is pushed meanwhile, beginning behind the page that was asked for last, beside the other work of the nodes.
+//! - The kernel reports what the guest does with its mappings meanwhile (`munmap`, `mremap`, `madvise`), and waits until
+//!   the report was read.
+//! - The deputy keeps its memory until the last page has arrived. It stays tracked as long: ending that takes the kernel 30
+//!   ms a GiB, in which no page can be read.
+//! - Processes that have pages in common since a fork leave none behind. Nor does one that has `/proc/PID/mem` open when
+//!   the move begins: a missing page gives `EIO` there.
+//! - A guest's `exec` waits until it has all of its memory, and so does its way home.
+//! - A child that is forked meanwhile misses the same pages, and gets copies of its own, except in memory with
+//!   `MADV_WIPEONFORK`. If that child itself gives the advice and forks before the pages have come, its own child gets
+//!   them.
+//! - From host to host, the frozen guest keeps the memory, and requests pass through home.
+//! - A process that is killed at the source takes its pages along. The source answers with an empty frame, and the target
+//!   kills that process alone. The whole job ends if a child that it has forked meanwhile misses the same pages.
 
 use crate::messages::control::PulledFigures;
 use crate::priority;

@@ -7,6 +7,16 @@
 //! On a fast link the CPU may be the limit, at either end. Compression would then slow the move down. TCP tells the
 //! two cases apart: it measures how fast data arrive, a round trip at a time. If that is much faster than all lanes
 //! send, the link is not the limit.
+//!
+//! | what is sent | when |
+//! |---|---|
+//! | the page as it is | compressing would cost more CPU time at both ends than the link needs for the bytes saved |
+//! | compressed by zstd | the link has enough to send meanwhile |
+//! | compressed by LZ4, in half the time | the link would wait for zstd |
+//! | only changed bytes (`migd/migration/src/transport/page_streams/delta.rs`) | the target has an older version of the page, and the link is slow. A digest of the whole page proves the result |
+//!
+//! Without pre-copy, as for a placed program, the pages follow the state on the link itself. Each piece of 256 KiB is
+//! compressed by zstd if more than one piece has not reached the target yet.
 
 use super::frame::{CONTENTS, Codec};
 use checkpoint::image::stream::judge::{Judge, Verdict};
