@@ -16,7 +16,7 @@
 //! | [`Returns`] | how long a process can do without its home |
 //! | [`Gate`] | only one home at a time changes the load of a node |
 //!
-//! `docs/policy.md` has the model, the rules and the figures. [`decide`] does not learn, and looks only at its input.
+//! `docs/internals/balancer.md` has the model and the rules. [`decide`] does not learn, and looks only at its input.
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]

@@ -1,7 +1,7 @@
 //! Learns from earlier runs of a command how much CPU time it needs ([`crate::Process::expected_cpu_ms`]), and whether
 //! it lost by leaving home ([`crate::Process::away_rate`]).
 //!
-//! A wrong estimate can do more harm than none, so there is one only if the last runs agree. `docs/policy.md` has
+//! A wrong estimate can do more harm than none, so there is one only if the last runs agree. `tools/loadsim/README.md` has
 //! figures.
 //!
 //! # Use

@@ -1,7 +1,7 @@
 //! Simulates the load-balancing policy.
 //!
 //! [`loadsched`] decides here as it does in a daemon, and hears of load by the same gossip. Only time, CPUs, memory and
-//! links are simulated ([`engine`]). `docs/policy.md` has the figures, and what the simulation leaves out.
+//! links are simulated ([`engine`]). `tools/loadsim/README.md` has the figures, and what the simulation leaves out.
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]

@@ -1,4 +1,4 @@
-//! The short form of `loadsim bench`, with few traces and wide limits. `docs/policy.md` has the results of the long
+//! The short form of `loadsim bench`, with few traces and wide limits. `tools/loadsim/README.md` has the results of the long
 //! form.
 
 use loadsched::Settings;
