@@ -23,8 +23,21 @@ pub fn is_here() -> bool {
 ///
 /// Only processes with `no_new_privs` are looked at. Landlock demands that of everybody but the superuser.
 pub fn confines(pid: i32) -> Option<bool> {
+    if has_no_new_privs(pid) { look(pid) } else { Some(false) }
+}
+
+/// Whether a process without `no_new_privs` is known to be in a sandbox, into which the superuser has put it.
+pub fn confines_with_privileges(pid: i32) -> bool {
+    !has_no_new_privs(pid) && look(pid) == Some(true)
+}
+
+fn has_no_new_privs(pid: i32) -> bool {
+    Status::read(pid).is_ok_and(|status| status.decimal("NoNewPrivs") == Some(1))
+}
+
+fn look(pid: i32) -> Option<bool> {
     static PLACE: OnceLock<Option<(Reader, usize)>> = OnceLock::new();
-    if !Status::read(pid).is_ok_and(|status| status.decimal("NoNewPrivs") == Some(1)) || !is_here() {
+    if !is_here() {
         return Some(false);
     }
     let find = || std::thread::Builder::new().name("landlock".into()).spawn(find_place).ok()?.join().ok()?;

@@ -29,6 +29,9 @@ fn for_move(kind: &str) -> &'static str {
                       `migckpt dump --tree` saves kinds of memory that do not move"
         }
         "namespace" => "start the job outside of the container or chroot",
+        "core" => {
+            "start it after `ulimit -c 0`, or give all nodes the same plain name as kernel.core_pattern"
+        }
         "cpu" => "choose a node with a CPU like its own",
         "kernel" | "identity" => "leave it on its node: `mosctl pin` keeps the balancer from trying",
         _ => "try again when the program has closed what is named",

@@ -3,6 +3,9 @@
 //! A node may be a container or a share of a machine, so limits of control groups count (both versions; see
 //! cgroups(7)). A value that cannot be read counts as absent. Nothing here fails.
 
+pub mod confinement;
+pub mod core_files;
+
 use super::files;
 use nix::sched::CpuSet;
 use serde::{Deserialize, Serialize};
@@ -68,17 +71,19 @@ impl Machine {
         let theirs = pid.and_then(|pid| fs::read_to_string(format!("/proc/{pid}/cgroup")).ok());
         let groups = theirs.or_else(|| fs::read_to_string("/proc/self/cgroup").ok()).unwrap_or_default();
         let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-        let folders = |controller: &str| {
-            let path = group_path(&groups, controller)?;
-            let mount = group_mount(&mounts, controller)?;
-            Some(upwards(&mount, &path))
-        };
+        let folders = |controller| Machine::folders(&mounts, &groups, controller);
         Machine {
-            cpu_groups: folders("cpu").unwrap_or_default(),
-            memory_groups: folders("memory").unwrap_or_default(),
-            unified: folders("").unwrap_or_default(),
+            cpu_groups: folders("cpu"),
+            memory_groups: folders("memory"),
+            unified: folders(""),
             ..Machine::default()
         }
+    }
+
+    /// The folders of a process' group with this controller, and of the groups above it.
+    pub(crate) fn folders(mounts: &str, groups: &str, controller: &str) -> Vec<PathBuf> {
+        let place = group_mount(mounts, controller).zip(group_path(groups, controller));
+        place.map(|(mount, path)| upwards(&mount, &path)).unwrap_or_default()
     }
 
     /// The room in the machine and in each limited group.
@@ -271,6 +276,13 @@ fn quota_v2(text: &str) -> Option<f64> {
 fn quota_v1(quota: &str, period: &str) -> Option<f64> {
     let (quota, period): (f64, f64) = (quota.trim().parse().ok()?, period.trim().parse().ok()?);
     (quota > 0.0 && period > 0.0).then(|| quota / period)
+}
+
+/// The number of CPUs that this machine can ever have.
+pub fn possible_cpus() -> usize {
+    let list = fs::read_to_string("/sys/devices/system/cpu/possible").unwrap_or_default();
+    let last = list.trim().rsplit([',', '-']).next().and_then(|last| last.parse::<usize>().ok());
+    last.map_or(usize::MAX, |last| last + 1)
 }
 
 /// CPUs that this daemon may run on (affinity, cpusets). The library's own count would round a quota down.

@@ -93,7 +93,7 @@ fn of_all(root: i32, found: &Found) -> Vec<Blocker> {
     out
 }
 
-fn of_one(root: i32, pid: i32, blocker: Blocker) -> Blocker {
+pub(crate) fn of_one(root: i32, pid: i32, blocker: Blocker) -> Blocker {
     if pid == root {
         return blocker;
     }
@@ -161,8 +161,15 @@ pub struct Look {
 }
 
 /// Looks at a process and its descendants, before a move or for `migrate --explain`. `relatives` are the other processes of their job.
-pub fn explain(pid: i32, to: &str, relatives: &[i32]) -> Result<Look, InventoryError> {
-    let (found, blockers) = inspect(pid, relatives, false)?;
+pub fn explain(
+    pid: i32,
+    to: &str,
+    relatives: &[i32],
+    guest_group: Option<&std::path::Path>,
+) -> Result<Look, InventoryError> {
+    let (found, mut blockers) = inspect(pid, relatives, false)?;
+    let pids: Vec<i32> = found.iter().map(|(pid, _)| *pid).collect();
+    blockers.extend(crate::machine::confinement::blockers(&pids, guest_group));
     let mut connections = staying::of_internet(&tables_of(&found), relatives, false);
     let mut seen = BTreeSet::new();
     connections.retain(|one| seen.insert(one.ino));
@@ -171,7 +178,6 @@ pub fn explain(pid: i32, to: &str, relatives: &[i32]) -> Result<Look, InventoryE
         && staying::among(&tables_of(&found), true).is_empty()
         && Shareable::of_found(&found).is_empty();
     let bytes = found.iter().map(|(_, inventory)| inventory.bytes).sum::<u64>();
-    let pids = found.iter().map(|(pid, _)| *pid).collect();
     let explanation = Explanation {
         pid,
         pids,

@@ -1,13 +1,14 @@
 //! Admission of guests: what a node checks before it accepts another node's process.
 
+pub mod accounts;
+mod cpu;
+pub mod needs;
+
 use super::Daemon;
 use super::protocol::{Answer, Coming};
 use super::state::State;
-use checkpoint::inspect::cpu;
 use setup::limits::Present;
 use std::collections::HashSet;
-use std::fs;
-use std::sync::OnceLock;
 use std::time::Instant;
 
 /// The most sessions that may be announced and not here yet.
@@ -31,85 +32,6 @@ pub struct Announced {
     pub bytes: u64,
 }
 
-/// The features of this node's CPU and kernel that a program may have come to rely on. A program probes the CPU
-/// once, at its start. On a CPU that lacks what it found, it ends with SIGILL. Features that only the kernel uses
-/// do not matter.
-pub fn cpu_features() -> &'static [String] {
-    static FOUND: OnceLock<Vec<String>> = OnceLock::new();
-    FOUND.get_or_init(|| {
-        let mut found = features_of(&fs::read_to_string("/proc/cpuinfo").unwrap_or_default());
-        found.extend(cpu::has_concurrency_ids(&cpu::kernel_tells()).then(|| CONCURRENCY_IDS.to_string()));
-        found
-    })
-}
-
-/// A feature of the kernel (6.3) that matters to programs with several threads.
-const CONCURRENCY_IDS: &str = "rseq_mm_cid";
-
-/// The features of this node that a process needs. With a single thread it does without [`CONCURRENCY_IDS`].
-pub fn needed_by(pid: i32) -> Vec<String> {
-    let is_alone = linux::proc::thread_count(pid) <= 1;
-    cpu_features().iter().filter(|feature| !is_alone || *feature != CONCURRENCY_IDS).cloned().collect()
-}
-
-/// Instruction sets that programs use, by the beginning of their names in `/proc/cpuinfo`.
-const FAMILIES: [&str; 18] = [
-    "sse",
-    "ssse3",
-    "avx",
-    "fma",
-    "bmi",
-    "aes",
-    "vaes",
-    "sha",
-    "xsave",
-    "clflush",
-    "amx",
-    "pclmulqdq",
-    "vpclmulqdq",
-    "rdseed",
-    "rdrand",
-    "rdtscp",
-    "gfni",
-    "pni",
-];
-/// Instruction sets that programs use, by their whole names.
-const SINGLE: [&str; 21] = [
-    "mmx",
-    "fxsr",
-    "cmov",
-    "cx16",
-    "movbe",
-    "popcnt",
-    "f16c",
-    "adx",
-    "abm",
-    "lahf_lm",
-    "fsgsbase",
-    "clwb",
-    "movdiri",
-    "movdir64b",
-    "serialize",
-    "waitpkg",
-    "tbm",
-    "xop",
-    "rdpid",
-    "3dnowprefetch",
-    "user_shstk",
-];
-
-fn features_of(cpuinfo: &str) -> Vec<String> {
-    let flags = cpuinfo.lines().find_map(|line| line.strip_prefix("flags")?.split_once(':'));
-    let matters =
-        |flag: &&str| SINGLE.contains(flag) || FAMILIES.iter().any(|family| flag.starts_with(family));
-    let mut found: Vec<String> =
-        flags.map_or("", |(_, f)| f).split_ascii_whitespace().filter(matters).map(str::to_string).collect();
-    found.push(std::env::consts::ARCH.to_string());
-    found.sort();
-    found.dedup();
-    found
-}
-
 impl State {
     /// The memory that is retained for guests that have gone home, bytes.
     pub fn kept_bytes(&self) -> u64 {
@@ -118,15 +40,14 @@ impl State {
 }
 
 /// Answers another daemon that wants to send a guest.
-pub fn answer(daemon: &Daemon, from: &str, guest: Coming) -> Answer {
-    let Coming { token, home, pid, bytes, worked_ms, cpu, is_named, by_balancer } = guest;
+pub async fn answer(daemon: &Daemon, from: &str, guest: Coming) -> Answer {
+    let Coming { token, home, pid, bytes, worked_ms, needs, is_named, by_balancer } = guest;
     if home != from {
         return refused("policy", format!("{from} asked in the name of {home}"));
     }
-    let ours = cpu_features();
-    let missing: Vec<&str> = cpu.iter().filter(|f| !ours.contains(f)).map(String::as_str).take(20).collect();
-    if !missing.is_empty() {
-        return refused("cpu", format!("its CPU or its kernel lacks {}", missing.join(", ")));
+    let fits = needs.judge(daemon, from).await;
+    if !matches!(fits, Answer::Fits { .. }) {
+        return fits;
     }
     let mut state = daemon.lock();
     let doubled = state.doubled_names();
@@ -169,7 +90,7 @@ pub fn answer(daemon: &Daemon, from: &str, guest: Coming) -> Answer {
     }
     remember(&mut state, (pid, home.clone()), worked_ms);
     state.announced.insert(token, Announced { at: Instant::now(), home, pid, bytes });
-    Answer::Ok
+    fits
 }
 
 const SOMEBODY_FIRST: &str = "another home is changing its load just now";
@@ -201,17 +122,4 @@ fn remember(state: &mut State, who: (i32, String), worked_ms: u64) {
 
 fn refused(kind: &str, reason: String) -> Answer {
     Answer::Refused { kind: kind.into(), reason }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_what_programs_see_counts() {
-        let found =
-            features_of("processor : 0\nflags\t\t: fpu vme sse sse4_2 avx2 smep ibrs popcnt\nflags : x\n");
-        assert_eq!(found, ["avx2", "popcnt", "sse", "sse4_2", std::env::consts::ARCH]);
-        assert!(!cpu_features().is_empty());
-    }
 }

@@ -117,6 +117,7 @@ pub struct Daemon {
     starts_shepherd: tokio::sync::Mutex<()>,
     troubles: Arc<troubles::Troubles>,
     relays: relay::Relays,
+    accounts: admission::accounts::Accounts,
     wills: wills::Wills,
     views: cluster_view::Views,
     /// The web page, if it is served.
@@ -205,6 +206,7 @@ async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()
         starts_shepherd: tokio::sync::Mutex::default(),
         troubles,
         relays: relay::Relays::default(),
+        accounts: Default::default(),
         wills: wills::Wills::default(),
         views: cluster_view::Views::default(),
         site: OnceLock::new(),
@@ -227,6 +229,7 @@ async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()
     tokio::spawn(shutdown::run(Arc::clone(&daemon)));
     tokio::spawn(wills::run(Arc::clone(&daemon)));
     tokio::spawn(registry::run(Arc::clone(&daemon)));
+    tokio::spawn(admission::accounts::watch(Arc::clone(&daemon)));
     tokio::spawn(guest_priority::run(Arc::clone(&daemon)));
     tokio::spawn(api_server::run(Arc::clone(&daemon), api));
     tokio::spawn(service_manager::feed_watchdog(Arc::clone(&daemon)));

@@ -24,6 +24,7 @@ pub use self::limit::{MOVE_LIMIT, limit_for};
 pub use self::retreats::retreat;
 
 use self::report::with_figures;
+use super::admission::needs::{self, Needs};
 use super::names::error;
 use super::protocol::{Answer, Coming, Question};
 use super::shepherds::HomeShepherd;
@@ -33,6 +34,7 @@ use api::move_options::Manner;
 use api::{ApiError, Blocker, ErrorKind, MigrationInfo};
 use checkpoint::inspect::tree;
 use migration::home::record;
+use migration::machine::confinement;
 use migration::messages::control::{HomeOrder, MoveFigures, TargetNode};
 use migration::preflight::{self, Look};
 use migration::transport::page_streams;
@@ -546,7 +548,16 @@ async fn prepare(daemon: &Arc<Daemon>, wish: &Wish, what: &str) -> Result<(Targe
                 .map_err(|blocker| not_migratable(what, vec![blocker]))?;
         }
     }
-    let token: [u8; 16] = rand::random();
+    if is_left_to_shepherd {
+        let blockers =
+            confinement::blockers(&tree::descendants(wish.pid), daemon.config.guest_group.as_deref());
+        if !blockers.is_empty() {
+            return Err(not_migratable(what, blockers));
+        }
+    }
+    let needs = Needs::of(daemon, wish.pid).await;
+    let needs = needs.map_err(|why| error(ErrorKind::Failed, what, why, "try again"))?;
+    let (token, users): ([u8; 16], _) = (rand::random(), needs.users());
     let coming = Coming {
         token,
         home: daemon.config.name.clone(),
@@ -554,7 +565,7 @@ async fn prepare(daemon: &Arc<Daemon>, wish: &Wish, what: &str) -> Result<(Targe
         // The memory that the owner has declared counts before the process uses it.
         bytes: bytes.max(wanted),
         worked_ms,
-        cpu: admission::needed_by(wish.pid),
+        needs,
         is_named,
         by_balancer: wish.cause == Cause::Balancer,
     };
@@ -568,25 +579,43 @@ async fn prepare(daemon: &Arc<Daemon>, wish: &Wish, what: &str) -> Result<(Targe
     if is_too_large && least < coming.bytes && !wish.manner.stop {
         answer = ask(Coming { bytes: least, ..coming }).await;
     }
-    match answer {
-        Ok(Answer::Refused { kind, reason }) if kind == "cpu" || kind == "kernel" => {
-            daemon.lock().policy.refusals.node_cannot(&wish.to, &reason);
-            let blocker = Blocker { kind, what: format!("node {}: {reason}", wish.to) };
-            let next = "choose another node: see `mosctl nodes`".into();
-            return Err(ApiError { next, ..not_migratable(what, vec![blocker]) });
+    if let Ok(answer @ Answer::Refused { kind, reason }) = &answer
+        && let Some(unmet) = needs::unmet(what, &wish.to, answer)
+    {
+        if kind == needs::CPU {
+            daemon.lock().policy.refusals.node_cannot(&wish.to, reason);
         }
+        return Err(unmet);
+    }
+    let strangers = match answer {
+        Ok(Answer::Fits { strangers }) => strangers,
         Ok(Answer::Refused { reason, .. }) => {
             let why = format!("node {} refuses it: {reason}", wish.to);
             return Err(error(ErrorKind::Refused, what, why, "name another node, or wait"));
         }
-        Ok(_) => {}
+        Ok(_) => {
+            return Err(error(
+                ErrorKind::Failed,
+                what,
+                "its target's answer makes no sense",
+                "see the log of migd",
+            ));
+        }
         Err(why) => {
             let next = "see `mosctl nodes`; is it up and reachable?";
             let silent = || error(ErrorKind::NodeDown, what, format!("node {}: {why}", wish.to), next);
             return Err(daemon.troubles.other_version(&wish.to).unwrap_or_else(silent));
         }
-    }
-    Ok((TargetNode { name: wish.to.clone(), address: address.to_string(), token: hex(&token) }, is_plain))
+    };
+    let (name, address) = (wish.to.clone(), address.to_string());
+    Ok((TargetNode { name, address, token: hex(&token), users, strangers }, is_plain))
+}
+
+/// The error of a move to this node, if the node says that it does not meet the needs of the process.
+pub async fn unmet_by(daemon: &Arc<Daemon>, pid: i32, node: &str) -> Option<ApiError> {
+    let address = address_of(daemon, node, "").ok().filter(|_| node != daemon.config.name)?;
+    let question = Question::Fits(Needs::of(daemon, pid).await.ok()?);
+    needs::unmet("", node, &daemon.peers.ask(address, question, ASK_LIMIT).await.ok()?)
 }
 
 /// Asks the node that a process is to leave by the balancer's choice. That node lets one home at a time
@@ -636,7 +665,9 @@ fn not_migratable(what: &str, blockers: Vec<Blocker>) -> ApiError {
 /// Finds the blockers of a process at home, and predicts the cost of a move. Nothing is stopped.
 pub async fn look(daemon: &Daemon, pid: i32, to: &str) -> Result<Look, ApiError> {
     let (name, relatives) = (to.to_string(), daemon.lock().jobs.relatives(pid));
-    let looked = tokio::task::spawn_blocking(move || preflight::explain(pid, &name, &relatives)).await;
+    let guest_group = daemon.config.guest_group.clone();
+    let explain = move || preflight::explain(pid, &name, &relatives, guest_group.as_deref());
+    let looked = tokio::task::spawn_blocking(explain).await;
     let what = format!("process {pid} could not be looked at");
     match looked {
         Ok(Ok(mut look)) => {

@@ -244,8 +244,8 @@ pub fn why(state: &State, pid: i32) -> WhyReport {
         reason.push_str(&format!("; {node} can take none from here: {why}"));
     }
     let owner = state.jobs.processes.get(&pid).map(|process| process.kept.uid);
-    for (node, why) in owner.into_iter().flat_map(|uid| state.policy.failing.avoided(uid, Instant::now())) {
-        reason.push_str(&format!("; moves to {node} keep failing ({why}), see its log"));
+    for (_, why) in owner.into_iter().flat_map(|uid| state.policy.failing.avoided(uid, Instant::now())) {
+        reason.push_str(&format!("; {why}"));
     }
     WhyReport {
         pid,
@@ -539,15 +539,13 @@ pub fn refused_parents(state: &State, now: Instant) -> Vec<i32> {
         .collect()
 }
 
-/// Remembers a blocker of a process. A node that can take none of our processes does not count as one.
+/// Remembers a blocker of a process. A node that does not meet its needs does not count as one.
 async fn not_migratable(daemon: &Arc<Daemon>, pid: i32, error: &ApiError) {
     let parent = {
         let mut state = daemon.lock();
         let State { jobs, policy, .. } = &mut *state;
         let Some(process) = jobs.processes.get(&pid) else { return };
-        let by_node = |blocker: &Blocker| {
-            policy.refusals.nodes().any(|(node, _)| blocker.what.starts_with(&format!("node {node}: ")))
-        };
+        let by_node = |blocker: &Blocker| blocker.what.starts_with("node ");
         if !error.blockers.is_empty() && error.blockers.iter().all(by_node) {
             // Other nodes may take the process.
             return;

@@ -11,6 +11,7 @@
 //!
 //! The frame, the hello and its refusal ([`TO_HELLO`]) never change: by them, two versions tell each other that they differ.
 
+use super::admission::needs::Needs;
 use api::NodeInfo;
 use checkpoint::image::codec;
 pub use migration::messages::session::VERSION;
@@ -62,6 +63,8 @@ pub enum PeerMessage {
 pub enum Question {
     /// Asks whether the node takes a guest. If it does, a session with the guest's token may come in the next seconds.
     PrepareGuest(Coming),
+    /// Asks whether the node meets these needs, without a move.
+    Fits(Needs),
     /// Asks whether a balancer may take a process away from the node, and so change its load now.
     MayLeave,
     /// Asks for the node's own line in the list of nodes.
@@ -102,8 +105,8 @@ pub struct Coming {
     pub bytes: u64,
     /// CPU time that the guest has used so far, ms.
     pub worked_ms: u64,
-    /// The features of its present CPU and kernel that the program may have come to rely on.
-    pub cpu: Vec<String>,
+    /// What the node must have in common with home.
+    pub needs: Needs,
     /// The guest's job or its user has asked for this very node.
     pub is_named: bool,
     /// Only a balancer has asked for the move.
@@ -126,6 +129,11 @@ pub enum Answer {
     },
     /// The answer to [`Question::Relay`]: JSON, compressed with zstd.
     Relayed(Vec<u8>),
+    /// The node meets the needs of a guest, and takes it if that was asked.
+    Fits {
+        /// The users of the guest that have no account on the node.
+        strangers: Vec<u32>,
+    },
 }
 
 /// Writes one frame; does not flush.

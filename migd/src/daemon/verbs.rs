@@ -371,7 +371,7 @@ async fn explain(daemon: &Arc<Daemon>, caller: Caller, what: &str, to: &str) -> 
     };
     let at_home = away.is_none();
     // A guest was checked for blockers when it left home. What it has got since, it has got on its host.
-    let explanation = match away {
+    let mut explanation = match away {
         Some((bytes, pids)) => Explanation {
             pid,
             pids,
@@ -393,6 +393,11 @@ async fn explain(daemon: &Arc<Daemon>, caller: Caller, what: &str, to: &str) -> 
     {
         let words: Vec<&str> = explanation.blockers.iter().map(|blocker| blocker.what.as_str()).collect();
         process.cantmove = (!words.is_empty()).then(|| words.join("; "));
+    }
+    if explanation.blockers.is_empty()
+        && let Some(unmet) = moves::unmet_by(daemon, pid, &explanation.to).await
+    {
+        (explanation.blockers, explanation.next) = (unmet.blockers, unmet.next);
     }
     Ok(Response::Explain(explanation))
 }
@@ -457,10 +462,18 @@ async fn unpin(daemon: &Arc<Daemon>, caller: Caller, what: &str) -> Answered {
 fn why(daemon: &Daemon, caller: Caller, what: &str) -> Answered {
     let pids = daemon.find_processes(caller, what)?;
     let state = daemon.lock();
-    match pids.first().filter(|pid| state.jobs.processes.contains_key(pid)) {
-        Some(pid) => Ok(Response::Why(policy::why(&state, *pid))),
-        None => Err(error(ErrorKind::Failed, format!("there is no {what}"), "it has ended", "see `mosps`")),
+    let Some(&pid) = pids.first().filter(|pid| state.jobs.processes.contains_key(pid)) else {
+        return Err(error(ErrorKind::Failed, format!("there is no {what}"), "it has ended", "see `mosps`"));
+    };
+    let mut report = policy::why(&state, pid);
+    drop(state);
+    // The balancer knows of these only once it has tried a move.
+    for blocker in migration::machine::confinement::blockers(&[pid], daemon.config.guest_group.as_deref()) {
+        if !report.reason.contains(&blocker.what) {
+            report.reason += &format!("; it cannot leave home: {}", blocker.what);
+        }
     }
+    Ok(Response::Why(report))
 }
 
 async fn run_doctor(daemon: &Arc<Daemon>) -> Answered {

@@ -75,6 +75,7 @@ mod revisits;
 mod rights;
 mod room;
 mod rounds;
+mod same_machine;
 mod sandboxes;
 mod scheduling;
 mod seen_at_home;

@@ -73,14 +73,17 @@ fn a_job_gets_back_under_a_tight_limit_of_its_own() {
     lab.sh("node1", "mosctl policy set keep_memory_ms=0").ok();
     let running =
         start(&lab, "wait('0'); a = os.urandom(36 << 20); wait('1'); b = os.urandom(36 << 20); wait('2')");
-    await_step(&lab, "0");
-    let Some(limit) = Limit::of(running.pid().into(), 64 << 20) else { return skips::skip_this(NO_GROUPS) };
-    limit.add_tree(running.pid());
     go_on(&lab, "0");
     await_step(&lab, "1");
-    for to in ["node2", "home", "node2"] {
-        lab.migrate("away", to);
-    }
+    // A job that has such a limit does not leave, so it gets it while it is away.
+    let leave = || {
+        lab.migrate("away", "node2");
+        Limit::of(running.pid().into(), 64 << 20).inspect(|limit| limit.add_tree(running.pid()))
+    };
+    let Some(limit) = leave() else { return skips::skip_this(NO_GROUPS) };
+    lab.migrate("away", "home");
+    drop(limit);
+    let _limit = leave();
     go_on(&lab, "1");
     await_step(&lab, "2");
     expect_no_room(&lab, "", "home");

@@ -103,6 +103,9 @@ pub fn login(user: &str, group: Option<&Path>, command: &[OsString]) -> Result<u
     if let Some(group) = group {
         cgroup::enter(group)?;
     }
+    // As in a login of Debian's. Containers allow core files, with which a job may have to stay at home.
+    let core = nix::sys::resource::Resource::RLIMIT_CORE;
+    nix::sys::resource::setrlimit(core, 0, nix::sys::resource::getrlimit(core)?.1)?;
     let (uid, gid) = (Uid::from_raw(account.uid), Gid::from_raw(account.gid));
     initgroups(&CString::new(account.name.as_str())?, gid).context("the user's groups cannot be set")?;
     setgid(gid).context("the user's group cannot be set")?;

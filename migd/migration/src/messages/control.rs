@@ -150,6 +150,12 @@ pub struct TargetNode {
     pub address: String,
     /// The session announced to that daemon, in hexadecimal (32 digits).
     pub token: String,
+    /// The user numbers that the node has checked. Root's needs no check.
+    #[serde(default)]
+    pub users: Vec<u32>,
+    /// Those of them that have no account there.
+    #[serde(default)]
+    pub strangers: Vec<u32>,
 }
 
 /// An event that a home shepherd reports to the daemon.

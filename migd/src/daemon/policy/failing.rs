@@ -28,10 +28,12 @@ struct Row {
 pub struct Failing(Vec<Row>);
 
 impl Failing {
-    /// Counts a failed move, if its error names the node.
+    /// Counts a failed move, if its error names the node. A node that does not suit the user's processes is avoided at once.
     pub fn failed(&mut self, node: &str, uid: u32, error: &ApiError, took: Duration, now: Instant) {
         let is_named = error.why.split([' ', ':', ',']).any(|word| word == node);
-        if !is_named || !matches!(error.kind, ErrorKind::Failed | ErrorKind::NodeDown) {
+        let is_unfit =
+            error.kind == ErrorKind::NotMigratable && error.why.starts_with(&format!("node {node}: "));
+        if !is_unfit && (!is_named || !matches!(error.kind, ErrorKind::Failed | ErrorKind::NodeDown)) {
             return;
         }
         let at = self.0.iter().position(|row| row.node == node && row.uid == uid).unwrap_or_else(|| {
@@ -43,10 +45,11 @@ impl Failing {
         if row.until > now {
             return;
         }
-        row.count = (row.count + 1).max(if took >= SLOW { IN_A_ROW } else { 0 });
+        row.count = (row.count + 1).max(if is_unfit || took >= SLOW { IN_A_ROW } else { 0 });
         if let Some(doublings) = row.count.checked_sub(IN_A_ROW) {
             let pause = PAUSE * (1 << doublings.min(MAX_DOUBLINGS));
-            (row.until, row.why) = (now + pause, error.why.clone());
+            let failing = || format!("moves to {node} keep failing ({}), see its log", error.why);
+            (row.until, row.why) = (now + pause, if is_unfit { error.why.clone() } else { failing() });
             tracing::warn!(node, uid, ?pause, why = error.why, "moves keep failing, so the node is avoided");
         }
     }
@@ -56,7 +59,7 @@ impl Failing {
         self.0.retain(|row| row.node != node || row.uid != uid);
     }
 
-    /// The nodes that a user's processes avoid, each with its last error.
+    /// The nodes that a user's processes avoid, each with the reason.
     pub fn avoided(&self, uid: u32, now: Instant) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().filter(move |row| row.uid == uid && row.until > now).map(|row| (&*row.node, &*row.why))
     }

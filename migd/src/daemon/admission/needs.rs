@@ -1,0 +1,82 @@
+//! What a host must have in common with a process' home, so that the process notices no difference.
+
+use super::super::Daemon;
+use super::super::protocol::Answer;
+use super::accounts::{self, Account};
+use super::cpu;
+use api::{ApiError, Blocker, ErrorKind};
+use checkpoint::inspect::{self, tree};
+use migration::machine;
+use migration::machine::core_files::{self, CorePattern};
+use serde::{Deserialize, Serialize};
+
+/// The kinds of refusals. One for the CPU holds for all processes of a home.
+pub const CPU: &str = "cpu";
+const IDENTITY: &str = "identity";
+
+/// The needs of a process and its descendants.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Needs {
+    /// The features of home's CPU and kernel that programs may rely on.
+    features: Vec<String>,
+    /// See [`machine::possible_cpus`].
+    cpus: usize,
+    accounts: Vec<Account>,
+    /// Home's pattern, if a process wants core files.
+    cores: Option<CorePattern>,
+}
+
+impl Needs {
+    /// Finds the needs of the subtree of `pid`. The deputies stand for processes that are away.
+    pub async fn of(daemon: &Daemon, pid: i32) -> Result<Needs, String> {
+        let mut pids = tree::descendants(pid);
+        pids.extend(daemon.lock().jobs.moves_with(pid));
+        let cores = pids.iter().any(|&pid| core_files::are_wanted_by(pid)).then(CorePattern::here);
+        let mut accounts = Vec::new();
+        for uid in accounts::users_of(pids) {
+            accounts.push(daemon.accounts.of(uid).await.map_err(|why| format!("home: {why}"))?);
+        }
+        Ok(Needs { features: cpu::needed_by(pid), cpus: machine::possible_cpus(), accounts, cores })
+    }
+
+    /// The user numbers that a host checks.
+    pub fn users(&self) -> Vec<u32> {
+        self.accounts.iter().map(|account| account.uid).collect()
+    }
+
+    /// Answers whether this node meets the needs of a process of `home`.
+    pub async fn judge(&self, daemon: &Daemon, home: &str) -> Answer {
+        let refused = |kind: &str, reason| Answer::Refused { kind: kind.into(), reason };
+        if let Some(why) = cpu::mismatch(&self.features) {
+            return refused(CPU, why);
+        }
+        if linux::sched::allowed().first().is_some_and(|&first| first >= self.cpus) {
+            return refused(CPU, format!("it offers no CPU whose number home has (0 to {})", self.cpus - 1));
+        }
+        if let Some(why) = self.cores.as_ref().and_then(|at_home| at_home.mismatch(&CorePattern::here())) {
+            return refused(core_files::KIND, why);
+        }
+        let mut strangers = Vec::new();
+        for account in &self.accounts {
+            match daemon.accounts.admit(home, account).await {
+                Ok(has_account) => strangers.extend((!has_account).then_some(account.uid)),
+                Err(why) => return refused(IDENTITY, why),
+            }
+        }
+        Answer::Fits { strangers }
+    }
+}
+
+/// The error of a move if a node has refused because it does not meet the needs.
+pub fn unmet(what: &str, node: &str, answer: &Answer) -> Option<ApiError> {
+    let Answer::Refused { kind, reason } = answer else { return None };
+    let next = match kind.as_str() {
+        IDENTITY => "choose another node, or give each person a user number of their own on all nodes".into(),
+        CPU => "choose another node: see `mosctl nodes`".into(),
+        core_files::KIND => inspect::advice([core_files::KIND], inspect::Rules::Homed),
+        _ => return None,
+    };
+    let why = format!("node {node}: {reason}");
+    let blockers = vec![Blocker { kind: kind.clone(), what: why.clone() }];
+    Some(ApiError { kind: ErrorKind::NotMigratable, what: what.into(), why, next, blockers })
+}
