@@ -23,7 +23,9 @@ reads "$(calls 'copy_file_range(dup(0), open("copy", O_CREAT | 1), 9)')"
 reads 'cat >copy; cksum <copy; head -1 /dev/stdin'
 reads "$(calls 'print(pread(0, 5, 0), pread(0, 5, 99), lseek(0, 0, 1), lseek(0, 0, 0), read(0, 4))')"
 reads "$(calls 'copy_file_range(0, open("copy", 1), 9, 0); sendfile(1, 0, 0, 9); sendfile(1, 0, None, 9)')"
-# No filter knows descriptor 5. The list of processes brings the job home.
+reads 'exec 5<&0 </dev/null; read -u5 a; read b <&5; echo $a $b'
+reads "$(calls 'f = dup2(0, 700); close(0); print(lseek(f, 0, 1), read(f, 4), lseek(f, -3, 1))')"
+# The list of processes brings the job home.
 reads 'read a; exec 5<&0; read -u5 b; ls /proc >/dev/null; read c; echo $a $b $c'
 writes 'cat in; echo between; cat in'
 writes "$(calls 'pwrite(1, b"F", 0); write(1, b"abcdef"); lseek(1, -2, 1)')"
@@ -33,3 +35,18 @@ writes "$(calls 'sendfile(1, open("in", 0), 0, 9999); copy_file_range(open("in",
     beside "$(calls 'set_blocking(0, False)')" 'ls /proc >/dev/null'
     eval "$(calls 'print(get_blocking(0))')"
 } < <(true)
+# Flags that one side sets show on the other one.
+{
+    beside "$(calls 'set_blocking(0, False)')" "$(calls 'print(get_blocking(0)); set_blocking(0, True)')"
+    eval "$(calls 'print(get_blocking(0))')"
+} < <(true)
+writes "$(calls 'import fcntl; fcntl.fcntl(dup(1), fcntl.F_SETFL, O_APPEND); lseek(1, 0, 0)')"
+# The list of a folder has one position too.
+mkdir -p folder && touch folder/{1..3}
+next=$(calls 'import ctypes; c = ctypes; print(c.CDLL(None).syscall(217, 4, c.create_string_buffer(24), 24))')
+{
+    beside "$next" "$next; $next"
+    for _ in 1 2 3; do eval "$next"; done
+    beside true "$(calls 'lseek(4, 0, 0)')"
+    eval "$next"
+} 4<folder

@@ -77,8 +77,8 @@ impl Locks {
             .map(|locked| locked.fd)
     }
 
-    /// Ends the locks on files on which the guest has none: it has lost them a moment ago. Narrows a lock of a whole
-    /// file to what the guest has of it. `files`: the guest's.
+    /// Ends the locks on files on which the guest has none: it has lost them a moment ago.
+    /// `files`: the guest's.
     pub fn keep_those_of(&mut self, tracee: &mut Tracee, files: &FilesImage) -> Result<(), TraceeError> {
         let is_held = |fd: i32| posix_locks(files).any(|(held, _)| held == fd);
         let held: BTreeSet<_> = self.0.iter().filter(|one| is_held(one.fd)).map(|one| one.file).collect();
@@ -86,15 +86,6 @@ impl Locks {
             let args = [lost.fd as u64, libc::F_SETLK as u64, 0, 0, 0, 0];
             tracee
                 .must_all(0, &[Call::must("ending a lock", libc::SYS_fcntl, args).input(2, &unlock_all())])?;
-        }
-        let is_whole = |one: &Locked| matches!(one.ranges[..], [LockImage { start: 0, end: u64::MAX, .. }]);
-        for wide in self.0.iter_mut().filter(|one| is_whole(one) && is_held(one.fd)) {
-            wide.ranges =
-                posix_locks(files).filter(|(fd, _)| *fd == wide.fd).map(|(_, lock)| lock.clone()).collect();
-            let args = [wide.fd as u64, libc::F_SETLK as u64, 0, 0, 0, 0];
-            let call = |step| Call::must("narrowing a lock", libc::SYS_fcntl, args).input(2, step);
-            let steps = narrowing(&wide.ranges);
-            tracee.must_all(0, &steps.iter().map(|step| call(&step[..])).collect::<Vec<_>>())?;
         }
         Ok(())
     }
@@ -160,57 +151,13 @@ pub fn set_locks_of_description(file: BorrowedFd<'_>, wanted: &[LockImage]) -> R
 
 /// The `struct flock` that ends all locks on a file.
 fn unlock_all() -> [u8; RANGE_BYTES] {
-    unlock(0, u64::MAX)
-}
-
-fn unlock(start: u64, end: u64) -> [u8; RANGE_BYTES] {
-    let mut range = range(&LockImage { start, end, ..whole(false) });
+    let mut range =
+        range(&LockImage { kind: LockKind::Posix, exclusive: false, start: 0, end: u64::MAX, pid: -1 });
     range[..2].copy_from_slice(&(libc::F_UNLCK as i16).to_le_bytes());
     range
 }
 
-fn whole(exclusive: bool) -> LockImage {
-    LockImage { kind: LockKind::Posix, exclusive, start: 0, end: u64::MAX, pid: -1 }
-}
-
-/// The `struct flock` that locks a whole file.
-pub fn whole_file(exclusive: bool) -> [u8; RANGE_BYTES] {
-    range(&whole(exclusive))
-}
-
-/// The calls that leave these locks of a lock of the whole file. None of them is given up on the way.
-fn narrowing(locks: &[LockImage]) -> Vec<[u8; RANGE_BYTES]> {
-    let mut locks: Vec<&LockImage> = locks.iter().collect();
-    locks.sort_by_key(|lock| lock.start);
-    let (mut steps, mut free) = (Vec::new(), Some(0));
-    for lock in locks {
-        steps.extend(free.filter(|&free| free < lock.start).map(|free| unlock(free, lock.start - 1)));
-        steps.push(range(lock));
-        free = lock.end.checked_add(1);
-    }
-    steps.extend(free.map(|free| unlock(free, u64::MAX)));
-    steps
-}
-
 impl Deputy {
-    /// Leaves these locks of the deputy's lock of a whole file. `false`: not now, as the deputy is stopped or memory is short.
-    pub fn narrow(&mut self, fd: i32, locks: &[LockImage]) -> Result<bool, TraceeError> {
-        for mut step in narrowing(locks) {
-            match self.lock(fd, libc::F_SETLK, &mut step)?.map(|result| -result as i32) {
-                Some(0) => {}
-                None | Some(libc::ENOLCK | libc::ENOMEM) => return Ok(false),
-                Some(errno) => {
-                    return Err(TraceeError::Kernel {
-                        operation: "narrowing a lock",
-                        tid: self.pid,
-                        errno: Errno::from_raw(errno),
-                    });
-                }
-            }
-        }
-        Ok(true)
-    }
-
     /// Ends the deputy's POSIX locks on the file of a descriptor. `false`: a stopped process makes no calls.
     pub fn unlock(&mut self, fd: i32) -> Result<bool, TraceeError> {
         Ok(self.lock(fd, libc::F_SETLK, &mut unlock_all())?.is_some())

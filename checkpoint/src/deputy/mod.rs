@@ -32,7 +32,7 @@ pub use home_coming::{
     drain_pending, drop_settings, drop_thread_signals, raise_own_limits, reap_ended_children,
     reconcile_threads, take_slot,
 };
-pub use locks::{Locks, copy_locks, locks_of_description, set_locks_of_description, whole_file};
+pub use locks::{Locks, copy_locks, locks_of_description, set_locks_of_description};
 pub use park::pages_of_command;
 pub use program_hold::{HOLDER_NAME, ProgramHold};
 pub use taken::not_taken;

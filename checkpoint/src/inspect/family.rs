@@ -37,7 +37,6 @@ pub struct Family {
     clocks: OnceLock<(i32, Option<PathBuf>)>,
     open_outside: OnceLock<BTreeMap<(u64, u64), Holders>>,
     mapped_outside: OnceLock<Vec<Mapping>>,
-    written_outside: OnceLock<BTreeMap<(u64, u64), i32>>,
 }
 
 /// Files that processes outside of the family had open when they were first looked at.
@@ -224,7 +223,21 @@ impl Family {
 
     /// The processes outside that map a file, as of the first call. Its device and inode number are those of stat(2). This
     /// program is left out.
-    pub fn mappers_outside(&self, (dev, ino): (u64, u64)) -> impl Iterator<Item = i32> {
+    pub fn mappers_outside(&self, file: (u64, u64)) -> impl Iterator<Item = i32> {
+        self.mappings_outside(file).map(|it| it.pid)
+    }
+
+    /// Those of [`Family::mappers_outside`] that have opened the file for writing.
+    pub fn writing_mappers_outside(&self, file: (u64, u64)) -> impl Iterator<Item = i32> {
+        // The rights of the link are those of the open file (proc_pid_map_files(5)).
+        let writes = |Mapping { pid, range: (start, end), .. }: &&Mapping| {
+            let link = fs::symlink_metadata(format!("/proc/{pid}/map_files/{start:x}-{end:x}"));
+            link.is_ok_and(|link| link.mode() & libc::S_IWUSR != 0)
+        };
+        self.mappings_outside(file).filter(writes).map(|it| it.pid)
+    }
+
+    fn mappings_outside(&self, (dev, ino): (u64, u64)) -> impl Iterator<Item = &Mapping> {
         let all = self.mapped_outside.get_or_init(|| {
             let outside = self.outsiders().filter(|&other| !is_ours(other));
             let mut all: Vec<Mapping> = outside.flat_map(Mapping::all_of).collect();
@@ -232,16 +245,7 @@ impl Family {
             all
         });
         let from = &all[all.partition_point(|mapping| mapping.ino < ino)..];
-        from.iter().take_while(move |it| it.ino == ino).filter(move |it| it.may_lie_on(dev)).map(|it| it.pid)
-    }
-
-    /// Regular files that processes outside have open for writing, by device and inode number as stat(2) tells them.
-    /// Each comes with one of the processes, as of the first call. This program is left out.
-    pub fn files_written_outside(&self) -> &BTreeMap<(u64, u64), i32> {
-        self.written_outside.get_or_init(|| {
-            let outside = self.outsiders().filter(|&other| !is_ours(other));
-            outside.flat_map(|other| files_written_by(other).into_iter().map(move |id| (id, other))).collect()
-        })
+        from.iter().take_while(move |it| it.ino == ino).filter(move |it| it.may_lie_on(dev))
     }
 
     /// The processes that share something with `pid`, each with the index in [`SHARED`].
@@ -341,18 +345,6 @@ impl Mapping {
         };
         self.dev == dev || libc::major(dev) == 0 && !is_twin()
     }
-}
-
-fn files_written_by(pid: i32) -> Vec<(u64, u64)> {
-    let Ok(dir) = fs::read_dir(format!("/proc/{pid}/fd")) else { return Vec::new() };
-    let identity = |entry: fs::DirEntry| {
-        fs::read_link(entry.path()).ok().filter(|link| link.is_absolute())?;
-        let found = file_identity::of(&entry.path()).ok().filter(|found| found.is(libc::S_IFREG))?;
-        let info = fs::read_to_string(format!("/proc/{pid}/fdinfo/{}", entry.file_name().to_str()?)).ok()?;
-        let flags = proc::number(&info, "flags", 8)? as i32;
-        (flags & libc::O_ACCMODE != libc::O_RDONLY).then_some((found.dev, found.ino))
-    };
-    dir.flatten().filter_map(identity).collect()
 }
 
 /// The sets of processes of the machine that share `what`. kcmp(2) tells an order, so a process finds its set among n

@@ -1,12 +1,15 @@
-//! Named files that a process writes through memory. While the process is away, its writes stay in the host's page
-//! cache for a while, and writes at home are not seen there. So no other process may map such a file or have it open
-//! for writing. A reader at home sees the last data that was written back.
+//! Files that a process maps shared. While the process is away, their pages are in its host's memory. So no process
+//! elsewhere may be able to write such a file, and none may use it at all if the mapping can be written.
 
 use super::Blocker;
 use super::family::Family;
+use super::objects::segment_of;
 use crate::image::{Backing, MappedFile, Vma};
-use linux::file_identity;
+use linux::proc::{self, fdinfo::FdInfo};
+use linux::{file_identity, file_lock, in_person};
 use std::collections::BTreeSet;
+use std::fs::File;
+use std::os::fd::AsFd;
 
 /// The named file that writes to a mapping go to, if there is one.
 pub fn named_and_written(vma: &Vma) -> Option<&MappedFile> {
@@ -16,34 +19,69 @@ pub fn named_and_written(vma: &Vma) -> Option<&MappedFile> {
     }
 }
 
-/// Names files that the process writes through memory and another process uses as well.
+/// The file of a shared mapping that can never be written.
+pub fn shared_and_read(vma: &Vma) -> Option<&MappedFile> {
+    match &vma.backing {
+        Backing::File(file) if vma.shared && !file.may_write && segment_of(file).is_none() => Some(file),
+        _ => None,
+    }
+}
+
+/// Names mapped files that a process outside the family uses in a way that needs both on one node.
 pub fn blockers(pid: i32, family: &Family, vmas: &[Vma], blockers: &mut Vec<Blocker>) {
     let mut looked_at = BTreeSet::new();
     for vma in vmas {
-        let Some(file) = named_and_written(vma) else { continue };
-        if !looked_at.insert((file.dev, file.ino, &file.path)) {
+        let Some(file) = named_and_written(vma).or_else(|| shared_and_read(vma)) else { continue };
+        if !looked_at.insert((file.dev, file.ino, file.may_write, &file.path)) {
             continue;
         }
         if let Some(use_of_it) = used_outside(pid, family, vma, file) {
-            let name = String::from_utf8_lossy(&file.path);
-            let what = format!(
-                "mapping {:x}-{:x} of {name}: a file mapped shared and writable, which {use_of_it}",
-                vma.start, vma.end
-            );
-            blockers.push(Blocker { kind: "mapping", what });
+            let how = if file.may_write { "shared and writable" } else { "shared" };
+            blockers.push(blocker(vma, &file.path, &format!("a file mapped {how}, which {use_of_it}")));
         }
     }
 }
 
-/// The use that a process outside the family makes of a mapped file, in words.
+/// The blocker of a mapping of the file with this path.
+pub fn blocker(vma: &Vma, path: &[u8], why: &str) -> Blocker {
+    let name = String::from_utf8_lossy(path);
+    Blocker { kind: "mapping", what: format!("mapping {:x}-{:x} of {name}: {why}", vma.start, vma.end) }
+}
+
+/// Like [`rival`], for a mapping of a process.
 pub(super) fn used_outside(pid: i32, family: &Family, vma: &Vma, file: &MappedFile) -> Option<String> {
-    let found = file_identity::of_mapped(pid, (vma.start, vma.end));
-    let id = found.map_or((file.dev, file.ino), |found| (found.dev, found.ino));
-    if let Some(other) = family.mappers_outside(id).next() {
-        return Some(format!("process {other} maps as well"));
+    let found = file_identity::of_mapped(pid, (vma.start, vma.end)).ok();
+    // Most programs map a cache of the C library. A lease tells faster than a look at all processes that nobody writes it.
+    let has_no_writer = || {
+        let link = format!("/proc/{pid}/map_files/{:x}-{:x}", vma.start, vma.end);
+        let opened = in_person::open(link.as_ref(), File::options().read(true));
+        opened.is_ok_and(|opened| file_lock::nobody_writes(opened.as_fd()))
+    };
+    if !file.may_write && (found.is_some_and(|found| !found.is(libc::S_IFREG)) || has_no_writer()) {
+        return None;
     }
-    let other = family.files_written_outside().get(&id)?;
-    Some(format!("process {other} has open to be written"))
+    rival(family, found.map_or((file.dev, file.ino), |found| (found.dev, found.ino)), file.may_write)
+}
+
+/// The use by a process outside the family that is in the way of a shared mapping on another node, in words. `file`: device
+/// and inode number as stat(2) tells them.
+pub fn rival(family: &Family, file: (u64, u64), is_writable: bool) -> Option<String> {
+    let opener = |&(pid, fd): &(i32, i32)| {
+        let flags = FdInfo::parse(&proc::read(pid, &format!("fdinfo/{fd}")).ok()?)?.flags as i32;
+        match flags & (libc::O_ACCMODE | libc::O_PATH) {
+            libc::O_PATH => None,
+            libc::O_RDONLY => is_writable.then(|| format!("process {pid} has open")),
+            _ => Some(format!("process {pid} has open to be written")),
+        }
+    };
+    // Descriptors come first, as a process may map a file and close it between the two looks.
+    family.open_outside().get(&file).into_iter().flatten().find_map(opener).or_else(|| match is_writable {
+        true => family.mappers_outside(file).next().map(|pid| format!("process {pid} maps as well")),
+        false => family
+            .writing_mappers_outside(file)
+            .next()
+            .map(|pid| format!("process {pid} writes through memory")),
+    })
 }
 
 #[cfg(test)]
@@ -67,22 +105,22 @@ mod tests {
     }
 
     #[test]
-    fn who_has_a_file_open_to_be_written_is_found() {
+    fn a_reader_is_a_rival_only_of_a_writable_mapping() {
         let us = std::process::id() as i32;
         let file = tempfile::NamedTempFile::new().expect("a file");
         let meta = file.as_file().metadata().expect("its identity");
-        let id = (meta.dev(), meta.ino());
-        // The process that looks does not count as one outside.
-        assert_eq!(Family::of(vec![1]).files_written_outside().get(&id), None);
-        let mut sleeper = std::process::Command::new("sleep")
-            .arg("60")
-            .stdout(file.as_file().try_clone().expect("a copy"))
-            .spawn()
-            .expect("sleep runs");
-        let found = Family::of(vec![us]).files_written_outside().get(&id).copied();
-        let own = Family::of(vec![us, sleeper.id() as i32]).files_written_outside().get(&id).copied();
-        let _ = sleeper.kill();
-        let _ = sleeper.wait();
-        assert_eq!((found, own), (Some(sleeper.id() as i32), None));
+        let rivals = |pids: &[i32]| {
+            [false, true]
+                .map(|writes| rival(&Family::of(pids.to_vec()), (meta.dev(), meta.ino()), writes).is_some())
+        };
+        for writes in [false, true] {
+            let opened = File::options().read(true).write(writes).open(file.path()).expect("opened");
+            let mut sleeper =
+                std::process::Command::new("sleep").arg("60").stdin(opened).spawn().expect("sleep runs");
+            let (outside, inside) = (rivals(&[us]), rivals(&[us, sleeper.id() as i32]));
+            let _ = sleeper.kill();
+            let _ = sleeper.wait();
+            assert_eq!((outside, inside), ([writes, true], [false, false]));
+        }
     }
 }

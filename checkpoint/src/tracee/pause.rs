@@ -2,11 +2,15 @@
 //!
 //! Unlike a freeze, a pause does not wait until the threads stand. A thread that waits for a file's server cannot stop
 //! before it has its answer, but it stops before it runs its program again.
+//!
+//! A freeze takes over the threads of a pause. It lets them go at its end, unless the pause is [firm](Pause::make_firm).
 
 use super::naps::Naps;
 use super::{STOP_LIMIT, restart, tasks, transfers};
+use linux::proc::status::Stat;
 use linux::ptrace::{self, Stop};
 use nix::errno::Errno;
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::marker::PhantomData;
 use std::time::{Duration, Instant};
@@ -14,12 +18,23 @@ use std::time::{Duration, Instant};
 /// How often threads are looked for that could not be held before.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
+thread_local! {
+    /// The threads of a firm pause.
+    static FIRM: RefCell<BTreeSet<i32>> = const { RefCell::new(BTreeSet::new()) };
+}
+
+/// Whether a thread has to stay in its pause when a freeze is done with it.
+pub(super) fn keeps(tid: i32) -> bool {
+    FIRM.with_borrow(|firm| firm.contains(&tid))
+}
+
 /// Threads that this OS thread holds.
 #[derive(Debug, Default)]
 pub struct Pause {
     held: BTreeSet<i32>,
     /// The time of the last look, if it has found no new thread.
     complete: Option<Instant>,
+    is_firm: bool,
     not_send: PhantomData<*const ()>,
 }
 
@@ -36,6 +51,9 @@ impl Pause {
 
     /// Holds the threads of these processes that are not held yet. `interrupted` is called with the TID of each.
     pub fn hold(&mut self, pids: &[i32], interrupted: &mut dyn FnMut(i32)) {
+        if self.is_firm {
+            return self.complete = self.hold_firmly(pids, interrupted).then(Instant::now);
+        }
         self.complete = Some(Instant::now());
         for &pid in pids {
             for tid in tasks::list(pid).unwrap_or_default() {
@@ -56,16 +74,54 @@ impl Pause {
         }
     }
 
+    /// Has [`Pause::hold`] wait for other tracers of this program, and keep the threads through freezes. It has to be called
+    /// again and again: only their tracer can pass on the ends of threads that were killed.
+    pub fn make_firm(&mut self) {
+        self.is_firm = true;
+    }
+
+    /// Returns whether no thread runs any more, so that none makes another one.
+    fn hold_firmly(&mut self, pids: &[i32], interrupted: &mut dyn FnMut(i32)) -> bool {
+        // A freeze that fails lets its threads go.
+        self.held.retain(|&tid| {
+            ptrace::interrupt(tid).is_ok() && !(tasks::is_zombie(tid) && let_go(tid, &|_| false))
+        });
+        let runs = |&tid: &i32| Stat::read(tid).is_ok_and(|stat| stat.field(3) == Some("R"));
+        let mut is_whole = !self.held.iter().any(runs);
+        for &pid in pids {
+            for tid in tasks::list(pid).unwrap_or_default() {
+                let seizing = super::Seizing::begin();
+                if !self.held.contains(&tid)
+                    && let Ok(tasks::Seized::Yes) = tasks::seize(pid, tid, &seizing, &mut || Ok(()))
+                {
+                    let _ = ptrace::interrupt(tid);
+                    interrupted(tid);
+                    self.held.insert(tid);
+                    is_whole = false;
+                }
+            }
+        }
+        FIRM.set(self.held.clone());
+        is_whole
+    }
+
+    /// Leaves the threads to the freeze that has them.
+    pub fn forget(&mut self) {
+        FIRM.take();
+        *self = Pause::default();
+    }
+
     /// Lets each thread go on as soon as it has stopped, with the call that the pause has interrupted. `is_told` says by a
     /// call's number whether a supervisor decides on it.
     pub fn end(&mut self, is_told: impl Fn(i64) -> bool) {
+        FIRM.take();
         let (deadline, mut naps) = (Instant::now() + STOP_LIMIT, Naps::default());
         while !self.held.is_empty() && Instant::now() < deadline {
             self.held.retain(|&tid| !let_go(tid, &is_told));
             naps.nap();
         }
         std::mem::take(&mut self.held).into_iter().for_each(tasks::let_go);
-        self.complete = None;
+        *self = Pause::default();
     }
 }
 

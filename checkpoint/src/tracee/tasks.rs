@@ -406,8 +406,11 @@ pub fn give_back(found: &ThreadState, changed: Changed) -> Result<(), TraceeErro
     Ok(())
 }
 
-/// Lets go of a task that stands. If it runs after all, it is stopped first.
+/// Lets go of a task that stands. If it runs after all, it is stopped first. A task of a firm pause goes back to that.
 pub fn detach(tid: i32) -> Result<(), TraceeError> {
+    if super::pause::keeps(tid) {
+        return stop_again(tid);
+    }
     match ptrace::detach(tid, 0) {
         Ok(()) => Ok(()),
         Err(Errno::ESRCH) => {

@@ -46,6 +46,7 @@ mod install;
 mod ipc;
 mod leases;
 mod locks;
+mod mappings;
 mod net_devices;
 mod network;
 mod own_addresses;
@@ -55,16 +56,15 @@ mod policy;
 mod program;
 mod queues;
 mod retries;
-mod seeks;
 mod segments;
 mod setting_call;
 mod settings;
+mod shared_files;
 mod sleep;
 mod unix_sockets;
 mod urings;
 mod vfork;
 mod watches;
-mod wide_locks;
 
 pub use errands::{AT_HOME_ONLY, Errand, NO_DEPUTY};
 pub use file_system::IS_UNIFORM;
@@ -75,13 +75,14 @@ pub use install::{LeftAtHome, install, install_confined};
 pub use ipc::IpcCall;
 pub use leases::LeaseCall;
 pub use locks::LockRequest;
+pub use mappings::{LeasedFiles, Mapping};
 pub use network::{AddressRequest, Endpoint, is_carried_option, needs_home_socket};
 pub use own_addresses::OwnAddresses;
 pub use own_locks::OwnLocks;
 pub use queues::QueueRequest;
-pub use seeks::Seek;
 pub use segments::{Segment, SegmentCall};
 pub use setting_call::SettingCall;
+pub use shared_files::{Part, Reported, SHARED_FLAGS, Seek, SharedFile, SharedFiles};
 pub use unix_sockets::is_of_host;
 pub use vfork::holds_its_parent;
 pub use watches::WatchRequest;
@@ -276,6 +277,12 @@ impl Shared {
             return self.settle(call, Outcome::Retreat(format!("the 32-bit system call {}", call.nr)));
         };
         match rule.what {
+            what if what == What::Position || shared_files::is_about_flags(&call) => {
+                match shared_files::may_concern_others(&call, &*self.hooks) {
+                    true => self.ask(call, What::Position),
+                    false => self.settle(call, Outcome::NATIVE),
+                }
+            }
             _ if rule.names_socket() && self.hooks.lacks_sockets() && self.names_file_of_home(&call) => {
                 self.ask(call, What::HomeSocket)
             }
@@ -387,9 +394,10 @@ impl Shared {
             What::Network if network::is_plainly_native(&call) => {
                 self.settle(call, Outcome::NATIVE);
             }
-            What::Map | What::Seek | What::Splice | What::CopyBytes if !descriptors::concerns_home(&call) => {
+            What::Map | What::Splice | What::CopyBytes if !descriptors::concerns_home(&call) => {
                 self.settle(call, Outcome::NATIVE)
             }
+            What::Map if mappings::is_leased(&call, &*self.hooks) => self.settle(call, Outcome::NATIVE),
             What::Splice | What::CopyBytes if descriptors::is_ready_to_copy(&call, &*self.hooks) => {
                 self.settle(call, Outcome::NATIVE)
             }
@@ -398,11 +406,10 @@ impl Shared {
                 Some(outcome) => self.settle(call, outcome),
                 None => self.ask(call, rule.what),
             },
-            What::Lock if locks::make_if_covered(self, &call) => {}
             What::Map
             | What::CopyBytes
             | What::Splice
-            | What::Seek
+            | What::Position
             | What::NewWatcher
             | What::ProtectionKey
             | What::ParentPid
@@ -535,11 +542,11 @@ impl Shared {
             },
             What::Uring => urings::decide(self, call, name, guest),
             What::Flush => file_system::flush(call, guest, hooks),
-            What::CopyBytes | What::Splice if seeks::copies_from_shared(call, guest, hooks) => {
+            What::CopyBytes | What::Splice if shared_files::copies_from_shared(call, guest, hooks) => {
                 Outcome::Retreat(format!("{name} from a position that other processes share"))
             }
             What::CopyBytes => descriptors::copy(call, name, guest, hooks),
-            What::Map => descriptors::map(call, guest, hooks),
+            What::Map => mappings::decide(call, guest, hooks),
             What::Splice => descriptors::splice(call, name, guest, hooks),
             What::HomeSocket => self.on_home_socket(call, name, guest),
             What::Queue => self.on_queue(call, guest),
@@ -547,7 +554,10 @@ impl Shared {
                 self.lease(call, guest)
             }
             What::Lock => locks::lock(self, call, name, guest),
-            What::Seek => self.once(call, || seeks::decide(call, guest, hooks)),
+            What::Position if call.nr == libc::SYS_lseek => {
+                self.once(call, || shared_files::decide(call, name, guest, hooks))
+            }
+            What::Position => shared_files::decide(call, name, guest, hooks),
             What::Watch => self.once(call, || watches::decide(call, name, guest, hooks)),
             What::Ioctl if net_devices::is_asked_by(call) => self.on_net_device(call, guest),
             _ => device::request(self, call, guest, waits),

@@ -1,8 +1,8 @@
-//! Tests files with a name that a guest writes through memory (MAP_SHARED). The bytes must come home, into the very
-//! files that were mapped, and no other process at home may use these files unnoticed.
+//! Tests files with a name that a guest maps shared. The bytes must come home, into the very files that were mapped, and
+//! other processes must see them as on one machine.
 
 use std::fs;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use systest::lab::{Lab, Running, wait_for};
 use systest::require_labs;
 
@@ -153,6 +153,7 @@ fn who_else_uses_a_mapped_file_is_named() {
     let others = [
         ("exec python3 mapping", "maps as well"),
         ("exec 3>>data; > other; exec sleep 1000", "has open to be written"),
+        ("exec 3<data; > other; exec sleep 1000", "has open"),
     ];
     for (command, words) in others {
         let other = lab.start("node1", &format!("cd /srv/jobs && echo $$ > pid && {command}"));
@@ -172,10 +173,7 @@ fn who_else_uses_a_mapped_file_is_named() {
         other.end();
         fs::remove_file(lab.srv("node1", "jobs/other")).expect("removed");
     }
-    // A process that only reads the file is no blocker.
-    let reader = lab.start("node1", "cd /srv/jobs && exec 3<data && exec sleep 1000");
     lab.migrate("own", "node2");
-    drop(reader);
     lab.migrate("own", "home");
     say(&lab, "stop");
     assert_eq!(running.end().ok(), "b'\\x00\\x00\\x00'\n0\n");
@@ -215,23 +213,94 @@ fn the_end_of_a_guest_that_has_moved_on_is_not_seen() {
     assert_eq!(contents(&lab, "robust")[75] & 0x40, 0x40);
 }
 
-/// The bytes come home without a call of the guest, and long before the kernel would write them back by itself.
+/// Starts `mapper.c` as the job `mapper`, beside a file `data` that begins with `a`.
+fn start_mapper(lab: &Lab) -> Running {
+    fs::write(lab.srv("node1", "jobs/mapper.c"), include_str!("../../programs/mapper.c")).expect("written");
+    at_home(lab, "cc mapper.c -o mapper && mkfifo orders answers && echo a >data");
+    let running = lab.start("node1", "cd /srv/jobs && mosrun -J mapper ./mapper; echo $?");
+    lab.await_job("node1", "mapper");
+    running
+}
+
+/// Runs a script in which `ask` gives the mapper an order, and `put` writes the first byte of `data`.
+#[track_caller]
+fn at_home(lab: &Lab, script: &str) -> String {
+    let functions = "ask() { echo $* >orders; head -1 answers | tr -d '.\n'; }; put() { printf $1 1<>data; }";
+    lab.sh("node1", &format!("cd /srv/jobs; {functions}; {script}")).ok()
+}
+
+/// The mapper's node, when it has taken an order and does not move.
+fn place(lab: &Lab) -> String {
+    at_home(lab, "ask nothing");
+    let job =
+        wait_for("the end of its move", || lab.job("node1", "mapper").filter(|job| job["state"] != "moving"));
+    job["node"].as_str().expect("a name").into()
+}
+
 #[test]
-fn what_is_written_away_is_soon_seen_at_home() {
+fn a_mapping_for_reading_stays_away_until_somebody_writes() {
+    require_labs!();
+    let lab = lab(3, &[]);
+    let running = start_mapper(&lab);
+    at_home(&lab, "ask map data r");
+    lab.migrate("mapper", "node2");
+    lab.migrate("mapper", "node3");
+    assert_eq!(at_home(&lab, "exec 3<data; head -c1 data; ask get"), "aa");
+    assert_eq!(place(&lab), "node3");
+    let refused = at_home(&lab, "exec 3<>data; put b; ask get; ! migrate job:mapper node2 --explain 2>&1");
+    assert!(refused.starts_with('b'), "{refused}");
+    assert_eq!(place(&lab), "node1");
+    let refused = at_home(&lab, "exec 3<>data; ! migrate job:mapper node2 2>&1");
+    assert!(refused.contains("data: a file mapped shared, which process"), "{refused}");
+    // A mapping that is made away is guarded too, as long as it lasts.
+    lab.migrate("mapper", "node2");
+    assert_eq!(at_home(&lab, "ask unmap; put c; ask map data r; ask get"), "c");
+    assert_eq!(place(&lab), "node2");
+    assert_eq!(at_home(&lab, "mosrun --on node3 sh -c 'printf d 1<>data'; ask get; ask unmap"), "d");
+    assert_eq!(place(&lab), "node1");
+    lab.migrate("mapper", "node2");
+    assert_eq!(at_home(&lab, "exec 3<>data; ask map data r; printf e >&3; ask get; echo end >orders"), "e");
+    assert_eq!(running.end().ok(), "0\n");
+}
+
+#[test]
+fn an_installed_file_that_is_mapped_is_not_written_unseen() {
     require_labs!();
     let lab = lab(2, &[]);
-    let text = "memory = mapped('data', 4096)\nsay('ready')\ncount = 0\n\
-        while not os.path.exists('stop'):\n  count += 1; struct.pack_into('<Q', memory, 0, count); time.sleep(0.01)\n";
-    let running = start(&lab, "seen", &format!("{MAPPING}{text}"));
-    lab.migrate("seen", "node2");
-    let count = || words(&contents(&lab, "data"))[0];
-    for _ in 0..3 {
-        let (began, before) = (Instant::now(), count());
-        wait_for("it to be seen at home", || (count() > before).then_some(()));
-        // By itself, the kernel writes pages back when they have been dirty for 30 s.
-        assert!(began.elapsed() < Duration::from_secs(25), "it took {:?}", began.elapsed());
+    let running = start_mapper(&lab);
+    at_home(&lab, "mount -t tmpfs opt /opt && cp data /opt");
+    lab.migrate("mapper", "node2");
+    assert_eq!(at_home(&lab, "ask map /opt/data r; ask get; head -c1 /opt/data"), "aa");
+    assert_eq!(place(&lab), "node2");
+    assert_eq!(at_home(&lab, "printf b 1<>/opt/data; ask get; echo end >orders"), "b");
+    assert_eq!(running.end().ok(), "0\n");
+}
+
+#[test]
+fn readers_see_each_store_and_only_one_that_stays_brings_the_job_home() {
+    require_labs!();
+    let lab = lab(3, &[]);
+    let running = start_mapper(&lab);
+    for how in ["w", "p"] {
+        lab.migrate("mapper", "node2");
+        at_home(&lab, &format!("rm data; echo a >data; ask map data {how}"));
+        // Older hosts send a guest home for such a mapping.
+        if linux::kernel::version() < (6, 7) {
+            lab.migrate("mapper", "node2");
+        }
+        assert_eq!(at_home(&lab, "for c in $(seq 9); do ask put $c; head -c1 data; done"), "123456789");
+        assert_eq!(place(&lab), "node2");
+        // The guest gets a signal in its pause, and must not run before it is home.
+        let stays = "exec 3<data; migrate job:mapper node3 >/dev/null 2>&1; mosctl kill -s WINCH job:mapper >/dev/null
+                     ask put e; head -c1 <&3";
+        assert_eq!(at_home(&lab, stays), "e");
+        assert_eq!(place(&lab), "node1");
+        lab.migrate("mapper", "node2");
+        let far =
+            "for c in f g; do ask put $c; mosrun --on node3 head -c1 data; done; put h; ask get; ask unmap";
+        assert_eq!(at_home(&lab, far), "fgh");
     }
-    say(&lab, "stop");
+    at_home(&lab, "echo end >orders");
     assert_eq!(running.end().ok(), "0\n");
 }
 
@@ -309,39 +378,17 @@ fn the_link_is_cut_from_a_mapped_file() {
     assert!(contents(&lab, "counts") == after, "nothing comes later");
 }
 
-/// Writes more than its file system has room for. At home, the program would get a SIGBUS.
-const FULL: &str = "
-memory = mapped('small/file', 1 << 20)
-memory[:5] = b'begin'
-say('ready')
-wait_for('away')
-for at in range(0, 1 << 20, 4096): memory[at:at + 4] = b'away'
-say('written')
-wait_for('stop')
-print(bytes(memory[:4]))
-";
-
 #[test]
-fn what_cannot_be_written_back_is_named() {
+fn a_store_that_finds_no_room_ends_the_job_as_at_home() {
     require_labs!();
     let lab = lab(2, &[]);
-    lab.sh("node1", "mkdir /srv/jobs/small && mount -t tmpfs -o size=128k small /srv/jobs/small").ok();
-    let running = start(&lab, "full", &format!("{MAPPING}{FULL}"));
-    let pid = lab.await_job("node1", "full");
-    lab.migrate("full", "node2");
-    say(&lab, "away");
-    wait_for("what it writes", || exists(&lab, "written").then_some(()));
-    let refused = lab.sh("node1", "migrate job:full home");
-    assert_ne!(refused.status, 0, "{}", refused.stdout);
-    for words in ["/srv/jobs/small/file, which process", "cannot be written back", "No space left"] {
-        assert!(refused.stderr.contains(words), "{words:?} is not in: {}", refused.stderr);
-    }
-    let job = lab.job("node1", "full").expect("it runs on");
-    assert_eq!((&job["node"], &job["pid"]), (&"node2".into(), &pid.into()));
-    // The error is reported once, as by msync(2).
-    lab.migrate("full", "home");
-    say(&lab, "stop");
-    assert_eq!(running.end().ok(), "b'away'\n0\n");
+    let running = start_mapper(&lab);
+    at_home(&lab, "mkdir small && mount -t tmpfs -o size=128k small small && truncate -s 1M small/file");
+    let refused = at_home(&lab, "ask map small/file w; ! migrate job:mapper node2 2>&1 && ask unmap");
+    assert!(refused.contains("for whose holes its disk has no room"), "{refused}");
+    lab.migrate("mapper", "node2");
+    at_home(&lab, "ask map small/file w; echo fill >orders");
+    assert_eq!(running.end().stdout, "135\n");
 }
 
 /// Writes through memory away, and ends at once in the way that its second argument names.

@@ -101,74 +101,6 @@ fn a_guest_that_gets_a_lock_reads_what_the_last_holder_has_written() {
     assert_eq!(lab.sh("node1", "cat /srv/jobs/counter").ok().trim(), "600");
 }
 
-/// Keeps two locks, and takes a third one again and again. A child looks at them at the step `child`.
-const BUSY: &str = r#"
-import fcntl, subprocess
-def opened():
-    fd = os.open("file", os.O_RDWR | os.O_CREAT)
-    fcntl.lockf(fd, fcntl.LOCK_EX, 2, 1); fcntl.lockf(fd, fcntl.LOCK_SH, 1, 4)
-    return fd
-def work(): fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, 9); fcntl.lockf(fd, fcntl.LOCK_UN, 1, 9)
-def work_until(name):
-    open(name, "w").close()
-    while not os.path.exists(name + ".on"): work(); time.sleep(0.002)
-fd = opened()
-wait("0")
-work_until("child")
-subprocess.run([sys.executable, "look.py", str(fd)], pass_fds=[fd], check=True)
-for _ in range(50): work()
-os.close(fd); fd = opened()
-work_until("end")
-"#;
-
-/// Prints for the first bytes of the file whether they are free, or locked for reading or for writing.
-const LOOK: &str = r#"
-import fcntl, os, struct, sys
-fd = int(sys.argv[1]) if sys.argv[1:] else os.open("file", os.O_RDONLY | os.O_NONBLOCK)
-for command in fcntl.F_OFD_GETLK, fcntl.F_GETLK:
-    ask = lambda at: fcntl.fcntl(fd, command, struct.pack("hhqqq", fcntl.F_WRLCK, 0, at, 1, 0))[0]
-    print("".join("rw-"[ask(at)] for at in range(7)))
-"#;
-
-/// Waits until the deputy has locked the whole file. Only `/proc` shows that.
-#[track_caller]
-fn await_wide(lab: &Lab, file: &str) {
-    let is_wide = format!("grep -c \"POSIX.*:$(stat -c %i /srv/jobs/{file}) 0 EOF\" /proc/locks");
-    wait_for("a wide lock", || (lab.sh("node1", &is_wide).stdout == "1\n").then_some(()));
-}
-
-#[test]
-fn nobody_meets_the_wide_lock_under_which_a_guest_locks_alone() {
-    require_labs!();
-    const SEEN: &str = "-ww-r--\n-ww-r--\n";
-    let lab = lab();
-    std::fs::write(lab.srv("node1", "jobs/look.py"), LOOK).expect("written");
-    let look = || lab.sh("node1", "cd /srv/jobs; /usr/bin/python3 look.py").ok();
-    let running = start(&lab, BUSY);
-    tour(&lab, &["node2"]);
-    for order in
-        ["true", "migrate --dry-run job:away home", "migrate job:away node3", "migrate job:away home"]
-    {
-        await_wide(&lab, "file");
-        lab.sh("node1", order).ok();
-        assert_eq!(look(), SEEN, "after {order}");
-    }
-    lab.migrate("away", "node2");
-    await_wide(&lab, "file");
-    let pid = &lab.job("node1", "away").expect("it runs")["pid"];
-    lab.sh("node1", &format!("kill -STOP {pid}")).ok();
-    let stopped = look();
-    assert!(stopped == SEEN || stopped == "wwwwwww\nwwwwwww\n", "{stopped}");
-    lab.sh("node1", &format!("kill -CONT {pid}")).ok();
-    assert_eq!(look(), SEEN, "after a stop");
-    await_wide(&lab, "file");
-    go_on(&lab, "child");
-    expect_at(&lab, "end", "node2");
-    assert_eq!(look(), SEEN, "after the file was opened anew");
-    go_on(&lab, "end");
-    assert_eq!(running.end().ok(), SEEN);
-}
-
 /// Counts in a database until it is told to end, and prints how often. With an argument, it counts once.
 const DATABASE: &str = r#"
 import sqlite3
@@ -186,12 +118,11 @@ print(base.execute("select n from t").fetchall()[0][0] - count)
 fn no_update_is_lost_of_a_database_that_others_visit() {
     require_labs!();
     let lab = lab();
-    for (mode, file) in [("delete", "base"), ("wal", "base-shm")] {
+    for mode in ["delete", "wal"] {
         lab.sh("node1", "rm -f /srv/jobs/*").ok();
         let running = start(&lab, &DATABASE.replace("MODE", mode));
         tour(&lab, &["node2"]);
         for to in ["node3", "node2", "node3"] {
-            await_wide(&lab, file);
             lab.start_as(&lab.user(), "node1", "cd /srv/jobs; /usr/bin/python3 job.py once").end().ok();
             lab.migrate("away", to);
         }

@@ -1,20 +1,20 @@
 //! The open files of a process that is away. They stay open at home, under handles of the home view.
 
+use super::shared_files::shared_outside;
 use super::{Home, MoveError};
+use crate::syscalls::{Part, SharedFile};
 use checkpoint::dump::objects::Object;
-use checkpoint::image::{Backing, FdImage, FileKind, FilesImage, LockKind, OpenFile, ProcessImage};
+use checkpoint::image::{Backing, FdImage, FileKind, FilesImage, OpenFile, ProcessImage};
 use checkpoint::inspect;
-use checkpoint::inspect::family::{Family, is_ours};
+use checkpoint::inspect::family::Family;
 use checkpoint::inspect::mapped_files::named_and_written;
 use checkpoint::inspect::pipes::identity;
 use homefs::{HandleKind, HomeView};
-use linux::bpf;
-use linux::bpf::files::Holder;
 use linux::fd::{pidfd_getfd, pidfd_open};
 use linux::file_identity;
 use linux::{in_person, kcmp};
 use nix::fcntl::{FcntlArg, fcntl};
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
@@ -30,19 +30,12 @@ pub struct Carried {
     pub locked: BTreeSet<i32>,
     /// Handles whose position is shared with other processes at home.
     pub shared: BTreeSet<u64>,
-    /// The status flags that the guest has got with these handles and those of streams. Processes at home may change them meanwhile.
-    pub flags: BTreeMap<u64, u32>,
 }
 
 impl Carried {
     /// The files that a child has from its parent. It has none of the parent's own locks.
     pub fn of_child(&self) -> Carried {
-        Carried {
-            fds: self.fds.clone(),
-            locked: BTreeSet::new(),
-            shared: self.shared.clone(),
-            flags: self.flags.clone(),
-        }
+        Carried { fds: self.fds.clone(), locked: BTreeSet::new(), shared: self.shared.clone() }
     }
 }
 
@@ -161,8 +154,17 @@ impl Home {
                     file.pos = *positions.entry(handle).or_insert(file.pos);
                     view.leaves_at(handle, file.pos);
                 }
-                if matches!(kind, HandleKind::Stream | HandleKind::Regular { shared_position: true }) {
-                    carried.flags.insert(handle, file.flags);
+                let part = match kind {
+                    HandleKind::Stream => Some(Part::Flags),
+                    HandleKind::Regular { .. } if shared => Some(Part::Position),
+                    HandleKind::Directory if shared => Some(Part::Listing),
+                    _ => None,
+                };
+                let inode = || view.with_file(handle, |file| view.shown_inode(file)).flatten();
+                if let Some((part, inode)) = part.and_then(|part| Some((part, inode()?))) {
+                    carried.shared.extend((part == Part::Listing).then_some(handle));
+                    let has_holder = outside.contains(&(who, index as u32));
+                    self.shared_files.add(SharedFile { handle, inode, part }, has_holder)?;
                 }
                 if !file.locks.is_empty() {
                     carried.locked.extend(&fds);
@@ -206,23 +208,6 @@ pub(super) fn choose_pipes(images: &mut [ProcessImage]) {
 /// written through memory, and by name: a file server may give two files one number.
 type Mapped = BTreeMap<(u64, u64, bool, Vec<u8>), Vec<u8>>;
 
-/// The open file through which a process has POSIX locks on a mapped one, as SQLite has on its index. A further open file
-/// would keep the guest from a wide lock (`wide_locks.rs`).
-fn locked_as(view: &HomeView, files: &FilesImage, mapped: &Path) -> Option<OwnedFd> {
-    let suits = |file: &&OpenFile| {
-        !file.locks.is_empty()
-            && file.locks.iter().all(|lock| lock.kind == LockKind::Posix)
-            && file.flags as i32 & (libc::O_ACCMODE | libc::O_APPEND | libc::O_DIRECT) == libc::O_RDWR
-            && linux::file_identity::of(mapped).is_ok_and(|it| (it.dev, it.ino) == (file.stat.0, file.stat.1))
-    };
-    match files.files.iter().find(suits)?.kind {
-        FileKind::Foreign { handle } => {
-            view.handle_file(handle).filter(|file| !view.has_server(file.as_fd()))
-        }
-        _ => None,
-    }
-}
-
 /// Has a mapped file opened by a handle if its name is gone, or if it is written through memory: such writes
 /// must reach this very file, whatever becomes of its name meanwhile.
 fn carry_mapped(
@@ -252,17 +237,8 @@ fn carry_mapped(
             None => {
                 let link = format!("/proc/{pid}/map_files/{start:x}-{end:x}");
                 let options = fs::OpenOptions::new().read(true).write(writes).clone();
-                let open = || in_person::open(Path::new(&link), &options).map(OwnedFd::from);
-                let opened = locked_as(view, &image.files, Path::new(&link))
-                    .filter(|_| writes)
-                    .map_or_else(open, Ok)
-                    .map_err(failed)?;
-                if writes
-                    && segment.is_none()
-                    && let Err(error) = home.guard_mapped(view, opened.as_fd())
-                {
-                    tracing::warn!(pid, %error, "others can open a mapped file unseen while the job is away");
-                }
+                let opened =
+                    in_person::open(Path::new(&link), &options).map(OwnedFd::from).map_err(failed)?;
                 let path = view.add_mapped(opened).map_err(MoveError::failed)?;
                 let path = path.into_os_string().into_vec();
                 segment.inspect(|&id| home.segments.note_handle(id, &path, writes));
@@ -300,94 +276,7 @@ fn is_still(view: &HomeView, handle: u64, pid: i32, fd: i32) -> bool {
 
 /// Whether a file is an output, at one of the standard descriptors. Such a file was inherited, and may be
 /// shared with a process that cannot be seen from here, such as the one that has started a container.
-fn is_output(file: &OpenFile, fds: &[i32]) -> bool {
+pub(super) fn is_output(file: &OpenFile, fds: &[i32]) -> bool {
     let writes = file.flags as i32 & libc::O_ACCMODE != libc::O_RDONLY;
     writes && fds.iter().any(|&fd| fd <= libc::STDERR_FILENO)
-}
-
-/// A regular file of the subtree: the index of its process, its own index among the files of that process, a
-/// descriptor.
-type Wanted = (usize, u32, i32);
-
-/// Regular files whose open file description a process outside the subtree holds too, so that their position
-/// is shared with it, as in `{ mosrun a; b; } > out`. Each is given by the index of its process and its own
-/// index there.
-fn shared_outside(family: &[(i32, &FilesImage)]) -> BTreeSet<(usize, u32)> {
-    let mut wanted: Vec<((u64, u64), Wanted)> = Vec::new();
-    for (who, (_, files)) in family.iter().enumerate() {
-        for fd in &files.fds {
-            let Some(file) = files.files.get(fd.file as usize) else { continue };
-            // An output counts as shared in any case.
-            if matches!(file.kind, FileKind::Regular { .. }) && !is_output(file, &[fd.fd]) {
-                wanted.push(((file.stat.0, file.stat.1), (who, fd.file, fd.fd)));
-            }
-        }
-    }
-    if wanted.is_empty() {
-        return BTreeSet::new();
-    }
-    let pids: Vec<i32> = family.iter().map(|(pid, _)| *pid).collect();
-    match bpf::files::holders() {
-        Some(holders) => shared_by_address(&pids, wanted.into_iter().map(|(_, file)| file), &holders),
-        None => shared_by_comparison(&pids, wanted),
-    }
-}
-
-/// Finds files that are shared with outside processes in the kernel's list of all open files of the machine.
-fn shared_by_address(
-    pids: &[i32],
-    wanted: impl Iterator<Item = Wanted>,
-    holders: &[Holder],
-) -> BTreeSet<(usize, u32)> {
-    let at: HashMap<(i32, i32), u64> = holders
-        .iter()
-        .filter(|holder| pids.contains(&holder.pid))
-        .map(|holder| ((holder.pid, holder.fd), holder.file))
-        .collect();
-    let mut ours: HashMap<u64, Vec<(usize, u32)>> = HashMap::new();
-    for (who, index, fd) in wanted {
-        if let Some(&address) = at.get(&(pids[who], fd)) {
-            ours.entry(address).or_default().push((who, index));
-        }
-    }
-    // A thread with a descriptor table of its own is listed under its TID.
-    let is_thread_of = |pid: i32, tid: i32| Path::new(&format!("/proc/{pid}/task/{tid}")).exists();
-    let us = std::process::id() as i32;
-    let is_outside = |tid: i32| {
-        !pids.iter().chain([&us]).any(|&pid| pid == tid || is_thread_of(pid, tid)) && !is_ours(tid)
-    };
-    let shared = holders.iter().filter_map(|holder| ours.get(&holder.file).map(|files| (holder.pid, files)));
-    shared
-        .filter(|&(pid, _)| !pids.contains(&pid) && is_outside(pid))
-        .flat_map(|(_, files)| files)
-        .copied()
-        .collect()
-}
-
-/// Finds files that are shared with outside processes by a look at each descriptor of each process.
-fn shared_by_comparison(pids: &[i32], files: Vec<((u64, u64), Wanted)>) -> BTreeSet<(usize, u32)> {
-    let mut wanted: BTreeMap<(u64, u64), Vec<Wanted>> = BTreeMap::new();
-    for (id, file) in files {
-        wanted.entry(id).or_default().push(file);
-    }
-    let mut out = BTreeSet::new();
-    let Ok(processes) = fs::read_dir("/proc") else { return out };
-    for other in processes.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<i32>().ok()) {
-        if pids.contains(&other) || is_ours(other) {
-            continue;
-        }
-        let Ok(dir) = fs::read_dir(format!("/proc/{other}/fd")) else { continue };
-        for entry in dir.flatten() {
-            let Some(number) = entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok()) else {
-                continue;
-            };
-            let Ok(found) = file_identity::of(&entry.path()) else { continue };
-            for &(who, index, fd) in wanted.get(&(found.dev, found.ino)).into_iter().flatten() {
-                if kcmp::same_file(pids[who], fd, other, number).unwrap_or(true) {
-                    out.insert((who, index));
-                }
-            }
-        }
-    }
-    out
 }

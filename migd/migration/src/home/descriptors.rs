@@ -48,12 +48,7 @@ impl Home {
                 if !std::mem::replace(is_settled, true) {
                     view.returns_at(handle, file.pos);
                     let moved = !carried.shared.contains(&handle) && !view.is_left_at(handle, file.pos);
-                    let changed = carried.flags.get_mut(&handle).map_or(!0, |known| {
-                        let appends = if view.was_appended_to(handle) { libc::O_APPEND } else { 0 };
-                        let flags = file.flags as i32;
-                        (std::mem::replace(known, file.flags) as i32 ^ flags)
-                            | (appends ^ flags) & libc::O_APPEND
-                    });
+                    let changed = if self.shared_files.has(handle) { 0 } else { !0 };
                     view.with_file(handle, |ours| settle(ours, file, moved, changed)).ok_or_else(closed)?;
                 }
                 if carried.fds.get(&fd.fd) == Some(&handle) {
@@ -111,7 +106,8 @@ impl Home {
         let view = self.view.as_ref().ok_or_else(no_view)?;
         let ours = view.handle_file(handle).ok_or_else(|| MoveError::failed("its file is closed at home"))?;
         view.returns_at(handle, file.pos);
-        settle(ours.as_fd(), file, !is_shared && !view.is_left_at(handle, file.pos), !0);
+        let changed = if self.shared_files.has(handle) { 0 } else { !0 };
+        settle(ours.as_fd(), file, !is_shared && !view.is_left_at(handle, file.pos), changed);
         Ok(ours)
     }
 }

@@ -1,211 +1,256 @@
-//! Keeps other writers away from files that a job writes through memory while it is away.
+//! Keeps the shared mappings of a subtree that is away in step with home.
 //!
-//! The job's pages are in its host's memory, so it would not see what others write, and would overwrite it. A program that
-//! opens such a file for writing therefore waits until the job is home (fanotify(7), `FAN_OPEN_PERM`). Readers do not wait.
-//! If the shepherd dies, the kernel lets everybody in.
+//! The pages of such a mapping are in the host's memory. A *rival* is a process elsewhere that can write the file, or that
+//! uses it at all if the mapping is writable. The guests run only while there is none:
 //!
-//! In the same way, any open of a file with a wide lock waits until that is narrow (`wide_locks.rs`).
+//! 1. A subtree does not leave, and a guest goes home for its mmap(2), if the file has a rival.
+//! 2. A later rival waits in its open ([`guard`]) until the host has paused the guests and written their pages back.
+//! 3. If it only reads and closes the file soon, the guests go on. Otherwise they come home without running again.
+//!
+//! Installed files are opened by most programs of a machine. They get a lease of the kernel's instead, which no reader notices.
 
-use super::wide_locks::WideLocks;
-use super::{Event, Home, Place};
-use crate::inbox::Sender;
+mod guard;
+
+use super::{Home, MoveError, Place};
+use crate::messages::session::ToHost;
+use crate::preflight;
+use crate::syscalls::Mapping;
+use checkpoint::image::{Backing, ProcessImage};
 use checkpoint::inspect::family::Family;
-use homefs::HomeView;
-use linux::proc::status::Status;
+use checkpoint::inspect::mapped_files::{blocker, rival, shared_and_read};
+use checkpoint::inspect::{mapped_files, objects};
+use guard::{Guard, GuardThread};
+use linux::file_lock::{ReadLease, nobody_writes};
+use linux::{file_identity, in_person};
 use nix::errno::Errno;
-use nix::fcntl::AT_FDCWD;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::fanotify::{
-    EventFFlags, Fanotify, FanotifyEvent, FanotifyResponse, InitFlags, MarkFlags, MaskFlags, Response,
-};
-use std::cell::RefCell;
-use std::io::{self, PipeReader, PipeWriter};
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::sys::{stat::fstat, statvfs::fstatvfs};
+use std::cell::{OnceCell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long another writer waits for the job to come home.
-const HELD_LIMIT: Duration = Duration::from_secs(300);
-
+/// How long paused guests wait for a reader to close its file, before they come home.
+const READER_LIMIT: Duration = Duration::from_millis(500);
+/// Guests come home as well if they are paused so many times within [`RETREAT_AGAIN`].
+const MOST_PAUSES: usize = 25;
 /// Time after which a way home that did not happen is asked for again.
 const RETREAT_AGAIN: Duration = Duration::from_secs(5);
-/// How often writers that wait are looked at, ms.
-const LOOK_EVERY_MS: u16 = 250;
-/// Longest wait until a lock is narrow. The link may be cut, or the deputy stopped.
-const NARROW_WITHIN: Duration = Duration::from_secs(3);
 
-/// The guard of a job's mapped files, from the first such file on. Dropping it lets everybody in.
+/// Device and inode number.
+type FileId = (u64, u64);
+
+/// The files that a subtree has mapped shared. Dropping this lets all rivals in.
 #[derive(Default)]
 pub(super) struct MappedFiles {
-    guard: RefCell<Option<(Weak<Fanotify>, PipeWriter)>>,
-    writers: Arc<AtomicU64>,
+    thread: OnceCell<GuardThread>,
+    leases: RefCell<BTreeMap<FileId, ReadLease>>,
+    pause: Option<Pause>,
+    /// The beginnings of the last pauses.
+    pauses: Vec<Instant>,
+    /// When the way home was last asked for.
+    retreat: Option<Instant>,
+}
+
+/// A pause of the guests for a rival.
+struct Pause {
+    /// The name of the rival's file.
+    name: PathBuf,
+    /// When the first rival was let in.
+    since: Option<Instant>,
+    /// The host has not answered the last order yet.
+    is_asking: bool,
 }
 
 impl MappedFiles {
-    /// How often others have opened a guarded file for writing, or have begun to.
-    pub fn writers(&self) -> u64 {
-        self.writers.load(Ordering::SeqCst)
+    fn guard(&self) -> Option<Arc<Guard>> {
+        self.thread.get()?.guard()
+    }
+
+    /// The number of rivals that have come to guarded files before the freeze.
+    pub fn early_rivals(&self) -> u64 {
+        self.guard().map_or(0, |guard| guard.state().unheld)
+    }
+
+    /// Has rivals wait from here on.
+    fn arm(&self) {
+        self.guard().inspect(|guard| guard.state().is_armed = true);
+    }
+
+    /// Fails while the guests are paused: on another host they would run.
+    pub fn may_move_on(&self) -> Result<(), MoveError> {
+        let Some(Pause { name, .. }) = &self.pause else { return Ok(()) };
+        Err(MoveError::Failed(format!("another process uses its mapped file {}: try again", name.display())))
+    }
+
+    /// Takes the lease of an installed file. `false`: the file needs the guard.
+    fn lease(&self, file: BorrowedFd<'_>) -> bool {
+        let Some(id) = id_of(file).ok().filter(|_| is_installed(&name_of(file))) else { return false };
+        if self.leases.borrow().contains_key(&id) {
+            return true;
+        }
+        match File::open(link(file)).map(|own| ReadLease::take(own.into())) {
+            Ok(Ok(lease)) => self.leases.borrow_mut().insert(id, lease).is_none(),
+            // The node is in a user namespace that does not own the file, so none of its processes can write it.
+            Ok(Err(Errno::EACCES)) => true,
+            _ => false,
+        }
     }
 }
 
 impl Home {
-    /// Has others wait who open this file for writing.
-    pub(super) fn guard_mapped(&self, view: &Arc<HomeView>, file: BorrowedFd<'_>) -> io::Result<()> {
-        let mut guard = self.mapped_files.guard.borrow_mut();
-        if guard.is_none() {
-            *guard = Some(Guard::start(Arc::downgrade(view), self)?);
+    /// Has the guard see who opens a file.
+    pub(super) fn guard_mapped(&self, file: BorrowedFd<'_>, is_writable: bool) -> io::Result<()> {
+        if self.mapped_files.thread.get().is_none() {
+            let _ = self.mapped_files.thread.set(GuardThread::start(self.sender.clone())?);
         }
-        let opens = guard.as_ref().and_then(|(opens, _)| opens.upgrade()).ok_or(Errno::EIO)?;
-        Ok(opens.mark(
-            MarkFlags::FAN_MARK_ADD,
-            MaskFlags::FAN_OPEN_PERM,
-            AT_FDCWD,
-            Some(link(file).as_str()),
-        )?)
+        Ok(self.mapped_files.guard().ok_or(Errno::EIO)?.add(file, is_writable)?)
     }
 
-    /// Whether a guest may map the file of this handle in order to write it. The file is guarded from then on.
-    pub(super) fn may_map(&self, handle: u64) -> bool {
-        let (Some(view), Place::Away(away)) = (&self.view, &self.place) else { return false };
-        let Some(file) = view.handle_file(handle) else { return false };
-        let is_unused = || {
-            let Ok(found) = nix::sys::stat::fstat(&file) else { return false };
-            let family = Family::of(away.pids());
-            let id = (found.st_dev, found.st_ino);
-            !family.files_written_outside().contains_key(&id) && family.mappers_outside(id).next().is_none()
-        };
-        // The guard comes first, so that nobody gets in after the look.
-        !linux::semaphore::is_served(file.as_fd())
-            && view.maps(handle)
-            && self.guard_mapped(view, file.as_fd()).is_ok()
-            && (view.is_only_open(handle) || is_unused())
+    /// Has later rivals for a file wait. An error says why it cannot be mapped away.
+    fn protect(&self, file: BorrowedFd<'_>, is_writable: bool) -> Result<Mapping, String> {
+        if !is_writable && self.mapped_files.lease(file) {
+            return Ok(Mapping::Leased);
+        }
+        // At home, the store that finds no room gets a SIGBUS.
+        if is_writable && !has_room(file) {
+            return Err("a file mapped shared and writable, for whose holes its disk has no room".into());
+        }
+        self.guard_mapped(file, is_writable).map_err(|error| {
+            format!("a file mapped shared, whose other users cannot be seen without fanotify(7): {error}")
+        })?;
+        self.mapped_files.arm();
+        Ok(Mapping::Guarded)
     }
+
+    /// Protects the files that a frozen subtree maps shared, or refuses its move. [`Home::check_outsiders`] finds the present
+    /// rivals of the writable mappings.
+    pub(super) fn protect_mapped(&self, images: &[ProcessImage]) -> Result<(), MoveError> {
+        let family = Family::of(images.iter().map(|image| image.pid).collect());
+        let (mut seen, mut blockers) = (BTreeSet::new(), Vec::new());
+        for (pid, vma) in images.iter().flat_map(|image| image.mm.vmas.iter().map(|vma| (image.pid, vma))) {
+            let writes = mapped_files::named_and_written(vma).is_some() || objects::writes_to_deleted(vma);
+            let Backing::File(file) = &vma.backing else { continue };
+            if !writes && shared_and_read(vma).is_none()
+                || homefs::semaphore_at(&file.path).is_some()
+                || !seen.insert((file.dev, file.ino, writes, &file.path))
+            {
+                continue;
+            }
+            let link = format!("/proc/{pid}/map_files/{:x}-{:x}", vma.start, vma.end);
+            let opened =
+                in_person::open(link.as_ref(), File::options().read(true)).map_err(MoveError::failed)?;
+            let why = match self.protect(opened.as_fd(), writes) {
+                Ok(Mapping::Guarded) if !writes => rival_of(&family, opened.as_fd(), false)
+                    .map(|use_of_it| format!("a file mapped shared, which {use_of_it}")),
+                protected => protected.err(),
+            };
+            blockers.extend(why.map(|why| (pid, blocker(vma, &file.path, &why))));
+        }
+        match blockers.is_empty() {
+            true => Ok(()),
+            false => Err(MoveError::Blocked(preflight::of_each(self.args.pid, blockers))),
+        }
+    }
+
+    /// Decides whether a guest may map the file of this handle shared. `None`: that is possible only at home.
+    pub(super) fn may_map(&self, handle: u64) -> Option<Mapping> {
+        let (Some(view), Place::Away(away)) = (&self.view, &self.place) else { return None };
+        let file = view.handle_file(handle)?;
+        // mprotect(2) can make any mapping of such a descriptor writable.
+        let is_writable = fcntl(&file, FcntlArg::F_GETFL).ok()? & libc::O_ACCMODE == libc::O_RDWR;
+        if linux::semaphore::is_served(file.as_fd()) || is_writable && !view.maps(handle) {
+            return None;
+        }
+        // The guard comes first, so that nobody gets in after the look.
+        let mapping = self.protect(file.as_fd(), is_writable).ok()?;
+        let is_alone = mapping == Mapping::Leased
+            || is_writable && view.is_only_open(handle)
+            || rival_of(&Family::of(away.pids()), file.as_fd(), is_writable).is_none();
+        is_alone.then_some(mapping)
+    }
+
+    /// Pauses the guests for rivals, and then lets them go on or brings them home.
+    pub(super) fn attend_rivals(&mut self) {
+        let (Some(view), Place::Away(away)) = (&self.view, &self.place) else { return };
+        let files = &mut self.mapped_files;
+        let leased = files.leases.get_mut().values().find(|lease| lease.is_wanted());
+        let leased = leased.map(|lease| name_of(lease.as_fd()));
+        let guard = files.guard();
+        let state = guard.as_ref().map(|guard| guard.state());
+        let wanted = || state.iter().flat_map(|state| &state.waiting).filter_map(|open| open.fd());
+        let inodes: Vec<u64> = wanted().filter_map(|file| view.shown_inode(file)).collect();
+        let name = wanted().next().map(name_of).or(leased.clone());
+        let (inside, has_writer) = state.map_or((0, false), |state| (state.inside, state.has_writer));
+        // If the host is lost, its link tells that.
+        let tell = |order| _ = away.host.tell(&order);
+        let Some(pause) = &mut files.pause else {
+            let Some(name) = name else { return };
+            files.pause = Some(Pause { name, since: None, is_asking: true });
+            files.pauses.retain(|begun| begun.elapsed() < RETREAT_AGAIN);
+            files.pauses.push(Instant::now());
+            return tell(ToHost::Pause(inodes));
+        };
+        let stays = has_writer
+            || leased.is_some()
+            || files.pauses.len() >= MOST_PAUSES
+            || inside > 0 && pause.since.is_some_and(|since| since.elapsed() > READER_LIMIT);
+        let reason = format!("another process uses its mapped file {}", pause.name.display());
+        if !pause.is_asking && !inodes.is_empty() {
+            pause.is_asking = true;
+            tell(ToHost::Pause(inodes));
+        } else if !pause.is_asking && inside == 0 && leased.is_none() {
+            files.pause = None;
+            tell(ToHost::Resume);
+        }
+        if stays && files.retreat.is_none_or(|at| at.elapsed() >= RETREAT_AGAIN) {
+            files.retreat = Some(Instant::now());
+            self.retreat(reason);
+        }
+    }
+
+    /// Lets rivals in, as the guests are paused: see [`crate::messages::session::ToHome::Paused`].
+    pub(super) fn guests_are_paused(&mut self, files: &[(u64, bool)]) {
+        let (Some(view), Some(pause)) = (&self.view, &mut self.mapped_files.pause) else { return };
+        (pause.since, pause.is_asking) = (pause.since.or(Some(Instant::now())), false);
+        let is_used = |file: BorrowedFd<'_>| {
+            let inode = view.shown_inode(file)?;
+            files.iter().find(|told| told.0 == inode).map(|told| told.1)
+        };
+        self.mapped_files.guard().inspect(|guard| guard.admit(is_used));
+    }
+}
+
+fn rival_of(family: &Family, file: BorrowedFd<'_>, is_writable: bool) -> Option<String> {
+    let id = id_of(file).ok().filter(|_| is_writable || !nobody_writes(file))?;
+    rival(family, id, is_writable)
+}
+
+/// Whether a file's disk has room for the parts of it that were never written. Some file systems tell no size.
+fn has_room(file: BorrowedFd<'_>) -> bool {
+    let (Ok(found), Ok(disk)) = (fstat(file), fstatvfs(file)) else { return true };
+    let holes = (found.st_size as u64).saturating_sub(found.st_blocks as u64 * 512);
+    disk.blocks() == 0 || holes <= disk.blocks_available().saturating_mul(disk.fragment_size())
+}
+
+fn is_installed(path: &std::path::Path) -> bool {
+    ["/usr", "/opt", "/bin", "/sbin", "/lib", "/lib64", "/nix/store"]
+        .iter()
+        .any(|folder| path.starts_with(folder))
+}
+
+fn id_of(file: BorrowedFd<'_>) -> Result<FileId, Errno> {
+    file_identity::of(link(file).as_ref()).map(|found| (found.dev, found.ino)).map_err(|_| Errno::EIO)
+}
+
+fn name_of(file: BorrowedFd<'_>) -> PathBuf {
+    std::fs::read_link(link(file)).unwrap_or_default()
 }
 
 fn link(file: BorrowedFd<'_>) -> String {
     format!("/proc/self/fd/{}", file.as_raw_fd())
-}
-
-/// The thread that answers the kernel. The shepherd's main thread cannot: it opens such files itself.
-struct Guard {
-    opens: Arc<Fanotify>,
-    view: Weak<HomeView>,
-    home: Sender<Event>,
-    /// Writers that wait, and since when.
-    waiting: Vec<(FanotifyEvent, Instant)>,
-    writers: Arc<AtomicU64>,
-    asked: Option<Instant>,
-    wide_locks: WideLocks,
-    /// Opens that wait for a narrow lock, and since when.
-    early: Vec<(FanotifyEvent, Instant)>,
-}
-
-impl Guard {
-    /// Starts the thread, which ends when the pipe is closed.
-    fn start(view: Weak<HomeView>, home: &Home) -> io::Result<(Weak<Fanotify>, PipeWriter)> {
-        let flags = InitFlags::FAN_CLASS_CONTENT
-            | InitFlags::FAN_CLOEXEC
-            | InitFlags::FAN_NONBLOCK
-            | InitFlags::FAN_REPORT_TID
-            | InitFlags::FAN_UNLIMITED_QUEUE
-            | InitFlags::FAN_UNLIMITED_MARKS;
-        let opens = Arc::new(Fanotify::init(flags, EventFFlags::O_RDONLY | EventFFlags::O_CLOEXEC)?);
-        let (ended, end) = io::pipe()?;
-        let ours = Arc::downgrade(&opens);
-        let guard = Guard {
-            opens,
-            view,
-            home: home.sender.clone(),
-            waiting: Vec::new(),
-            writers: Arc::clone(&home.mapped_files.writers),
-            asked: None,
-            wide_locks: home.wide_locks.clone(),
-            early: Vec::new(),
-        };
-        linux::threads::spawn("mapped-files", move || guard.run(&ended))?;
-        Ok((ours, end))
-    }
-
-    fn run(mut self, ended: &PipeReader) {
-        loop {
-            let mut ready = [ended.as_fd(), self.opens.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
-            let limit = if self.waiting.is_empty() { PollTimeout::NONE } else { LOOK_EVERY_MS.into() };
-            let limit = if self.early.is_empty() { limit } else { PollTimeout::from(1u8) };
-            if poll(&mut ready, limit).is_ok() && ready[0].any() == Some(true) {
-                return;
-            }
-            for open in self.opens.read_events().unwrap_or_default() {
-                let is_wide = open.fd().and_then(|file| self.wide_locks.recall(file)).is_some();
-                match is_wide && !is_own(open.pid()) {
-                    true => self.early.push((open, Instant::now())),
-                    false => self.admit(open),
-                }
-            }
-            for (open, since) in std::mem::take(&mut self.early) {
-                match open.fd().is_some_and(|file| self.wide_locks.are_on(file)) {
-                    true if since.elapsed() < NARROW_WITHIN => self.early.push((open, since)),
-                    _ => self.admit(open),
-                }
-            }
-            self.attend_waiting();
-        }
-    }
-
-    fn admit(&mut self, open: FanotifyEvent) {
-        match is_other_writer(open.pid()) {
-            true => {
-                self.writers.fetch_add(1, Ordering::SeqCst);
-                self.waiting.push((open, Instant::now()));
-            }
-            false => self.answer(&open, Response::FAN_ALLOW),
-        }
-    }
-
-    fn attend_waiting(&mut self) {
-        for (open, since) in std::mem::take(&mut self.waiting) {
-            let Some(file) = open.fd() else { continue };
-            let name = || std::fs::read_link(link(file)).unwrap_or_default();
-            if !self.view.upgrade().is_some_and(|view| view.is_mapped(file)) {
-                self.answer(&open, Response::FAN_ALLOW);
-            } else if since.elapsed() > HELD_LIMIT {
-                tracing::warn!(file = ?name(), "a writer is refused: a job that has the file mapped does not come home");
-                self.answer(&open, Response::FAN_DENY);
-            } else {
-                if self.asked.is_none_or(|asked| asked.elapsed() >= RETREAT_AGAIN) {
-                    self.asked = Some(Instant::now());
-                    let reason = format!("another process opens its mapped file {}", name().display());
-                    self.home.push(Event::Wanted(reason));
-                }
-                self.waiting.push((open, since));
-            }
-        }
-    }
-
-    fn answer(&self, open: &FanotifyEvent, response: Response) {
-        // The thread that waited may have been killed.
-        let _ = open.fd().map(|file| self.opens.write_response(FanotifyResponse::new(file, response)));
-    }
-}
-
-/// Whether a thread belongs to this shepherd, or to one of its deputies.
-fn is_own(tid: i32) -> bool {
-    let ours = Some(std::process::id().into());
-    Status::read(tid).is_ok_and(|status| ["Tgid", "TracerPid"].iter().any(|key| status.decimal(key) == ours))
-}
-
-/// Whether a thread that opens a file may write it, and belongs neither to this shepherd nor to one of its deputies. A
-/// thread outside of the node's PID namespace is unknown here, as it is to the search for blockers.
-fn is_other_writer(tid: i32) -> bool {
-    if Status::read(tid).is_err() || is_own(tid) {
-        return false;
-    }
-    let writes = |flags: u64| flags as i32 & (libc::O_ACCMODE | libc::O_TRUNC) != libc::O_RDONLY;
-    // The event has no flags.
-    match linux::proc::call_of(tid) {
-        Some((libc::SYS_open, args)) => writes(args[1]),
-        Some((libc::SYS_openat | libc::SYS_open_by_handle_at, args)) => writes(args[2]),
-        Some((libc::SYS_execve | libc::SYS_execveat, _)) => false,
-        _ => true,
-    }
 }

@@ -34,7 +34,6 @@ mod objects;
 mod order;
 pub(crate) mod outsiders;
 mod peer;
-mod positions;
 mod programs;
 mod pull;
 mod push;
@@ -48,13 +47,13 @@ mod run;
 mod segments;
 mod semaphores;
 mod serve;
+mod shared_files;
 mod socket_calls;
 mod sockets;
 mod stops;
 mod vacancy;
 mod visited;
 mod watches;
-mod wide_locks;
 
 use super::commit::lease;
 use super::inbox::{Inbox, Sender};
@@ -132,6 +131,8 @@ pub(super) enum Event {
     Order(HomeOrder),
     /// A program at home waits until the job is here, for this reason.
     Wanted(String),
+    /// Another process has opened or closed a file that guests have mapped.
+    Rivals,
     /// A message from the host with this connection number.
     Message(u64, ToHome),
     /// The link to the host with this connection number is gone.
@@ -275,7 +276,7 @@ pub(super) struct Home {
     addresses: Arc<Addresses>,
     mapped_files: mapped_files::MappedFiles,
     segments: segments::Segments,
-    wide_locks: wide_locks::WideLocks,
+    shared_files: shared_files::SharedFiles,
     witnesses: groups::Witnesses,
     new_pids: new_pids::NewPids,
     /// How long guests wait for a silent home.
@@ -383,7 +384,7 @@ impl Home {
             addresses: Arc::default(),
             mapped_files: Default::default(),
             segments: Default::default(),
-            wide_locks: Default::default(),
+            shared_files: Default::default(),
             witnesses: Default::default(),
             patience: super::host::SILENCE_LIMIT,
             write_lag: homefs::host::WRITE_LAG,
@@ -427,7 +428,7 @@ impl Home {
             self.attend_surroundings();
             self.attend_silence();
             self.attend_addresses();
-            self.attend_wide_locks();
+            self.attend_rivals();
             self.attend_kept();
             if self.attend_visited() {
                 self.forget_visited();
@@ -532,8 +533,8 @@ impl Home {
                 self.set_patience(self.patience);
             }
             Event::Order(HomeOrder::Checkpoint { id, shelf }) => self.checkpoints.ask(id, shelf),
-            // The main loop takes the result.
-            Event::Written => {}
+            // The main loop sees to these.
+            Event::Written | Event::Rivals => {}
             Event::Closed(handle) => self.closed(handle),
             Event::Wanted(reason) if matches!(self.place, Place::Away(_)) => self.retreat(reason),
             Event::Wanted(_) => {}
@@ -563,7 +564,6 @@ impl Home {
         self.checkpoints.let_files_go();
         self.mapped_files = Default::default();
         self.segments = Default::default();
-        self.wide_locks = Default::default();
     }
 
     fn gone(&mut self, how: Fate, detail: &str) {
@@ -572,7 +572,7 @@ impl Home {
         }
         record::remove(&self.args.record);
         self.checkpoints.let_files_go();
-        self.segments = Default::default();
+        (self.segments, self.mapped_files) = Default::default();
         let told = self.control.send(&HomeEvent::Gone { how, detail: detail.into() });
         if !told && how == Fate::Lost {
             let (pid, epoch, node, pids) =

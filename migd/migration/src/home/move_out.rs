@@ -9,6 +9,7 @@ use super::peer::Host;
 use super::push::Rest;
 use super::record;
 use super::run::{Course, Phases};
+use super::shared_files::SharedFiles;
 use super::{Away, Event, Home, How, Member, MoveError, Place, SILENCE_LIMIT, STALL_LIMIT, STEP_LIMIT};
 use crate::commit::{HomeEvent, Outcome};
 use crate::messages::control::{MoveFigures, TargetNode};
@@ -132,6 +133,7 @@ impl Home {
     /// Does what follows from a look that has found no blocker.
     fn clear_way(&mut self, host: &Host, shareable: Shareable) -> Result<Cleared, MoveError> {
         self.prepare_for_connections();
+        self.shared_files = SharedFiles::of(self.args.pid);
         self.announce_what_stays(host);
         self.clear_outsiders(shareable)
     }
@@ -465,6 +467,7 @@ impl Out {
         }
         let mut node = FromHome {
             home,
+            target: &self.host,
             ahead: &self.ahead,
             cleared: &self.cleared,
             shareable: Shareable::default(),
@@ -521,6 +524,7 @@ fn settle(
 /// Home as the source of a move.
 struct FromHome<'a> {
     home: &'a Home,
+    target: &'a Host,
     ahead: &'a Ahead,
     cleared: &'a Cleared,
     shareable: Shareable,
@@ -572,7 +576,9 @@ impl SourceNode for FromHome<'_> {
     fn name_files(&mut self, images: &mut [ProcessImage], objects: &mut [Object]) -> Result<(), MoveError> {
         self.home.check_leases(images)?;
         self.home.hold_segments(images)?;
+        self.home.protect_mapped(images)?;
         *self.carried = self.home.carry_out(images, objects, self.ahead)?;
+        self.home.shared_files.announce(self.target);
         self.home.segments.bar()?;
         self.home.check_outsiders(
             images.iter().map(|image| image.pid).collect(),

@@ -27,6 +27,7 @@ impl Home {
         node: &TargetNode,
         how: How,
     ) -> Result<MoveFigures, MoveError> {
+        self.mapped_files.may_move_on()?;
         self.progress(id, "preparing", 0, 0);
         let epoch = self.next_epoch();
         let target = self.prepare_over(node)?;

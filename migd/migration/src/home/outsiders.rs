@@ -2,7 +2,7 @@
 //!
 //! Each side would go on with pages of its own. A look at all processes of a machine is too slow for a freeze, so it is made
 //! before the copying. The freeze then looks only at new processes and at those that have left the subtree, unless the subtree
-//! has mapped something else, or somebody has opened one of its files for writing.
+//! has mapped something else, or somebody has opened one of its files.
 
 use super::{Home, MoveError};
 use crate::preflight;
@@ -31,8 +31,8 @@ pub(crate) struct Shareable {
 pub(super) struct Cleared {
     keys: BTreeSet<Key>,
     pids: BTreeSet<i32>,
-    /// The number of writers that had come to guarded files by then.
-    writers: u64,
+    /// The number of rivals that had come to guarded files by then.
+    rivals: u64,
     /// The semaphores that others have too, which stay at home and are not among `keys`.
     semaphores: Vec<Key>,
 }
@@ -116,20 +116,21 @@ impl Home {
 
     /// The processes that have nothing of `shareable`. `None`: the look spares the freeze nothing.
     fn find_cleared(&self, shareable: Shareable) -> Option<Cleared> {
-        let view = self.view.as_ref().filter(|_| !shareable.is_empty())?;
+        (!shareable.is_empty()).then_some(())?;
         for (pid, vmas, _) in &shareable.holders {
             for vma in vmas.iter().filter(|vma| named_and_written(vma).is_some() || writes_to_deleted(vma)) {
                 let link = format!("/proc/{pid}/map_files/{:x}-{:x}", vma.start, vma.end);
                 let file = open(link.as_str(), OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty()).ok()?;
                 if fstat(&file).ok()?.st_nlink > 0 {
-                    self.guard_mapped(view, file.as_fd()).ok()?;
+                    self.guard_mapped(file.as_fd(), true).ok()?;
                 }
             }
         }
-        let (writers, family) = (self.mapped_files.writers(), Family::of(tree::descendants(self.args.pid)));
+        let (rivals, family) =
+            (self.mapped_files.early_rivals(), Family::of(tree::descendants(self.args.pid)));
         let pids = family.outsiders().collect();
         let is_clear = shareable.blockers(&family).next().is_none();
-        is_clear.then_some(Cleared { keys: shareable.keys, pids, writers, semaphores: Vec::new() })
+        is_clear.then_some(Cleared { keys: shareable.keys, pids, rivals, semaphores: Vec::new() })
     }
 
     /// Refuses the move of frozen processes that share something with others. Their mapped files must be guarded by now.
@@ -139,7 +140,7 @@ impl Home {
         now: &Shareable,
         cleared: &Cleared,
     ) -> Result<(), MoveError> {
-        let holds = now.keys.is_subset(&cleared.keys) && cleared.writers == self.mapped_files.writers();
+        let holds = now.keys.is_subset(&cleared.keys) && cleared.rivals == self.mapped_files.early_rivals();
         let family =
             Family::of(pids).with_cleared(if holds { cleared.pids.clone() } else { BTreeSet::new() });
         let blockers = preflight::of_each(self.args.pid, now.blockers(&family));

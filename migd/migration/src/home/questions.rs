@@ -1,6 +1,7 @@
 //! Answers the questions of guests ([`Question`]).
 
 use super::peer::Host;
+use super::shared_files::share_flags;
 use super::{Event, Home, Place, flush, locks, socket_calls, watches};
 use crate::messages::session::{IdentityQuestion, Question, Reply, ToHome};
 use crate::syscalls::{AddressRequest, IS_UNIFORM, LockRequest, SocketRequest};
@@ -16,11 +17,6 @@ use std::sync::atomic::Ordering;
 impl Home {
     /// Answers a guest's question. Guests that are frozen for their way home get no answer: they make their calls again.
     pub(super) fn answer(&mut self, connection: u64, pid: i32, id: u64, question: Question) {
-        // This comes in the freeze of a way home too, which may still fail.
-        if let Question::Narrow { owner, fd, locks } = question {
-            return self.narrow(owner, fd, locks);
-        }
-        self.attend_wide_locks();
         let Place::Away(away) = &self.place else { return };
         let (host, is_known) = (away.host.clone(), away.family.contains(&pid));
         if host.number == connection {
@@ -126,8 +122,7 @@ impl Home {
                 if is_taken && self.owes_close_of(file.as_fd()) { locks::later() } else { reply }
             }
             Question::Errand { owner, errand } => self.run_errand(pid, owner, &errand)?,
-            Question::Widen { handle, owner, fd } => self.widen(handle, owner, fd)?,
-            Question::Flush(_) | Question::Narrow { .. } => return Err(Errno::EBADF),
+            Question::Flush(_) => return Err(Errno::EBADF),
             Question::Socket { handle, request } => socket_calls::answer(&view, handle, request)?,
             Question::Queue { request, person } => {
                 self.on_queue(pid, &self.users.rights(person)?, request)?
@@ -138,7 +133,8 @@ impl Home {
                 Reply::number(view.seek(seek.handle, seek.position, seek.offset, seek.whence)?)
             }
             Question::Segments => self.segments.list(&view)?,
-            Question::MayMap(handle) => Reply::number(self.may_map(handle)),
+            Question::MayMap(handle) => Reply::number(self.may_map(handle).map_or(0, |how| how as i64)),
+            Question::Flags { handle, mask, values } => share_flags(file(handle)?.as_fd(), mask, values)?,
             Question::PipeSize { handle, wanted, person } => {
                 let file = file(handle)?;
                 let ask = || fcntl(&file, wanted.map_or(FcntlArg::F_GETPIPE_SZ, FcntlArg::F_SETPIPE_SZ));

@@ -59,6 +59,7 @@ impl Home {
             ToHome::Event(HouseEvent::Stopped { .. } | HouseEvent::Continued { .. }) => {}
             // The loss of the link follows.
             ToHome::Over => {}
+            ToHome::Paused(files) => self.guests_are_paused(&files),
             ToHome::Stays => self.vacancy.is_offered = true,
             ToHome::Executes { pid } => {
                 if let Some(member) = away.member(pid) {

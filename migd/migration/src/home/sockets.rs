@@ -103,7 +103,7 @@ impl Home {
 
     /// Tells the target of a move if sockets or positions of files stay, as its guests need another filter then.
     pub(super) fn announce_what_stays(&self, target: &Host) {
-        self.announce_positions(target);
+        self.shared_files.announce(target);
         if self.sockets.any_stay {
             // If the host is lost, its link tells that.
             let _ = target.tell(&ToHost::KeepsSockets);

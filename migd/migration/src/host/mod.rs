@@ -365,7 +365,11 @@ impl Host {
             Event::Message(ToHost::Closes { handles }) => self.confirm_closes(handles),
             // The link's sink has taken these.
             Event::Message(
-                ToHost::Answer { .. } | ToHost::Narrow | ToHost::KeepsSockets | ToHost::SharesPositions(_),
+                ToHost::Answer { .. }
+                | ToHost::Pause(_)
+                | ToHost::Resume
+                | ToHost::KeepsSockets
+                | ToHost::SharedFiles(..),
             ) => {}
             Event::Order(HostOrder::GiveBack) if self.kept.is_some() || self.is_vacant() => {
                 return Ok(Next::End("there is no guest here any more".into()));

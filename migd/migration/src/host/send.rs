@@ -116,6 +116,7 @@ impl Host {
         };
         match fate {
             Ok(keep) => {
+                self.pause.forget();
                 self.may_come_back = keep && self.keeper.is_some();
                 self.push_the_rest(epoch);
                 self.why = "the guest has moved on".into();

@@ -110,7 +110,6 @@ impl Host {
 
     /// Has home end the locks that frozen guests have just lost. Their next host would not know of these.
     pub(super) fn tell_unlocks(&self) {
-        self.wiring.own_locks.narrow_all();
         self.wiring.own_locks.unlocks().into_iter().for_each(|question| self.ask_without_waiting(question));
     }
 
@@ -257,10 +256,6 @@ impl SupervisorHooks for Hooks {
         let _ = self.wiring.tell(&ToHome::Ask { pid: self.asker(), id: 0, question });
     }
 
-    fn give_up_closed(&self, tid: i32, fd: i32) {
-        self.wiring.view.get().inspect(|view| view.give_up_closed_like(tid, fd));
-    }
-
     fn has_copies(&self) -> bool {
         self.wiring.handles.has_copies()
     }
@@ -337,12 +332,12 @@ impl SupervisorHooks for Hooks {
         lock(&self.wiring.left_at_home).sockets
     }
 
-    fn tells_seeks(&self, fd: u32) -> bool {
-        lock(&self.wiring.left_at_home).positions.contains(&fd)
+    fn shared_files(&self) -> Option<&crate::syscalls::SharedFiles> {
+        Some(&self.wiring.shared_files)
     }
 
-    fn shares_position(&self, handle: u64) -> bool {
-        self.wiring.view.get().is_some_and(|view| view.shares_position(handle))
+    fn leased_files(&self) -> Option<&crate::syscalls::LeasedFiles> {
+        Some(&self.wiring.leased_files)
     }
 
     fn all_guests(&self) -> Vec<i32> {

@@ -76,10 +76,6 @@ impl Host {
         for guest in &mut self.guests {
             let news = is_stopped(guest.pid).and_then(|is_stopped| guest.stop.news(is_stopped, guest.top));
             let (pid, Some(signal)) = (guest.inside, news) else { continue };
-            if signal.is_some() {
-                // A stopped deputy cannot narrow a lock.
-                self.wiring.own_locks.narrow_all();
-            }
             // A lost link is reported by the link itself.
             let _ = self.wiring.tell(&ToHome::Stop { pid, signal, asked: self.stops_asked });
         }

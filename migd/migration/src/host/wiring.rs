@@ -49,6 +49,10 @@ pub(super) struct Wiring {
     pub lacks_memory: AtomicBool,
     /// The parts of the job that stay at home.
     pub left_at_home: Arc<Mutex<crate::syscalls::LeftAtHome>>,
+    pub shared_files: crate::syscalls::SharedFiles,
+    pub leased_files: crate::syscalls::LeasedFiles,
+    /// The pause that home has ordered.
+    pub pause: Mutex<Option<super::pause::Order>>,
     /// Home has told who comes.
     pub was_welcomed: AtomicBool,
     /// Threads that wait for an answer of home's.
@@ -120,11 +124,15 @@ impl Sink {
                     let _ = waiter.send(reply);
                 }
             }
-            // This has to act before the answer to an open, which follows.
-            ToHost::Narrow => self.0.own_locks.recall(),
             // The main thread may be waiting for the stream already, in which the order for the filter follows.
             ToHost::KeepsSockets => lock(&self.0.left_at_home).sockets = true,
-            ToHost::SharesPositions(fds) => lock(&self.0.left_at_home).positions = fds,
+            ToHost::SharedFiles(reported, files) => {
+                lock(&self.0.left_at_home).reported = reported;
+                self.0.shared_files.set(&files);
+                // A stay begins.
+                self.0.leased_files.clear();
+                *lock(&self.0.pause) = None;
+            }
             message => {
                 // A later welcome is for the next guest of a vacant house. The first may follow the word about sockets.
                 if matches!(message, ToHost::Welcome(_)) && self.0.was_welcomed.swap(true, Ordering::AcqRel) {
@@ -138,6 +146,14 @@ impl Sink {
                     self.0.credits.end();
                     self.0.lanes.end(Some(*epoch), why);
                     self.0.give_up_files();
+                }
+                // The main thread drops messages while its guests are frozen.
+                match &message {
+                    ToHost::Pause(inodes) => {
+                        *lock(&self.0.pause) = Some(super::pause::Order::New(inodes.clone()))
+                    }
+                    ToHost::Resume => *lock(&self.0.pause) = None,
+                    _ => {}
                 }
                 if is_signal(&message) {
                     self.0.view.get().inspect(|view| view.signal_comes());

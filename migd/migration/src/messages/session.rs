@@ -21,7 +21,7 @@ use super::control::PulledFigures;
 use crate::sandbox::{HouseEvent, Kin, Setup};
 use crate::syscalls::{AddressRequest, Errand, LockRequest, QueueRequest, SocketRequest, WatchRequest};
 use api::move_options::Manner;
-use checkpoint::image::{Backing, FileKind, LockImage, ProcessImage};
+use checkpoint::image::{Backing, FileKind, ProcessImage};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -108,8 +108,11 @@ pub enum ToHost {
     Restarts,
     /// Sockets of the job stay at home. This comes before the stream of a move.
     KeepsSockets,
-    /// Somebody opens a file that has a wide lock. The answer is a [`Question::Narrow`] for each such lock.
-    Narrow,
+    /// Others wait to open mapped files with these inode numbers. The guests must not run until [`ToHost::Resume`], or until
+    /// they are home. The answer is [`ToHome::Paused`].
+    Pause(Vec<u64>),
+    /// Ends such a pause.
+    Resume,
     /// The house may stay for another program of the job when these guests have ended. This follows the welcome.
     MayStay,
     /// Home is the target of this move, and takes [`StepKind::Backlog`].
@@ -126,8 +129,8 @@ pub enum ToHost {
     /// The welcomed process has no children, and none of its memory comes ahead. The host makes its task before it
     /// answers [`StepKind::Prepare`], and no [`super::rounds::Piece::Family`] comes.
     ComesAlone,
-    /// Processes at home share the positions of the files with these descriptors. This comes like [`ToHost::KeepsSockets`].
-    SharesPositions(Vec<u32>),
+    /// The open files that others may have too. This comes like [`ToHost::KeepsSockets`], and from home again in the freeze.
+    SharedFiles(crate::syscalls::Reported, Vec<crate::syscalls::SharedFile>),
     /// The longest time for which home may lack a change that a guest takes for made, ms.
     WriteLag(u64),
 }
@@ -232,6 +235,9 @@ pub enum ToHome {
     OutOfMemory,
     /// The end of the last guest follows, and the house stays until home closes the link.
     Stays,
+    /// The guests are paused, and the pages of the files of a [`ToHost::Pause`] are home. Each inode number comes with whether
+    /// a guest still has the file open or mapped.
+    Paused(Vec<(u64, bool)>),
     /// A guest that was born away, or has begun a program there, looks different from its deputy.
     Runs {
         /// PID at home of the guest.
@@ -469,7 +475,7 @@ pub enum Question {
     },
     /// Whether the file with this handle is that of a socket of the job: 1, or 0.
     IsOwnSocket(u64),
-    /// Whether the file of this handle may be written through memory on the host: 1, or 0.
+    /// Whether the file of this handle may be mapped shared on the host: a [`crate::syscalls::Mapping`], or 0.
     MayMap(u64),
     /// The capacity of a pipe.
     PipeSize {
@@ -518,23 +524,14 @@ pub enum Question {
         /// The guest's user and group.
         person: (u32, u32),
     },
-    /// Has a deputy lock a whole file, if nobody else has that open.
-    Widen {
+    /// Changes flags of a shared open file, and asks for all of them.
+    Flags {
         /// Handle in the home view.
         handle: u64,
-        /// The process' PID at home.
-        owner: i32,
-        /// Its descriptor.
-        fd: i32,
-    },
-    /// Ends a wide lock. This has no answer.
-    Narrow {
-        /// The process' PID at home.
-        owner: i32,
-        /// Its descriptor.
-        fd: i32,
-        /// The locks that are to stay.
-        locks: Vec<LockImage>,
+        /// The flags that are to be changed.
+        mask: i32,
+        /// Their new values.
+        values: i32,
     },
     /// An lseek(2) of a file whose position is shared.
     Seek(crate::syscalls::Seek),
@@ -558,7 +555,6 @@ impl Question {
             self,
             Question::Lock { request: LockRequest::Own(..), .. }
                 | Question::Unlock { .. }
-                | Question::Widen { .. }
                 | Question::Address(AddressRequest::Release(_))
                 | Question::Errand { .. }
                 | Question::Queue { .. }

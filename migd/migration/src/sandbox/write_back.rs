@@ -1,5 +1,5 @@
-//! Writes back what guests write into mapped files, about once a second, so that readers at home are not far
-//! behind. The kernel by itself takes half a minute.
+//! Writes back what guests write into mapped files, about once a second, so that a lost host takes little
+//! with it. The kernel by itself takes half a minute.
 //!
 //! A thread of PID 1 does this. It waits for home's answers in a way that no signal ends
 //! (folio_wait_writeback). The shepherd, which alone has `/dev/fuse` open, must be able to die at any time:

@@ -1,7 +1,7 @@
-//! Calls that are native for pipes and memory of the host, and concern home if a descriptor is one of its files: shared
-//! mappings, splice(2) and its like, capacities of pipes, seals.
+//! Calls that are native for pipes and memory of the host, and concern home if a descriptor is one of its files:
+//! splice(2) and its like, capacities of pipes, seals.
 
-use super::{Outcome, SupervisorHooks, device, person_of, seeks, table_of};
+use super::{Outcome, SupervisorHooks, device, person_of, shared_files, table_of};
 use crate::messages::session::Question;
 use linux::apart;
 use linux::fd::{copy_of, pidfd_getfd};
@@ -102,18 +102,9 @@ pub fn concerns_home(call: &Call) -> bool {
     of_home(call).next().is_some()
 }
 
-/// Decides about a mapping that is shared and writable. Home allows it if nobody else uses the file.
-pub fn map(call: &Call, guest: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) -> Outcome {
-    const REASON: &str = "mmap of a shared, writable file";
-    // Further descriptors of the file have no cache, and older kernels cannot map these (`FUSE_DIRECT_IO_ALLOW_MMAP`).
-    if linux::kernel::version() < (6, 7) {
-        return Outcome::Retreat(REASON.into());
-    }
-    hooks.has_mapped();
-    match handle_of(guest, call.args[4]) {
-        Ok(handle) => Outcome::native_if(hooks.ask(Question::MayMap(handle)), 1, REASON),
-        Err(outcome) => outcome,
-    }
+/// The inode number behind a thread's descriptor. Nobody is asked for that.
+pub fn inode_of(tid: i32, fd: i32) -> Option<u64> {
+    file_identity::of(format!("/proc/{tid}/fd/{fd}").as_ref()).ok().map(|found| found.ino)
 }
 
 /// Decides about splice(2), tee(2) and vmsplice(2). The kernel here does not know that a stream of home's is a pipe.
@@ -205,7 +196,7 @@ fn is_plain(guest: BorrowedFd<'_>, fd: i32, hooks: &dyn SupervisorHooks) -> bool
 pub fn is_ready_to_copy(call: &Call, hooks: &dyn SupervisorHooks) -> bool {
     let source = source_of(call);
     let is_target_plain = |fd| table_of(call.tid).is_ok_and(|guest| is_plain(guest.as_fd(), fd, hooks));
-    seeks::source_in_doubt(call, hooks).is_none()
+    shared_files::source_in_doubt(call, hooks).is_none()
         && hooks.has_right_pages(call.tid, source)
         && of_home(call).filter(|&fd| fd != source).all(is_target_plain)
 }

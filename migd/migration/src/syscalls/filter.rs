@@ -52,27 +52,27 @@ const fn high(arg: u8) -> u32 {
 /// file system, 0x12 block device, 0x89 socket; btrfs, FAT, f2fs, bcachefs, Ceph.
 const REQUEST_TYPES: [u32; 12] =
     [0x5400, 0x6600, 0x5800, 0x7600, 0x1500, 0x1200, 0x8900, 0x9400, 0x7200, 0xf500, 0xbc00, 0x9700];
-/// Requests of these types that are the kernel's own business: FIONBIO, FIOCLEX, FIONCLEX, SIOCATMARK, SIOCOUTQNSD. FICLONE and
+/// Requests of these types that are the kernel's own business: FIOCLEX, FIONCLEX, SIOCATMARK, SIOCOUTQNSD. FICLONE and
 /// FICLONERANGE fail here: `cp` tries the first for each file, and then has home copy it.
-const LOCAL_REQUESTS: [u32; 7] = [0x5421, 0x5451, 0x5450, 0x8905, 0x894b, 0x4004_9409, 0x4020_940d];
+const LOCAL_REQUESTS: [u32; 6] = [0x5451, 0x5450, 0x8905, 0x894b, 0x4004_9409, 0x4020_940d];
 
 /// The filter of a guest with PID `own` whose stub's code page is at `stub`. `native`: answers that the
-/// kernel gives here as at home. `positions`: see [`When::SharedPosition`].
-pub fn program(own: i32, stub: u64, native: Native, positions: &[u32]) -> Vec<Instruction> {
-    assemble(own, &rules(native), Some(stub), positions)
+/// kernel gives here as at home.
+pub fn program(own: i32, stub: u64, native: Native) -> Vec<Instruction> {
+    assemble(own, &rules(native), Some(stub))
 }
 
 /// The filter of a guest that is [confined](super::confined). It spares no address, as the guest could put code there.
-pub fn of_confined(own: i32, native: Native, positions: &[u32]) -> Vec<Instruction> {
-    assemble(own, &super::confined::rules(rules(native)), None, positions)
+pub fn of_confined(own: i32, native: Native) -> Vec<Instruction> {
+    assemble(own, &super::confined::rules(rules(native)), None)
 }
 
 fn rules(native: Native) -> Vec<Rule> {
     RULES.iter().filter_map(|rule| native.narrow(rule)).collect()
 }
 
-fn assemble(own: i32, rules: &[Rule], stub: Option<u64>, positions: &[u32]) -> Vec<Instruction> {
-    let mut asm = Assembler { code: Vec::new(), own: own as u32, positions };
+fn assemble(own: i32, rules: &[Rule], stub: Option<u64>) -> Vec<Instruction> {
+    let mut asm = Assembler { code: Vec::new(), own: own as u32 };
     asm.push(LD, 0, 0, ARCH);
     let foreign = asm.far(JEQ, ARCH_X86_64, false);
     asm.push(LD, 0, 0, NR);
@@ -119,13 +119,12 @@ pub fn to_bytes(program: &[Instruction]) -> Vec<u8> {
     out
 }
 
-struct Assembler<'a> {
+struct Assembler {
     code: Vec<Instruction>,
     own: u32,
-    positions: &'a [u32],
 }
 
-impl Assembler<'_> {
+impl Assembler {
     fn push(&mut self, code: u16, jt: u8, jf: u8, k: u32) {
         self.code.push(Instruction { code, jt, jf, k });
     }
@@ -191,24 +190,6 @@ impl Assembler<'_> {
                 self.tell_if_in(values, told);
                 return self.push(RET, 0, 0, ALLOW);
             }
-            // Without a look at the arguments, the kernel does not run the program for this call.
-            When::SharedPosition if self.positions.is_empty() => return self.push(RET, 0, 0, ALLOW),
-            When::SharedPosition => {
-                self.push(LD, 0, 0, low(5));
-                self.allow_if(JEQ, linux::tray::OWN_CALL);
-                self.push(LD, 0, 0, low(0));
-                self.tell_if_in(self.positions, told);
-                return self.push(RET, 0, 0, ALLOW);
-            }
-            When::FileControl => {
-                self.push(LD, 0, 0, low(1));
-                self.tell_if_in(super::policy::FCNTL, told);
-                self.push(JEQ, 1, 0, libc::F_SETFL as u32);
-                self.push(RET, 0, 0, ALLOW);
-                self.push(LD, 0, 0, low(2));
-                told.push(self.far(JSET, libc::O_ASYNC as u32, true));
-                return self.push(RET, 0, 0, ALLOW);
-            }
             When::UnlessIs(arg, value) => {
                 self.push(LD, 0, 0, low(arg));
                 self.allow_if(JEQ, value);
@@ -248,7 +229,7 @@ impl Assembler<'_> {
                 self.allow_if(JEQ, self.own);
             }
             When::Prlimit => return self.prlimit(told),
-            When::SharedWritable => return self.shared_writable(told),
+            When::SharedFile => return self.shared_file(told),
             When::Device(arg) => {
                 self.push(LD, 0, 0, low(arg));
                 self.push(AND, 0, 0, libc::S_IFMT);
@@ -303,14 +284,12 @@ impl Assembler<'_> {
     }
 
     /// mmap(addr, length, prot, flags, fd, offset).
-    fn shared_writable(&mut self, told: &mut Vec<usize>) {
+    fn shared_file(&mut self, told: &mut Vec<usize>) {
         self.push(LD, 0, 0, low(3));
         self.push(JSET, 1, 0, libc::MAP_SHARED as u32);
         self.push(RET, 0, 0, ALLOW);
         self.allow_if(JSET, libc::MAP_ANONYMOUS as u32);
-        self.push(LD, 0, 0, low(2));
-        told.push(self.far(JSET, libc::PROT_WRITE as u32, true));
-        self.push(RET, 0, 0, ALLOW);
+        told.push(self.jump());
     }
 
     /// Allows calls that come from the code page at `stub`; falls through for the rest.
@@ -365,7 +344,7 @@ mod tests {
     }
 
     fn decide(nr: i64, args: [u64; 6]) -> bool {
-        let program = program(OWN, STUB, Native { sockets: true, ..Native::default() }, &[]);
+        let program = program(OWN, STUB, Native { sockets: true, ..Native::default() });
         match run(&program, ARCH_X86_64, nr, 0x40_1000, args) {
             ALLOW => true,
             NOTIFY => false,
@@ -382,9 +361,9 @@ mod tests {
     #[test]
     fn unlisted_calls_are_native_and_listed_ones_are_told() {
         for nr in 0..600 {
-            let always = RULES.iter().any(|rule| rule.nr == nr && rule.when == When::Always);
-            let listed =
-                RULES.iter().any(|rule| rule.nr == nr && rule.what != super::super::policy::What::HomeSocket);
+            let native = Native { sockets: true, ..Native::default() };
+            let rule = super::super::policy::rule(nr).and_then(|rule| native.narrow(rule));
+            let (listed, always) = (rule.is_some(), rule.is_some_and(|rule| rule.when == When::Always));
             if !listed {
                 assert!(decide(nr, [0; 6]), "{nr}");
             } else if always {
@@ -404,7 +383,8 @@ mod tests {
             (libc::SYS_kill, vec![0, 9], false),
             (libc::SYS_kill, vec![u64::MAX, 9], false),
             (libc::SYS_tgkill, vec![own, 5, 9], true),
-            (libc::SYS_fcntl, vec![3, 3], true),
+            (libc::SYS_fcntl, vec![3, 1], true),
+            (libc::SYS_fcntl, vec![3, 3], false),
             (libc::SYS_fcntl, vec![3, 6], false),
             (libc::SYS_fcntl, vec![3, 1030], true),
             (libc::SYS_prctl, vec![15], true),
@@ -416,12 +396,12 @@ mod tests {
             (libc::SYS_mmap, vec![0, 4096, 3, 0x22, u64::MAX], true),
             (libc::SYS_mmap, vec![0, 4096, 3, 0x21, u64::MAX], true),
             (libc::SYS_mmap, vec![0, 4096, 3, 0x2, 3], true),
-            (libc::SYS_mmap, vec![0, 4096, 1, 0x1, 3], true),
+            (libc::SYS_mmap, vec![0, 4096, 1, 0x1, 3], false),
             (libc::SYS_mmap, vec![0, 4096, 3, 0x1, 3], false),
             (libc::SYS_mmap, vec![0, 4096, 3, 0x3, 3], false),
-            (libc::SYS_ioctl, vec![1, 0x5401], false),
-            (libc::SYS_ioctl, vec![1, 0x802c_542a], false),
-            (libc::SYS_ioctl, vec![1, 0x5421], true),
+            (libc::SYS_ioctl, vec![1, 0x5401], true),
+            (libc::SYS_ioctl, vec![1, 0x5402], false),
+            (libc::SYS_ioctl, vec![1, 0x5451], true),
             (libc::SYS_ioctl, vec![1, 0x4004_9409], true),
             (libc::SYS_sched_getaffinity, vec![0], true),
             (libc::SYS_sched_getaffinity, vec![77], false),
@@ -451,13 +431,15 @@ mod tests {
 
     #[test]
     fn native_answers_are_not_told() {
-        let native = Native { parent: true, group: true, session: true, children: true, ..Native::default() };
-        let program = program(OWN, STUB, native, &[0, 7]);
+        let shared = super::super::Reported { seeks: true, listings: false };
+        let native =
+            Native { parent: true, group: true, session: true, children: true, shared, ..Native::default() };
+        let program = program(OWN, STUB, native);
         let own = OWN as u64;
         for (nr, pid, wanted) in [
             (libc::SYS_getppid, 0, ALLOW),
             (libc::SYS_lseek, 7, NOTIFY),
-            (libc::SYS_lseek, 3, ALLOW),
+            (libc::SYS_getdents64, 7, ALLOW),
             (libc::SYS_sendto, 1, NOTIFY),
             (libc::SYS_recvfrom, 1, NOTIFY),
             (libc::SYS_getpgrp, 0, ALLOW),
@@ -481,7 +463,7 @@ mod tests {
 
     #[test]
     fn isatty_is_left_to_the_view() {
-        let program = program(OWN, STUB, Native::default(), &[]);
+        let program = program(OWN, STUB, Native::default());
         let decide = |request| run(&program, ARCH_X86_64, libc::SYS_ioctl, 0x40_1000, args(&[0, request]));
         assert_eq!(homefs::IS_TERMINAL.map(decide), [ALLOW; 3]);
         assert_eq!([libc::TCSETS, libc::TIOCGPGRP, libc::FIONREAD].map(decide), [NOTIFY; 3]);
@@ -489,7 +471,7 @@ mod tests {
 
     #[test]
     fn the_stub_other_abis_and_nothing_else_are_special() {
-        let program = program(OWN, STUB, Native::default(), &[]);
+        let program = program(OWN, STUB, Native::default());
         let run = |arch, nr, ip| run(&program, arch, nr, ip, [0; 6]);
         assert_eq!(run(ARCH_X86_64, libc::SYS_fork, STUB), ALLOW);
         assert_eq!(run(ARCH_X86_64, libc::SYS_fork, STUB + 4095), ALLOW);

@@ -39,8 +39,6 @@ pub trait SupervisorHooks: Send + Sync {
     }
     /// Sends home a question whose answer nobody waits for.
     fn tell(&self, _question: Question) {}
-    /// Has home close what it keeps open for the next open of the file behind a thread's descriptor.
-    fn give_up_closed(&self, _tid: i32, _fd: i32) {}
     /// Whether this shepherd has copies of the guests' descriptors, for a move or a checkpoint. Must not wait.
     fn has_copies(&self) -> bool {
         false
@@ -61,13 +59,13 @@ pub trait SupervisorHooks: Send + Sync {
     fn lacks_sockets(&self) -> bool {
         false
     }
-    /// Whether processes at home may share the position of a handle's file.
-    fn shares_position(&self, _handle: u64) -> bool {
-        false
+    /// The open files that processes elsewhere may have too.
+    fn shared_files(&self) -> Option<&super::SharedFiles> {
+        None
     }
-    /// Whether the filter reports lseek(2) for this descriptor.
-    fn tells_seeks(&self, _fd: u32) -> bool {
-        false
+    /// The files that guests may map without a question.
+    fn leased_files(&self) -> Option<&super::LeasedFiles> {
+        None
     }
     /// The PIDs on this node of all guests of the house.
     fn all_guests(&self) -> Vec<i32> {

@@ -19,13 +19,13 @@ const FPROG: usize = 16;
 pub struct LeftAtHome {
     /// Sockets of the job stay.
     pub sockets: bool,
-    /// The descriptors whose positions processes at home share.
-    pub positions: Vec<u32>,
+    /// The calls that are told because of shared open files.
+    pub reported: super::Reported,
 }
 
 impl LeftAtHome {
     fn native(&self, pid: i32, home: &Kin) -> Native {
-        Native { sockets: !self.sockets, ..Native::of(pid, home) }
+        Native { sockets: !self.sockets, shared: self.reported, ..Native::of(pid, home) }
     }
 }
 
@@ -36,13 +36,13 @@ impl LeftAtHome {
 pub fn install(tracee: &mut Tracee, home: &Kin, left: &LeftAtHome) -> Result<OwnedFd> {
     let (stub, _) = tracee.stub_range().context("the guest has no stub")?;
     let native = Native { children: true, ..left.native(tracee.pid(), home) };
-    put(tracee, &filter::program(home.pid, stub, native, &left.positions))
+    put(tracee, &filter::program(home.pid, stub, native))
 }
 
 /// Like [`install`], for a guest that is in a sandbox of landlock(7) at home.
 pub fn install_confined(tracee: &mut Tracee, home: &Kin, left: &LeftAtHome) -> Result<OwnedFd> {
     tracee.suspend_filters()?;
-    put(tracee, &filter::of_confined(home.pid, left.native(tracee.pid(), home), &left.positions))
+    put(tracee, &filter::of_confined(home.pid, left.native(tracee.pid(), home)))
 }
 
 fn put(tracee: &mut Tracee, program: &[filter::Instruction]) -> Result<OwnedFd> {

@@ -77,12 +77,6 @@ fn is_of_a_memfd(call: &Call) -> bool {
     link.is_ok_and(|link| link.starts_with(b"/memfd:"))
 }
 
-/// Lets the kernel here make a call that a wide lock covers. `false`: there is none.
-pub(super) fn make_if_covered(shared: &Shared, call: &Call) -> bool {
-    let make = || shared.settle(*call, Outcome::NATIVE);
-    shared.hooks.own_locks().is_some_and(|locks| locks.make_if_covered(call, make))
-}
-
 /// Asks home once. `Ok(None)`: the call waits no more.
 fn ask(shared: &Shared, call: &Call, handle: u64, request: &LockRequest) -> std::io::Result<Option<Reply>> {
     let hooks = &shared.hooks;
@@ -92,21 +86,10 @@ fn ask(shared: &Shared, call: &Call, handle: u64, request: &LockRequest) -> std:
     let (pid, later) = (process_of(call.tid), Ok(Some(Reply::refused(Errno::EINTR))));
     let Some(turn) = locks.turn(call.tid, pid, &**hooks) else { return later };
     let &LockRequest::Own(owner, fd, command, _) = request else {
-        return if locks.narrow_for(call) { hooks.lock(handle, request).map(Some) } else { later };
+        return hooks.lock(handle, request).map(Some);
     };
-    // Another thread may have had the lock made wide meanwhile.
-    if make_if_covered(shared, call) {
-        return Ok(None);
-    }
-    if !locks.narrow_for(call) {
-        return later;
-    }
     let Some(pinned) = shared.pin(call) else { return Ok(None) };
     let holder = lasting_inode(pid, fd).map(|file| Holder { owner, pid, file, fds: [fd].into() });
-    if holder.as_ref().is_some_and(|holder| locks.widen(call, handle, holder, hooks).is_some()) {
-        drop(pinned);
-        return if make_if_covered(shared, call) { Ok(None) } else { later };
-    }
     let reply = hooks.lock(handle, request)?;
     let (libc::F_SETLK, 0, Some(holder)) = (command, reply.result, holder) else { return Ok(Some(reply)) };
     turn.granted(call.tid, holder, reply.bytes == [1], || pinned.answer(Answer::Continue));

@@ -6,12 +6,11 @@
 //! compared with those of the deputies before each request for a lock, and at short intervals.
 
 use super::SupervisorHooks;
-use super::wide_locks::WideLocks;
 use crate::messages::session::Question;
 use checkpoint::image::{FileKind, LockImage, LockKind, ProcessImage};
 use checkpoint::inspect::locks::parse_all;
 use linux::proc::{self, fdinfo::FdInfo, status::Status};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -40,7 +39,7 @@ pub struct Holder {
 
 impl Holder {
     /// The process' locks on the file as the kernel here has them.
-    pub(super) fn locks_here(&self) -> Vec<LockImage> {
+    fn locks_here(&self) -> Vec<LockImage> {
         let infos = self.fds.iter().filter_map(|&fd| info_of(self.pid, fd));
         let of_file = infos.filter(|info| info.number("ino", 10) == Some(self.file));
         of_file.flat_map(|info| parse_all(info.locks())).filter(|lock| lock.kind == LockKind::Posix).collect()
@@ -82,18 +81,6 @@ fn has_left_call(tid: i32, before_ns: u64) -> bool {
     !runs || used_ns(tid) > before_ns + CALL_NS
 }
 
-/// Waits until the `callers` have left the calls that they were let make. `false`: that takes too long.
-pub(super) fn await_calls(callers: impl Fn() -> Vec<i32>) -> bool {
-    let begun = Instant::now();
-    let mut left: BTreeMap<i32, u64> = callers().into_iter().map(|tid| (tid, used_ns(tid))).collect();
-    while !left.is_empty() && begun.elapsed() < CALL_LIMIT {
-        thread::sleep(Duration::from_micros(100));
-        let callers = callers();
-        left.retain(|tid, used_ns| callers.contains(tid) && !has_left_call(*tid, *used_ns));
-    }
-    left.is_empty()
-}
-
 /// The time that a thread has been on a CPU (Documentation/scheduler/sched-stats.rst), ns.
 fn used_ns(tid: i32) -> u64 {
     let text = proc::read(tid, "schedstat").unwrap_or_default();
@@ -105,9 +92,7 @@ fn used_ns(tid: i32) -> u64 {
 pub struct OwnLocks {
     /// The last call. Whoever has locked this may ask home.
     last: Mutex<Option<Granted>>,
-    /// The holder of a wide lock is not among these.
     holders: Mutex<Holders>,
-    pub(super) wide: WideLocks,
 }
 
 #[derive(Default)]
@@ -220,20 +205,9 @@ impl OwnLocks {
         holders.are_watched = started.is_ok();
     }
 
-    /// Whether all locks of guests on a file were taken by this process, through this descriptor.
-    pub(super) fn is_only(&self, holder: &Holder) -> bool {
-        self.holders().all.iter().all(|other| other.file != holder.file || other == holder)
-    }
-
     /// Stops looking at a process' locks on a file.
-    pub(super) fn forget(&self, holder: &Holder) {
+    fn forget(&self, holder: &Holder) {
         self.holders().all.retain(|other| !other.is_like(holder));
-    }
-
-    /// Looks at a process' locks on a file from here on.
-    pub(super) fn follow(self: &Arc<Self>, holder: Holder, hooks: Arc<dyn SupervisorHooks>) {
-        self.holders().add(holder);
-        self.watch(hooks);
     }
 
     fn is_still_watched(&self) -> bool {

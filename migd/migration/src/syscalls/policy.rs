@@ -40,12 +40,8 @@ pub enum When {
     Prlimit,
     /// setsockopt(2): unless the option is one of [`CARRIED_OPTIONS`].
     SocketOption,
-    /// If the first argument is a descriptor whose position processes at home share, unless the code of a tray makes the call.
-    SharedPosition,
-    /// mmap(2): if the mapping is writable, shared and of a file.
-    SharedWritable,
-    /// fcntl(2): if the command is one of [`FCNTL`], or sets `O_ASYNC`, with which a guest could not come home.
-    FileControl,
+    /// mmap(2): if the mapping is shared and of a file.
+    SharedFile,
     /// mknod(2): if this argument, the mode, is that of a device.
     Device(u8),
     /// ioctl(2): if the request asks the terminal, the file system, the block device or the network behind a file.
@@ -60,14 +56,14 @@ pub enum What {
     Retreat,
     /// fork(2) and its like: native if [`makes_plain_child`].
     Fork,
-    /// A shared and writable mapping of a file: see [`super::descriptors::map`].
+    /// A shared mapping of a file: see [`super::mappings`].
     Map,
     /// splice(2) and its like: see [`super::descriptors::splice`].
     Splice,
     /// sendfile(2) and copy_file_range(2): see [`super::descriptors::copy`].
     CopyBytes,
-    /// lseek(2): see [`super::seeks`].
-    Seek,
+    /// lseek(2) or getdents(2): see [`super::shared_files`].
+    Position,
     /// linkat(2): see [`super::fd_paths::link`].
     Link,
     /// pkey_alloc(2): native if the process can come home with a protection key.
@@ -145,6 +141,8 @@ pub struct Native {
     pub children: bool,
     /// All sockets of the job are here.
     pub sockets: bool,
+    /// The calls that are told all the same, as processes elsewhere share open files.
+    pub shared: super::Reported,
 }
 
 impl Native {
@@ -171,6 +169,8 @@ impl Native {
             }
             (What::Fork, _) if self.children => return None,
             (What::HomeSocket, _) if self.sockets => return None,
+            (What::Position, _) if rule.nr == libc::SYS_lseek && !self.shared.seeks => return None,
+            (What::Position, _) if rule.nr != libc::SYS_lseek && !self.shared.listings => return None,
             _ if rule.names_socket() && !self.sockets => return Some(Rule { when: When::Always, ..*rule }),
             _ => {}
         }
@@ -197,10 +197,10 @@ pub struct Rule {
     pub what: What,
 }
 
-/// Commands of fcntl(2) for record and open-file-description locks, owners and signals of a file, leases and
-/// notices, sizes of pipes, seals: 5 to 8 GETLK, SETLK, SETLKW, SETOWN; 10, 11 SETSIG, GETSIG; 15 SETOWN_EX; 36 to 38 OFD
+/// Commands of fcntl(2) for flags, record and open-file-description locks, owners and signals of a file, leases and
+/// notices, sizes of pipes, seals: 3, 4 GETFL, SETFL; 5 to 8 GETLK, SETLK, SETLKW, SETOWN; 10, 11 SETSIG, GETSIG; 15 SETOWN_EX; 36 to 38 OFD
 /// locks; 1024 to 1026 SETLEASE, GETLEASE, NOTIFY; 1031, 1032 SETPIPE_SZ, GETPIPE_SZ; 1033 ADD_SEALS.
-pub const FCNTL: &[u32] = &[5, 6, 7, 8, 10, 11, 15, 36, 37, 38, 1024, 1025, 1026, 1031, 1032, 1033];
+pub const FCNTL: &[u32] = &[3, 4, 5, 6, 7, 8, 10, 11, 15, 36, 37, 38, 1024, 1025, 1026, 1031, 1032, 1033];
 /// Options of prctl(2) that change identity, rights or what a restore in the deputy does not carry:
 /// PDEATHSIG, DUMPABLE, KEEPCAPS, SECCOMP, CAPBSET_DROP, TSC, SECUREBITS, MM, CHILD_SUBREAPER, NO_NEW_PRIVS,
 /// CAP_AMBIENT, SPECULATION, IO_FLUSHER, SYSCALL_USER_DISPATCH, SCHED_CORE, MDWE, PTRACER.
@@ -277,7 +277,7 @@ use What::{
     Relative, Retreat, Session, SetOption, Settings, Splice, Uring, Watch,
 };
 use When::{
-    Always, Device, DeviceRequest, HasAddress, In, Prlimit, Process, SharedWritable, SocketOption, UnlessIs,
+    Always, Device, DeviceRequest, HasAddress, In, Prlimit, Process, SharedFile, SocketOption, UnlessIs,
     UnlessOwnProcess, UnlessSelf, UnlessSelfOrZero,
 };
 
@@ -314,8 +314,8 @@ impl Rule {
 
 /// All rules, by rising number.
 pub const RULES: &[Rule] = rules! {
-    "lseek" libc::SYS_lseek, When::SharedPosition, What::Seek;
-    "mmap" libc::SYS_mmap, SharedWritable, Map;
+    "lseek" libc::SYS_lseek, UnlessIs(5, linux::tray::OWN_CALL), What::Position;
+    "mmap" libc::SYS_mmap, SharedFile, Map;
     "ioctl" libc::SYS_ioctl, DeviceRequest, Ioctl;
     "shmget" libc::SYS_shmget, Always, Ipc;
     "shmat" libc::SYS_shmat, Always, What::Segment;
@@ -349,8 +349,9 @@ pub const RULES: &[Rule] = rules! {
     "msgsnd" libc::SYS_msgsnd, Always, Ipc;
     "msgrcv" libc::SYS_msgrcv, Always, Ipc;
     "msgctl" libc::SYS_msgctl, Always, Ipc;
-    "fcntl" libc::SYS_fcntl, When::FileControl, Lock;
+    "fcntl" libc::SYS_fcntl, In(1, FCNTL), Lock;
     "flock" libc::SYS_flock, Always, Lock;
+    "getdents" libc::SYS_getdents, Always, What::Position;
     "ptrace" libc::SYS_ptrace, Always, Retreat;
     "syslog" libc::SYS_syslog, Always, Retreat;
     "setuid" libc::SYS_setuid, Always, Ids;
@@ -410,6 +411,7 @@ pub const RULES: &[Rule] = rules! {
     "sched_getaffinity" libc::SYS_sched_getaffinity, UnlessSelfOrZero(0), OwnThread(0);
     "io_setup" libc::SYS_io_setup, Always, Retreat;
     "remap_file_pages" libc::SYS_remap_file_pages, Always, Retreat;
+    "getdents64" libc::SYS_getdents64, Always, What::Position;
     "semtimedop" libc::SYS_semtimedop, Always, Ipc;
     "timer_create" libc::SYS_timer_create, In(0, ALARMS), Retreat;
     "clock_settime" libc::SYS_clock_settime, Always, Retreat;

@@ -92,7 +92,7 @@ pub const FEATURES: &[Feature] = &[
         "a database that others open now and then (SQLite)",
         Instead("as POSIX locks"),
         Yes(POSIX_LOCKS, "no_update_is_lost_of_a_database_that_others_visit"),
-        "its only user [locks on the host](internals/system-calls.md#wide-locks)",
+        "away, each lock takes a round trip",
     ),
     (
         "installed programs and libraries that are upgraded while the job is away",

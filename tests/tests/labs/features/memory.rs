@@ -35,14 +35,13 @@ pub const FEATURES: &[Feature] = &[
         "shared writable file mappings",
         Yes(OBJECTS, "files_mapped_shared"),
         Yes(MAPPED_FILES, "files_mapped_shared_by_a_subtree_stay_one"),
-        "with migrate they stay home's files: who reads them at home is about a second behind; with a host that is \
-         lost, what was not written back is lost, as in a loss of power",
+        "with migrate they stay home's files; a lost host loses what was not written back, as in a loss of power",
     ),
     (
-        "shared writable file mappings that others map too, or have open to be written",
+        "shared file mappings that others can write, and writable ones that others have open",
         Yes(OBJECTS, "files_mapped_shared"),
-        Refused("checkpoint/src/inspect/mapped_files.rs", "a file mapped shared and writable, which"),
-        "while the job is away, a process that opens the file for writing waits until the job is home",
+        Refused("checkpoint/src/inspect/mapped_files.rs", "a file mapped"),
+        "a process that opens the file later [pauses the job or brings it home](internals/mapped-files.md)",
     ),
     (
         "POSIX semaphores (sem_open) that others have too",

@@ -1,0 +1,206 @@
+//! Calls on open files that guests share with processes elsewhere. The position and the flags of such a file are those of
+//! home's open file, and FUSE passes on no call that asks for them or changes them.
+
+use super::descriptors::{handle_of, inode_of, with_copy};
+use super::{Outcome, SupervisorHooks};
+use crate::messages::session::Question;
+use linux::seccomp::{Answer, Call};
+use nix::errno::Errno;
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
+use nix::unistd::{Whence, lseek};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::fd::BorrowedFd;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// The flags that a guest changes at home. It goes home to change other flags of a shared file.
+pub const SHARED_FLAGS: i32 = libc::O_APPEND | libc::O_NONBLOCK;
+
+/// The calls that a filter reports only because of shared files.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reported {
+    /// lseek(2) of any descriptor, as dup(2) gives a file any number.
+    pub seeks: bool,
+    /// getdents(2) of any descriptor.
+    pub listings: bool,
+}
+
+/// What an open file has in common with others, beside its flags.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Part {
+    /// Nothing: it is a pipe, a terminal or a socket.
+    Flags,
+    /// The position of a regular file.
+    Position,
+    /// The position in a folder's list.
+    Listing,
+}
+
+/// An open file that processes elsewhere may have too.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedFile {
+    /// Handle in the home view.
+    pub handle: u64,
+    /// The inode number on a host.
+    pub inode: u64,
+    /// See [`Part`].
+    pub part: Part,
+}
+
+/// A guest's lseek(2), for home to make.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Seek {
+    /// Handle in the home view.
+    pub handle: u64,
+    /// The position in the host's kernel.
+    pub position: i64,
+    /// The call's second argument.
+    pub offset: i64,
+    /// The call's third argument.
+    pub whence: i32,
+}
+
+/// The shared files of a sandbox.
+#[derive(Default)]
+pub struct SharedFiles(Mutex<Table>);
+
+#[derive(Default)]
+struct Table {
+    /// By inode numbers, which tell without a request that most descriptors are not shared.
+    parts: BTreeMap<u64, Part>,
+    handles: BTreeSet<u64>,
+}
+
+impl SharedFiles {
+    fn table(&self) -> MutexGuard<'_, Table> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes home's list.
+    pub fn set(&self, files: &[SharedFile]) {
+        let parts = files.iter().map(|file| (file.inode, file.part)).collect();
+        *self.table() = Table { parts, handles: files.iter().map(|file| file.handle).collect() };
+    }
+}
+
+/// What a descriptor would share, if it is one of the shared open files of its inode.
+fn part_of(call: &Call, fd: u64, hooks: &dyn SupervisorHooks) -> Option<Part> {
+    let inode = inode_of(call.tid, fd as i32)?;
+    hooks.shared_files()?.table().parts.get(&inode).copied()
+}
+
+/// The handle of a shared open file, or the outcome of a call on another one.
+fn shared_handle(guest: BorrowedFd<'_>, fd: u64, hooks: &dyn SupervisorHooks) -> Result<u64, Outcome> {
+    let handle = handle_of(guest, fd)?;
+    let is_shared = hooks.shared_files().is_some_and(|files| files.table().handles.contains(&handle));
+    if is_shared { Ok(handle) } else { Err(Outcome::NATIVE) }
+}
+
+/// Whether a call asks for the flags of an open file, or changes them. `O_ASYNC` needs home for any file.
+pub(super) fn is_about_flags(call: &Call) -> bool {
+    match (call.nr, call.args[1] as i32) {
+        (libc::SYS_fcntl, libc::F_GETFL) => true,
+        (libc::SYS_fcntl, libc::F_SETFL) => call.args[2] as i32 & libc::O_ASYNC == 0,
+        (libc::SYS_ioctl, request) => request == libc::FIONBIO as i32,
+        _ => false,
+    }
+}
+
+/// Whether [`decide`] may have anything to do. This look costs no request.
+pub(super) fn may_concern_others(call: &Call, hooks: &dyn SupervisorHooks) -> bool {
+    part_of(call, call.args[0], hooks).is_some_and(|part| part != Part::Flags || is_about_flags(call))
+}
+
+/// Decides about lseek(2), getdents(2), and the calls that are [about flags](is_about_flags).
+pub(super) fn decide(call: &Call, name: &str, guest: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) -> Outcome {
+    let decided = shared_handle(guest, call.args[0], hooks).and_then(|handle| {
+        match part_of(call, call.args[0], hooks) {
+            _ if is_about_flags(call) => share_flags(call, handle, guest, hooks),
+            Some(Part::Position) if call.nr == libc::SYS_lseek => seek(call, handle, guest, hooks),
+            Some(Part::Listing) => {
+                Ok(Outcome::Retreat(format!("{name} of a folder that other processes list too")))
+            }
+            _ => Ok(Outcome::NATIVE),
+        }
+    });
+    decided.unwrap_or_else(|outcome| outcome)
+}
+
+fn failed(errno: Errno) -> Outcome {
+    match errno {
+        Errno::EMFILE | Errno::ENFILE => Outcome::Again,
+        errno => Outcome::Answer(Answer::Error(errno)),
+    }
+}
+
+/// Home's result, or the outcome of a call that has none.
+fn ask(question: Question, hooks: &dyn SupervisorHooks) -> Result<i64, Outcome> {
+    match hooks.ask(question) {
+        Ok(reply) if reply.result >= 0 => Ok(reply.result),
+        other => Err(Outcome::of(other)),
+    }
+}
+
+/// Changes the flags at home, gives the open file here home's flags, and then has the kernel here make the call.
+fn share_flags(
+    call: &Call,
+    handle: u64,
+    guest: BorrowedFd<'_>,
+    hooks: &dyn SupervisorHooks,
+) -> Result<Outcome, Outcome> {
+    let here = with_copy(guest, call.args[0], |file| fcntl(file, FcntlArg::F_GETFL)).map_err(failed)?;
+    let (mask, values) = match (call.nr, call.args[1] as i32, call.args[2] as i32) {
+        (libc::SYS_ioctl, ..) => {
+            let mut is_on = [0; 4];
+            super::memory::read(call.tid, call.args[2], &mut is_on).map_err(|_| Outcome::NATIVE)?;
+            (libc::O_NONBLOCK, if is_on == [0; 4] { 0 } else { libc::O_NONBLOCK })
+        }
+        (_, libc::F_SETFL, wanted) if (wanted ^ here) & (libc::O_DIRECT | libc::O_NOATIME) != 0 => {
+            return Ok(Outcome::Retreat(
+                "O_DIRECT or O_NOATIME for a file that other processes share".into(),
+            ));
+        }
+        (_, libc::F_SETFL, wanted) => (SHARED_FLAGS, wanted),
+        _ => (0, 0),
+    };
+    let changed = (ask(Question::Flags { handle, mask, values }, hooks)? as i32 ^ here) & SHARED_FLAGS;
+    if changed != 0 {
+        let flags = OFlag::from_bits_retain(here ^ changed);
+        with_copy(guest, call.args[0], |file| fcntl(file, FcntlArg::F_SETFL(flags))).map_err(failed)?;
+    }
+    Ok(Outcome::NATIVE)
+}
+
+fn seek(
+    call: &Call,
+    handle: u64,
+    guest: BorrowedFd<'_>,
+    hooks: &dyn SupervisorHooks,
+) -> Result<Outcome, Outcome> {
+    let (fd, offset, whence) = (call.args[0], call.args[1] as i64, call.args[2] as i32);
+    let position = with_copy(guest, fd, |file| lseek(file, 0, Whence::SeekCur)).map_err(failed)?;
+    let found = ask(Question::Seek(Seek { handle, position, offset, whence }), hooks)?;
+    // A mere question changes nothing, as another guest may be reading or writing.
+    if (offset, whence) != (0, libc::SEEK_CUR) {
+        with_copy(guest, fd, |file| lseek(file, found, Whence::SeekSet))
+            .map_err(|errno| Outcome::Answer(Answer::Error(errno)))?;
+    }
+    Ok(Outcome::Answer(Answer::Value(found)))
+}
+
+/// The descriptor from whose position a sendfile(2), splice(2) or copy_file_range(2) reads, if that may be shared. The kernel here
+/// may take the bytes from its pages, and home would not hear of it.
+pub(super) fn source_in_doubt(call: &Call, hooks: &dyn SupervisorHooks) -> Option<u64> {
+    let at = match call.nr {
+        libc::SYS_sendfile => 1,
+        libc::SYS_splice | libc::SYS_copy_file_range => 0,
+        _ => return None,
+    };
+    Some(call.args[at])
+        .filter(|&fd| call.args[at + 1] == 0 && part_of(call, fd, hooks) == Some(Part::Position))
+}
+
+/// Whether the position of such a source is indeed shared.
+pub(super) fn copies_from_shared(call: &Call, guest: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) -> bool {
+    source_in_doubt(call, hooks).is_some_and(|fd| shared_handle(guest, fd, hooks).is_ok())
+}
