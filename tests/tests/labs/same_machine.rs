@@ -78,6 +78,18 @@ fn a_job_with_a_limit_of_its_own_stays_and_why_says_so() {
 }
 
 #[test]
+fn a_host_that_follows_other_links_than_home_gets_no_job() {
+    require_labs!();
+    let lab = lab();
+    let setting = "/proc/sys/fs/protected_symlinks";
+    cover(&lab, "node2", setting, &format!("tr 01 10 <{setting}"));
+    let _job = lab.start("node1", "exec mosrun -J away sleep 600");
+    lab.await_job("node1", "away");
+    expect_refusal(&lab, "node2", "fs.protected_symlinks is");
+    lab.migrate("away", "node3");
+}
+
+#[test]
 fn a_sandbox_of_roots_stays() {
     require_labs!();
     if !linux::landlock::is_here() || !linux::bpf::prepare() {

@@ -13,6 +13,16 @@ use serde::{Deserialize, Serialize};
 /// The kinds of refusals. One for the CPU holds for all processes of a home.
 pub const CPU: &str = "cpu";
 const IDENTITY: &str = "identity";
+const KERNEL: &str = "kernel";
+
+/// Settings that the host's kernel applies to home's files when it walks a guest's paths (proc_sys_fs(5)).
+const PROTECTIONS: [&str; 4] =
+    ["protected_symlinks", "protected_hardlinks", "protected_regular", "protected_fifos"];
+
+fn protections() -> [String; 4] {
+    PROTECTIONS
+        .map(|name| std::fs::read_to_string(format!("/proc/sys/fs/{name}")).unwrap_or_default().trim().into())
+}
 
 /// The needs of a process and its descendants.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -24,6 +34,8 @@ pub struct Needs {
     accounts: Vec<Account>,
     /// Home's pattern, if a process wants core files.
     cores: Option<CorePattern>,
+    /// Home's values of [`PROTECTIONS`].
+    protections: [String; 4],
 }
 
 impl Needs {
@@ -36,7 +48,13 @@ impl Needs {
         for uid in accounts::users_of(pids) {
             accounts.push(daemon.accounts.of(uid).await.map_err(|why| format!("home: {why}"))?);
         }
-        Ok(Needs { features: cpu::needed_by(pid), cpus: machine::possible_cpus(), accounts, cores })
+        Ok(Needs {
+            features: cpu::needed_by(pid),
+            cpus: machine::possible_cpus(),
+            accounts,
+            cores,
+            protections: protections(),
+        })
     }
 
     /// The user numbers that a host checks.
@@ -56,6 +74,11 @@ impl Needs {
         if let Some(why) = self.cores.as_ref().and_then(|at_home| at_home.mismatch(&CorePattern::here())) {
             return refused(core_files::KIND, why);
         }
+        for ((name, here), at_home) in PROTECTIONS.iter().zip(protections()).zip(&self.protections) {
+            if here != *at_home {
+                return refused(KERNEL, format!("fs.{name} is {at_home} at home, but {here} there"));
+            }
+        }
         let mut strangers = Vec::new();
         for account in &self.accounts {
             match daemon.accounts.admit(home, account).await {
@@ -73,6 +96,7 @@ pub fn unmet(what: &str, node: &str, answer: &Answer) -> Option<ApiError> {
     let next = match kind.as_str() {
         IDENTITY => "choose another node, or give each person a user number of their own on all nodes".into(),
         CPU => "choose another node: see `mosctl nodes`".into(),
+        KERNEL => "choose another node, or give that setting one value on all nodes: sysctl(8)".into(),
         core_files::KIND => inspect::advice([core_files::KIND], inspect::Rules::Homed),
         _ => return None,
     };
