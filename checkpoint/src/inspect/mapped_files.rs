@@ -75,13 +75,15 @@ pub fn rival(family: &Family, file: (u64, u64), is_writable: bool) -> Option<Str
         }
     };
     // Descriptors come first, as a process may map a file and close it between the two looks.
-    family.open_outside().get(&file).into_iter().flatten().find_map(opener).or_else(|| match is_writable {
+    let open = family.open_outside().get(&file).into_iter().flatten().find_map(opener);
+    let mapped = match is_writable {
         true => family.mappers_outside(file).next().map(|pid| format!("process {pid} maps as well")),
         false => family
             .writing_mappers_outside(file)
             .next()
             .map(|pid| format!("process {pid} writes through memory")),
-    })
+    };
+    mapped.or(open)
 }
 
 #[cfg(test)]

@@ -93,8 +93,10 @@ impl MappedFiles {
         if self.leases.borrow().contains_key(&id) {
             return true;
         }
+        let is_roots = || fstat(file).is_ok_and(|found| found.st_uid == 0 && found.st_mode & 0o022 == 0);
         match File::open(link(file)).map(|own| ReadLease::take(own.into())) {
-            Ok(Ok(lease)) => self.leases.borrow_mut().insert(id, lease).is_none(),
+            // A lease refuses a writer that does not want to wait, which no user's own file may do.
+            Ok(Ok(lease)) if is_roots() => self.leases.borrow_mut().insert(id, lease).is_none(),
             // The node is in a user namespace that does not own the file, so none of its processes can write it.
             Ok(Err(Errno::EACCES)) => true,
             _ => false,
