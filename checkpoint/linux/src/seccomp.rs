@@ -58,7 +58,7 @@ struct Response {
 const _: () = assert!(size_of::<Response>() == 24);
 
 /// A system call that waits for an answer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Call {
     /// Number of the notification.
     pub id: u64,

@@ -111,6 +111,15 @@ pub fn restart_always(regs: &mut Regs) {
     regs.set_rax(ERESTARTNOINTR as u64);
 }
 
+/// Makes a call that a stop has interrupted fail with `EINTR`, as if a handler had run. Returns whether the thread was in one.
+pub fn fail_interrupted(regs: &mut Regs) -> bool {
+    let fails = is_interrupted(regs) && regs.rax() as i64 != ERESTARTNOINTR;
+    if fails {
+        regs.set_rax(EINTR as u64);
+    }
+    fails
+}
+
 /// Whether the kernel keeps nothing of this call when a stop interrupts it.
 pub fn is_forgotten(nr: i64) -> bool {
     BARE_EINTR_WAITS.contains(&nr)
@@ -152,6 +161,8 @@ pub fn hide_interrupt(regs: &mut Regs) -> bool {
         // Waits are never repeated after a handler, transfers as the signal's action says (signal(7)).
         EINTR if BARE_EINTR_WAITS.contains(&nr) => ERESTARTNOHAND,
         EINTR if BARE_EINTR_TRANSFERS.contains(&nr) => ERESTARTSYS,
+        // A guest's return from a handler waits for its supervisor.
+        ERESTARTSYS if nr == libc::SYS_rt_sigreturn => ERESTARTNOINTR,
         // tcdrain(3).
         EINTR if nr == libc::SYS_ioctl && regs.rsi() == libc::TCSBRK && regs.rdx() != 0 => ERESTARTNOHAND,
         // The kernel has no restart block of this sleep yet.

@@ -17,8 +17,8 @@
 //!
 //! A call that was told waits in the kernel, and only a signal that kills can end the wait. Otherwise a
 //! signal whose action has no `SA_RESTART` would end the call with an `EINTR` that fork(2) does not have. The
-//! call waits in this way only after it has been received, which takes a few µs. So calls that must not fail
-//! at all are not told (`policy::Native`), and some others are repeated (`retries`).
+//! call waits in this way only after it has been received, which takes a few µs. One that a signal ends before
+//! then is repeated (`retries`).
 //!
 //! A tracer's interrupt does not end such a call either. The guest must therefore be frozen by
 //! [`Supervisor::freeze`], which lets its calls go. If the freeze ends at home, the calls are repeated there,
@@ -101,13 +101,13 @@ use linux::proc::status::Status;
 use linux::process_vm as memory;
 use linux::seccomp::{self, ARCH_X86_64, Answer, Call};
 use nix::errno::Errno;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use policy::{Rule, What, When};
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -116,10 +116,18 @@ use std::time::{Duration, Instant};
 const MAX_ASKERS: usize = 64;
 /// How often held calls are looked at, ms.
 const LOOK_EVERY_MS: u16 = 250;
+const IDLE_LOOK_EVERY_MS: u16 = 5000;
 /// Time after which a question that could not be answered is asked again.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 /// Time after which a retreat that did not happen is asked for again.
 const RETREAT_AGAIN: Duration = Duration::from_secs(5);
+
+static REPORTED: AtomicU64 = AtomicU64::new(0);
+
+/// The number of calls that all supervisors of this process have received.
+pub fn reported() -> u64 {
+    REPORTED.load(Ordering::Relaxed)
+}
 
 /// The outcome of a look at a call.
 enum Outcome {
@@ -232,7 +240,10 @@ fn run(shared: &Arc<Shared>, stop: &EventFd) {
             PollFd::new(shared.listener.as_fd(), PollFlags::POLLIN),
             PollFd::new(stop.as_fd(), PollFlags::POLLIN),
         ];
-        match poll(&mut ready, PollTimeout::from(LOOK_EVERY_MS)) {
+        // A large job has thousands of supervisors. A call that is asked about may be held at any time.
+        let is_idle = shared.askers.load(Ordering::Acquire) == 0 && shared.waiting().calls.is_empty();
+        let is_idle = is_idle && shared.held().is_empty();
+        match poll(&mut ready, if is_idle { IDLE_LOOK_EVERY_MS } else { LOOK_EVERY_MS }) {
             Ok(_) | Err(Errno::EINTR) => {}
             Err(error) => return tracing::error!(%error, "the guest's calls are not supervised any more"),
         }
@@ -257,8 +268,9 @@ fn run(shared: &Arc<Shared>, stop: &EventFd) {
 
 impl Shared {
     fn take(self: &Arc<Self>, call: Call) {
+        REPORTED.fetch_add(1, Ordering::Relaxed);
+        self.waiting().receipts.note(&call);
         if self.admit(&call) {
-            retries::add(&call, self.listener.as_fd());
             self.tell(call);
         }
     }
@@ -286,6 +298,7 @@ impl Shared {
             _ if rule.names_socket() && self.hooks.lacks_sockets() && self.names_file_of_home(&call) => {
                 self.ask(call, What::HomeSocket)
             }
+            What::Return => self.end_handler(call),
             What::Link => self.settle(call, fd_paths::link(&call)),
             What::HomeSocket => self.settle(call, Outcome::NATIVE),
             What::SetOption if network::carries_option(&call) => self.settle(call, Outcome::NATIVE),
@@ -628,6 +641,7 @@ impl Shared {
             Outcome::Nothing => return,
             Outcome::Answered => return self.forget(&call),
             Outcome::Filled { address, bytes, value } => return self.fill(&call, address, &bytes, value),
+            Outcome::Answer(Answer::Continue) if self.continues_awake(&call) => return,
             Outcome::Answer(answer) => {
                 // ENOENT: a freeze was quicker, and the call is repeated; or the thread was killed.
                 let _ = seccomp::answer(self.listener.as_fd(), call.id, answer);

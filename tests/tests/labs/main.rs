@@ -33,6 +33,7 @@ mod guest_view;
 mod home_sockets;
 mod in_flight;
 mod installed_files;
+mod interrupted;
 mod ipc;
 mod isatty;
 mod job_control;

@@ -8,6 +8,7 @@
 
 mod btf;
 pub mod files;
+pub mod interrupted;
 pub mod mappings;
 mod program;
 pub(crate) mod security;

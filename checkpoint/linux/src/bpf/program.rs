@@ -6,36 +6,36 @@ use super::btf::{Btf, Place};
 
 /// Largest number of words in a row. A row is put together on the program's stack of 512 bytes.
 const MAX_WORDS: usize = 60;
-const R0: u8 = 0;
-const R1: u8 = 1;
-const R2: u8 = 2;
-const R3: u8 = 3;
+pub const R0: u8 = 0;
+pub const R1: u8 = 1;
+pub const R2: u8 = 2;
+pub const R3: u8 = 3;
 /// Registers from here to [`PID`] keep their values during calls.
 const SEQUENCE: u8 = 6;
 const TASK: u8 = 7;
 const REGISTERS: u8 = 8;
 const PID: u8 = 9;
 /// Points to the end of the frame. The stack lies below it.
-const FRAME: u8 = 10;
+pub const FRAME: u8 = 10;
 const LOAD: u8 = 0x61;
-const LOAD_DOUBLE: u8 = 0x79;
-const STORE_DOUBLE: u8 = 0x7b;
+pub const LOAD_DOUBLE: u8 = 0x79;
+pub const STORE_DOUBLE: u8 = 0x7b;
 const STORE_IMMEDIATE: u8 = 0x7a;
-const MOVE_REGISTER: u8 = 0xbf;
-const MOVE_IMMEDIATE: u8 = 0xb7;
-const ADD_IMMEDIATE: u8 = 0x07;
+pub const MOVE_REGISTER: u8 = 0xbf;
+pub const MOVE_IMMEDIATE: u8 = 0xb7;
+pub const ADD_IMMEDIATE: u8 = 0x07;
 const ADD_REGISTER: u8 = 0x0f;
 const SHIFT_LEFT: u8 = 0x67;
 const SHIFT_RIGHT: u8 = 0x77;
 const JUMP_IF_NOT: u8 = 0x55;
-const JUMP_IF_BELOW: u8 = 0xc5;
+pub const JUMP_IF_BELOW: u8 = 0xc5;
 const JUMP_IF_NO_MORE: u8 = 0xb5;
-const CALL: u8 = 0x85;
-const EXIT: u8 = 0x95;
+pub const CALL: u8 = 0x85;
+pub const EXIT: u8 = 0x95;
 const PROBE_READ_KERNEL: i32 = 113;
 const SEQ_WRITE: i32 = 127;
 const D_PATH: i32 = 147;
-const TASK_PT_REGS: i32 = 175;
+pub const TASK_PT_REGS: i32 = 175;
 
 /// The source of one word of a row.
 #[derive(Debug, Clone, Copy)]
@@ -446,7 +446,7 @@ fn load(size: u32, to: u8, from: u8, offset: u32) -> Option<u64> {
 }
 
 /// `struct bpf_insn`.
-const fn instruction(code: u8, to: u8, from: u8, offset: i16, value: i32) -> u64 {
+pub const fn instruction(code: u8, to: u8, from: u8, offset: i16, value: i32) -> u64 {
     code as u64
         | (to as u64) << 8
         | (from as u64) << 12

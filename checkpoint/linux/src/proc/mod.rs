@@ -172,7 +172,24 @@ pub fn end_of_call(tid: i32, call: libc::c_long) -> Option<u64> {
     u64::from_str_radix(call_text(tid)?.trim_end().rsplit_once("0x")?.1, 16).ok()
 }
 
+/// The stack pointer of a thread that waits in a call. A thread that is only about to wait is waited for up to `limit`.
+pub fn stack_of(tid: i32, limit: Duration) -> Option<u64> {
+    let text = text_at_rest(tid, limit)?;
+    u64::from_str_radix(text.split_ascii_whitespace().nth(7)?.strip_prefix("0x")?, 16).ok()
+}
+
 fn call_within(tid: i32, limit: Duration) -> Option<(libc::c_long, [u64; 6])> {
+    let text = text_at_rest(tid, limit)?;
+    let mut words = text.split_ascii_whitespace();
+    let number = words.next()?.parse().ok()?;
+    let mut arguments = [0; 6];
+    for argument in &mut arguments {
+        *argument = u64::from_str_radix(words.next()?.strip_prefix("0x")?, 16).ok()?;
+    }
+    Some((number, arguments))
+}
+
+fn text_at_rest(tid: i32, limit: Duration) -> Option<String> {
     /// Looks at a thread that runs: the first ones come at once. The pauses then grow, as the thread may need this very CPU.
     const AT_ONCE: usize = 50;
     const PAUSE: Duration = Duration::from_micros(100);
@@ -180,15 +197,9 @@ fn call_within(tid: i32, limit: Duration) -> Option<(libc::c_long, [u64; 6])> {
     for look in 0.. {
         let text = call_text(tid)?;
         if !text.starts_with("running") {
-            let mut words = text.split_ascii_whitespace();
-            let number = words.next()?.parse().ok()?;
-            let mut arguments = [0; 6];
-            for argument in &mut arguments {
-                *argument = u64::from_str_radix(words.next()?.strip_prefix("0x")?, 16).ok()?;
-            }
-            return Some((number, arguments));
+            return Some(text);
         }
-        match look < AT_ONCE {
+        match look < AT_ONCE && !limit.is_zero() {
             true => std::thread::yield_now(),
             false if waited >= limit => break,
             false => {

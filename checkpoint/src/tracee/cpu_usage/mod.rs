@@ -2,7 +2,7 @@
 //!
 //! A shell's `time` subtracts two answers of these functions, and prints garbage if the second is the smaller one. No
 //! interface sets the kernel's counters, and the vDSO has neither function. A seccomp filter could answer on a host
-//! only, and could make the calls fail with `EINTR`. So the process gets its own copies of up to three pages of its GNU
+//! only. So the process gets its own copies of up to three pages of its GNU
 //! C library. Both functions lead to [`code`] in the unused rest of the library's last page of code.
 //!
 //! The addition is part of the process' memory, and travels with it. Each move adds what the old task had counted, and

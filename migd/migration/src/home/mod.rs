@@ -314,6 +314,7 @@ pub fn main(args: HomeArgs) -> anyhow::Result<()> {
     };
     // Each move needs the meaning of the flags of mappings, and learning it takes some milliseconds.
     linux::threads::spawn("flags", vm_flags::prepare)?;
+    checkpoint::deputy::ProgramHold::start()?;
     homefs::keep_digests_in(crate::files::digests(&args.control));
     homefs::keep_trails_in(&crate::files::trails(&args.control));
     let inbox = Inbox::new()?;

@@ -343,7 +343,8 @@ impl Phases for Out {
     fn wait(&mut self, home: &mut Home) -> HomeEvent {
         // The target has to open the files, if it could not open them ahead.
         let files: usize = self.images.iter().map(|image| image.files.files.len()).sum();
-        let deadline = Instant::now() + STEP_LIMIT + LIMIT_OF_A_FILE * files as u32;
+        let deadline =
+            Instant::now() + STEP_LIMIT + LIMIT_OF_A_FILE * files as u32 + crate::time_for(self.images.len());
         self.course.heard(home.hear(self.parties(), Some(deadline)))
     }
 

@@ -203,7 +203,11 @@ impl Phases for Over<'_> {
         let (source, target) = (Some(self.source.number), Some(self.target.number));
         let are_frozen = self.course.is_frozen();
         // While the image flows, no step comes for a long time.
-        let limit = if self.course.sent.wire_bytes == 0 { COPY_LIMIT } else { STEP_LIMIT };
+        let limit = if self.course.sent.wire_bytes == 0 {
+            COPY_LIMIT
+        } else {
+            STEP_LIMIT + crate::time_for(home.pids.len())
+        };
         let deadline = are_frozen.then(|| Instant::now() + limit);
         let parties = Parties { epoch: self.course.epoch, source, target, are_frozen };
         let mut heard = home.hear(parties, deadline);

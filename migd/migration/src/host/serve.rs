@@ -152,7 +152,9 @@ impl Host {
                 .map(|(_, here, ..)| further_runnable(*here));
             let runnable = all.iter().map(|(.., usage)| usage.runnable).chain(further).sum();
             let fed = all.iter().filter(|(_, here, ..)| is_fed(*here)).map(|(pid, ..)| *pid).collect();
-            self.tell(&ToHome::Effort { requests: view.requests(), runnable, fed });
+            // A reported call costs a guest as much as a request for files that the host answers.
+            let requests = view.requests() + crate::syscalls::reported();
+            self.tell(&ToHome::Effort { requests, runnable, fed });
         }
         for (pid, .., Usage { cpu_ms, rss_bytes, common_bytes, state, runnable, .. }) in all {
             self.tell(&ToHome::Stat { pid, cpu_ms, rss_bytes, common_bytes, state, runnable });

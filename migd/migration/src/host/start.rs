@@ -34,6 +34,12 @@ pub fn main(args: HostArgs) -> anyhow::Result<()> {
     let connection = connection()?;
     let begun = receive::begin_house();
     homefs::reserve_descriptors(DESCRIPTORS);
+    // The first attachment on a machine takes some milliseconds.
+    linux::threads::spawn("recorder", || {
+        if let Err(errno) = linux::bpf::interrupted::record() {
+            tracing::debug!(%errno, "calls of syscall(3) that a signal meets may fail with EINTR");
+        }
+    })?;
     let orders = inbox.sender();
     let control = ControlServer::start(&args.control, move |order| {
         orders.push(Event::Order(order));

@@ -45,7 +45,10 @@ pub fn rules(usual: Vec<Rule>) -> Vec<Rule> {
 /// The reason for which such a guest goes home with a call. `None`: the call is treated as that of any guest.
 pub fn needs_home(nr: i64) -> Option<String> {
     let rule = judged().find(|rule| rule.nr == nr).or(super::policy::rule(nr).copied())?;
-    let is_free = matches!(rule.what, What::Clone3 | What::ParentPid | What::ProcessGroup | What::Session);
+    let is_free = matches!(
+        rule.what,
+        What::Clone3 | What::Return | What::ParentPid | What::ProcessGroup | What::Session
+    );
     (!is_free).then(|| reason(&rule))
 }
 

@@ -8,7 +8,7 @@
 //! The kernel compiles the program for each guest, mostly in its freeze, and needs a microsecond for two instructions.
 
 use super::policy::{CARRIED_OPTIONS, MEMORY, Native, RULES, Rule, SPECIAL, When};
-use linux::seccomp::ARCH_X86_64;
+use linux::seccomp::{ARCH_X86_64, Call};
 
 /// `struct sock_filter`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -106,6 +106,44 @@ fn spans(rules: &[Rule]) -> Vec<Span> {
     }
     spans.dedup_by_key(|(_, when)| *when);
     spans
+}
+
+/// Whether the filter reports a call that names no process. `lacks_sockets`: sockets of the job have stayed at home.
+pub fn reports(call: &Call, lacks_sockets: bool) -> bool {
+    let native = Native { sockets: !lacks_sockets, ..Native::default() };
+    let rule = super::policy::rule(call.nr).and_then(|rule| native.narrow(rule));
+    run(&assemble(0, rule.as_slice(), None), call.arch, call.nr, call.behind, call.args) == NOTIFY
+}
+
+/// Runs the program as the kernel would.
+fn run(program: &[Instruction], arch: u32, nr: i64, ip: u64, args: [u64; 6]) -> u32 {
+    let mut data = [0u8; 64];
+    data[..4].copy_from_slice(&(nr as u32).to_le_bytes());
+    data[4..8].copy_from_slice(&arch.to_le_bytes());
+    data[8..16].copy_from_slice(&ip.to_le_bytes());
+    for (slot, arg) in data[16..].chunks_exact_mut(8).zip(args) {
+        slot.copy_from_slice(&arg.to_le_bytes());
+    }
+    let (mut at, mut acc) = (0usize, 0u32);
+    loop {
+        let Instruction { code, jt, jf, k } = program[at];
+        at += 1;
+        let mut branch = |yes: bool| at += usize::from(if yes { jt } else { jf });
+        match code {
+            LD => {
+                let bytes = data[k as usize..k as usize + 4].try_into().expect("four bytes");
+                acc = u32::from_le_bytes(bytes);
+            }
+            JEQ => branch(acc == k),
+            JGE => branch(acc >= k),
+            JSET => branch(acc & k != 0),
+            0x25 => branch(acc > k),
+            JA => at += k as usize,
+            AND => acc &= k,
+            RET => return k,
+            other => unreachable!("instruction {other:#x}"),
+        }
+    }
 }
 
 /// The program as the kernel reads it.
@@ -311,37 +349,6 @@ mod tests {
 
     const STUB: u64 = 0x7_1234_5000;
     const OWN: i32 = 4321;
-
-    /// Runs the program as the kernel would.
-    fn run(program: &[Instruction], arch: u32, nr: i64, ip: u64, args: [u64; 6]) -> u32 {
-        let mut data = [0u8; 64];
-        data[..4].copy_from_slice(&(nr as u32).to_le_bytes());
-        data[4..8].copy_from_slice(&arch.to_le_bytes());
-        data[8..16].copy_from_slice(&ip.to_le_bytes());
-        for (slot, arg) in data[16..].chunks_exact_mut(8).zip(args) {
-            slot.copy_from_slice(&arg.to_le_bytes());
-        }
-        let (mut at, mut acc) = (0usize, 0u32);
-        loop {
-            let Instruction { code, jt, jf, k } = program[at];
-            at += 1;
-            let mut branch = |yes: bool| at += usize::from(if yes { jt } else { jf });
-            match code {
-                LD => {
-                    let bytes = data[k as usize..k as usize + 4].try_into().expect("four bytes");
-                    acc = u32::from_le_bytes(bytes);
-                }
-                JEQ => branch(acc == k),
-                JGE => branch(acc >= k),
-                JSET => branch(acc & k != 0),
-                0x25 => branch(acc > k),
-                JA => at += k as usize,
-                AND => acc &= k,
-                RET => return k,
-                other => panic!("instruction {other:#x}"),
-            }
-        }
-    }
 
     fn decide(nr: i64, args: [u64; 6]) -> bool {
         let program = program(OWN, STUB, Native { sockets: true, ..Native::default() });

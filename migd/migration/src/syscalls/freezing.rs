@@ -1,5 +1,6 @@
 //! Lets calls that wait for the supervisor go when their threads are frozen.
 
+use super::retries::Receipts;
 use super::{Shared, Supervisor, policy};
 use checkpoint::tracee::{Pause, Stopping, Tracee, TraceeError, Turn, set_supervision};
 use linux::seccomp::{self, Answer, Call};
@@ -19,6 +20,7 @@ pub(super) struct Waiting {
     /// Threads that have been interrupted during a freeze. They stop before they run again, so a
     /// call of theirs that is taken meanwhile was made before.
     interrupted: Option<HashSet<i32>>,
+    pub receipts: Receipts,
 }
 
 impl Waiting {
@@ -63,6 +65,8 @@ fn stop_with<'a>(
     let mut tracee = stop(&mut |turn| freezing.iter().for_each(|freezing| freezing.follow(turn)))?;
     let has_slept = |tid| freezing.iter().any(|freezing| freezing.0.waiting().woken.contains(&tid));
     tracee.repeat_undecided(|tid, nr| is_told(nr) && !has_slept(tid));
+    let own = freezing.iter().find(|freezing| freezing.0.guest == tracee.process());
+    own.or(freezing.first()).inspect(|freezing| freezing.0.repeat_below_handlers(&tracee));
     Ok(tracee)
 }
 

@@ -64,6 +64,8 @@ pub enum What {
     CopyBytes,
     /// lseek(2) or getdents(2): see [`super::shared_files`].
     Position,
+    /// rt_sigreturn(2): see [`super::retries`].
+    Return,
     /// linkat(2): see [`super::fd_paths::link`].
     Link,
     /// pkey_alloc(2): native if the process can come home with a protection key.
@@ -127,8 +129,7 @@ pub enum What {
     HomeSocket,
 }
 
-/// Questions of a guest about itself that the kernel answers here as at home. These calls are not told, as
-/// they must not fail, and a call that is told can be interrupted before the supervisor has it.
+/// Questions of a guest about itself that the kernel answers here as at home. These calls are not told.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Native {
     /// The parent: getppid(2).
@@ -306,6 +307,19 @@ impl Rule {
         .contains(&self.nr)
     }
 
+    /// Whether a signal can end the call at home too.
+    pub fn can_sleep(&self) -> bool {
+        use libc::*;
+        #[rustfmt::skip]
+        const CALLS: [c_long; 25] = [
+            SYS_ioctl, SYS_fcntl, SYS_flock, SYS_fallocate, SYS_io_uring_enter,
+            SYS_sendfile, SYS_copy_file_range, SYS_splice, SYS_tee, SYS_vmsplice,
+            SYS_connect, SYS_accept, SYS_accept4, SYS_sendto, SYS_sendmsg, SYS_sendmmsg, SYS_recvfrom, SYS_recvmsg, SYS_recvmmsg,
+            SYS_semop, SYS_semtimedop, SYS_msgsnd, SYS_msgrcv, SYS_mq_timedsend, SYS_mq_timedreceive,
+        ];
+        CALLS.contains(&self.nr)
+    }
+
     /// Whether the call's first argument is a socket.
     pub fn names_socket(&self) -> bool {
         matches!(self.what, What::Network | What::SetOption | What::HomeSocket) && self.nr != libc::SYS_socket
@@ -316,6 +330,7 @@ impl Rule {
 pub const RULES: &[Rule] = rules! {
     "lseek" libc::SYS_lseek, UnlessIs(5, linux::tray::OWN_CALL), What::Position;
     "mmap" libc::SYS_mmap, SharedFile, Map;
+    "rt_sigreturn" libc::SYS_rt_sigreturn, Always, What::Return;
     "ioctl" libc::SYS_ioctl, DeviceRequest, Ioctl;
     "shmget" libc::SYS_shmget, Always, Ipc;
     "shmat" libc::SYS_shmat, Always, What::Segment;

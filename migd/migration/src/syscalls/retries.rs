@@ -1,89 +1,182 @@
-//! Has a guest's C library repeat calls that only their way to the supervisor lets fail with `EINTR`.
+//! Repeats reported calls that a signal has ended before the supervisor had received them.
 //!
-//! A signal ends a reported call until the supervisor has received it. That is rare, unless the calls cause the signals: in
-//! `kill $children` of a shell, each `SIGCHLD` may meet the next kill(2). So the first call of a process that has signal
-//! handlers changes its copy of the function. The change does no harm at home, and stays.
+//! Until its receipt, a reported call waits interruptibly (`seccomp_do_user_notification`, kernel/seccomp.c), so a handler without
+//! `SA_RESTART` makes it fail with `EINTR`. That result lies in the handler's frame until rt_sigreturn(2), which the filter
+//! reports too. The supervisor then rewrites the frame as if the signal had come just before the call. A second signal may end
+//! rt_sigreturn itself, whose frame is rewritten in the same way.
 //!
-//! ```text
-//! start:  mov eax, NUMBER; syscall; cmp rax, -4095; jae failed; ret      the jump now leads to `retry`
-//! failed: sets errno; ret
-//! retry:  cmp eax, -EINTR; je start; jmp failed                          was padding
-//! ```
-//!
-//! In functions that are compiled from C, the padding lies just before `failed`, and needs no jump there.
+//! A call that can sleep may have a true `EINTR`. The kernel numbers all notifications, so the result is true if no number is
+//! missing since the call was received. Otherwise the call is repeated, and fails with `EINTR` only if it would sleep.
 
-use super::memory;
-use linux::proc::status::Status;
-use linux::process_vm::write_through;
-use linux::seccomp::{self, Call};
-use std::os::fd::BorrowedFd;
+use super::{Outcome, Shared, askers, confined, filter, memory, policy};
+use checkpoint::tracee::{ThreadState, Tracee};
+use linux::bpf::interrupted;
+use linux::seccomp::{self, ARCH_X86_64, Call};
+use std::collections::{HashMap, HashSet};
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::time::Duration;
 
-/// Calls that have no `EINTR` of their own, and whose functions in glibc have one of these forms.
-const CALLS: [i64; 13] = [
-    libc::SYS_kill,
-    libc::SYS_tgkill,
-    libc::SYS_setpgid,
-    libc::SYS_getpgid,
-    libc::SYS_getsid,
-    libc::SYS_setpriority,
-    libc::SYS_socket,
-    libc::SYS_listen,
-    libc::SYS_getsockname,
-    libc::SYS_getpeername,
-    libc::SYS_getsockopt,
-    libc::SYS_setsockopt,
-    libc::SYS_shutdown,
-];
-/// The function, with zeros for its call's number and for the place of `errno`.
-const FUNCTION: [u8; RETRY] =
-    *b"\xb8\0\0\0\0\x0f\x05\x48\x3d\x01\xf0\xff\xff\x73\x01\xc3\x48\x8b\x0d\0\0\0\0\xf7\xd8\x64\x89\x01\x48\x83\xc8\xff\xc3";
-/// Offsets in the function.
-const BEHIND_SYSCALL: usize = 7;
-const JUMP: usize = 14;
-const FAILED: usize = 16;
-const ERRNO: usize = 19;
-const RETRY: usize = 33;
-/// The long instructions without effect with which assemblers pad.
-const PADDINGS: [&[u8]; 2] = [b"\x66\x2e\x0f\x1f\x84\0\0\0\0\0", b"\x66\x66\x2e\x0f\x1f\x84\0\0\0\0"];
-const LENGTH: usize = RETRY + 10;
+/// Most calls that are remembered. To forget them costs at most one needless repetition of each.
+const MOST_CALLS: usize = 4096;
+/// Offset of the registers in a `ucontext_t`, at which the stack pointer of rt_sigreturn(2) points.
+const REGISTERS_AT: u64 = 40;
+/// How much of its stack a handler may use for a freeze to find its frame.
+const HANDLER_STACK: u64 = 16 << 10;
+const PAGE: u64 = 4096;
+/// How long a caller may wait for a CPU before it comes to rest in its call.
+const REST_LIMIT: Duration = Duration::from_secs(60);
 
-/// The operand of a short jump to `target`, which stands at the offset `at`.
-const fn distance(at: usize, target: usize) -> u8 {
-    target.wrapping_sub(at + 1) as u8
+/// The registers in a handler's frame, up to the segments.
+type Registers = [[u8; 8]; libc::REG_CSGSFS as usize + 1];
+
+/// What the supervisor knows of the calls that can sleep. Calls are compared without their numbers of notification.
+#[derive(Default)]
+pub(super) struct Receipts {
+    /// The number of the next notification, unless one is lost.
+    next: Option<u64>,
+    has_lost: bool,
+    /// The calls that were received since the last loss.
+    since_loss: HashSet<Call>,
+    /// By thread: a call that is repeated and must not sleep. Its number is 0 until it is received.
+    repeated: HashMap<i32, Call>,
 }
 
-const CODE: [u8; 7] =
-    [0x83, 0xf8, -libc::EINTR as u8, 0x74, distance(RETRY + 4, 0), 0xeb, distance(RETRY + 6, FAILED)];
-
-/// A compiled function from its call to the end of its padding, and the code for that padding.
-const COMPILED: &[u8] = b"\x0f\x05\x48\x3d\0\xf0\xff\xff\x77\x06\xc3\x0f\x1f\x44\0\0";
-const SHORT_CODE: [u8; 5] = [0x83, 0xf8, -libc::EINTR as u8, 0x74, distance(FAILED + 4, 0)];
-
-/// The offset of a function's padding, and the code that belongs there. `None`: the function has another form, or is changed.
-fn change_of(code: &[u8; LENGTH], nr: i64) -> Option<(usize, &'static [u8])> {
-    let mut wanted = FUNCTION;
-    wanted[1..5].copy_from_slice(&(nr as u32).to_le_bytes());
-    wanted[ERRNO..ERRNO + 4].copy_from_slice(&code[ERRNO..ERRNO + 4]);
-    if code[..RETRY] == wanted && PADDINGS.contains(&&code[RETRY..]) {
-        return Some((RETRY, &CODE));
+impl Receipts {
+    pub fn note(&mut self, call: &Call) {
+        self.has_lost |= self.next.is_some_and(|next| next != call.id);
+        if self.next.replace(call.id.wrapping_add(1)) != Some(call.id) || self.since_loss.len() >= MOST_CALLS
+        {
+            self.since_loss.clear();
+        }
+        let unnumbered = Call { id: 0, ..*call };
+        if can_sleep(call) {
+            self.since_loss.insert(unnumbered);
+        }
+        match self.repeated.get_mut(&call.tid) {
+            Some(repeated) if *repeated == unnumbered => *repeated = *call,
+            Some(repeated) if repeated.id != 0 => _ = self.repeated.remove(&call.tid),
+            _ => {}
+        }
     }
-    code.strip_prefix(&wanted[..5])?.starts_with(COMPILED).then_some((FAILED, &SHORT_CODE))
+
+    /// Whether a signal has met this call already.
+    pub fn must_not_sleep(&self, call: &Call) -> bool {
+        self.repeated.get(&call.tid) == Some(call)
+    }
+
+    /// Decides whether a call that has failed with `EINTR` is made again.
+    fn repeats(&mut self, call: &Call) -> bool {
+        let is_true = self.since_loss.contains(call);
+        if can_sleep(call) && !is_true {
+            self.repeated.insert(call.tid, *call);
+        }
+        !is_true
+    }
 }
 
-/// Changes the function from which a waiting call comes. `None`: that is not needed, or not possible.
-pub fn add(call: &Call, listener: BorrowedFd<'_>) -> Option<()> {
-    let start = call.behind.checked_sub(BEHIND_SYSCALL as u64).filter(|_| CALLS.contains(&call.nr))?;
-    let mut code = [0; LENGTH];
-    memory::read(call.tid, start, &mut code).ok()?;
-    // A move might carry one page with its change, and the other without.
-    let is_in_one_page = start >> 12 == (start + LENGTH as u64) >> 12;
-    let (retry, code) = change_of(&code, call.nr)?;
-    if !is_in_one_page || Status::read(call.tid).ok()?.mask("SigCgt")? == 0 {
-        return None;
+fn can_sleep(call: &Call) -> bool {
+    policy::rule(call.nr).is_some_and(policy::Rule::can_sleep)
+}
+
+impl Shared {
+    /// Lets a thread return from a signal handler.
+    pub(super) fn end_handler(self: &Arc<Self>, call: Call) {
+        if let Some(stack) = linux::proc::stack_of(call.tid, Duration::ZERO) {
+            return self.return_through(call, Some(stack));
+        }
+        // The caller has yet to fall asleep, and may need this thread's CPU for that.
+        let shared = Arc::clone(self);
+        let work = move || shared.return_through(call, linux::proc::stack_of(call.tid, REST_LIMIT));
+        if askers::in_any_thread(work).is_err() {
+            self.settle(call, Outcome::Again);
+        }
     }
-    let memory = std::fs::File::options().write(true).open(format!("/proc/{}/mem", call.tid)).ok();
-    let memory = memory.filter(|_| seccomp::is_waiting(listener, call.id))?;
-    // Other threads run the function meanwhile. A single byte switches them over.
-    write_through(&memory, start + retry as u64, code).ok()?;
-    write_through(&memory, start + JUMP as u64, &[distance(JUMP, retry)]).ok()
+
+    fn return_through(&self, call: Call, stack: Option<u64>) {
+        let Some(pinned) = self.pin(&call) else { return };
+        let mut registers = Registers::default();
+        if let Some(at) = stack.map(|stack| stack.wrapping_add(REGISTERS_AT))
+            && memory::read(call.tid, at, registers.as_flattened_mut()).is_ok()
+            && let Some(failed) = self.failed_call(call.tid, &registers)
+            && seccomp::is_waiting(self.listener.as_fd(), call.id)
+            && self.waiting().receipts.repeats(&failed)
+        {
+            rewind(at, registers, &failed);
+        }
+        pinned.answer(seccomp::Answer::Continue);
+    }
+
+    /// Rewrites the frames of the handlers that a freeze has met, as these may return on another node.
+    pub(super) fn repeat_below_handlers(&self, tracee: &Tracee) {
+        // A handler blocks its own signal. Pools of waiting threads are passed over until a call has been lost, to keep the freeze short.
+        let has_lost = self.waiting().receipts.has_lost;
+        let may_handle = |thread: &&ThreadState| {
+            thread.sigmask != 0 && (has_lost || thread.regs.orig_rax() != libc::SYS_futex as u64)
+        };
+        for thread in (0..tracee.thread_count()).map(|i| tracee.original(i)).filter(may_handle) {
+            let (tid, start) = (thread.tid, thread.regs.rsp() & !(PAGE - 1));
+            let mut stack: Vec<[u8; 8]> = Vec::new();
+            let mut page = [[0; 8]; PAGE as usize / 8];
+            for at in (0..=HANDLER_STACK).step_by(PAGE as usize) {
+                match memory::read(tid, start.wrapping_add(at), page.as_flattened_mut()) {
+                    Ok(()) => stack.extend_from_slice(&page),
+                    Err(_) => break,
+                }
+            }
+            let eintr = (-i64::from(libc::EINTR)).to_le_bytes();
+            for result in (0..stack.len()).filter(|&at| stack[at] == eintr) {
+                let Some(first) = result.checked_sub(libc::REG_RAX as usize) else { continue };
+                let at = start + 8 * first as u64;
+                if let Some(registers) = stack[first..].first_chunk().filter(|_| at >= thread.regs.rsp())
+                    && let Some(failed) = self.failed_call(tid, registers).filter(|call| !can_sleep(call))
+                {
+                    rewind(at, *registers, &failed);
+                }
+            }
+        }
+    }
+
+    /// The reported call that returns `EINTR` with these registers of a frame.
+    fn failed_call(&self, tid: i32, registers: &Registers) -> Option<Call> {
+        use libc::{
+            REG_CSGSFS, REG_R8, REG_R9, REG_R10, REG_RAX, REG_RDI, REG_RDX, REG_RIP, REG_RSI, REG_RSP,
+        };
+        /// `__USER_CS`: the thread runs 64-bit code.
+        const CODE_SEGMENT: u16 = 0x33;
+        let register = |index: i32| u64::from_le_bytes(registers[index as usize]);
+        if register(REG_RAX) as i64 != -i64::from(libc::EINTR) || register(REG_CSGSFS) as u16 != CODE_SEGMENT
+        {
+            return None;
+        }
+        let (behind, mut code) = (register(REG_RIP), [0; 8]);
+        memory::read(tid, behind.checked_sub(8)?, &mut code)
+            .ok()
+            .filter(|()| code.ends_with(&[0x0f, 0x05]))?;
+        let recorded = interrupted::number_of(&[REG_RIP, REG_RSP, REG_RDI, REG_RSI, REG_RDX].map(register));
+        let nr = recorded.or(match code {
+            // `mov eax, NUMBER` or `mov rax, NUMBER` before `syscall`.
+            [_, 0xb8, low, high, 0, 0, ..] | [0xc7, 0xc0, low, high, 0, 0, ..] => {
+                Some(u16::from_le_bytes([low, high]).into())
+            }
+            _ => None,
+        })?;
+        let args = [REG_RDI, REG_RSI, REG_RDX, REG_R10, REG_R8, REG_R9].map(register);
+        let call = Call { id: 0, tid, nr, arch: ARCH_X86_64, args, behind };
+        let is_reported = match policy::rule(nr) {
+            _ if self.hooks.is_confined() && confined::needs_home(nr).is_some() => true,
+            Some(rule) if rule.can_sleep() => filter::reports(&call, self.hooks.lacks_sockets()),
+            rule => rule.is_some(),
+        };
+        is_reported.then_some(call)
+    }
+}
+
+/// Lets the frame whose registers lie at `at` return to the beginning of its call.
+fn rewind(at: u64, mut registers: Registers, call: &Call) {
+    const SYSCALL_LEN: u64 = 2;
+    registers[libc::REG_RAX as usize] = call.nr.to_le_bytes();
+    registers[libc::REG_RIP as usize] = (call.behind - SYSCALL_LEN).to_le_bytes();
+    // An error means that the thread was killed.
+    let _ = memory::write(call.tid, at, registers.as_flattened());
 }

@@ -4,9 +4,11 @@
 //! a call, and the supervisor does that in its place.
 
 use super::{Outcome, Shared, askers};
+use checkpoint::tracee::restart;
 use linux::proc::status::Status;
-use linux::ptrace::{self, Stop};
+use linux::ptrace::{self, Regs, Stop};
 use linux::seccomp::{Answer, Call};
+use nix::errno::Errno;
 use std::sync::atomic::Ordering;
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::thread;
@@ -44,6 +46,35 @@ impl Shared {
         let result = wait();
         self.askers.fetch_add(1, Ordering::AcqRel);
         result
+    }
+
+    /// Lets the kernel make a call that a signal has met already, if it is one. It fails with `EINTR` instead of sleeping.
+    pub(super) fn continues_awake(&self, call: &Call) -> bool {
+        let is_one = self.waiting().receipts.must_not_sleep(call);
+        is_one && self.answer_and_stop(call, Answer::Continue, restart::fail_interrupted)
+    }
+
+    /// Answers a call while its thread has a tracer's interrupt pending, which ends any sleep. `amend` may change the registers at
+    /// the stop. Otherwise the kernel repeats an interrupted call if the thread gets no signal. `false`: the call is not answered.
+    fn answer_and_stop(&self, call: &Call, answer: Answer, amend: fn(&mut Regs) -> bool) -> bool {
+        let Some(pinned) = self.pin(call) else { return false };
+        let (tid, (tell, told)) = (call.tid, std::sync::mpsc::channel());
+        let hold = move || {
+            if ptrace::try_seize(tid, 0).and_then(|()| ptrace::interrupt(tid)).is_ok() {
+                let _ = tell.send(());
+                let signal =
+                    if let Ok(Some(Stop::Signal(signal))) = ptrace::await_sole(tid) { signal } else { 0 };
+                // An error: the thread was killed.
+                let _ = ptrace::regs(tid)
+                    .and_then(|mut regs| if amend(&mut regs) { ptrace::set_regs(tid, &regs) } else { Ok(()) })
+                    .and_then(|()| ptrace::detach(tid, signal));
+            }
+        };
+        let is_held = askers::in_new_thread(hold).is_ok() && told.recv().is_ok();
+        if is_held {
+            pinned.answer(answer);
+        }
+        is_held
     }
 }
 
@@ -98,6 +129,12 @@ impl<'a> Sleep<'a> {
 
     /// Like [`Sleep::nap`], for a caller that makes the pause in another way.
     pub fn lie_down(&mut self, interrupted: Answer) -> Result<(), Outcome> {
+        if self.shared.waiting().receipts.must_not_sleep(self.call) {
+            return Err(Outcome::Answer(match interrupted {
+                Answer::Interrupted | Answer::InterruptedForGood => Answer::Error(Errno::EINTR),
+                part => part,
+            }));
+        }
         self.since.get_or_insert_with(Instant::now);
         self.shared.waiting().asleep.insert(self.call.id, interrupted);
         let status = Status::read(self.call.tid).map_err(|_| Outcome::Nothing)?;
@@ -107,30 +144,12 @@ impl<'a> Sleep<'a> {
             return Err(Outcome::Answer(interrupted));
         }
         // Nothing tells which thread the kernel has chosen. Another one would have taken the signal by now.
-        if std::mem::replace(&mut self.found, common) & common != 0 && self.interrupt(interrupted) {
+        if std::mem::replace(&mut self.found, common) & common != 0
+            && self.shared.answer_and_stop(self.call, interrupted, |_| false)
+        {
             return Err(Outcome::Answered);
         }
         Ok(())
-    }
-
-    /// Ends the call by way of a stop, after which the kernel repeats it if the thread gets no signal after all.
-    fn interrupt(&self, answer: Answer) -> bool {
-        let Some(pinned) = self.shared.pin(self.call) else { return false };
-        let (tid, (tell, told)) = (self.call.tid, std::sync::mpsc::channel());
-        let hold = move || {
-            if ptrace::try_seize(tid, 0).and_then(|()| ptrace::interrupt(tid)).is_ok() {
-                let _ = tell.send(());
-                let signal =
-                    if let Ok(Some(Stop::Signal(signal))) = ptrace::await_sole(tid) { signal } else { 0 };
-                // An error: the thread was killed.
-                let _ = ptrace::detach(tid, signal);
-            }
-        };
-        let is_held = askers::in_new_thread(hold).is_ok() && told.recv().is_ok();
-        if is_held {
-            pinned.answer(answer);
-        }
-        is_held
     }
 }
 

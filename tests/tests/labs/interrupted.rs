@@ -1,0 +1,24 @@
+//! Signals whose handlers lack `SA_RESTART` end only those calls of a guest that they would end at home.
+
+use std::fs;
+use systest::lab::wait_for;
+use systest::require_labs;
+
+#[test]
+fn only_calls_that_sleep_fail_with_eintr() {
+    require_labs!();
+    let lab = crate::steps::lab();
+    fs::write(lab.srv("node1", "job.c"), include_str!("../../programs/interrupted.c")).expect("written");
+    lab.sh("node1", "cd /srv && cc -pthread job.c -o job").ok();
+    let mut job = lab.start("node1", "cd /srv && mosrun -J timers ./job </dev/null");
+    lab.await_job("node1", "timers");
+    let turns = || fs::metadata(lab.srv("node1", "turns")).map_or(0, |file| file.len());
+    for (to, more) in [("node2", 100), ("home", 1), ("node2", 10), ("home", 1), ("node2", 10)] {
+        lab.migrate("timers", to);
+        let before = turns();
+        wait_for("further turns", || (turns() > before + more || !job.runs()).then_some(()));
+    }
+    assert_eq!(lab.job("node1", "timers").expect("it runs")["node"], "node2");
+    fs::write(lab.srv("node1", "end"), "").expect("written");
+    assert_eq!(job.end().ok(), "");
+}
