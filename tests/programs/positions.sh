@@ -25,6 +25,8 @@ reads "$(calls 'print(pread(0, 5, 0), pread(0, 5, 99), lseek(0, 0, 1), lseek(0, 
 reads "$(calls 'copy_file_range(0, open("copy", 1), 9, 0); sendfile(1, 0, 0, 9); sendfile(1, 0, None, 9)')"
 reads 'exec 5<&0 </dev/null; read -u5 a; read b <&5; echo $a $b'
 reads "$(calls 'f = dup2(0, 700); close(0); print(lseek(f, 0, 1), read(f, 4), lseek(f, -3, 1))')"
+# A lock counts from the true position.
+reads "$(calls 'import fcntl as f; f.lockf(0, f.LOCK_SH, 1, 0, 1); print(f.fcntl(open("in", 2), f.F_OFD_GETLK, bytes([1] + 31 * [0]))[8])')"
 # The list of processes brings the job home.
 reads 'read a; exec 5<&0; read -u5 b; ls /proc >/dev/null; read c; echo $a $b $c'
 writes 'cat in; echo between; cat in'

@@ -555,12 +555,12 @@ impl Shared {
             },
             What::Uring => urings::decide(self, call, name, guest),
             What::Flush => file_system::flush(call, guest, hooks),
-            What::CopyBytes | What::Splice if shared_files::copies_from_shared(call, guest, hooks) => {
-                Outcome::Retreat(format!("{name} from a position that other processes share"))
-            }
-            What::CopyBytes => descriptors::copy(call, name, guest, hooks),
+            What::CopyBytes | What::Splice => match shared_files::prepare_copy(call, name, guest, hooks) {
+                Ok(()) if what == What::Splice => descriptors::splice(call, name, guest, hooks),
+                Ok(()) => descriptors::copy(call, name, guest, hooks),
+                Err(outcome) => outcome,
+            },
             What::Map => mappings::decide(call, guest, hooks),
-            What::Splice => descriptors::splice(call, name, guest, hooks),
             What::HomeSocket => self.on_home_socket(call, name, guest),
             What::Queue => self.on_queue(call, guest),
             What::Lock if call.nr == libc::SYS_fcntl && leases::is_about_lease(call.args[1] as i32) => {

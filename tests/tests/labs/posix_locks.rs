@@ -1,6 +1,6 @@
 //! Tests that the POSIX locks of a job that is away end just when they would at home.
 
-use crate::steps::{expect_at, go_on, lab, start, tour};
+use crate::steps::{await_step, expect_at, go_on, lab, start, tour};
 use systest::lab::{Lab, wait_for};
 use systest::require_labs;
 
@@ -72,6 +72,36 @@ fn a_lock_ends_with_any_descriptor_of_its_process_and_with_no_other() {
         go_on(&lab, step);
     }
     running.end().ok();
+}
+
+#[test]
+fn a_process_that_hears_of_a_close_gets_the_lock_among_many() {
+    require_labs!();
+    const CLOSER: &str = r#"
+import fcntl
+def locked(name): fd = os.open(str(name), os.O_RDWR | os.O_CREAT); fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB); return fd
+told, asked = os.pipe(), os.pipe()
+if os.fork() == 0:
+    fds = [locked(name) for name in range(40)]
+    with open("pid", "w") as file: file.write(str(os.getpid()))
+    wait("apart")
+    for fd in fds: os.close(fd); os.write(told[1], b"x"); os.read(asked[0], 1)
+    os._exit(0)
+refused = 0
+for name in range(40):
+    os.read(told[0], 1)
+    try: locked(name)
+    except BlockingIOError: refused += 1
+    os.write(asked[1], b"x")
+print(refused, os.wait()[1])
+"#;
+    let lab = lab();
+    let running = start(&lab, CLOSER);
+    await_step(&lab, "apart");
+    wait_for("the child", || (lab.processes("node1").len() == 2).then_some(()));
+    lab.sh("node1", "migrate $(cat /srv/jobs/pid) node2").ok();
+    go_on(&lab, "apart");
+    assert_eq!(running.end().ok(), "0 0\n");
 }
 
 /// Counts in a file together with another process. The first read lets the host believe that it knows the file.

@@ -196,7 +196,7 @@ fn is_plain(guest: BorrowedFd<'_>, fd: i32, hooks: &dyn SupervisorHooks) -> bool
 pub fn is_ready_to_copy(call: &Call, hooks: &dyn SupervisorHooks) -> bool {
     let source = source_of(call);
     let is_target_plain = |fd| table_of(call.tid).is_ok_and(|guest| is_plain(guest.as_fd(), fd, hooks));
-    shared_files::source_in_doubt(call, hooks).is_none()
+    !shared_files::may_share_an_end(call, hooks)
         && hooks.has_right_pages(call.tid, source)
         && of_home(call).filter(|&fd| fd != source).all(is_target_plain)
 }

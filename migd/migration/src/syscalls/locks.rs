@@ -5,7 +5,7 @@ use super::descriptors;
 use super::errands::DEPUTY_LIMIT;
 use super::own_locks::{Holder, info_of};
 use super::sleep::Sleep;
-use super::{Outcome, Shared, errno_of, memory, process_of};
+use super::{Outcome, Shared, errno_of, memory, process_of, shared_files};
 use crate::messages::session::Reply;
 use linux::file_lock::RANGE_BYTES;
 use linux::proc::status::Status;
@@ -44,7 +44,6 @@ fn requested(call: &Call) -> Option<Result<(LockRequest, bool), Errno>> {
     if memory::read(call.tid, call.args[2], &mut bytes).is_err() {
         return Some(Err(Errno::EFAULT));
     }
-    count_from_start(call, &mut bytes);
     if is_own {
         let owner = Status::read(process_of(call.tid)).ok().and_then(|status| status.inner_id());
         let Some(owner) = owner else { return Some(Err(Errno::ENOLCK)) };
@@ -57,19 +56,25 @@ fn requested(call: &Call) -> Option<Result<(LockRequest, bool), Errno>> {
     Some(Ok((LockRequest::Range(command, bytes), waits)))
 }
 
-/// Makes a range that counts from the file's position, as those of lockf(3) do, count from its start. The position of
-/// most files is known only here.
-fn count_from_start(call: &Call, range: &mut [u8]) {
+/// Makes a range that counts from the position here, as those of lockf(3) do, count from the file's start. A shared position and
+/// the file's end are known only at home. `false`: the kernel here would have to take such a lock too, and might take another range.
+fn settle_range(call: &Call, request: &mut LockRequest, shares_position: bool) -> bool {
+    let is_taken_here = matches!(request, LockRequest::Own(_, _, libc::F_SETLK, _));
+    let (LockRequest::Range(_, range) | LockRequest::Own(.., range)) = request else { return true };
     // struct flock: l_type, l_whence, padding, l_start.
+    let whence = i32::from(i16::from_le_bytes([range[2], range[3]]));
+    if whence == libc::SEEK_END || whence == libc::SEEK_CUR && shares_position {
+        return !is_taken_here;
+    }
     let start = i64::from_le_bytes(range[8..16].try_into().expect("eight bytes"));
-    if range[2..4] == (libc::SEEK_CUR as i16).to_le_bytes()
-        && let Some(position) =
-            info_of(call.tid, call.args[0] as i32).map(|info| info.pos).filter(|&at| at > 0)
-        && let Some(start) = start.checked_add_unsigned(position)
+    if whence == libc::SEEK_CUR
+        && let Some(info) = info_of(call.tid, call.args[0] as i32)
+        && let Some(start) = start.checked_add_unsigned(info.pos)
     {
         range[2..4].copy_from_slice(&(libc::SEEK_SET as i16).to_le_bytes());
         range[8..16].copy_from_slice(&start.to_le_bytes());
     }
+    true
 }
 
 fn is_of_a_memfd(call: &Call) -> bool {
@@ -107,7 +112,7 @@ fn lasting_inode(pid: i32, fd: i32) -> Option<u64> {
 /// Decides what becomes of the call.
 pub(super) fn lock(shared: &Shared, call: &Call, name: &str, guest: BorrowedFd<'_>) -> Outcome {
     let Shared { hooks, listener, .. } = shared;
-    let (request, waits) = match requested(call) {
+    let (mut request, waits) = match requested(call) {
         Some(Ok(requested)) => requested,
         Some(Err(errno)) => return Outcome::Answer(Answer::Error(errno)),
         None => return descriptors::control(call, name, guest, &**hooks),
@@ -118,6 +123,11 @@ pub(super) fn lock(shared: &Shared, call: &Call, name: &str, guest: BorrowedFd<'
         Err(_) if is_of_a_memfd(call) => return Outcome::Retreat("a lock on a memfd".into()),
         Err(outcome) => return outcome,
     };
+    if !settle_range(call, &mut request, shared_files::shares_position(call, handle, &**hooks)) {
+        return Outcome::Retreat(
+            "a lock that counts from a file's end, or from a position that others share".into(),
+        );
+    }
     let (begun, mut sleep) = (Instant::now(), Sleep::new(shared, call, None));
     loop {
         if !seccomp::is_waiting(listener.as_fd(), call.id) {

@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 
 /// How often locks are looked at.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// Most holders that are looked at before each word of a guest's.
-const MOST_LOOKED_AT: usize = 8;
+/// Most holders that have ended, for whose deputies the next message of a guest waits.
+const MOST_DEAD: usize = 8;
 /// CPU time after which a thread has surely left a call for a lock, ns.
 const CALL_NS: u64 = 1_000_000;
 /// How long a request waits until the kernel here has made the call before it.
@@ -160,10 +160,9 @@ impl OwnLocks {
         }
     }
 
-    /// Whether deputies may have locks that have ended here. A look takes time for each holder, so none is made at many.
+    /// Whether deputies may have locks that have ended here.
     pub fn have_ended(&self) -> bool {
-        let are_few = self.holders().all.len() <= MOST_LOOKED_AT;
-        are_few && (!self.ended().is_empty() || !self.holders().dead.is_empty())
+        !self.ended().is_empty() || !self.holders().dead.is_empty()
     }
 
     /// Waits until such locks have ended at home, or the time has come.
@@ -222,7 +221,7 @@ impl OwnLocks {
         dead.extend(
             all.extract_if(.., |holder| !checkpoint::inspect::tree::lives(holder.pid)).map(|it| it.owner),
         );
-        dead.drain(..dead.len().saturating_sub(MOST_LOOKED_AT));
+        dead.drain(..dead.len().saturating_sub(MOST_DEAD));
         all.iter().filter(|holder| holder.locks_here().is_empty()).cloned().collect()
     }
 

@@ -96,6 +96,12 @@ fn shared_handle(guest: BorrowedFd<'_>, fd: u64, hooks: &dyn SupervisorHooks) ->
     if is_shared { Ok(handle) } else { Err(Outcome::NATIVE) }
 }
 
+/// Whether the first argument of a call, which has this handle, shares its position.
+pub(super) fn shares_position(call: &Call, handle: u64, hooks: &dyn SupervisorHooks) -> bool {
+    part_of(call, call.args[0], hooks) == Some(Part::Position)
+        && hooks.shared_files().is_some_and(|files| files.table().handles.contains(&handle))
+}
+
 /// Whether a call asks for the flags of an open file, or changes them. `O_ASYNC` needs home for any file.
 pub(super) fn is_about_flags(call: &Call) -> bool {
     match (call.nr, call.args[1] as i32) {
@@ -148,7 +154,7 @@ fn share_flags(
     guest: BorrowedFd<'_>,
     hooks: &dyn SupervisorHooks,
 ) -> Result<Outcome, Outcome> {
-    let here = with_copy(guest, call.args[0], |file| fcntl(file, FcntlArg::F_GETFL)).map_err(failed)?;
+    let here = flags_here(guest, call.args[0])?;
     let (mask, values) = match (call.nr, call.args[1] as i32, call.args[2] as i32) {
         (libc::SYS_ioctl, ..) => {
             let mut is_on = [0; 4];
@@ -163,12 +169,21 @@ fn share_flags(
         (_, libc::F_SETFL, wanted) => (SHARED_FLAGS, wanted),
         _ => (0, 0),
     };
-    let changed = (ask(Question::Flags { handle, mask, values }, hooks)? as i32 ^ here) & SHARED_FLAGS;
+    adopt_flags(guest, call.args[0], here, ask(Question::Flags { handle, mask, values }, hooks)?)?;
+    Ok(Outcome::NATIVE)
+}
+
+fn flags_here(guest: BorrowedFd<'_>, fd: u64) -> Result<i32, Outcome> {
+    with_copy(guest, fd, |file| fcntl(file, FcntlArg::F_GETFL)).map_err(failed)
+}
+
+fn adopt_flags(guest: BorrowedFd<'_>, fd: u64, here: i32, at_home: i64) -> Result<(), Outcome> {
+    let changed = (at_home as i32 ^ here) & SHARED_FLAGS;
     if changed != 0 {
         let flags = OFlag::from_bits_retain(here ^ changed);
-        with_copy(guest, call.args[0], |file| fcntl(file, FcntlArg::F_SETFL(flags))).map_err(failed)?;
+        with_copy(guest, fd, |file| fcntl(file, FcntlArg::F_SETFL(flags))).map_err(failed)?;
     }
-    Ok(Outcome::NATIVE)
+    Ok(())
 }
 
 fn seek(
@@ -190,7 +205,7 @@ fn seek(
 
 /// The descriptor from whose position a sendfile(2), splice(2) or copy_file_range(2) reads, if that may be shared. The kernel here
 /// may take the bytes from its pages, and home would not hear of it.
-pub(super) fn source_in_doubt(call: &Call, hooks: &dyn SupervisorHooks) -> Option<u64> {
+fn source_in_doubt(call: &Call, hooks: &dyn SupervisorHooks) -> Option<u64> {
     let at = match call.nr {
         libc::SYS_sendfile => 1,
         libc::SYS_splice | libc::SYS_copy_file_range => 0,
@@ -200,7 +215,37 @@ pub(super) fn source_in_doubt(call: &Call, hooks: &dyn SupervisorHooks) -> Optio
         .filter(|&fd| call.args[at + 1] == 0 && part_of(call, fd, hooks) == Some(Part::Position))
 }
 
-/// Whether the position of such a source is indeed shared.
-pub(super) fn copies_from_shared(call: &Call, guest: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) -> bool {
-    source_in_doubt(call, hooks).is_some_and(|fd| shared_handle(guest, fd, hooks).is_ok())
+/// The regular file to which such a call writes, if that may be shared. The kernel here refuses the call by its own `O_APPEND`.
+fn target_in_doubt(call: &Call, hooks: &dyn SupervisorHooks) -> Option<u64> {
+    let at = match call.nr {
+        libc::SYS_sendfile => 0,
+        libc::SYS_splice | libc::SYS_copy_file_range => 2,
+        _ => return None,
+    };
+    Some(call.args[at]).filter(|&fd| part_of(call, fd, hooks) == Some(Part::Position))
+}
+
+/// Whether [`prepare_copy`] may have anything to do. This look costs no request.
+pub(super) fn may_share_an_end(call: &Call, hooks: &dyn SupervisorHooks) -> bool {
+    source_in_doubt(call, hooks).or_else(|| target_in_doubt(call, hooks)).is_some()
+}
+
+/// Gives the target of a copy the flags that it has at home. An error is the outcome of a call that cannot be made here now.
+pub(super) fn prepare_copy(
+    call: &Call,
+    name: &str,
+    guest: BorrowedFd<'_>,
+    hooks: &dyn SupervisorHooks,
+) -> Result<(), Outcome> {
+    let shared = |fd| Some((fd, shared_handle(guest, fd, hooks).ok()?));
+    if source_in_doubt(call, hooks).and_then(shared).is_some() {
+        return Err(Outcome::Retreat(format!("{name} from a position that other processes share")));
+    }
+    let Some((fd, handle)) = target_in_doubt(call, hooks).and_then(shared) else { return Ok(()) };
+    adopt_flags(
+        guest,
+        fd,
+        flags_here(guest, fd)?,
+        ask(Question::Flags { handle, mask: 0, values: 0 }, hooks)?,
+    )
 }
