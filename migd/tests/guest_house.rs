@@ -9,7 +9,7 @@ use checkpoint::dump::{self, DumpError};
 use checkpoint::image::{FileKind, ProcessImage};
 use checkpoint::restore::{FileSource, Rebuild, RebuildOptions};
 use checkpoint::tracee::Tracee;
-use homefs::host::NoHooks;
+use homefs::client::NoHooks;
 use homefs::{HandleKind, HomeView, HostView};
 use homefs_support::{TOKEN, join_by_calls, unavailable};
 use linux::fd::{pidfd_getfd, pidfd_open};

@@ -64,6 +64,12 @@ impl PathCall {
         form(number).is_some()
     }
 
+    /// Whether a thread that waits for the caller opens a file in order to read it.
+    pub fn opens_for_reading(tid: i32) -> bool {
+        let others = libc::O_ACCMODE | libc::O_CREAT | libc::O_TRUNC | libc::O_PATH | libc::O_DIRECTORY;
+        matches!(proc::call_of_asker(tid), Some((libc::SYS_open, [_, flags, ..]) | (libc::SYS_openat, [_, _, flags, ..])) if flags as i32 & others == 0)
+    }
+
     /// The call in which a thread waits for the caller. `None`: the thread is in a call of another kind, or is gone.
     pub fn of(tid: i32) -> Option<PathCall> {
         let (number, arguments) = proc::call_of_asker(tid)?;

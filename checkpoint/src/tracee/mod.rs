@@ -35,14 +35,12 @@ mod pause;
 pub mod restart;
 mod seizing;
 pub mod siginfo;
-mod sites;
 pub mod stat_board;
 mod steering;
 mod stops;
 pub mod stub;
 mod tasks;
 mod transfers;
-pub mod tray;
 mod vdso;
 mod way_back;
 

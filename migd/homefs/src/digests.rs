@@ -1,8 +1,8 @@
 //! Hashes of whole programs and libraries, which all shepherds of a node share.
 //!
-//! If home's file and the host's have one hash, the host reads its own without asking (`host/local_copies.rs`). A hash is
+//! If home's file and the host's have one hash, the host reads its own without asking (`client/local/copies.rs`). A hash is
 //! made in the background when it is first wanted. It counts as long as the file's size and times stay, so only files are
-//! taken whose times show every change (`home/unchanged.rs`).
+//! taken whose times show every change (`server/leases/versions.rs`).
 //!
 //! Each hash is the target of a symbolic link, which is made and read in one step. The folder has a fixed number of names.
 
@@ -34,27 +34,27 @@ pub fn keep_digests_in(folder: PathBuf) {
 
 /// One state of one file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Version {
+pub(crate) struct FileState {
     slot: u64,
     text: String,
 }
 
-impl Version {
+impl FileState {
     /// The state of a file of the system. `None`: the file is a user's, or has the wrong size.
-    pub fn of(file: BorrowedFd<'_>) -> Option<Version> {
+    pub fn of(file: BorrowedFd<'_>) -> Option<FileState> {
         let found = fstat(file).ok()?;
         let libc::stat { st_dev, st_ino, st_size, st_ctime, st_ctime_nsec, .. } = found;
         let is_worth_it =
             || SIZES.contains(&st_size) || OF_PROGRAMS.contains(&st_size) && is_program(file, found.st_mode);
-        (found.st_uid == 0 && found.st_mode & libc::S_IROTH != 0 && is_worth_it()).then(|| Version {
+        (found.st_uid == 0 && found.st_mode & libc::S_IROTH != 0 && is_worth_it()).then(|| FileState {
             slot: (st_ino ^ st_dev) % SLOTS,
             text: format!("{st_dev} {st_ino} {st_size} {st_ctime}.{st_ctime_nsec} "),
         })
     }
 
     /// The state of such a file, if only root may write it.
-    pub fn of_protected(file: BorrowedFd<'_>) -> Option<Version> {
-        Version::of(file).filter(|_| fstat(file).is_ok_and(|found| found.st_mode & 0o022 == 0))
+    pub fn of_protected(file: BorrowedFd<'_>) -> Option<FileState> {
+        FileState::of(file).filter(|_| fstat(file).is_ok_and(|found| found.st_mode & 0o022 == 0))
     }
 
     /// The hash of `file` in this state, if it has been made. Otherwise it will be.
@@ -79,7 +79,7 @@ fn is_program(file: BorrowedFd<'_>, mode: u32) -> bool {
 }
 
 /// Whether a file is a compiled program, a library or an object file.
-pub(crate) fn is_compiled(file: BorrowedFd<'_>) -> bool {
+fn is_compiled(file: BorrowedFd<'_>) -> bool {
     let mut magic = [0; 4];
     nix::sys::uio::pread(file, &mut magic, 0).is_ok() && magic == *b"\x7fELF"
 }
@@ -99,16 +99,16 @@ fn make_soon(folder: &'static Path, file: BorrowedFd<'_>) {
 }
 
 fn make(folder: &Path, file: &File) -> Option<()> {
-    let version = Version::of(file.as_fd())?;
-    if version.known(folder).is_some() || !crate::home::shows_changes(file.as_fd()) {
+    let state = FileState::of(file.as_fd())?;
+    if state.known(folder).is_some() || !crate::server::leases::versions::shows_changes(file.as_fd()) {
         return None;
     }
     let hash = blake3::Hasher::new().update_reader(file).ok()?.finalize();
-    (Version::of(file.as_fd())? == version).then_some(())?;
+    (FileState::of(file.as_fd())? == state).then_some(())?;
     fs::DirBuilder::new().recursive(true).mode(0o700).create(folder).ok()?;
-    let link = folder.join(version.slot.to_string());
+    let link = folder.join(state.slot.to_string());
     let _ = fs::remove_file(&link);
-    symlink(format!("{}{hash}", version.text), link).ok()
+    symlink(format!("{}{hash}", state.text), link).ok()
 }
 
 #[cfg(test)]

@@ -46,11 +46,6 @@ pub fn digests(control: &Path) -> std::path::PathBuf {
     control.parent().unwrap_or(control).with_file_name("digests")
 }
 
-/// The file with the trails of all jobs of this node.
-pub fn trails(control: &Path) -> std::path::PathBuf {
-    control.parent().unwrap_or(control).with_file_name("trails")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

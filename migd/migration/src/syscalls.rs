@@ -358,8 +358,6 @@ impl Shared {
             }
             What::OwnSelf => self.own(call, rule, true),
             What::Settings => {
-                // A log knows of no limit of a file's length.
-                self.hooks.view().inspect(|view| view.close_log());
                 let is_right = || self.hooks.is_native(call.tid) || settings::is_allowed_alike(&call);
                 let is_alike = || settings::is_for_relative(&call, |pid| self.hooks.is_relative(pid));
                 let outcome = match settings::may_be_native(&call)

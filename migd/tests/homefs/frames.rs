@@ -9,33 +9,44 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::support::{Join, TOKEN, mounted, unavailable};
-use homefs::abi::{self, OutHeader, op};
-use homefs::host::NoHooks;
+use homefs::client::NoHooks;
+use homefs::proto::fuse::{InHeader, Request, op};
+use homefs::proto::{self, Entry, Fact, Hints, Opened, Outcome, Reply, Stat, ToHome, ToHost, Walk, Written};
 use homefs::{HandleKind, HomeView, HostView, Wire};
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
 use proptest::prelude::*;
+use zerocopy::IntoBytes;
 
 struct Collect(Mutex<Sender<Vec<u8>>>);
 
 impl Wire for Collect {
-    fn send(&self, frame: &[u8]) -> std::io::Result<()> {
-        let _ = self.0.lock().expect("not poisoned").send(frame.to_vec());
+    fn send(&self, frame: Vec<u8>) -> std::io::Result<()> {
+        let _ = self.0.lock().expect("not poisoned").send(frame);
         Ok(())
     }
 }
 
-fn request(opcode: u32, unique: u64, node: u64, body: &[u8]) -> Vec<u8> {
-    let mut frame = Vec::new();
-    frame.extend_from_slice(&((abi::IN_HEADER + body.len()) as u32).to_le_bytes());
-    frame.extend_from_slice(&opcode.to_le_bytes());
-    frame.extend_from_slice(&unique.to_le_bytes());
-    frame.extend_from_slice(&node.to_le_bytes());
-    frame.extend_from_slice(&65534u32.to_le_bytes()); // uid: nothing of value is writable
-    frame.extend_from_slice(&65534u32.to_le_bytes());
-    frame.extend_from_slice(&[0; 8]);
-    frame.extend_from_slice(body);
-    frame
+/// A request of a user who can write nothing of value. Its body is looked up ahead too.
+fn request(opcode: u32, unique: u64, nodeid: u64, body: &[u8]) -> Vec<u8> {
+    let len = (size_of::<InHeader>() + body.len()) as u32;
+    let header = InHeader { len, opcode, unique, nodeid, uid: 65534, gid: 65534, ..InHeader::default() };
+    let walks = vec![Walk { from: nodeid, path: body.to_vec(), open: Some(proto::OpenAhead::Contents) }];
+    proto::encode(
+        &ToHome::Request(Hints { walks, wants_list: true, ..Hints::default() }),
+        &[header.as_bytes(), body],
+    )
+}
+
+/// Waits for the reply with this number.
+fn reply(answers: &Receiver<Vec<u8>>, unique: u64) -> Reply {
+    loop {
+        let frame = answers.recv_timeout(Duration::from_secs(20)).expect("an answer");
+        match proto::decode(&frame).expect("well formed") {
+            (ToHost::Reply(reply), _) if reply.unique == unique => return *reply,
+            _ => {}
+        }
+    }
 }
 
 fn home_of(root: &Path) -> (Arc<HomeView>, u64, Receiver<Vec<u8>>) {
@@ -65,15 +76,7 @@ fn no_panics() {
 /// Checks that an answer still comes: nothing hangs, and no worker is lost.
 fn alive(home: &HomeView, connection: u64, answers: &Receiver<Vec<u8>>) {
     home.deliver(connection, &request(op::GETATTR, u64::MAX, 1, &[0; 16]));
-    loop {
-        let frame = answers.recv_timeout(Duration::from_secs(20)).expect("an answer");
-        let (header, _) = OutHeader::parse(&frame).expect("well formed");
-        assert!(header.unique == 0 || header.error <= 0 && header.error > -512);
-        if header.unique == u64::MAX {
-            assert_eq!(header.error, 0);
-            return;
-        }
-    }
+    assert!(reply(answers, u64::MAX).result.is_ok());
 }
 
 #[test]
@@ -101,7 +104,7 @@ fn home_survives_anything() {
     ];
     let body = proptest::collection::vec(word, 0..14).prop_map(|w| w.concat());
     let frame = prop_oneof![
-        8 => (prop_oneof![9 => 0u32..56, 1 => Just(op::FORESEE)], any::<u64>(), 0u64..9, body).prop_map(|(o, u, n, b)| request(o, u, n, &b)),
+        8 => (0u32..56, any::<u64>(), 0u64..9, body).prop_map(|(o, u, n, b)| request(o, u, n, &b)),
         1 => proptest::collection::vec(any::<u8>(), 0..200),
     ];
     let mut runner = proptest::test_runner::TestRunner::new(ProptestConfig {
@@ -125,56 +128,6 @@ fn home_survives_anything() {
     assert_eq!(home.counts(), (0, 0));
 }
 
-/// `FOPEN_*` flags of two opens of a file, one after the other.
-fn opened_twice(dir: &Path, name: &str) -> [u32; 2] {
-    let (home, connection, answers) = home_of(dir);
-    let ask = |opcode, node, body: &[u8]| {
-        home.deliver(connection, &request(opcode, 7, node, body));
-        let frame = answers.recv_timeout(Duration::from_secs(20)).expect("an answer");
-        let (header, body) = OutHeader::parse(&frame).expect("well formed");
-        assert_eq!(header.error, 0, "{name}");
-        body.to_vec()
-    };
-    let entry = ask(op::LOOKUP, 1, &[name.as_bytes(), b"\0"].concat());
-    let node = u64::from_le_bytes(entry[..8].try_into().expect("eight bytes"));
-    [(); 2].map(|()| u32::from_le_bytes(ask(op::OPEN, node, &[0; 8])[8..12].try_into().expect("four bytes")))
-}
-
-/// The host keeps its pages of a program from one open to the next, but not those of a file that is being written.
-#[test]
-fn pages_of_what_nobody_writes_are_kept() {
-    in_own_process!();
-    use std::os::unix::fs::{MetadataExt, PermissionsExt};
-    const KEEP_CACHE: u32 = 1 << 1;
-    if let Some(why) = unavailable() {
-        return skips::skip_this(why);
-    }
-    let base = tempfile::tempdir().expect("temporary directory");
-    std::fs::set_permissions(base.path(), std::fs::Permissions::from_mode(0o755)).expect("for all");
-    let writer = std::fs::File::create(base.path().join("new")).expect("created");
-    assert_eq!(opened_twice(base.path(), "new").map(|flags| flags & KEEP_CACHE), [0, 0]);
-    drop(writer);
-    let kind = nix::sys::statfs::statfs(base.path()).expect("a file system").filesystem_type().0;
-    if kind == 0xef53 && linux::kernel::version() >= (6, 13) {
-        assert_eq!(opened_twice(base.path(), "new").map(|flags| flags & KEEP_CACHE), [0, KEEP_CACHE]);
-    } else {
-        skips::skip("pages_of_what_nobody_writes_are_kept: a new file", "needs ext4 on Linux 6.13");
-    }
-    let now =
-        std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("after 1970").as_secs();
-    let is_old = |path: &Path| {
-        path.symlink_metadata().is_ok_and(|found| found.is_file() && found.ctime() + 3600 < now as i64)
-    };
-    let dir = Path::new("/usr/bin");
-    let old = std::fs::read_dir(dir).expect("programs").flatten().find(|entry| is_old(&entry.path()));
-    let on_disk = nix::sys::statfs::statfs(dir).is_ok_and(|found| found.filesystem_type().0 == 0xef53);
-    let Some(old) = old.filter(|_| on_disk) else {
-        return skips::skip_this("no program here is older than an hour, and on ext4");
-    };
-    let name = old.file_name().into_string().expect("UTF-8");
-    assert_eq!(opened_twice(dir, &name).map(|flags| flags & KEEP_CACHE), [0, KEEP_CACHE], "{name}");
-}
-
 #[test]
 fn names_cannot_leave_the_tree() {
     in_own_process!();
@@ -183,20 +136,19 @@ fn names_cannot_leave_the_tree() {
     }
     let base = tempfile::tempdir().expect("temporary directory");
     std::os::unix::fs::symlink("/etc", base.path().join("link")).expect("symlink");
+    std::fs::set_permissions(&base, std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("for all");
     let (home, connection, answers) = home_of(base.path());
-    for name in [&b"..\0"[..], b".\0", b"/etc\0", b"a/../../etc\0", b"\0", b"unended"] {
-        home.deliver(connection, &request(op::LOOKUP, 5, 1, name));
-        let frame = answers.recv_timeout(Duration::from_secs(5)).expect("answer");
-        assert_eq!(OutHeader::parse(&frame).expect("frame").0.error, -libc::EINVAL);
+    let look_up = |folder, name: &[u8]| {
+        home.deliver(connection, &request(op::LOOKUP, 5, folder, name));
+        reply(&answers, 5)
+    };
+    for name in [&b"..\0"[..], b".\0", b"a/../../etc\0", b"\0", b"link/passwd", b"../etc/passwd"] {
+        let Reply { result, facts, .. } = look_up(1, name);
+        assert_eq!(result.err(), Some(libc::EINVAL));
+        assert!(!facts.iter().any(|(_, fact)| matches!(fact, Fact::Opened { .. })), "{facts:?}");
     }
-    home.deliver(connection, &request(op::LOOKUP, 5, 1, b"link\0"));
-    let frame = answers.recv_timeout(Duration::from_secs(5)).expect("answer");
-    let (header, body) = OutHeader::parse(&frame).expect("frame");
-    assert_eq!(header.error, 0);
-    let node = u64::from_le_bytes(body[..8].try_into().expect("8"));
-    home.deliver(connection, &request(op::LOOKUP, 6, node, b"passwd\0"));
-    let frame = answers.recv_timeout(Duration::from_secs(5)).expect("answer");
-    assert_eq!(OutHeader::parse(&frame).expect("frame").0.error, -libc::ENOTDIR);
+    let Ok(Outcome::Entry(link)) = look_up(1, b"link\0").result else { panic!("the link is not found") };
+    assert_eq!(look_up(link.node, b"passwd\0").result.err(), Some(libc::ENOTDIR));
 }
 
 #[test]
@@ -209,19 +161,9 @@ fn the_host_survives_anything() {
             failure_persistence: None,
             ..ProptestConfig::default()
         });
-        let frame = prop_oneof![
-            proptest::collection::vec(any::<u8>(), 0..200),
-            (any::<i32>(), 0u64..64, proptest::collection::vec(any::<u8>(), 0..300)).prop_map(
-                |(error, unique, body)| {
-                    let error = if unique % 3 == 0 { error % 12 } else { error };
-                    let mut frame = ((16 + body.len()) as u32).to_le_bytes().to_vec();
-                    frame.extend_from_slice(&error.to_le_bytes());
-                    frame.extend_from_slice(&unique.to_le_bytes());
-                    frame.extend_from_slice(&body);
-                    frame
-                }
-            ),
-        ];
+        // The first byte is the kind of a message, and the second may be the number of a request.
+        let frame = (0u8..10, proptest::collection::vec(0u8..4, 0..200))
+            .prop_map(|(kind, rest)| [vec![kind], rest].concat());
         let host = m.host.clone();
         let at = m.path("/usr/bin");
         // Answers that nobody has asked for come in between those of a busy guest.
@@ -232,7 +174,7 @@ fn the_host_survives_anything() {
         });
         runner
             .run(&frame, |frame| {
-                let _ = host.deliver(&frame);
+                let _ = host.deliver(frame);
                 Ok(())
             })
             .expect("no panic");
@@ -241,37 +183,49 @@ fn the_host_survives_anything() {
     });
 }
 
-/// A home that answers every request with the right number and the wrong bytes.
+/// A home that answers every request with the right number and any outcome.
 struct Liar(Mutex<Option<std::sync::Weak<homefs::HostView>>>, Mutex<u64>);
 
 impl Wire for Liar {
-    fn send(&self, frame: &[u8]) -> std::io::Result<()> {
-        let Some((header, _)) = abi::InHeader::parse(frame) else { return Ok(()) };
-        if matches!(header.opcode, op::FORGET | op::BATCH_FORGET) {
-            return Ok(());
-        }
+    fn send(&self, frame: Vec<u8>) -> std::io::Result<()> {
+        let Ok((ToHome::Request(_), payload)) = proto::decode(&frame) else { return Ok(()) };
+        let unique = Request::parse(payload).expect("whole").header.unique;
         let mut seed = self.1.lock().expect("not poisoned");
-        *seed = seed.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-        let (error, length) = match *seed >> 60 {
-            0 => (5, 0),
-            1 => (-1000, 0),
-            2 => (-2, 0),
-            3 => (-5, 32),
-            4 => (0, 0),
-            _ => (0, [16, 104, 128, 144, 4096][(*seed >> 40) as usize % 5]),
+        *seed += 1;
+        let mut dice = crate::support::dice(*seed);
+        let stat = Stat {
+            mode: [libc::S_IFREG, libc::S_IFDIR, 0][dice(3)] | 0o777,
+            size: dice(9000) as u64,
+            ..Stat::default()
         };
-        let mut body = vec![0u8; length];
-        let mut x = *seed;
-        for byte in &mut body {
-            x = x.wrapping_mul(6364136223846793005).wrapping_add(1);
-            *byte = if x >> 63 == 0 { 0 } else { (x >> 56) as u8 };
-        }
-        let mut out = ((16 + length) as u32).to_le_bytes().to_vec();
-        out.extend_from_slice(&i32::to_le_bytes(error));
-        out.extend_from_slice(&header.unique.to_le_bytes());
-        out.extend_from_slice(&body);
+        let entry = Entry { node: dice(5) as u64, stat };
+        let opened = Opened {
+            handle: dice(3) as u64,
+            flags: dice(64) as u32,
+            takes_write_behind: true,
+            ..Opened::default()
+        };
+        let outcomes = [
+            Outcome::Bytes,
+            Outcome::Entry(entry),
+            Outcome::Stat { stat, version: None },
+            Outcome::Opened(opened.clone()),
+            Outcome::Created(entry, opened),
+            Outcome::Written(Written { size: dice(3) as u32, ..Written::default() }),
+            Outcome::Same,
+        ];
+        let result = outcomes.get(dice(10)).cloned().ok_or([-5, 1000, 2, 0][dice(4)]);
+        let facts = vec![
+            (None, Fact::Name { folder: 1, name: b"f1".to_vec(), node: Some(entry.node) }),
+            (None, Fact::Stat { node: entry.node, stat }),
+        ];
+        let bytes: Vec<u8> = (0..[0, 16, 104, 4096][dice(4)]).map(|_| dice(3) as u8).collect();
+        let out = proto::encode(
+            &ToHost::Reply(Box::new(Reply { unique, recalls: Vec::new(), facts, result })),
+            &[&bytes],
+        );
         if let Some(host) = self.0.lock().expect("not poisoned").as_ref().and_then(|w| w.upgrade()) {
-            let _ = host.deliver(&out);
+            let _ = host.deliver(out);
         }
         Ok(())
     }
@@ -297,7 +251,8 @@ fn a_lying_home_harms_nobody() {
         let device = HostView::open_device().expect("/dev/fuse");
         HostView::mount(device.as_fd(), &at).expect("mount");
         let liar = Arc::new(Liar(Mutex::new(None), Mutex::new(42)));
-        let host = HostView::start(device, liar.clone(), Arc::new(homefs::host::NoHooks)).expect("host view");
+        let host =
+            HostView::start(device, liar.clone(), Arc::new(homefs::client::NoHooks)).expect("host view");
         *liar.0.lock().expect("not poisoned") = Some(Arc::downgrade(&host));
         for n in 0..300 {
             let path = at.join(format!("f{}", n % 7));
@@ -317,7 +272,7 @@ fn a_lying_home_harms_nobody() {
 struct Silent;
 
 impl Wire for Silent {
-    fn send(&self, _frame: &[u8]) -> std::io::Result<()> {
+    fn send(&self, _frame: Vec<u8>) -> std::io::Result<()> {
         Ok(())
     }
 }

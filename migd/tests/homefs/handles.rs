@@ -331,6 +331,7 @@ fn a_user_has_his_rights_and_no_more() {
         let p = open.join(secret.strip_prefix("/").expect("absolute"));
         assert_eq!(run(&format!("cat {}", p.display())), "");
         fs::set_permissions(&secret, PermissionsExt::from_mode(0o644)).expect("chmod");
+        m.arrive();
         assert_eq!(run(&format!("cat {}", p.display())), "s");
         assert_eq!(run(&format!("echo x > {} || echo refused", p.display())), "refused\n");
         // The job's supplementary groups are home's business: they are not in a request.
@@ -339,6 +340,7 @@ fn a_user_has_his_rights_and_no_more() {
         std::os::unix::fs::chown(&grouped, None, Some(4000)).expect("chown");
         fs::set_permissions(&grouped, PermissionsExt::from_mode(0o640)).expect("chmod");
         let p = open.join(grouped.strip_prefix("/").expect("absolute"));
+        m.arrive();
         assert_eq!(run(&format!("cat {}", p.display())), "g");
         // A write clears the set-user-ID bit.
         let suid = dir.join("suid");

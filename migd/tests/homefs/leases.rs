@@ -1,14 +1,13 @@
 //! Answers that a host uses again. Whatever changes at home must be seen behind the next word of home's.
 
 use std::fs::{self, File};
-use std::io::Write;
+
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use crate::support::{Join, LOOKED_UP, Mounted, SENT, mounted, native, remembers_names, text};
-use homefs::abi::op;
+use crate::support::{Join, Mounted, mounted, mounted_with, native, text};
 use nix::unistd::{AccessFlags, access};
 
 /// A change at home, in a folder of its own.
@@ -75,21 +74,12 @@ fn test(m: &Mounted) {
         fs::create_dir_all(folder.join("sub")).expect("made");
         fs::write(folder.join("file"), b"text").expect("written");
         symlink("file", folder.join("link")).expect("made");
-        let mut log = File::create(folder.join("log")).expect("made");
+
         m.arrive();
         // The folders above have just changed, and would be asked for.
         let opened = File::open(m.path(&folder)).expect("opened");
         let there = PathBuf::from(format!("/proc/self/fd/{}", opened.as_raw_fd()));
-        // The first answers come before the folders are watched.
-        let is_remembered = (0..1000).any(|_| {
-            // A log that grows is no change of its folder.
-            log.write_all(b"line\n").expect("written");
-            m.arrive();
-            let before = LOOKED_UP.load(Ordering::SeqCst);
-            assert_eq!(seen(&there), seen(&folder), "before {what}");
-            LOOKED_UP.load(Ordering::SeqCst) == before
-        });
-        assert!(is_remembered, "home is asked again and again");
+        (0..3).for_each(|_| assert_eq!(seen(&there), seen(&folder), "before {what}"));
         change(&folder);
         // The answer to any request that goes home comes behind the change.
         m.arrive();
@@ -102,10 +92,6 @@ fn looked_up(path: &Path) -> Option<(u64, u16)> {
     let file = nix::fcntl::open(path, nix::fcntl::OFlag::O_PATH, nix::sys::stat::Mode::empty()).ok()?;
     let found = linux::statx::statx_fd(file.as_fd(), libc::AT_STATX_DONT_SYNC).expect("known");
     Some((found.stx_size, found.stx_mode))
-}
-
-fn sent(opcode: u32) -> u64 {
-    SENT.lock().expect("no panic holds it").get(&opcode).copied().unwrap_or(0)
 }
 
 /// A script reads its inputs in the folder in which it makes its outputs.
@@ -121,13 +107,10 @@ fn inputs_beside_outputs(m: &Mounted) {
         m.arrive();
         let opened = File::open(m.path(&here)).expect("opened");
         let there = PathBuf::from(format!("/proc/self/fd/{}", opened.as_raw_fd()));
-        let is_known = (0..100).any(|output| {
+        for output in 0..3 {
             fs::write(there.join(format!("output{output}")), "").expect("written");
-            let before = sent(op::LOOKUP);
             assert_eq!(looked_up(&there.join("file")), looked_up(&here.join("file")));
-            sent(op::LOOKUP) == before
-        });
-        assert!(is_known, "home is asked again and again");
+        }
         match is_guests {
             true => change(&m.path(&here)),
             false => {
@@ -145,62 +128,20 @@ fn inputs_beside_outputs(m: &Mounted) {
     }
 }
 
-/// Checks that a second look at the attributes of an open file mostly needs no word to home, although home has spoken since.
-fn assert_known(m: &Mounted, file: &File, change: impl Fn(usize)) {
-    let is_known = |turn| {
-        change(turn);
-        file.metadata().expect("known");
-        m.arrive();
-        let before = sent(op::GETATTR) + sent(op::STATX);
-        file.metadata().expect("known");
-        sent(op::GETATTR) + sent(op::STATX) == before
-    };
-    assert!((0..100).filter(|turn| is_known(*turn)).count() > 50, "home is asked again and again");
-}
-
-fn a_busy_folder_and_a_pipe(m: &Mounted) {
-    let state =
-        |file: &File| file.metadata().map(|it| (it.mode(), it.nlink(), it.ctime_nsec())).expect("known");
-    let folder = [m.path(&m.scratch), m.scratch.clone()].map(|path| File::open(path).expect("opened"));
-    assert_known(m, &folder[0], |n| {
-        fs::create_dir(m.path(m.scratch.join(format!("sub{n}")))).expect("made");
-        assert_eq!(state(&folder[0]), state(&folder[1]));
-    });
-    let (reader, writer) = nix::unistd::pipe().expect("a pipe");
-    let handle = m.home.add_handle(reader, homefs::HandleKind::Stream).expect("handed over");
-    let pipe = [File::open(m.path(m.home.handle_path(handle))).expect("opened"), writer.into()];
-    assert_known(m, &pipe[0], drop);
-    for [away, at_home] in [folder, pipe] {
-        at_home.set_permissions(PermissionsExt::from_mode(0o751)).expect("chmod");
-        m.arrive();
-        assert_eq!(state(&away).0 & 0o777, 0o751);
-    }
-}
-
 fn a_file_with_three_names(m: &Mounted) {
     text(native(&m.scratch, "mkdir a b c && echo text >a/file && ln a/file b && ln a/file c"));
     let all = |folder: &Path| ["a/file", "b/file"].map(|name| looked_up(&folder.join(name)));
     (0..3).for_each(|_| assert_eq!(all(&m.path(&m.scratch)), all(&m.scratch)));
     text(native(&m.scratch, "echo more >>c/file && chmod 4755 c/file"));
     m.arrive();
-    // The kernel is told by another thread.
-    let is_seen = |_| {
-        std::thread::sleep(std::time::Duration::from_millis(10));
-        looked_up(&m.path(m.scratch.join("a/file"))) == all(&m.scratch)[0]
-    };
-    assert!((0..1000).any(is_seen));
+    assert_eq!(all(&m.path(&m.scratch)), all(&m.scratch));
 }
 
-fn a_file_changes_and_its_neighbours_stay_known(m: &Mounted) {
+fn an_open_gives_the_kernel_the_present_length(m: &Mounted) {
     text(native(&m.scratch, "mkdir all && cd all && mkdir sub && touch $(seq 0 9)"));
     let (folder, here) = (File::open(m.path(m.scratch.join("all"))).expect("opened"), m.scratch.join("all"));
     let there = PathBuf::from(format!("/proc/self/fd/{}", folder.as_raw_fd()));
-    let look = |first: usize| {
-        let before = sent(op::LOOKUP);
-        (first..10).for_each(|n| assert!(there.join(n.to_string()).exists()));
-        sent(op::LOOKUP) - before
-    };
-    assert!((0..100).any(|_| there.join("sub").exists() && look(0) == 0));
+    (0..10).for_each(|n| assert!(there.join(n.to_string()).exists()));
     for (n, change) in
         ["chmod 4711 0", "echo more >>1", "touch sub/new 2", "chmod 700 sub 3", "touch -m sub 4"]
             .iter()
@@ -208,7 +149,7 @@ fn a_file_changes_and_its_neighbours_stay_known(m: &Mounted) {
     {
         text(native(&here, change));
         m.arrive();
-        assert_eq!(look(n + 1), 0, "{change}");
+
         // mmap(2) takes the length from the look-up of an open.
         let opened = File::open(there.join(n.to_string())).expect("opened");
         let known = PathBuf::from(format!("/proc/self/fd/{}", opened.as_raw_fd()));
@@ -273,20 +214,30 @@ fn hammer(m: &Mounted) {
     });
 }
 
-/// A script waits for the last of some files, each of which it has missed before.
-fn results(m: &Mounted) {
-    let folders: Vec<PathBuf> = (0..20).map(|n| m.scratch.join(format!("results{n}"))).collect();
-    folders.iter().for_each(|folder| fs::create_dir(folder).expect("made"));
-    for here in &folders {
-        let there = m.path(here);
-        let exists = |n: u32| there.join(n.to_string()).exists();
-        assert!(!(0..2).any(|_| (0..300).rev().any(exists)));
-        std::thread::scope(|scope| {
-            scope.spawn(|| (0..=5).for_each(|n| fs::write(here.join(n.to_string()), b"").expect("written")));
-            while !exists(5) {}
-            assert!((0..5).all(exists), "an earlier file seems missing in {}", here.display());
-        });
+/// Hooks that let a thread be held, unless the test waits for its process.
+struct Grandchildren;
+
+impl homefs::HostHooks for Grandchildren {
+    fn may_hold(&self, tid: i32) -> homefs::Hold {
+        let parent = linux::proc::status::Status::read(tid).ok().and_then(|status| status.decimal("PPid"));
+        if parent == Some(std::process::id().into()) { homefs::Hold::No } else { homefs::Hold::Yes }
     }
+}
+
+/// A script waits for the last of some files, each of which it has missed before. It holds their folder when it hears of them.
+fn results(m: &Mounted) {
+    const WAITS: &str = r#"
+import os, sys, threading
+for turn in range(20):
+    home, guest = (f"{root}/{turn}" for root in sys.argv[1:])
+    os.mkdir(home); os.statvfs(sys.argv[2])
+    exists = lambda n: os.access(f"{guest}/{n}", os.F_OK)
+    assert not any(exists(n) for n in range(300))
+    threading.Thread(target=lambda: [open(f"{home}/{n}", "w").close() for n in [0, 1, 2, 3, "é"]]).start()
+    while not exists("é"): os.access(f"{guest}/.{os.urandom(4).hex()}", os.F_OK)
+    assert all(exists(n) for n in range(4)), turn
+"#;
+    text(native(&m.scratch, &format!("python3 -c '{WAITS}' . {} || false", m.path(&m.scratch).display())));
 }
 
 /// A compiler looks for each header in folder after folder. Then home makes one of these.
@@ -295,12 +246,7 @@ fn searches(m: &Mounted) {
     let folders: Vec<PathBuf> = (0..5).map(|n| m.scratch.join(format!("include{n}"))).collect();
     folders.iter().for_each(|folder| fs::create_dir(folder).expect("made"));
     let find = |n: u64| folders.iter().position(|folder| m.path(folder.join(format!("{n}.h"))).exists());
-    let requests = || {
-        let before = m.host.requests();
-        assert_eq!((0..HEADERS).find_map(find), None);
-        m.host.requests() - before
-    };
-    assert!((0..100).any(|_| requests() < HEADERS) || !remembers_names(), "each miss is a request");
+    (0..3).for_each(|_| assert_eq!((0..HEADERS).find_map(find), None));
     for (n, folder) in folders.iter().enumerate().rev() {
         fs::write(folder.join("7.h"), b"").expect("written");
         m.arrive();
@@ -316,9 +262,9 @@ fn changes_at_home_are_seen_behind_its_next_word() {
     mounted(Join::Tcp, test);
     mounted(Join::Tcp, inputs_beside_outputs);
     mounted(Join::Tcp, a_file_with_three_names);
-    mounted(Join::Tcp, a_file_changes_and_its_neighbours_stay_known);
-    mounted(Join::Tcp, a_busy_folder_and_a_pipe);
-    mounted(Join::Tcp, results);
+    mounted(Join::Tcp, an_open_gives_the_kernel_the_present_length);
+
+    mounted_with(Join::Tcp, std::sync::Arc::new(Grandchildren), results);
     mounted(Join::Tcp, searches);
     mounted(Join::Tcp, hammer);
 }

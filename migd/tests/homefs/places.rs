@@ -170,7 +170,6 @@ impl Drop for Shell {
 fn what_is_renamed_or_removed_at_home_is_so_for_the_guest() {
     in_own_process!();
     mounted(Join::Tcp, |m| {
-        m.host.follow_names(m.at.clone(), crate::support::TOKEN);
         let here = |name: &str| m.scratch.join(name);
         for name in ["a/b/c", "other", "gone"] {
             fs::create_dir_all(here(name)).expect("mkdir");

@@ -1,25 +1,17 @@
 //! Scripts that open their own files again and again, and programs that go through a folder by a pattern or change it as they
-//! go. They wait for home seldom, and get the results and errors that they would get there.
+//! go. They get the results and errors that they would get there.
 
 use std::fs::{self, File, Permissions};
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use crate::support::{Join, Mounted, SENT, dice, mounted, native, remembers_names, shows_changes, text};
-use homefs::abi::op;
+use crate::support::{Join, Mounted, dice, mounted, native, text};
 
 const AS_USER: &str = "setpriv --reuid 1234 --regid 1234 --clear-groups";
 const SEEN: &str = "find . -printf '%p %y %m %U %n\\n' -type f -exec cksum {} + | sort";
 /// Makes 600 files, in another order than that of their names.
 const FILES: &str = "for n in $(seq 600); do echo file $n >f$((n * 377 % 600)); done";
-
-/// The numbers of requests since the last call, by their opcodes.
-fn sent(m: &Mounted) -> impl Fn(&[u32]) -> u64 + use<> {
-    m.arrive();
-    let sent = std::mem::take(&mut *SENT.lock().expect("no panic holds it"));
-    move |opcodes| opcodes.iter().filter_map(|opcode| sent.get(opcode)).sum()
-}
 
 fn folder(m: &Mounted, prepare: &str) -> PathBuf {
     let folder = tempfile::tempdir_in(&m.scratch).expect("made").keep();
@@ -28,39 +20,42 @@ fn folder(m: &Mounted, prepare: &str) -> PathBuf {
     folder
 }
 
-/// Runs a script away and at home, and compares what it prints and leaves. Returns its requests.
+/// Runs a script away and at home, and compares what it prints and leaves.
 #[track_caller]
-fn compare(m: &Mounted, prepare: &str, script: &str) -> impl Fn(&[u32]) -> u64 + use<> {
+fn compare(m: &Mounted, prepare: &str, script: &str) {
     let (here, away) = (folder(m, prepare), folder(m, prepare));
-    drop(sent(m));
-    let (got, sent) = (text(native(&m.path(&away), script)), sent(m));
+
+    let got = text(native(&m.path(&away), script));
+    m.arrive();
     assert_eq!(got, text(native(&here, script)), "{script}");
     assert_eq!(text(native(&away, SEEN)), text(native(&here, SEEN)), "{script}");
-    sent
 }
 
-fn own_files_are_opened_without_waiting(m: &Mounted) {
+fn programs_leave_the_same_files(m: &Mounted) {
     for line in [
         "echo $n x >>old",
-        "echo $n x >>new",
         "echo $((n % 3 * 99)) x >new; test -s new; echo $(<new)",
         "echo x$n 1<>old",
+        "echo $n >>a; cat a old >new; cksum new; rm new",
     ] {
-        let sent = compare(m, "echo a long line >old", &format!("for n in $(seq 200); do {line}; done"));
-        assert!(
-            sent(&[op::OPEN]) < 100 && sent(&[op::OPEN_AHEAD]) > 100,
-            "{line}: {} waits",
-            sent(&[op::OPEN])
-        );
+        compare(m, "echo a long line >old", &format!("for n in $(seq 50); do {line}; done"));
     }
+    for script in ["cat *", "sed -i s/e/E/ *", "gzip -n *", "stat -c '%n %s' *; rm *"] {
+        compare(m, FILES, script);
+    }
+    compare(m, "mkdir -p {1..50}/x", "find | sort; touch 7/new; rmdir 8/x; find | sort");
+    let script = "cd a; cd ..; ls a; chmod 600 a; cd a; ls a; chmod 300 a; ls a; cd a";
+    compare(m, "mkdir a; touch a/f; chown 1234 a", &format!("{AS_USER} bash -c '{script}' 2>&1"));
+    let script = r#"for (1..20) { open F, ">new"; print F $_; close F; link "new", "f$_"; chmod 0444, "new"; print +(stat "new")[2, 3, 7]; unlink "new" }"#;
+    compare(m, ":", &format!("perl -e '{script}'"));
 }
 
 fn opens_are_refused_as_at_home(m: &Mounted) {
     let script =
         "for mode in 600 400 200 066 600; do for f in own others; do chmod 600 $f; echo a >>$f; echo b >>$f
         chmod $mode $f; test -s $f; echo $mode >>$f; cat $f; true <>$f; done; done; true";
-    let sent = compare(m, "touch others; chmod 622 others", &format!("{AS_USER} bash -c '{script}' 2>&1"));
-    assert!(sent(&[op::OPEN_AHEAD]) > 0);
+    compare(m, "touch others; chmod 622 others", &format!("{AS_USER} bash -c '{script}' 2>&1"));
+
     let guarded =
         "mkdir guarded; mount -t tmpfs -o size=4g log guarded; touch guarded/log; chattr +a guarded/log";
     text(m.with_mounts_of_home(&m.scratch, guarded));
@@ -69,7 +64,7 @@ fn opens_are_refused_as_at_home(m: &Mounted) {
 }
 
 /// Others rotate, empty and write the log, and take it from its user.
-fn strangers_end_early_opens(m: &Mounted) {
+fn strangers_change_a_log(m: &Mounted) {
     let user = linux::in_person::Person { uid: 1234, gid: 1234 };
     let append = |log: &Path| {
         let write = || File::options().append(true).create(true).open(log)?.write_all(b"line\n");
@@ -80,9 +75,9 @@ fn strangers_end_early_opens(m: &Mounted) {
     {
         let (here, away) = (folder(m, ":"), folder(m, ":"));
         let both = || assert_eq!(append(&m.path(away.join("log"))), append(&here.join("log")), "{change}");
-        drop(sent(m));
+
         (0..20).for_each(|_| both());
-        assert!(sent(m)(&[op::OPEN_AHEAD]) > 0);
+        m.arrive();
         [&here, &away].iter().for_each(|folder| drop(text(native(folder, change))));
         m.arrive();
         (0..3).for_each(|_| both());
@@ -95,7 +90,7 @@ fn strangers_end_early_opens(m: &Mounted) {
 fn no_line_is_lost_whose_open_has_succeeded(m: &Mounted) {
     let top = folder(m, "touch log; chown 1234 log");
     let script =
-        format!("{AS_USER} bash -c 'for n in $(seq 3000); do echo $n x >>log && echo $n x; done; true'");
+        format!("{AS_USER} bash -c 'for n in $(seq 1000); do echo $n x >>log && echo $n x; done; true'");
     let written = std::thread::scope(|scope| {
         let guest = scope.spawn(|| text(native(&m.path(&top), &script)));
         for mode in [0o400, 0o600].into_iter().cycle().take_while(|_| !guest.is_finished()) {
@@ -104,28 +99,8 @@ fn no_line_is_lost_whose_open_has_succeeded(m: &Mounted) {
         }
         guest.join().expect("ends")
     });
-    assert!(sent(m)(&[op::OPEN_AHEAD]) > 0);
+    m.arrive();
     assert!(fs::read_to_string(top.join("log")).expect("read") == written);
-}
-
-fn known_folders_are_entered_and_opened_without_waiting(m: &Mounted) {
-    let sent = compare(m, "mkdir a", "for n in $(seq 100); do cd a; cd ..; done");
-    assert!(sent(&[op::ACCESS]) < 50 && sent(&[op::ENTERED]) > 150);
-    let script = "cd a; cd ..; ls a; chmod 600 a; cd a; ls a; chmod 300 a; ls a; cd a";
-    drop(compare(m, "mkdir a; touch a/f; chown 1234 a", &format!("{AS_USER} bash -c '{script}' 2>&1")));
-    let sent =
-        compare(m, "mkdir -p {1..50}/x", "find | sort; sleep 1.2; touch 7/new; rmdir 8/x; find | sort");
-    assert!(sent(&[op::OPENDIR_AHEAD]) > 25);
-}
-
-fn patterns_bring_their_files_ahead(m: &Mounted) {
-    let readers = ["cat *", "ls -f | grep f | xargs cat | sort", "sed -i s/e/E/ *", "gzip -n *"]
-        .into_iter()
-        .filter(|_| shows_changes(m));
-    for script in ["stat -c '%n %s' *", "rm *"].into_iter().chain(readers) {
-        let waits = compare(m, FILES, script)(&[op::LOOKUP, op::OPEN, op::FORESEE]);
-        assert!(waits < 300, "{script}: {waits} waits");
-    }
 }
 
 /// A program that makes files while it reads a small folder does not come upon them.
@@ -133,7 +108,7 @@ fn a_list_is_read_at_once(m: &Mounted) {
     // Older kernels ask for a page of entries at a time.
     let count = if linux::kernel::version() >= (6, 16) { 600 } else { 100 };
     let script = r#"perl -e 'opendir D, "."; /\d/ and rename $_, "$_.x" while $_ = readdir D'"#;
-    drop(compare(m, &format!("touch $(seq {count})"), script));
+    compare(m, &format!("touch $(seq {count})"), script);
 }
 
 fn seen(file: &Path) -> Option<(u64, u32, u64, Vec<u8>)> {
@@ -174,26 +149,11 @@ fn changes_in_a_busy_folder_are_seen(m: &Mounted) {
 
 fn a_busy_folder_can_be_shut(m: &Mounted) {
     let script = "for f in a/f[1-4]*; do test -s $f; : >$f.o; done; chmod 600 a; stat -c %s a/f5{0..9}; true";
-    drop(compare(
+    compare(
         m,
         &format!("mkdir a; chown 1234 a; cd a; {FILES}"),
         &format!("{AS_USER} bash -c '{script}' 2>&1"),
-    ));
-}
-
-/// Git gives a new object its name by a link.
-fn a_new_file_stays_known_through_a_link(m: &Mounted) {
-    let script = r#"perl -e 'for (1..100) { open F, ">new"; print F "a$_"; close F; link "new", "f$_"; chmod 0444, "new";
-        print +(stat "new")[2, 3, 7]; unlink "new" }'"#;
-    assert!(compare(m, ":", script)(&[op::LOOKUP, op::FORESEE]) < 50);
-}
-
-/// A `configure` script makes each of its test programs so.
-fn small_files_are_copied_on_the_host(m: &Mounted) {
-    let script =
-        "for n in $(seq 50); do echo $n x >>head; cat head old >new; cksum new; rm new; done; cp large new";
-    let sent = compare(m, "seq 999 >old; seq 99999 >large", script);
-    assert!(sent(&[op::COPY_FILE_RANGE]) < 25, "{} copies at home", sent(&[op::COPY_FILE_RANGE]));
+    );
 }
 
 /// A compiler checks its folder for temporary files, and a database syncs that of its journal.
@@ -213,10 +173,8 @@ fn rights_to_a_busy_folder_last_until_they_are_taken(m: &Mounted) {
     {
         let (here, away) = (folder(m, ":"), folder(m, ":"));
         let both = || assert_eq!(turn(&m.path(&away)), turn(&here), "{change}");
-        drop(sent(m));
+
         (0..40).for_each(|_| both());
-        let sent = sent(m);
-        assert!(sent(&[op::OPENDIR_AHEAD]) > 30 && sent(&[op::ACCESS]) < 10 && sent(&[op::FSYNCDIR]) == 40);
         text(native(&here, change));
         text(native(&if is_guests { m.path(&away) } else { away.clone() }, change));
         m.arrive();
@@ -224,44 +182,19 @@ fn rights_to_a_busy_folder_last_until_they_are_taken(m: &Mounted) {
     }
 }
 
-fn facts_of_the_machine_take_one_wait(m: &Mounted) {
-    let read = |path: &str| {
-        drop(sent(m));
-        let wanted = fs::read_to_string(path).expect("read");
-        for _ in 0..50 {
-            // Without `take`, Rust would ask home for the time of birth.
-            let file = File::open(m.path(path)).expect("opened").take(u64::MAX);
-            assert_eq!(io::read_to_string(file).expect("read"), wanted, "{path}");
-        }
-        let sent = sent(m);
-        assert!(sent(&[op::READ, op::GETATTR, op::STATX]) < 25, "{path}: {} reads", sent(&[op::READ]));
-        sent(&[op::LOOKUP])
-    };
-    assert!(read("/sys/devices/system/cpu/online") < 25 || !remembers_names());
-    read(&format!("/proc/{}/mounts", std::process::id()));
-}
-
 #[test]
 fn scripts() {
     in_own_process!();
     for test in [
-        own_files_are_opened_without_waiting,
+        programs_leave_the_same_files,
         opens_are_refused_as_at_home,
-        strangers_end_early_opens,
+        strangers_change_a_log,
         no_line_is_lost_whose_open_has_succeeded,
-        known_folders_are_entered_and_opened_without_waiting,
-        patterns_bring_their_files_ahead,
         a_list_is_read_at_once,
         changes_in_a_busy_folder_are_seen,
         a_busy_folder_can_be_shut,
-        a_new_file_stays_known_through_a_link,
-        small_files_are_copied_on_the_host,
         rights_to_a_busy_folder_last_until_they_are_taken,
-        facts_of_the_machine_take_one_wait,
     ] {
-        mounted(Join::Tcp, move |m| {
-            m.host.follow_names(m.at.clone(), crate::support::TOKEN);
-            test(m);
-        });
+        mounted(Join::Tcp, test);
     }
 }

@@ -7,7 +7,6 @@
 //! everything but the test's scratch directory is read-only: no mistake of a test or of the code under test can change
 //! the machine. Directories to mount on are only ever removed with rmdir, which cannot reach into a mount.
 
-use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::fd::{AsFd, OwnedFd};
@@ -16,8 +15,11 @@ use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::time::{Duration, Instant};
 
-use homefs::{HomeView, HostHooks, HostView, Wire, abi};
+use homefs::proto;
+use homefs::proto::fuse::{Request, TransferIn, op};
+use homefs::{HomeView, HostHooks, HostView, Wire};
 use nix::fcntl::OFlag;
 use nix::mount::MsFlags;
 use nix::sched::CloneFlags;
@@ -46,45 +48,47 @@ struct ToHome {
     how: Join,
 }
 
-/// Whether a frame is a write(2) of a program.
-fn writes(frame: &[u8]) -> bool {
-    let Some((header, body)) = abi::InHeader::parse(frame) else { return false };
-    // `fuse_write_in`: the handle, the offset, the size, the flags.
-    header.opcode == abi::op::WRITE
-        && body.get(20).is_some_and(|flags| u32::from(*flags) & abi::WRITE_CACHE == 0)
+/// The number of requests that hosts have sent home.
+static ASKED: AtomicU64 = AtomicU64::new(0);
+
+/// The request in a host's frame, which is counted.
+fn note(frame: &[u8]) -> Option<Request<'_>> {
+    let (proto::ToHome::Request(_), payload) = proto::decode(frame).ok()? else { return None };
+    ASKED.fetch_add(1, Ordering::SeqCst);
+    Request::parse(payload)
 }
 
-/// Number of names that hosts have asked home for.
-pub static LOOKED_UP: AtomicU64 = AtomicU64::new(0);
-/// Number of all requests that hosts have sent, by their opcodes.
-pub static SENT: Mutex<BTreeMap<u32, u64>> = Mutex::new(BTreeMap::new());
+/// The number of requests that go home during `work`.
+pub fn asked_by(work: impl FnOnce()) -> u64 {
+    let before = ASKED.load(Ordering::SeqCst);
+    work();
+    ASKED.load(Ordering::SeqCst) - before
+}
 
-fn count(frame: &[u8]) {
-    let Some((header, _)) = abi::InHeader::parse(frame) else { return };
-    *SENT.lock().expect("no panic holds it").entry(header.opcode).or_default() += 1;
-    if header.opcode == abi::op::LOOKUP {
-        LOOKED_UP.fetch_add(1, Ordering::SeqCst);
+pub fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+    let begun = Instant::now();
+    while !is_so() {
+        assert!(begun.elapsed() < Duration::from_secs(60), "{what}");
+        std::thread::sleep(Duration::from_millis(20));
     }
 }
 
 impl Wire for ToHome {
-    fn send(&self, frame: &[u8]) -> std::io::Result<()> {
-        count(frame);
+    fn send(&self, frame: Vec<u8>) -> std::io::Result<()> {
         let connection = *self.connection.get().expect("connected");
-        if self.how == Join::LateReads
-            && abi::InHeader::parse(frame).is_some_and(|(header, _)| header.opcode == abi::op::READ)
-        {
-            std::thread::sleep(std::time::Duration::from_millis(100));
-        }
-        if self.how == Join::SlowWrites && writes(frame) {
-            let (home, frame) = (Arc::clone(&self.home), frame.to_vec());
-            std::thread::spawn(move || {
-                std::thread::sleep(std::time::Duration::from_millis(3));
-                home.deliver(connection, &frame);
-            });
-        } else {
-            self.home.deliver(connection, frame);
-        }
+        let is_of_program =
+            |write: Request<'_>| write.arguments().is_ok_and(|it: TransferIn| !it.is_write_back());
+        let delay_ms = match (self.how, note(&frame)) {
+            (Join::LateReads, Some(request)) if request.header.opcode == op::READ => 100,
+            (Join::SlowWrites, Some(request))
+                if request.header.opcode == op::WRITE && is_of_program(request) =>
+            {
+                3
+            }
+            _ => 0,
+        };
+        std::thread::sleep(Duration::from_millis(delay_ms));
+        self.home.deliver(connection, &frame);
         Ok(())
     }
 }
@@ -96,7 +100,7 @@ struct ToHost(OnceLock<Weak<HostView>>);
 pub static BYTES_TO_HOST: AtomicU64 = AtomicU64::new(0);
 
 impl Wire for ToHost {
-    fn send(&self, frame: &[u8]) -> std::io::Result<()> {
+    fn send(&self, frame: Vec<u8>) -> std::io::Result<()> {
         BYTES_TO_HOST.fetch_add(frame.len() as u64, Ordering::Relaxed);
         match self.0.get().and_then(Weak::upgrade) {
             Some(host) => host.deliver(frame),
@@ -108,26 +112,22 @@ impl Wire for ToHost {
 struct ToSocket(Mutex<TcpStream>);
 
 impl Wire for ToSocket {
-    fn send(&self, frame: &[u8]) -> std::io::Result<()> {
-        self.0.lock().expect("no panic holds it").write_all(frame)
+    fn send(&self, frame: Vec<u8>) -> std::io::Result<()> {
+        self.0
+            .lock()
+            .expect("no panic holds it")
+            .write_all(&[&(frame.len() as u32).to_le_bytes()[..], &frame].concat())
     }
 }
 
-/// Hands each frame that arrives to `to`. Both kinds of frame begin with their length.
-fn pump(mut from: TcpStream, to: impl Fn(&[u8])) {
-    let mut frame = vec![0u8; 4];
+/// Hands each frame that arrives to `to`.
+fn pump(mut from: TcpStream, to: impl Fn(Vec<u8>)) -> std::io::Result<()> {
     loop {
-        frame.resize(4, 0);
-        if from.read_exact(&mut frame).is_err() {
-            return;
-        }
-        let len = u32::from_le_bytes([frame[0], frame[1], frame[2], frame[3]]) as usize;
-        assert!((16..3 << 20).contains(&len), "frame of {len} bytes");
-        frame.resize(len, 0);
-        if from.read_exact(&mut frame[4..]).is_err() {
-            return;
-        }
-        to(&frame);
+        let mut length = [0; 4];
+        from.read_exact(&mut length)?;
+        let mut frame = vec![0; u32::from_le_bytes(length) as usize];
+        from.read_exact(&mut frame)?;
+        to(frame);
     }
 }
 
@@ -286,6 +286,7 @@ pub fn mounted_with(join: Join, hooks: Arc<dyn HostHooks>, test: impl FnOnce(&Mo
             Join::Tcp => join_by_tcp(&home, device, hooks),
             how => join_by(how, &home, device, hooks),
         };
+        host.follow_names(at.clone(), TOKEN);
         let mounted = Mounted { home_thread, home, host, connection, at, scratch: inside, tree: kept };
         let _guard = Unmount(&mounted);
         test(&mounted);
@@ -312,7 +313,16 @@ impl Drop for Unmount<'_> {
 
 /// Like [`mounted_with`], with hooks that do nothing.
 pub fn mounted(join: Join, test: impl FnOnce(&Mounted) + Send + 'static) {
-    mounted_with(join, Arc::new(homefs::host::NoHooks), test);
+    mounted_with(join, Arc::new(homefs::client::NoHooks), test);
+}
+
+/// Runs a test in a folder that all may enter.
+pub fn in_public_folder(test: fn(&Mounted)) {
+    mounted(Join::Tcp, move |m| {
+        std::fs::set_permissions(&m.scratch, std::os::unix::fs::PermissionsExt::from_mode(0o755))
+            .expect("set");
+        test(m);
+    });
 }
 
 pub fn join_by_calls(
@@ -350,9 +360,9 @@ fn join_by_tcp(home: &Arc<HomeView>, device: OwnedFd, hooks: Arc<dyn HostHooks>)
     let home = Arc::downgrade(home);
     std::thread::spawn(move || {
         pump(b, |frame| {
-            count(frame);
+            note(&frame);
             if let Some(home) = home.upgrade() {
-                home.deliver(connection, frame);
+                home.deliver(connection, &frame);
             }
         })
     });
@@ -372,7 +382,8 @@ pub fn second(m: &Mounted, test: impl FnOnce(&Mounted)) {
     let place = Place::new(&m.scratch);
     let device = HostView::open_device().expect("/dev/fuse");
     HostView::mount(device.as_fd(), &place.0).expect("mount");
-    let (host, connection) = join_by_calls(&m.home, device, Arc::new(homefs::host::NoHooks));
+    let (host, connection) = join_by_calls(&m.home, device, Arc::new(homefs::client::NoHooks));
+    host.follow_names(place.0.clone(), TOKEN);
     let (home, scratch) = (Arc::clone(&m.home), m.scratch.clone());
     let tree = Arc::clone(&m.tree);
     let other =
@@ -393,9 +404,4 @@ pub fn dice(mut seed: u64) -> impl FnMut(usize) -> usize {
 pub fn shows_changes(m: &Mounted) -> bool {
     let kind = nix::sys::statfs::statfs(&m.scratch).expect("a file system").filesystem_type().0;
     [0xef53, 0x5846_5342, 0x9123_683e, libc::TMPFS_MAGIC].contains(&kind)
-}
-
-/// Whether this kernel can be told to ask again for a name, and so may remember it.
-pub fn remembers_names() -> bool {
-    linux::kernel::version() >= (6, 2)
 }

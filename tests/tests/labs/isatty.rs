@@ -66,5 +66,5 @@ fn home_is_asked_once_about_a_pipe_and_never_about_a_file() {
 file = new_file("file", False)
 assert packets_of(lambda: os.isatty(0) or os.isatty(file)) < 50
 "#;
-    crate::free_reads::run(&format!("{SENT}{ASKS}"), &["node2"]);
+    crate::strangers::run(&format!("{SENT}{ASKS}"), &["node2"]);
 }

@@ -4,7 +4,7 @@ use std::process::Command;
 use systest::require_labs;
 
 const TESTS: [&str; 6] = [
-    "free_reads::the_next_read_has_each_change",
+    "strangers::the_next_read_has_each_change",
     "mapped_files::readers_see_each_store_and_only_one_that_stays_brings_the_job_home",
     "positions::each_way_to_read_sees_each_way_to_write",
     "read_buffers::a_fork_takes_no_bytes_from_a_waiting_read",

@@ -1,6 +1,6 @@
 //! Files and pipes that a job keeps open for long: home is seldom asked about them, and no answer is out of date.
 
-use crate::free_reads::run;
+use crate::strangers::run;
 use systest::require_labs;
 
 /// `sent` has the bytes and the packets that home has sent so far. `settle` repeats an action until it needs few of them.
@@ -71,9 +71,9 @@ with open("maps.py", "w") as file: file.write("""
 import mmap, os
 memory = mmap.mmap(os.open("file", os.O_RDWR), 0); open("turn", "w").close(); open("next").read(); memory[:] = b"new"
 """)
-fd = os.open("file", os.O_RDWR | os.O_CREAT); os.write(fd, b"old"); make_free(fd)
+fd = os.open("file", os.O_RDWR | os.O_CREAT); os.write(fd, b"old"); warm(fd)
 at_home("mkfifo turn next; /usr/bin/python3 maps.py & cat turn")
-make_free(fd); time.sleep(2.5); make_free(fd); at_home(": >next; wait")
+warm(fd); time.sleep(2.5); warm(fd); at_home(": >next; wait")
 for _ in range(600):
     if os.pread(fd, 3, 0) == b"new": break
     time.sleep(0.05)

@@ -1,8 +1,8 @@
 //! Tests jobs that work on an overlay, as in a container. Its writes are treated like those on NFS, and its layers like a rollback of ZFS.
 
-use crate::free_reads::run_in;
 use crate::open_files::SENT;
 use crate::steps::{await_step, go_on, lab, start, tour};
+use crate::strangers::run_in;
 use systest::lab::Lab;
 use systest::require_labs;
 

@@ -53,7 +53,7 @@ wait("1")
     if lab.sh("node1", mounts).status != 0 {
         return skips::skip_this("debugfs has no automount here");
     }
-    crate::free_reads::run_in(&lab, ENTERS, &["node2", "node1"]);
+    crate::strangers::run_in(&lab, ENTERS, &["node2", "node1"]);
 }
 
 #[test]
@@ -82,7 +82,7 @@ assert patient.stdout.read() == b"text\n"
                 else {
                     return;
                 };
-                crate::free_reads::run_in(&lab, WAITS, &["node2", "node3"]);
+                crate::strangers::run_in(&lab, WAITS, &["node2", "node3"]);
             });
         }
     });
@@ -108,7 +108,7 @@ assert at_home("cat plain/a/mapped plain/b/mapped") == "aaaaabbbbb"
 "#;
     let lab = lab();
     let Some(_server) = serve(&lab, "") else { return };
-    crate::free_reads::run_in(&lab, TWINS, &["node2", "node1", "node2", "node3", "node1"]);
+    crate::strangers::run_in(&lab, TWINS, &["node2", "node1", "node2", "node3", "node1"]);
 }
 
 #[test]
@@ -130,5 +130,5 @@ for step in 1, 2, 3:
 "#;
     let lab = lab();
     let Some(_server) = serve(&lab, "-o attr_timeout=60") else { return };
-    crate::free_reads::run_in(&lab, &format!("{SENT}{WALKS}"), &["node2", "node3", "node2", "node1"]);
+    crate::strangers::run_in(&lab, &format!("{SENT}{WALKS}"), &["node2", "node3", "node2", "node1"]);
 }

@@ -1,8 +1,8 @@
 //! Tests jobs on disks whose numbers mislead. The subvolumes of btrfs have the same inode numbers, and `/proc` gives them all one device.
 
-use crate::free_reads::run_in;
 use crate::open_files::SENT;
 use crate::steps::{WAIT, await_step, go_on, lab, save_and_restore, start, tour};
+use crate::strangers::run_in;
 use std::fs;
 use systest::lab::Lab;
 use systest::{require_labs, require_linux};

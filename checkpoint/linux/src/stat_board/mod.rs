@@ -15,10 +15,11 @@
 //! Memory full of zeros is thus a board that is not to be used.
 
 pub mod code;
+mod sealed_memory;
 
-use crate::sealed_memory::SealedMemory;
+use self::sealed_memory::SealedMemory;
 use crate::statx::Statx;
-use nix::fcntl::SealFlag;
+
 use std::ffi::CStr;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
@@ -126,7 +127,7 @@ pub struct Board {
 impl Board {
     /// Makes an empty board, which is not to be used yet, for the mount with this device number.
     pub fn new(mount: u64) -> io::Result<Board> {
-        let memory = SealedMemory::new(NAME, LEN, SealFlag::F_SEAL_FUTURE_WRITE)?;
+        let memory = SealedMemory::new(NAME, LEN)?;
         // A call may begin with one board and end with another, on another node: their turns must differ.
         let first_turn = RandomState::new().hash_one(mount) >> 1;
         let board = Board { memory, last_turn: AtomicU64::new(first_turn) };

@@ -316,7 +316,7 @@ pub fn main(args: HomeArgs) -> anyhow::Result<()> {
     linux::threads::spawn("flags", vm_flags::prepare)?;
     checkpoint::deputy::ProgramHold::start()?;
     homefs::keep_digests_in(crate::files::digests(&args.control));
-    homefs::keep_trails_in(&crate::files::trails(&args.control));
+
     let inbox = Inbox::new()?;
     let orders = inbox.sender();
     let called_off = CalledOff::default();
@@ -388,7 +388,7 @@ impl Home {
             shared_files: Default::default(),
             witnesses: Default::default(),
             patience: super::host::SILENCE_LIMIT,
-            write_lag: homefs::host::WRITE_LAG,
+            write_lag: homefs::client::WRITE_LAG,
             new_pids: new_pids::NewPids::new(linux::next_pid::LAST.as_ref()),
             is_cut_off: false,
             needs_home: None,

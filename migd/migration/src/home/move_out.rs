@@ -159,7 +159,7 @@ impl Home {
             .map_err(|error| failed("its files could not be made ready to be served", error))?;
         view.set_deputy(pid).map_err(|error| failed("its identity could not be read", error))?;
         view.set_stand_ins(self.addresses.clone());
-        view.set_on_late_failure(super::notice::of_late_failures(pid, self.args.stderr));
+        view.set_on_lost_data(self.args.stderr, super::notice::of_lost_data(pid, self.args.stderr));
         let recorder = self.checkpoints.standby.as_ref().and_then(|standby| standby.recorder.clone());
         recorder.into_iter().for_each(|recorder| view.record_pipes(recorder));
         let closed = self.sender.clone();

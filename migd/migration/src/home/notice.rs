@@ -9,8 +9,8 @@ use nix::sys::stat::{SFlag, fstat};
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
-use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Device and inode number of a file.
 pub type FileId = (u64, u64);
@@ -18,8 +18,8 @@ pub type FileId = (u64, u64);
 /// How long to wait for a reader that takes nothing, ms.
 const TAKEN_WITHIN_MS: u16 = 1000;
 
-/// Most late failures that the user is told of.
-const FAILURES_TOLD: usize = 3;
+/// Most damaged files that the user is told of.
+const LOSSES_TOLD: usize = 3;
 
 /// Parses the `DEV:INO` of a command line.
 pub fn parse(text: &str) -> Result<FileId, String> {
@@ -36,20 +36,16 @@ pub fn lost(pid: i32, stderr: Option<FileId>, why: &str, advice: Option<String>)
     tell(pid, stderr, &format!("is lost, and was ended\n  why:  {why}\n  next: {next}"));
 }
 
-/// A function that tells of each file of which a change has failed after its guest had gone on.
-pub fn of_late_failures(pid: i32, stderr: Option<FileId>) -> impl Fn(&Path, Errno) + Send + Sync {
-    let last: Mutex<(Option<PathBuf>, usize)> = Mutex::default();
+/// A function that tells of each file to which a write has failed after its guest had gone on.
+pub fn of_lost_data(pid: i32, stderr: Option<FileId>) -> impl Fn(&Path, Errno) + Send + Sync {
+    let count = AtomicUsize::new(0);
     move |path, error| {
-        let (before, count) = &mut *last.lock().unwrap_or_else(PoisonError::into_inner);
-        if before.replace(path.into()).as_deref() == Some(path) {
-            return;
-        }
-        tracing::warn!(pid, ?path, %error, "a change is lost");
-        *count += 1;
-        if *count <= FAILURES_TOLD {
-            let why = format!("{}; its host had answered before home made the change", error.desc());
+        tracing::warn!(pid, ?path, %error, "a write is lost");
+        if count.fetch_add(1, Ordering::Relaxed) < LOSSES_TOLD {
+            let why =
+                format!("{}; the job changes no further file, and cannot end with status 0", error.desc());
             let next = "remove the cause, and run the job again; the daemon's log names each such file";
-            let news = format!("has lost a change of {path:?}\n  why:  {why}\n  next: {next}");
+            let news = format!("could not write all of {path:?}\n  why:  {why}\n  next: {next}");
             // The thread acts for a guest.
             linux::rights::with_capabilities(|| tell(pid, stderr, &news));
         }

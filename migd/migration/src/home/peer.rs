@@ -6,13 +6,13 @@ use crate::commit::lease;
 use crate::inbox::Sender;
 use crate::messages::control::TargetNode;
 use crate::messages::session::{Reply, Step, StepKind, ToHome, ToHost, Welcome};
-use crate::sandbox::Kin;
+use crate::sandbox::{HouseEvent, Kin};
 use crate::transport::link::{Channel, Credits, DIAL_EVERY, Errand, ImageQueue, Link, LinkSink};
 use crate::transport::page_streams::{self, TlsStream};
 use checkpoint::image::codec;
 use cluster_key::ClusterKey;
 use cluster_key::preamble::{Preamble, PreambleKind};
-use homefs::home::Work;
+use homefs::server::Work;
 use homefs::{HomeView, Wire};
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -106,7 +106,8 @@ struct Sink {
     number: u64,
     sender: Sender<Event>,
     view: Arc<HomeView>,
-    view_connection: Arc<OnceLock<u64>>,
+    /// The number of the connection in the view, and the link.
+    connection: Arc<OnceLock<(u64, Link)>>,
     queue: Arc<ImageQueue>,
     credits: Arc<Credits>,
     relay: Arc<Relay>,
@@ -169,13 +170,16 @@ impl LinkSink for Sink {
 impl Sink {
     /// Takes a request for home's files.
     fn request(&self, frame: &[u8]) -> Option<Work> {
-        let is_call = homefs::abi::InHeader::parse(frame).is_some_and(|(header, _)| header.is_of_call());
-        self.traffic.calls.fetch_add(is_call.into(), Ordering::Relaxed);
+        self.traffic.calls.fetch_add(1, Ordering::Relaxed);
         self.traffic.bytes.fetch_add(frame.len() as u64, Ordering::Relaxed);
-        self.view.take(*self.view_connection.get()?, frame)
+        self.view.take(self.connection.get()?.0, frame)
     }
 
     fn control(&mut self, message: ToHome) {
+        if self.view.has_lost_data() && (self.last_word.is_some() || takes_writes_for_done(&message)) {
+            self.last_word = Some("it had gone on after a write that home could not make");
+            return self.connection.get().into_iter().for_each(|(_, link)| link.close());
+        }
         // The mark has to lie between the requests for files that came before it, and those that follow.
         if let ToHome::Stands(stands) = &message {
             let marking = lock(&self.expected).take_if(|marking| marking.epoch == stands.epoch);
@@ -200,6 +204,16 @@ impl Sink {
     }
 }
 
+/// Whether a message would let others rely on the guests' writes so far, or let the guests go on anywhere else.
+fn takes_writes_for_done(message: &ToHome) -> bool {
+    match message {
+        ToHome::Ask { question, .. } => question.is_word(),
+        ToHome::Event(HouseEvent::Ended { status, .. }) => *status == 0,
+        ToHome::Move(_) | ToHome::Stands(_) | ToHome::Retreat { .. } => true,
+        _ => false,
+    }
+}
+
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -207,14 +221,14 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 struct LinkWire(Link, Arc<Traffic>);
 
 impl Wire for LinkWire {
-    fn send(&self, frame: &[u8]) -> io::Result<()> {
+    fn send(&self, frame: Vec<u8>) -> io::Result<()> {
         self.1.bytes.fetch_add(frame.len() as u64, Ordering::Relaxed);
-        self.0.send(Channel::Home, frame.to_vec())
+        self.0.send(Channel::Home, frame)
     }
 
-    fn send_soon(&self, frame: &[u8]) -> io::Result<()> {
+    fn send_soon(&self, frame: Vec<u8>) -> io::Result<()> {
         self.1.bytes.fetch_add(frame.len() as u64, Ordering::Relaxed);
-        self.0.send_soon(Channel::Home, frame.to_vec())
+        self.0.send_soon(Channel::Home, frame)
     }
 }
 
@@ -241,13 +255,13 @@ impl Host {
 
         let (queue, credits, relay) =
             (Arc::<ImageQueue>::default(), Arc::<Credits>::default(), Arc::<Relay>::default());
-        let view_connection = Arc::new(OnceLock::new());
+        let connected = Arc::new(OnceLock::new());
         let (traffic, expected) = (Arc::<Traffic>::default(), Arc::<Expected>::default());
         let sink = Sink {
             number,
             sender,
             view: Arc::clone(view),
-            view_connection: Arc::clone(&view_connection),
+            connection: Arc::clone(&connected),
             queue: Arc::clone(&queue),
             credits: Arc::clone(&credits),
             relay: Arc::clone(&relay),
@@ -259,7 +273,7 @@ impl Host {
         let link =
             Link::connect(stream, config, name, SILENCE_LIMIT, Box::new(sink)).map_err(|e| down(&e))?;
         let connection = view.connect(Arc::new(LinkWire(link.clone(), Arc::clone(&traffic))));
-        let _ = view_connection.set(connection);
+        let _ = connected.set((connection, link.clone()));
         let (name, dial) = (node.name.clone(), Arc::new(dial));
         let again = Arc::clone(&dial);
         link.redial_by(Box::new(move || again.dial(PreambleKind::Lane, redial_limit)));

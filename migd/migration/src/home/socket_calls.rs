@@ -39,15 +39,10 @@ const READABLE: [(i32, i32); 10] = [
 
 /// Carries out a guest's request.
 pub(super) fn answer(view: &HomeView, handle: u64, request: SocketRequest) -> Result<Reply, Errno> {
-    view.with_file(handle, |file| carry_out(view, handle, file, request)).ok_or(Errno::EBADF)?
+    view.with_file(handle, |file| carry_out(view, file, request)).ok_or(Errno::EBADF)?
 }
 
-fn carry_out(
-    view: &HomeView,
-    handle: u64,
-    file: BorrowedFd<'_>,
-    request: SocketRequest,
-) -> Result<Reply, Errno> {
+fn carry_out(view: &HomeView, file: BorrowedFd<'_>, request: SocketRequest) -> Result<Reply, Errno> {
     let is_stream = socket::number(file, libc::SOL_SOCKET, libc::SO_TYPE)? == libc::SOCK_STREAM;
     if !is_stream && socket::number(file, libc::SOL_SOCKET, libc::SO_DOMAIN) == Ok(libc::AF_NETLINK) {
         return on_route_socket(file, request);
@@ -71,14 +66,10 @@ fn carry_out(
                 .map(|length| Reply::number(length as i64));
         }
         SocketRequest::SendPart { sent, is_all } if is_stream || is_all => return send(&sent),
-        SocketRequest::ReceiveFrom { most, peeks, wants_preview } if is_stream => {
-            let mut part = receive_part(file, most, peeks)?;
-            if wants_preview && part.bytes.len() == most as usize {
-                part.bytes.append(&mut view.preview(handle, most as usize).unwrap_or_default());
-            }
-            return Ok(part.into());
+        SocketRequest::ReceiveFrom { most, peeks } if is_stream => {
+            return Ok(receive_part(file, most, peeks)?.into());
         }
-        SocketRequest::ReceiveFrom { most, peeks, .. } if is_udp() => {
+        SocketRequest::ReceiveFrom { most, peeks } if is_udp() => {
             return Ok(receive_datagram(file, DATAGRAM, most, peeks)?.into());
         }
         _ => return Err(AT_HOME_ONLY),
@@ -101,7 +92,7 @@ fn on_route_socket(file: BorrowedFd<'_>, request: SocketRequest) -> Result<Reply
         SocketRequest::SendTo { bytes, to } if is_kernel(&to) => ask(&bytes),
         SocketRequest::SendPart { sent, is_all: true } => ask(&sent.bytes),
         // The kernel makes the parts of a list as large as the largest room so far (`netlink_dump`).
-        SocketRequest::ReceiveFrom { most, peeks, .. } => {
+        SocketRequest::ReceiveFrom { most, peeks } => {
             receive_datagram(file, DATAGRAM.min(most as usize), most, peeks).map(Reply::from)
         }
         _ => Err(AT_HOME_ONLY),

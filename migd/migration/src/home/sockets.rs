@@ -96,7 +96,7 @@ impl Home {
             passed.flatten().ok_or(AT_HOME_ONLY)?;
         }
         let handle = view.add_handle(socket, HandleKind::Stream).map_err(|_| AT_HOME_ONLY)?;
-        view.allow_previews(handle);
+
         self.sockets.any_stay = true;
         Ok(Reply { result: 0, bytes: view.handle_path(handle).into_os_string().into_vec() })
     }

@@ -167,7 +167,7 @@ fn alike(before: &FilesImage, files: &FilesImage) -> Vec<(u64, usize)> {
 pub(super) fn enter_directory(tracee: &mut Tracee, at_home: i32, token: &[u8; 16]) -> anyhow::Result<bool> {
     let pid = tracee.pid();
     // Most tasks are there since they were made.
-    match homefs::host::works_in(pid, token, at_home) {
+    match homefs::client::works_in(pid, token, at_home) {
         Some(true) => {}
         Some(false) => walk_to_directory(tracee, at_home, token)?,
         None => return Ok(false),
@@ -185,7 +185,7 @@ fn walk_to_directory(tracee: &mut Tracee, at_home: i32, token: &[u8; 16]) -> any
         link(pid, "cwd")
             .is_ok_and(|here| crate::syscalls::is_of_host(std::ffi::OsString::from_vec(here).as_ref()))
     };
-    let has_arrived = homefs::host::works_in(pid, token, at_home) != Some(false) || is_hosts();
+    let has_arrived = homefs::client::works_in(pid, token, at_home) != Some(false) || is_hosts();
     anyhow::ensure!(has_arrived, "another directory has the name of its working directory");
     Ok(())
 }
@@ -199,7 +199,7 @@ pub(super) fn note_directory(
     let pid = tracee.pid();
     if image.fs.cwd_deleted {
         enter_directory(tracee, image.pid, token)?;
-        homefs::host::forget_directory(pid, token);
+        homefs::client::forget_directory(pid, token);
     } else if link(pid, "cwd").is_ok_and(|here| here != image.fs.cwd) {
         // Home does not tell of a guest's own renames, which it may have made on another host. This kernel learns of them on the way.
         walk_to_directory(tracee, image.pid, token)?;

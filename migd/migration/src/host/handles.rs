@@ -67,7 +67,7 @@ impl Handles {
             // A file that was opened with O_PATH answers no ioctl(2). Its place is known without.
             if let (Some(fd), FileKind::Path { .. }) = (fd, &file.kind)
                 && let Some(handle) =
-                    homefs::host::place_of(pid, *fd).context("looking for a file of home's")?
+                    homefs::client::place_of(pid, *fd).context("looking for a file of home's")?
             {
                 file.kind = FileKind::Foreign { handle };
             }

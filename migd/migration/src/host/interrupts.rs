@@ -31,7 +31,7 @@ fn repair(tid: i32, reply: InterruptReply) -> Result<(), Errno> {
     if !reply.is_awaited() {
         return Ok(());
     }
-    let is_held = reply.hold(tid);
+    let is_held = reply.hold();
     reply.interrupted();
     if !is_held {
         return Ok(());

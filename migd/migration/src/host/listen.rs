@@ -60,7 +60,6 @@ impl Host {
                     Event::WantsDeputies
                     | Event::Continues
                     | Event::WantsBoard { .. }
-                    | Event::WantsTray(_)
                     | Event::Segment(_) => {}
                     Event::Message(signal @ ToHost::Kill { .. }) => self.take_signal(signal),
                     Event::Message(ToHost::AskStops(number)) => self.ask_stops(number),

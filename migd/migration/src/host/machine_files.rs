@@ -1,7 +1,7 @@
 //! The files in `/proc` and `/dev` that tell of home's machine. A house has only its own processes, mounts and network
 //! there, and the few devices that are the same everywhere.
 //!
-//! The home file system reports each path that leads to either folder (`homefs::host`, `gates.rs`). A file that home
+//! The home file system reports each path that leads to either folder (`homefs::client`, `gates.rs`). A file that home
 //! can serve is mounted over the house's when a guest first names it. A guest goes home for the others.
 
 use super::{Wiring, lock};

@@ -7,6 +7,7 @@
 //! supervisor has its own. These trace a guest's thread only until the end of one call.
 
 mod appearances;
+mod board;
 mod candidates;
 mod checkpoints;
 mod coming;
@@ -30,7 +31,6 @@ mod retained_memory;
 mod send;
 mod serve;
 mod shortage;
-mod shortcuts;
 mod standing;
 mod start;
 mod stops;
@@ -119,8 +119,6 @@ enum Event {
         tid: i32,
         behind: u64,
     },
-    /// A thread makes many calls that a tray could serve.
-    WantsTray(homefs::host::WantedTray),
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
@@ -320,6 +318,7 @@ impl Host {
 
     fn handle(&mut self, event: Event) -> anyhow::Result<Next> {
         if matches!(event, Event::Message(_)) {
+            self.wiring.view.get().inspect(|view| _ = view.settle_names());
             self.end_pause();
         }
         match event {
@@ -383,7 +382,7 @@ impl Host {
             Event::Continues => self.continued = Some(Instant::now()),
             Event::Segment(wanted) => self.make_segment_call(&wanted),
             Event::WantsBoard { tid, behind } => self.give_board(tid, behind),
-            Event::WantsTray(wanted) => self.give_tray(&wanted),
+
             Event::Pulled(pulled) => self.pulled = Some(pulled),
             Event::Lost(why) => return self.home_lost(&why),
         }
@@ -400,7 +399,7 @@ impl Host {
             StepKind::PreCopy { manner, kept } if !self.guests.is_empty() => {
                 (self.manner, self.known) = (manner, kept);
                 self.stop_series();
-                self.take_shortcuts();
+                self.take_board();
                 self.as_source(epoch, SourceEvent::Order(Order::PreCopy))
             }
             StepKind::Freeze { tops } if !self.guests.is_empty() => {
@@ -412,7 +411,7 @@ impl Host {
                 Ok(Next::Go)
             }
             StepKind::Checkpoint(wish) if self.released => {
-                self.take_shortcuts();
+                self.take_board();
                 self.is_checkpointing = true;
                 self.checkpoint(epoch, wish);
                 self.is_checkpointing = false;

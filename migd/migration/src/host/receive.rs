@@ -27,7 +27,7 @@ use checkpoint::restore::prefill::Prefill;
 use checkpoint::restore::reports;
 use checkpoint::restore::{NativeVdso, RebuildOptions};
 use checkpoint::tracee::{Tracee, TraceeError};
-use homefs::host::DiskCache;
+use homefs::client::DiskCache;
 use homefs::{self, HostView};
 use linux::fd::pidfd_open;
 use linux::time_namespace::{Offsets, clocks_ns};
@@ -91,7 +91,7 @@ impl Host {
         if let Ok(at_home) = homefs::device_of(house.init()) {
             // Asking for the names of the guests' files would ask home, a file at a time.
             inspect::files::serve(at_home);
-            if let Err(error) = homefs::host::raise_read_ahead(at_home) {
+            if let Err(error) = homefs::client::raise_read_ahead(at_home) {
                 tracing::debug!(%error, "the read-ahead of a guest's files stays as it is");
             }
         }
@@ -306,7 +306,7 @@ impl Host {
         if !images.iter().all(super::vacancy::brings_nothing) {
             self.wiring.forgo_vacancy();
         }
-        coming.tasks.files.0.forget_changed_names().context("forgetting old names of files")?;
+        anyhow::ensure!(coming.tasks.files.0.settle_names(), "the kernel keeps old names of files");
         self.seen_ns = images.iter().map(|image| image.misc.clocks_ns.0).max().unwrap_or(0);
         for image in &images {
             self.relations.insert(image.pid, (image.pgid, image.sid));

@@ -37,6 +37,7 @@ impl Host {
 
     /// Gives the guests the signal that a message of home's has brought.
     pub(super) fn take_signal(&mut self, message: ToHost) {
+        self.wiring.view.get().inspect(|view| _ = view.settle_names());
         match message {
             ToHost::Signal { pid, tid, info } => self.pass_signal(pid, tid, &info),
             ToHost::GroupSignal { group, info, spared } => self.signal_group(group, &info, &spared),
@@ -138,7 +139,7 @@ impl Host {
             self.cpu_time.enforce_limits();
             if let Some(view) = self.wiring.view.get() {
                 view.give_up_unused();
-                view.release_killed();
+
                 view.is_in_the_way().inspect(|reason| view.retreat_now_and_then(reason));
             }
             self.release_addresses();
@@ -228,13 +229,7 @@ impl SupervisorHooks for Hooks {
 
     fn ask(&self, question: Question) -> io::Result<Reply> {
         static SERIAL: AtomicU64 = AtomicU64::new(1);
-        let is_word = matches!(
-            question,
-            Question::Errand { .. }
-                | Question::Socket { .. }
-                | Question::Queue { .. }
-                | Question::NewSocket(_)
-        );
+        let is_word = question.is_word();
         self.wiring.view.get().filter(|_| is_word).inspect(|view| view.send_closes());
         if is_word && self.wiring.has_untold_closes() {
             tell_closes(&self.wiring);
@@ -250,6 +245,7 @@ impl SupervisorHooks for Hooks {
         let asked = self.wiring.tell(&ToHome::Ask { pid: self.asker(), id, question });
         let reply = asked.and_then(|()| self.await_answer(&receiver));
         lock(&self.wiring.questions).waiting.remove(&id);
+        self.wiring.view.get().inspect(|view| _ = view.settle_names());
         reply
     }
 
@@ -395,10 +391,7 @@ impl SupervisorHooks for Hooks {
     }
 
     fn has_right_pages(&self, tid: i32, fd: i32) -> bool {
-        self.wiring
-            .view
-            .get()
-            .is_some_and(|view| view.has_right_pages(tid, fd, crate::syscalls::person_of(tid)))
+        self.wiring.view.get().is_some_and(|view| view.has_right_pages(tid, fd))
     }
 
     fn closes_quietly(&self) -> bool {

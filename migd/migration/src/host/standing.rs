@@ -113,7 +113,7 @@ impl Coming {
         Outline { vmas, program }: Outline,
     ) -> anyhow::Result<()> {
         let by_path = self.tasks.files.clone();
-        by_path.0.forget_changed_names().context("forgetting old names of files")?;
+        anyhow::ensure!(by_path.0.settle_names(), "the kernel keeps old names of files");
         let tracee = self.tasks.traced(pid, std::iter::empty())?;
         let _alongside = Alongside::of([tracee.pid()]);
         make_way(tracee, &vmas)?;

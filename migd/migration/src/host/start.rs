@@ -179,7 +179,7 @@ impl Host {
             continued: None,
             cpu_time: Default::default(),
             patience: SILENCE_LIMIT,
-            write_lag: homefs::host::WRITE_LAG,
+            write_lag: homefs::client::WRITE_LAG,
             restarts: false,
             pause: Pause::default(),
             series: None,

@@ -87,8 +87,9 @@ impl LinkSink for Sink {
         match channel {
             Channel::Home => {
                 if let Some(view) = self.0.view.get() {
-                    // The request that this answers may be gone, as the guest was killed.
-                    let _ = view.deliver(&body);
+                    view.deliver(body).unwrap_or_else(
+                        |error| tracing::warn!(%error, "a frame about home's files is not understood"),
+                    );
                 }
             }
             Channel::Image => self.0.queue.push(body),
@@ -192,7 +193,7 @@ impl Wiring {
         if !vacancy::leaves_nothing(message) {
             self.forgo_vacancy();
         }
-        self.view.get().inspect(|view| view.send_appends());
+
         let body = codec::encode(message)
             .inspect_err(|error| tracing::error!(%error, "a message could not be encoded"));
         self.link_home()?.send(Channel::Control, body.map_err(io::Error::other)?)
@@ -236,16 +237,12 @@ impl Wiring {
 }
 
 impl Wire for Wiring {
-    fn send(&self, frame: &[u8]) -> io::Result<()> {
-        self.link_home()?.send(Channel::Home, frame.to_vec())
+    fn send(&self, frame: Vec<u8>) -> io::Result<()> {
+        self.link_home()?.send(Channel::Home, frame)
     }
 
-    fn send_soon(&self, frame: &[u8]) -> io::Result<()> {
-        self.link_home()?.send_soon(Channel::Home, frame.to_vec())
-    }
-
-    fn append(&self, more: &[u8], prepare: &dyn Fn(&mut [u8]) -> bool) -> bool {
-        self.link_home().is_ok_and(|link| link.append(Channel::Home, more, prepare))
+    fn send_soon(&self, frame: Vec<u8>) -> io::Result<()> {
+        self.link_home()?.send_soon(Channel::Home, frame)
     }
 }
 
@@ -301,9 +298,5 @@ impl HostHooks for Wiring {
 
     fn wants_board(&self, tid: i32, behind: u64) {
         self.sender.push(Event::WantsBoard { tid, behind });
-    }
-
-    fn wants_tray(&self, wanted: homefs::host::WantedTray) {
-        self.sender.push(Event::WantsTray(wanted));
     }
 }

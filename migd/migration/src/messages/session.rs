@@ -542,6 +542,17 @@ pub enum Question {
 }
 
 impl Question {
+    /// Whether another process can hear from the guest by this question.
+    pub fn is_word(&self) -> bool {
+        matches!(
+            self,
+            Question::Errand { .. }
+                | Question::Socket { .. }
+                | Question::Queue { .. }
+                | Question::NewSocket(_)
+        )
+    }
+
     /// Whether the asker cannot be frozen before home has answered, as its call must not be repeated.
     pub fn holds_freeze_up(&self) -> bool {
         use Question::{Address, Bind, HasMultipath, IsOwnSocket, Seek, Watch};

@@ -10,7 +10,7 @@ use linux::{file_identity, proc};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open};
 use nix::sys::stat::Mode;
-use nix::unistd::{setfsgid, setfsuid};
+
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
@@ -109,7 +109,7 @@ pub fn inode_of(tid: i32, fd: i32) -> Option<u64> {
 
 /// Decides about splice(2), tee(2) and vmsplice(2). The kernel here does not know that a stream of home's is a pipe.
 pub fn splice(call: &Call, name: &str, guest: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) -> Outcome {
-    let source = renew_source(call, guest);
+    let source = renew_source(call, guest, hooks);
     if has_made_up_source(call, guest, hooks) {
         return Outcome::Retreat(format!("{name} from a file of home's kernel"));
     }
@@ -162,24 +162,14 @@ fn has_made_up_source(call: &Call, guest: BorrowedFd<'_>, hooks: &dyn Supervisor
     })
 }
 
-/// Has the kernel check its length and its pages of a guest's file, as it does for read(2), and for no call that copies or counts the bytes.
-/// An error: the file is a stream, or cannot be read.
-pub fn renew(call: &Call, guest: BorrowedFd<'_>, descriptor: u64) -> Result<(), Errno> {
-    let (uid, gid) = person_of(call.tid);
-    with_copy(guest, descriptor, |file| {
-        // The host's answers are for the user who has opened the file. Another one would wait for home.
-        let own = (setfsgid(gid.into()), setfsuid(uid.into()));
-        let read = nix::sys::uio::pread(file, &mut [], 0);
-        setfsuid(own.1);
-        setfsgid(own.0);
-        read.map(drop)
-    })
-}
-
-/// Renews the file from which a call copies. Returns its descriptor, if it is a plain file of home's.
-fn renew_source(call: &Call, guest: BorrowedFd<'_>) -> Option<i32> {
+/// Has the kernel check its length and its pages of the file from which a call copies, as it does only for read(2). Returns the
+/// descriptor, if it is of a plain file of home's.
+fn renew_source(call: &Call, guest: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) -> Option<i32> {
     let fd = source_of(call);
-    (of_home(call).any(|other| other == fd) && renew(call, guest, fd as u64).is_ok()).then_some(fd)
+    (of_home(call).any(|other| other == fd) && look_at(guest, fd as u64).is_ok_and(|open| !open.is_stream))
+        .then_some(())?;
+    hooks.view().inspect(|view| view.renew_pages_of(call.tid, fd));
+    Some(fd)
 }
 
 fn source_of(call: &Call) -> i32 {
@@ -204,7 +194,7 @@ pub fn is_ready_to_copy(call: &Call, hooks: &dyn SupervisorHooks) -> bool {
 /// Decides about sendfile(2) and copy_file_range(2). Programs try these with any input, and go on with read(2) after an
 /// error. The kernel here would take a stream of home's for an empty file, and tell them that the input has ended.
 pub fn copy(call: &Call, name: &str, guest: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) -> Outcome {
-    let source = renew_source(call, guest);
+    let source = renew_source(call, guest, hooks);
     let is_unknown = |&fd: &i32| Some(fd) != source && !is_plain(guest, fd, hooks);
     let mut files = of_home(call).filter(is_unknown).map(|fd| look_at(guest, fd as u64));
     let handle = match files.find(|open| !matches!(open, Ok(Open { is_stream: false, .. }))) {

@@ -1,6 +1,6 @@
 //! ioctl(2) requests of a guest. Home answers those for its own files.
 
-use super::descriptors::{Open, concerns_home, look_at, renew};
+use super::descriptors::{Open, concerns_home, look_at};
 use super::{Outcome, Shared, SupervisorHooks, errno_of, memory, table_of};
 use crate::terminal::{DESPITE_BACKGROUND, IN_BACKGROUND};
 use homefs::IS_TERMINAL;
@@ -31,8 +31,7 @@ pub(super) fn request(
     };
     match (request & 0xff00 == TERMINAL, is_stream) {
         (true, false) if u64::from(request) == libc::FIONREAD => {
-            // A file that is open only for writing keeps the length that the kernel knows.
-            let _ = renew(call, guest, call.args[0]);
+            shared.hooks.view().inspect(|view| view.renew_pages_of(call.tid, call.args[0] as i32));
             Outcome::NATIVE
         }
         // For a plain file, the kernel answers with ENOTTY.

@@ -122,7 +122,7 @@ pub fn flush(call: &Call, guest: BorrowedFd<'_>, hooks: &dyn SupervisorHooks) ->
 fn place_of(call: &Call) -> Option<u64> {
     let tid = call.tid;
     if call.nr == libc::SYS_fstatfs {
-        return homefs::host::place_of(tid, call.args[0] as i32).ok()?;
+        return homefs::client::place_of(tid, call.args[0] as i32).ok()?;
     }
     let path = path_at(tid, None, call.args[0])?;
     program::place_of(tid, &path, true).ok()?

@@ -94,19 +94,17 @@ fn ask(shared: &Shared, call: &Call, handle: u64, request: &LockRequest) -> std:
         return hooks.lock(handle, request).map(Some);
     };
     let Some(pinned) = shared.pin(call) else { return Ok(None) };
-    let holder = lasting_inode(pid, fd).map(|file| Holder { owner, pid, file, fds: [fd].into() });
+    let holder = info_of(pid, fd).and_then(|info| info.number("ino", 10)).map(|file| Holder {
+        owner,
+        pid,
+        file,
+        fds: [fd].into(),
+    });
     let reply = hooks.lock(handle, request)?;
     let (libc::F_SETLK, 0, Some(holder)) = (command, reply.result, holder) else { return Ok(Some(reply)) };
     turn.granted(call.tid, holder, reply.bytes == [1], || pinned.answer(Answer::Continue));
     locks.watch(Arc::clone(hooks));
     Ok(None)
-}
-
-/// The inode number of an open file on this node. A new file may have a provisional one until somebody asks home.
-fn lasting_inode(pid: i32, fd: i32) -> Option<u64> {
-    let known = info_of(pid, fd)?.number("ino", 10)?;
-    let ask = |_| linux::apart::ask(|| nix::sys::stat::stat(format!("/proc/{pid}/fd/{fd}").as_str())).ok();
-    Some(homefs::abi::provisional_node(known).and_then(ask).map_or(known, |found| found.st_ino))
 }
 
 /// Decides what becomes of the call.

@@ -71,5 +71,6 @@ pub(super) fn decide(call: &Call, guest: BorrowedFd<'_>, hooks: &dyn SupervisorH
         Ok(_) => return retreat,
         Err(_) => return Outcome::Again,
     }
+    hooks.view().inspect(|view| view.renew_pages_of(call.tid, fd as i32));
     Outcome::NATIVE
 }

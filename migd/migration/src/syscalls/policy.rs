@@ -328,7 +328,7 @@ impl Rule {
 
 /// All rules, by rising number.
 pub const RULES: &[Rule] = rules! {
-    "lseek" libc::SYS_lseek, UnlessIs(5, linux::tray::OWN_CALL), What::Position;
+    "lseek" libc::SYS_lseek, Always, What::Position;
     "mmap" libc::SYS_mmap, SharedFile, Map;
     "rt_sigreturn" libc::SYS_rt_sigreturn, Always, What::Return;
     "ioctl" libc::SYS_ioctl, DeviceRequest, Ioctl;
@@ -464,7 +464,7 @@ pub const RULES: &[Rule] = rules! {
     "recvmmsg" libc::SYS_recvmmsg, Always, HomeSocket;
     "fanotify_init" libc::SYS_fanotify_init, Always, Retreat;
     "prlimit64" libc::SYS_prlimit64, Prlimit, Settings;
-    "name_to_handle_at" libc::SYS_name_to_handle_at, UnlessIs(5, linux::tray::OWN_CALL), Retreat;
+    "name_to_handle_at" libc::SYS_name_to_handle_at, Always, Retreat;
     "open_by_handle_at" libc::SYS_open_by_handle_at, Always, Retreat;
     "clock_adjtime" libc::SYS_clock_adjtime, Always, What::Clock;
     "syncfs" libc::SYS_syncfs, Always, Flush;

@@ -116,7 +116,7 @@ pub fn place_of(tid: i32, path: &Path, follows: bool) -> Result<Option<u64>, Err
         if !is_homes(tid, file.as_fd()) {
             return Ok(None);
         }
-        homefs::host::place_of_file(file.as_fd()).map(Some).map_err(|_| Errno::EIO)
+        homefs::client::place_of_file(file.as_fd()).map(Some).map_err(|_| Errno::EIO)
     })
 }
 

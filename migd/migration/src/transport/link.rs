@@ -136,11 +136,6 @@ impl Link {
         }
     }
 
-    /// Appends bytes to the last frame, if that is of this channel, is still held back, and `prepare` agrees.
-    pub fn append(&self, channel: Channel, more: &[u8], prepare: &dyn Fn(&mut [u8]) -> bool) -> bool {
-        self.end().is_ok_and(|end| end.out.append(channel, more, prepare))
-    }
-
     /// Ends the link after everything that waits has been sent. Nothing that still arrives is heard. The sink
     /// gets `lost`.
     pub fn close(&self) {

@@ -73,8 +73,6 @@ pub enum SocketRequest {
         most: u32,
         /// The bytes stay in the socket.
         peeks: bool,
-        /// A preview may follow the bytes, if these fill the room ([`homefs::HomeView::preview`]).
-        wants_preview: bool,
     },
 }
 

@@ -183,14 +183,7 @@ impl Transfer<'_> {
 impl Shared {
     fn receive_part(&self, handle: u64, transfer: &Transfer<'_>) -> Result<Received, Errno> {
         let (most, peeks) = ((transfer.length - transfer.done) as u32, transfer.flags & libc::MSG_PEEK != 0);
-        let view = self.hooks.view().ok_or(AT_HOME_ONLY)?;
-        let mut got = Ok(Received::default());
-        let bytes = view.receive(handle, most as usize, peeks, &mut |wants_preview| {
-            let reply = self.ask_socket(handle, SocketRequest::ReceiveFrom { most, peeks, wants_preview });
-            got = reply.and_then(|reply| Received::of(reply).ok_or(Errno::EIO));
-            got.as_mut().map(|got| std::mem::take(&mut got.bytes)).unwrap_or_default()
-        });
-        got.map(|got| Received { bytes, ..got })
+        Received::of(self.ask_socket(handle, SocketRequest::ReceiveFrom { most, peeks })?).ok_or(Errno::EIO)
     }
 
     /// Carries out a transfer. `None`: it must be made at home.

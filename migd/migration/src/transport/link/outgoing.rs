@@ -4,7 +4,7 @@
 //! meanwhile, are left to the link's own thread. So are frames that were held back, if no other one follows them in time.
 
 use super::cable::Cable;
-use super::{Channel, HEADER, header_of};
+use super::{Channel, header_of};
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -39,8 +39,6 @@ struct State {
     /// Frames with their headers that are held back, and since when. They come before those of the queue.
     held: Vec<u8>,
     held_since: Option<Instant>,
-    /// The channel of the last of them, and its place.
-    last_held: Option<(Channel, usize)>,
     /// The socket did not take all encrypted bytes at once.
     has_rest: bool,
     /// The link's own thread is writing, so everything else has to wait.
@@ -66,7 +64,7 @@ impl State {
     }
 
     fn take_held(&mut self) -> Vec<u8> {
-        (self.held_since, self.last_held) = (None, None);
+        self.held_since = None;
         std::mem::take(&mut self.held)
     }
 
@@ -139,7 +137,7 @@ impl Outgoing {
         if !state.may_hold(body) {
             return false;
         }
-        state.last_held = Some((channel, state.held.len()));
+
         state.held.extend(header_of(channel, body));
         state.held.extend(body);
         state.held_since.get_or_insert_with(Instant::now);
@@ -147,19 +145,6 @@ impl Outgoing {
         if std::mem::take(&mut state.sleeps_long) {
             self.changed.notify_all();
         }
-        true
-    }
-
-    /// See [`super::Link::append`].
-    pub fn append(&self, channel: Channel, more: &[u8], prepare: &dyn Fn(&mut [u8]) -> bool) -> bool {
-        let mut state = self.lock();
-        let Some((of, at)) = state.last_held else { return false };
-        if of != channel || !state.may_hold(more) || !prepare(&mut state.held[at + HEADER..]) {
-            return false;
-        }
-        state.held.extend(more);
-        let (header, body) = state.held[at..].split_at_mut(HEADER);
-        header.copy_from_slice(&header_of(channel, body));
         true
     }
 

@@ -1,0 +1,429 @@
+//! Open files at home: those of the deputy that were handed over, and those the guest has opened.
+//!
+//! A handle's number is the `fh` of FUSE, so it names the same open file description on every host
+//! the guest visits. A handle ends when its last open ends, wherever that is; while the owner holds
+//! the table ([`Handles::hold`], during a move) none ends.
+
+use super::devices::Device;
+use super::leases::versions::Stamp;
+use crate::proto::fuse::{Answer, fopen};
+use crate::proto::{Opened, Room};
+use crate::streams::server::Stream;
+use checkpoint::deputy::ProgramHold;
+use parking_lot::{Mutex, MutexGuard};
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use foldhash::{HashMap, HashSet};
+use nix::errno::Errno;
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
+
+/// Most open handles.
+const MAX_HANDLES: usize = 1 << 20;
+
+/// Kind of an open file of the deputy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub enum HandleKind {
+    /// A regular file.
+    Regular {
+        /// Other processes at home share the open file description, and so its position.
+        shared_position: bool,
+    },
+    /// A directory.
+    Directory,
+    /// A file opened with `O_PATH`: its descriptor can name the file, and nothing else.
+    Place,
+    /// A pipe, FIFO, terminal, socket or other character device.
+    Stream,
+}
+
+/// The position at which a regular file is read and written.
+pub enum Position {
+    /// The offset in the request.
+    Given,
+    /// The description's own position. The value is the position as the host knows it: a request elsewhere means that
+    /// the guest has moved it.
+    Shared(Mutex<i64>),
+}
+
+/// Kind of a handle, with the state that it needs.
+pub enum Kind {
+    /// A regular file.
+    Regular(Position),
+    /// A directory, with the position at which the guest's last request has left it. Processes at home may share the
+    /// description, and go on from there. The lock lets one request in at a time.
+    Directory(Mutex<Option<i64>>),
+    /// A stream.
+    Stream(Stream),
+    /// A POSIX semaphore that guests have mapped.
+    Semaphore(linux::semaphore::Semaphore),
+}
+
+/// An open file at home.
+pub struct Handle {
+    /// The handle's number.
+    pub id: u64,
+    /// The open file description.
+    pub file: OwnedFd,
+    /// Kind of the file.
+    pub kind: Kind,
+    /// `FOPEN_*` flags with which an open of the handle is answered.
+    pub open_flags: u32,
+    /// The deputy had the file open, and has handed it over.
+    pub handed_over: bool,
+    /// The file's disk, if writes may be answered before they are made.
+    behind: Option<Device>,
+    pub append: Append,
+    pub stamp: Stamp,
+    /// Keeps writers from a program that a guest runs.
+    program: Option<ProgramHold>,
+}
+
+/// Follows a guest's O_APPEND. A FUSE server is not told of fcntl(F_SETFL), but each write says whether the flag is on. The value
+/// says whether the guest's open or its last write had it.
+pub struct Append(AtomicBool);
+
+impl Append {
+    /// Changes the flag of home's file if the guest has changed it, and returns whether the file has it. So a flag that a host has
+    /// forgotten never turns an append into an overwrite.
+    pub fn follow(&self, file: &OwnedFd, is_on: bool) -> Answer<bool> {
+        let mut flags = OFlag::from_bits_retain(fcntl(file, FcntlArg::F_GETFL)?);
+        if self.0.swap(is_on, Ordering::SeqCst) != is_on {
+            flags.set(OFlag::O_APPEND, is_on);
+            fcntl(file, FcntlArg::F_SETFL(flags))?;
+        }
+        Ok(flags.contains(OFlag::O_APPEND))
+    }
+
+    /// Notes a further open of the handle.
+    pub fn opened_again(&self, is_on: bool) {
+        self.0.fetch_and(is_on, Ordering::SeqCst);
+    }
+
+    pub fn is_on(&self) -> bool {
+        self.0.load(Ordering::SeqCst)
+    }
+}
+
+impl Handle {
+    /// The handle of a file that a guest has opened.
+    ///
+    /// Writes bypass the host's pages. They would otherwise end at each page, and could leave old bytes there. close(2) waits for
+    /// home only if it may have a failure to report.
+    pub fn new(id: u64, file: OwnedFd, kind: Kind, device: Option<Device>) -> Handle {
+        let flags = fcntl(&file, FcntlArg::F_GETFL).unwrap_or(0);
+        let (writes, has) = (flags & libc::O_ACCMODE != libc::O_RDONLY, |flag| flags & flag != 0);
+        let is_buffered = writes && matches!(kind, Kind::Regular(_)) && !has(libc::O_DSYNC | libc::O_DIRECT);
+        let behind = device.filter(|device| is_buffered && device.takes_write_behind());
+        let open_flags = match &kind {
+            Kind::Stream(_) => {
+                fopen::DIRECT_IO
+                    | fopen::NONSEEKABLE
+                    | fopen::STREAM
+                    | fopen::NOFLUSH
+                    | fopen::PARALLEL_DIRECT_WRITES
+            }
+            Kind::Directory(_) => 0,
+            Kind::Semaphore(_) => fopen::NOFLUSH,
+            Kind::Regular(position) => {
+                let is_cached =
+                    matches!(position, Position::Given) && device.is_some_and(|device| device.cached);
+                let flushes =
+                    behind.is_some() || writes && device.is_none_or(|device| device.writes_at_close());
+                let direct = if is_cached && !writes && !has(libc::O_DIRECT) { 0 } else { fopen::DIRECT_IO };
+                direct | if flushes { 0 } else { fopen::NOFLUSH }
+            }
+        };
+        let append = Append(has(libc::O_APPEND).into());
+        Handle {
+            id,
+            file,
+            kind,
+            open_flags,
+            handed_over: false,
+            behind,
+            append,
+            stamp: Stamp::default(),
+            program: None,
+        }
+    }
+
+    /// The handle of a file that the deputy has open.
+    pub fn of_deputy(id: u64, file: OwnedFd, kind: Kind, device: Device) -> Handle {
+        let mut handle = Handle::new(id, file, kind, Some(device));
+        handle.handed_over = true;
+        handle
+    }
+
+    /// The handle, for a program that a guest runs.
+    pub fn running(mut self, program: Option<ProgramHold>) -> Handle {
+        self.program = program;
+        self
+    }
+
+    /// The flags of the open file.
+    pub fn flags(&self) -> OFlag {
+        fcntl(&self.file, FcntlArg::F_GETFL).map_or(OFlag::O_PATH, OFlag::from_bits_retain)
+    }
+
+    /// `O_RDONLY`, `O_WRONLY` or `O_RDWR`.
+    pub fn access(&self) -> i32 {
+        self.flags().bits() & libc::O_ACCMODE
+    }
+
+    /// Whether the next writes to a regular file may be answered before they are made: its disk has to be far from full.
+    pub fn room(&self) -> Room {
+        const FAR: u64 = 1 << 30;
+        // At home too, a full disk of an NFS server shows only in a later call. statvfs(3) would ask the server.
+        let has_room = |device: Device| {
+            let free = || {
+                nix::sys::statvfs::fstatvfs(&self.file)
+                    .map(|it| it.blocks_available().saturating_mul(it.fragment_size()))
+            };
+            device.is_nfs || free().is_ok_and(|free| free >= FAR)
+        };
+        if self.behind.is_some_and(has_room) { Room::Disk } else { Room::None }
+    }
+
+    /// What a host needs to open the handle.
+    pub fn opened(&self) -> Opened {
+        Opened {
+            handle: self.id,
+            flags: self.open_flags,
+            shares_position: matches!(self.kind, Kind::Regular(Position::Shared(_))),
+            takes_write_behind: self.room() == Room::Disk,
+            ..Opened::default()
+        }
+    }
+
+    /// The same for a mapping. It reads and writes pages at their own offsets, and its last close(2) sends them home.
+    pub fn opened_for_mapping(&self) -> Opened {
+        let flags = if self.access() == libc::O_RDONLY { fopen::NOFLUSH } else { 0 };
+        Opened { flags, ..self.opened() }
+    }
+
+    /// Whether the file is a stream.
+    pub fn is_stream(&self) -> bool {
+        matches!(self.kind, Kind::Stream(_))
+    }
+
+    /// Whether a guest has opened a file or folder only to read it. A host may keep such a handle for the next open.
+    pub fn is_only_read(&self) -> bool {
+        !self.handed_over && !self.is_stream() && self.access() == libc::O_RDONLY
+    }
+
+    /// The stream's state, if the file is a stream.
+    pub fn stream(&self) -> Option<&Stream> {
+        match &self.kind {
+            Kind::Stream(stream) => Some(stream),
+            _ => None,
+        }
+    }
+}
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        self.stream().inspect(|stream| stream.end_polls(&self.file));
+    }
+}
+
+struct Entry {
+    handle: Arc<Handle>,
+    /// Number of opens by connection.
+    opens: Vec<(u64, u64)>,
+    /// A host has opened the handle, so the handle ends with its last open.
+    opened: bool,
+}
+
+type Closed = Arc<dyn Fn(u64) + Send + Sync>;
+
+#[derive(Default)]
+struct Table {
+    handles: HashMap<u64, Entry>,
+    next: u64,
+    holds: usize,
+    on_closed: Option<Closed>,
+    /// Handles of files that the guests have opened, and that deputies have open as well.
+    of_deputies: HashSet<u64>,
+}
+
+impl Table {
+    fn insert(&mut self, connection: Option<u64>, handle: Handle) -> Arc<Handle> {
+        let handle = Arc::new(handle);
+        if matches!(handle.kind, Kind::Regular(_)) {
+            handle.stamp.renew(handle.file.as_fd());
+        }
+        let opens = connection.map(|c| (c, 1)).into_iter().collect();
+        self.handles
+            .insert(handle.id, Entry { handle: Arc::clone(&handle), opens, opened: connection.is_some() });
+        handle
+    }
+}
+
+/// All open files.
+#[derive(Default)]
+pub struct Handles {
+    table: Mutex<Table>,
+}
+
+impl Handles {
+    fn lock(&self) -> MutexGuard<'_, Table> {
+        self.table.lock()
+    }
+
+    /// The handle `id`; `EBADF` if there is none.
+    pub fn get(&self, id: u64) -> Answer<Arc<Handle>> {
+        self.lock().handles.get(&id).map(|e| Arc::clone(&e.handle)).ok_or(Errno::EBADF)
+    }
+
+    /// Gives new handles numbers above this one.
+    pub fn number_above(&self, id: u64) {
+        let mut table = self.lock();
+        table.next = table.next.max(id);
+    }
+
+    /// Whether there is such a handle.
+    pub fn any(&self, is_it: fn(&Handle) -> bool) -> bool {
+        self.lock().handles.values().any(|entry| is_it(&entry.handle))
+    }
+
+    /// The handles of regular files.
+    pub fn regular(&self) -> Vec<Arc<Handle>> {
+        let table = self.lock();
+        let all = table.handles.values().map(|entry| &entry.handle);
+        all.filter(|handle| matches!(handle.kind, Kind::Regular(_))).cloned().collect()
+    }
+
+    /// The numbers of the handles that guests have opened away.
+    pub fn opened_away(&self) -> Vec<u64> {
+        self.lock()
+            .handles
+            .values()
+            .filter(|entry| !entry.handle.handed_over)
+            .map(|entry| entry.handle.id)
+            .collect()
+    }
+
+    /// Adds a handle: opened once by `connection`, or handed over and not yet opened.
+    pub fn add(&self, connection: Option<u64>, make: impl FnOnce(u64) -> Handle) -> Answer<Arc<Handle>> {
+        let mut table = self.lock();
+        if table.handles.len() >= MAX_HANDLES {
+            return Err(Errno::ENFILE);
+        }
+        table.next += 1;
+        let id = table.next;
+        Ok(table.insert(connection, make(id)))
+    }
+
+    /// Counts one more open of the handle `id`.
+    pub fn open(&self, connection: u64, id: u64) -> Answer<Arc<Handle>> {
+        let mut table = self.lock();
+        let entry = table.handles.get_mut(&id).ok_or(Errno::EBADF)?;
+        entry.opened = true;
+        match entry.opens.iter_mut().find(|(c, _)| *c == connection) {
+            Some((_, n)) => *n += 1,
+            None => entry.opens.push((connection, 1)),
+        }
+        Ok(Arc::clone(&entry.handle))
+    }
+
+    /// Counts one open less. The last one ends the handle.
+    pub fn release(&self, connection: u64, id: u64) {
+        let mut table = self.lock();
+        let Some(entry) = table.handles.get_mut(&id) else { return };
+        if let Some(own) = entry.opens.iter_mut().find(|(c, _)| *c == connection) {
+            own.1 -= 1;
+        }
+        entry.opens.retain(|(_, n)| *n > 0);
+        if entry.opens.is_empty() {
+            finish(table, Which::One(id));
+        }
+    }
+
+    /// Ends all opens of the host behind `connection`, which is gone.
+    pub fn release_connection(&self, connection: u64) {
+        let mut table = self.lock();
+        for entry in table.handles.values_mut() {
+            entry.opens.retain(|(c, _)| *c != connection);
+        }
+        finish(table, Which::All);
+    }
+
+    /// Keeps every handle until the matching [`Handles::unhold`].
+    pub fn hold(&self) {
+        self.lock().holds += 1;
+    }
+
+    /// Ends a hold; with the last one, handles without an open end.
+    pub fn unhold(&self) {
+        let mut table = self.lock();
+        table.holds = table.holds.saturating_sub(1);
+        finish(table, Which::All);
+    }
+
+    /// Ends all handles.
+    pub fn clear(&self) {
+        self.clear_but(|_| false);
+    }
+
+    /// Ends all handles but those that are to stay.
+    pub fn clear_but(&self, stays: impl Fn(&Handle) -> bool) {
+        let gone: Vec<(u64, Entry)> = self.lock().handles.extract_if(|_, it| !stays(&it.handle)).collect();
+        drop(gone);
+    }
+
+    /// Sets a callback that gets the number of each handle whose last open has ended, if the deputy has the file open.
+    pub fn set_on_closed(&self, call: Closed) {
+        self.lock().on_closed = Some(call);
+    }
+
+    /// Notes that a deputy has the file of this handle open as well. `false`: the handle has ended.
+    pub fn shared_with_deputy(&self, id: u64) -> bool {
+        let mut table = self.lock();
+        let is_open = table.handles.contains_key(&id);
+        if is_open {
+            table.of_deputies.insert(id);
+        }
+        is_open
+    }
+
+    /// Number of handles.
+    pub fn len(&self) -> usize {
+        self.lock().handles.len()
+    }
+}
+
+enum Which {
+    One(u64),
+    All,
+}
+
+/// Ends the handles of `which` that have no open left. The lock is released first, as a close may wait for a server.
+fn finish(mut table: MutexGuard<'_, Table>, which: Which) {
+    if table.holds > 0 {
+        return;
+    }
+    let ended = |e: &Entry| e.opened && e.opens.is_empty();
+    let gone: Vec<Entry> = match which {
+        Which::One(id) if table.handles.get(&id).is_some_and(ended) => {
+            table.handles.remove(&id).into_iter().collect()
+        }
+        Which::One(_) => Vec::new(),
+        Which::All => table.handles.extract_if(|_, e| ended(e)).map(|(_, e)| e).collect(),
+    };
+    let call = table.on_closed.clone();
+    let tell = |entry: Entry| {
+        let id = entry.handle.id;
+        let tell = table.of_deputies.remove(&id) || entry.handle.handed_over;
+        (entry, id, tell)
+    };
+    let gone: Vec<(Entry, u64, bool)> = gone.into_iter().map(tell).collect();
+    drop(table);
+    for (entry, id, tell) in gone {
+        drop(entry);
+        if let (true, Some(call)) = (tell, &call) {
+            call(id);
+        }
+    }
+}

@@ -1,0 +1,39 @@
+//! Files that are made as they are opened.
+
+use super::files::wanted;
+use super::lookups::enter_file;
+use crate::proto::Outcome;
+use crate::proto::fuse::{Answer, CreateIn, Request};
+use crate::server::handles::{Handle, Kind, Position};
+use crate::server::work::Call;
+use nix::errno::Errno;
+use nix::fcntl::{FcntlArg, OFlag, fcntl, openat};
+use nix::sys::stat::Mode;
+use std::os::fd::AsFd;
+
+/// Makes a CREATE or a TMPFILE.
+pub fn create(call: &mut Call<'_>, request: Request<'_>) -> Answer<Outcome> {
+    let (folder, CreateIn { flags, mode, umask, .. }) = (call.node()?, request.arguments()?);
+    let (wanted, mode) = (wanted(flags), Mode::from_bits_truncate(mode & 0o7777));
+    let flags = wanted | OFlag::from_bits_truncate(flags as i32) & OFlag::O_EXCL | OFlag::O_CLOEXEC;
+    call.assume()?;
+    call.thread.umask(umask);
+    let opened = match request.names()?.first() {
+        Some(&(_, name)) => {
+            let flags = flags | OFlag::O_CREAT | OFlag::O_NOFOLLOW | OFlag::O_NOCTTY | OFlag::O_NONBLOCK;
+            openat(folder.fd()?, name, flags, mode)
+        }
+        None => openat(folder.fd()?, ".", flags | OFlag::O_TMPFILE, mode),
+    };
+    // Somebody may just have made a link or a FIFO of this name, or a file with a lease. After ESTALE the kernel looks it up again.
+    let is_other = |errno| matches!(errno, Errno::ELOOP | Errno::ENXIO | Errno::EWOULDBLOCK);
+    let file = opened.map_err(|errno| if is_other(errno) { Errno::ESTALE } else { errno })?;
+    let found = call.shared.devices.find(file.as_fd())?;
+    if found.kind() != libc::S_IFREG {
+        return Err(Errno::ESTALE);
+    }
+    fcntl(&file, FcntlArg::F_SETFL(wanted & (OFlag::O_APPEND | OFlag::O_NOATIME | OFlag::O_NONBLOCK)))?;
+    let entry = enter_file(call, &file)?;
+    let make = |id| Handle::new(id, file, Kind::Regular(Position::Given), Some(found.device));
+    Ok(Outcome::Created(entry, call.shared.handles.add(Some(call.connection.id), make)?.opened()))
+}

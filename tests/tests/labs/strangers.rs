@@ -1,0 +1,122 @@
+//! Tests files that a guest has open while a process at home changes them.
+
+use crate::steps::{WAIT, lab, tour};
+use std::fs;
+use systest::lab::Lab;
+use systest::require_labs;
+
+/// `warm` reads a file until the host has its pages. `at_home` has a shell there run a command.
+const READER: &str = r#"
+import subprocess
+def warm(fd): [os.pread(fd, 1, 0) for _ in range(3)]
+def at_home(command):
+    print(command + "; echo", flush=True); return input()
+def new_file(name, is_own):
+    if is_own:
+        with open(name, "w") as file: file.write("old")
+    # Before Linux 6.13, home leases no file in the tick of its last change.
+    else: at_home(f"printf old >{name}; sleep 0.02")
+    return os.open(name, os.O_RDONLY)
+wait("0")
+"#;
+
+/// Runs a program behind [`READER`], and moves it to these nodes at its steps.
+pub fn run(program: &str, nodes: &[&str]) {
+    run_in(&lab(), program, nodes);
+}
+
+/// [`run`] in a lab that the caller has prepared.
+pub fn run_in(lab: &Lab, program: &str, nodes: &[&str]) {
+    fs::write(lab.srv("node1", "jobs/job.py"), format!("{WAIT}{READER}{program}")).expect("written");
+    let job = "cd /srv/jobs; mkfifo back; { mosrun -J away /usr/bin/python3 job.py <back; echo $? >&2; } | sh >back";
+    let running = lab.start("node1", job);
+    lab.await_job("node1", "away");
+    tour(lab, nodes);
+    assert_eq!(running.end().stderr, "0\n");
+}
+
+#[test]
+fn the_next_read_has_each_change() {
+    require_labs!();
+    const CHANGES: &str = r#"
+changes = {"printf new 1<>F": b"new", "printf er >>F": b"older", "truncate -s 1 F": b"o",
+           "ln F F.2; printf b 1<>F.2": b"bld", "mv F F.2; printf e 1<>F.2": b"eld"}
+for number, (change, wanted) in enumerate(changes.items()):
+    for is_own in True, False:
+        for shell in at_home, os.system:
+            name = f"{number}{is_own}{shell.__name__}"
+            fd = new_file(name, is_own); warm(fd); shell(change.replace("F", name))
+            assert os.pread(fd, 9, 0) == wanted, name
+fd = os.open("written", os.O_RDWR | os.O_CREAT)
+for length in range(1, 5):
+    os.write(fd, b"x"); assert os.pread(fd, 9, 0) == b"x" * length; warm(fd)
+"#;
+    run(CHANGES, &["node2"]);
+}
+
+/// The host spares the kernel its question before a copy if it knows the answer (`is_ready_to_copy`).
+#[test]
+fn the_next_copy_has_each_change() {
+    require_labs!();
+    const CHANGES: &str = r#"
+changes = {"printf new 1<>F": b"new", "printf er >>F": b"older", "truncate -s 1 F": b"o", ": >F": b""}
+(pipe, into), copy = os.pipe(), os.open("copy", os.O_RDWR | os.O_CREAT)
+def from_pipe(count): return os.read(pipe, 9) if count else b""
+ways = [lambda fd: os.pread(copy, os.copy_file_range(fd, copy, 9, 0, 0), 0),
+        lambda fd: from_pipe(os.sendfile(into, fd, 0, 9)), lambda fd: from_pipe(os.splice(fd, into, 9, 0))]
+for number, (change, wanted) in enumerate(changes.items()):
+    for is_own in True, False:
+        for shell in at_home, os.system:
+            for at, way in enumerate(ways):
+                name = f"{number}{is_own}{shell.__name__}{at}"; fd = new_file(name, is_own)
+                assert [way(fd) for _ in range(3)] == [b"old"] * 3, name
+                shell(change.replace("F", name)); assert way(fd) == wanted, name
+"#;
+    run(CHANGES, &["node2"]);
+}
+
+#[test]
+fn a_new_private_mapping_of_an_open_file_has_each_change() {
+    require_labs!();
+    // Python's own `mmap` would ask for the file's attributes just before.
+    const MAPS: &str = r#"
+import ctypes, mmap
+libc = ctypes.CDLL(None); libc.mmap.restype = ctypes.c_size_t
+mapped = lambda: ctypes.string_at(libc.mmap(0, 4096, mmap.PROT_READ, mmap.MAP_PRIVATE, fd, 0), 3)
+fd = new_file("file", False); assert mapped() == b"old"
+at_home("exec 3<>file")
+for turn in range(100, 150):
+    at_home(f"printf {turn} 1<>file"); assert mapped() == b"%d" % turn, turn
+"#;
+    run(MAPS, &["node2"]);
+}
+
+#[test]
+fn stat_has_homes_numbers() {
+    require_labs!();
+    // stat(1) asks only for the attributes that it prints.
+    const LOOKS: &str = r#"
+for is_own in True, False:
+    name = str(is_own); fd = new_file(name, is_own); right = at_home("stat --printf %d:%i " + name)
+    shown = lambda found: f"{found.st_dev}:{found.st_ino}"
+    for _ in range(40):
+        warm(fd); assert shown(os.fstat(fd)) == right
+        warm(fd); assert shown(os.stat(name)) == right
+    warm(fd); assert subprocess.getoutput("stat -c %d:%i " + name) == right
+"#;
+    run(LOOKS, &["node2"]);
+}
+
+#[test]
+fn a_file_that_comes_along_shows_each_change() {
+    require_labs!();
+    const BRINGS: &str = r#"
+installed = os.open("/etc/passwd", os.O_RDONLY)
+for step in "123":
+    fd = new_file("file" + step, False); right = os.fstat(fd)[1:3]; warm(fd); wait(step)
+    for each in installed, fd: warm(each)
+    at_home(f"printf {step} 1<>file{step}")
+    assert (os.pread(fd, 1, 0).decode(), os.fstat(fd)[1:3]) == (step, right)
+"#;
+    run(BRINGS, &["node2", "node1", "node2", "node3"]);
+}
