@@ -178,7 +178,7 @@ fn move_in(victim: &Victim) -> (Guest, Tracee) {
         boottime_offset_ns: 1_000_000_000_000,
         token: TOKEN,
         terminal: Some((victim.path.clone(), tty)),
-        tid_base: 3_000_000,
+        new_pids: 3_000_001..3_010_000,
         pid_max: 4_000_000,
         ..Setup::default()
     };
@@ -341,7 +341,7 @@ fn a_house_that_cannot_be_says_why() {
     let setup = Setup {
         hostname: vec![b'x'; 100],
         token: TOKEN,
-        tid_base: 300,
+        new_pids: 301..10_000,
         pid_max: 4_000_000,
         ..Setup::default()
     };
@@ -398,7 +398,7 @@ fn a_house_without_guests_ends_with_whatever_dies() {
         let (mut house, outer, init) = begin();
         linux::wait::kill([outer, init][killed], libc::SIGKILL).expect("killed");
         await_end(&[outer, init]);
-        let setup = Setup { token: TOKEN, tid_base: 300, pid_max: 4_000_000, ..Setup::default() };
+        let setup = Setup { token: TOKEN, new_pids: 301..10_000, pid_max: 4_000_000, ..Setup::default() };
         house.settle(&setup).expect_err("there is no house any more");
     }
 }

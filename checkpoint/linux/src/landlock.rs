@@ -26,9 +26,9 @@ pub fn confines(pid: i32) -> Option<bool> {
     if has_no_new_privs(pid) { look(pid) } else { Some(false) }
 }
 
-/// Whether a process without `no_new_privs` is known to be in a sandbox, into which the superuser has put it.
+/// Whether a process without `no_new_privs` is known to be in a sandbox, into which the superuser has put it but not this program.
 pub fn confines_with_privileges(pid: i32) -> bool {
-    !has_no_new_privs(pid) && look(pid) == Some(true)
+    !has_no_new_privs(pid) && look(pid) == Some(true) && look(std::process::id() as i32) == Some(false)
 }
 
 fn has_no_new_privs(pid: i32) -> bool {

@@ -37,6 +37,15 @@ pub fn last() -> io::Result<i32> {
     fs::read_to_string(LAST)?.trim().parse().map_err(io::Error::other)
 }
 
+/// Sets the counter to the number that `beyond` makes of its value, if any.
+pub fn skip(beyond: impl Fn(i32) -> Option<i32>) {
+    let wanted = || last().ok().and_then(&beyond);
+    if wanted().is_some() {
+        // If the counter cannot be set, no job can come home with new tasks either.
+        unchosen(|| wanted().map(|last| fs::write(LAST, last.to_string())));
+    }
+}
+
 /// Whether a process or thread has this number.
 pub fn is_in_use(pid: i32) -> bool {
     nix::unistd::getpgid(Some(nix::unistd::Pid::from_raw(pid))) != Err(Errno::ESRCH)

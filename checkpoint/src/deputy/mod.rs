@@ -11,6 +11,7 @@
 
 mod appearance;
 pub mod births;
+pub(crate) mod core_flag;
 mod errands;
 pub mod groups;
 mod home_coming;
@@ -228,6 +229,11 @@ impl Deputy {
         if self.stopped {
             // A stopped process would not run the following calls.
             self.kill(libc::SIGCONT);
+        }
+        if let End::Signalled { core: true, .. } = end {
+            let (mut tracee, _) = self.freeze()?;
+            core_flag::prepare(&mut tracee, true)?;
+            self = Deputy::park_prefilled(tracee, Vec::new())?;
         }
         self.interrupted()?;
         match end {

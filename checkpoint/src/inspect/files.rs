@@ -299,6 +299,10 @@ fn of_special_file_system(pid: i32, fd: i32, link: &[u8], found: Identity) -> Op
     if libc::major(found.dev) != 0 || link.first() != Some(&b'/') {
         return None;
     }
+    // A host mounts a file of its own over this one.
+    if let Some(pid) = process_of(link).filter(|&pid| pid > 0 && link.ends_with(b"/stat")) {
+        return Some(FileKind::Proc { pid });
+    }
     if ASKED.is_known(found.dev) {
         return None;
     }

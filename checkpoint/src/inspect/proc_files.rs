@@ -10,7 +10,7 @@ use std::fs::File;
 use std::io;
 
 /// The files of a process, and of the system, that a guest gets from its host if it opens them there.
-const OWN: [&str; 9] = ["io", "maps", "mem", "schedstat", "smaps", "smaps_rollup", "stat", "statm", "status"];
+const OWN: [&str; 8] = ["io", "maps", "mem", "schedstat", "smaps", "smaps_rollup", "statm", "status"];
 const OF_SYSTEM: [&str; 6] = ["cpuinfo", "loadavg", "meminfo", "stat", "uptime", "vmstat"];
 
 /// The path by which process `pid` opens its file again on a host. A text must be at its beginning, as it is another one there.

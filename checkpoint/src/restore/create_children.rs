@@ -289,9 +289,8 @@ pub(crate) fn finish_off(mut tracee: Tracee, status: i32) -> Result<(), RestoreE
     let at = |operation| move |errno| TraceeError::kernel(operation, pid, errno);
     if signal != 0 && signal != libc::SIGKILL {
         let default = Call::must("setting an action", libc::SYS_rt_sigaction, [signal as u64, 0, 0, 8, 0, 0]);
-        let core = libc::RLIMIT_CORE as u64;
-        let none = Call::must("setting a limit", libc::SYS_prlimit64, [0, core, 0, 0, 0, 0]);
-        tracee.must_all(0, &[default.input(1, &[0; 32]), none.input(2, &[0; 16])])?;
+        tracee.must_all(0, &[default.input(1, &[0; 32])])?;
+        crate::deputy::core_flag::prepare(&mut tracee, libc::WCOREDUMP(status))?;
         ptrace::set_sigmask(pid, !(1 << (signal - 1))).map_err(at("setting the signal mask"))?;
         wait::kill(pid, signal).map_err(at("kill"))?;
         ptrace::cont(pid, 0).map_err(at("PTRACE_CONT"))?;

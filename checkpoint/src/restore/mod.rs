@@ -58,10 +58,10 @@ pub use files::{give_up_replaced, make_local, open_by_path, open_inside};
 pub use layout::{open_program, set_program};
 pub use options::{GUEST_CAPABILITIES, RebuildOptions};
 pub use pkeys::are_here as has_protection_keys;
-pub use sockets::as_owner;
 pub use sockets::backlog;
 pub use sockets::moving::Site;
 pub use sockets::moving::{MovingSockets, Reserved};
+pub use sockets::socket_of;
 pub use vdso::Native as NativeVdso;
 pub use watches::watch_closed;
 

@@ -14,6 +14,7 @@
 //! | `house`, `children` | the shepherd's handle |
 //! | `protocol` | messages between shepherd and house |
 //! | `namespaces`, `mounts` | names, clocks, network; `/`, `/dev`, `/proc` |
+//! | `numbering` | the PIDs of new tasks |
 //! | `ancestors` | processes that have the PIDs of the guests' ancestors at home |
 //! | `expected` | processes that exist before the rest of their state is known |
 //! | `family` | the guests' processes: parents, sessions, groups, zombies |
@@ -40,6 +41,7 @@ mod house;
 mod init;
 mod mounts;
 mod namespaces;
+mod numbering;
 mod protocol;
 mod sessions;
 mod write_back;

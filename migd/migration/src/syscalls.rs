@@ -61,6 +61,7 @@ mod setting_call;
 mod settings;
 mod shared_files;
 mod sleep;
+pub mod uname;
 mod unix_sockets;
 mod urings;
 mod vfork;
@@ -317,7 +318,7 @@ impl Shared {
                 let answer = self.hooks.affinities().and_then(|affinities| affinities.set(&call));
                 self.settle(call, answer.map_or_else(|| Outcome::Retreat(reason(rule)), Outcome::Answer));
             }
-            What::Retreat | What::Clock | What::Control | What::SetOption => {
+            What::Retreat | What::Capabilities | What::Clock | What::Control | What::SetOption => {
                 self.settle(call, Outcome::Retreat(reason(rule)))
             }
             What::Clone3 => {
@@ -360,7 +361,7 @@ impl Shared {
             What::Settings => {
                 let is_right = || self.hooks.is_native(call.tid) || settings::is_allowed_alike(&call);
                 let is_alike = || settings::is_for_relative(&call, |pid| self.hooks.is_relative(pid));
-                let outcome = match settings::may_be_native(&call)
+                let outcome = match settings::may_be_native(&call, &*self.hooks)
                     && (settings::is_own(&call) && is_right()
                         || is_alike()
                         || settings::is_for_sibling(&call))
@@ -423,6 +424,7 @@ impl Shared {
             | What::Position
             | What::NewWatcher
             | What::ProtectionKey
+            | What::Uname
             | What::ParentPid
             | What::ProcessGroup
             | What::Session
@@ -499,6 +501,7 @@ impl Shared {
             What::Own(_) | What::OwnSelf => return self.regroup(call),
             What::ProcessGroup | What::Session => return self.place_of(call, what),
             What::Exec => return self.execute(call),
+            What::Uname => return uname::decide(call, &*self.hooks),
             What::Ipc => return self.ipc(call),
             What::Segment => return self.on_segment(call),
             What::FileSystem => return file_system::describe(call, &*self.hooks),

@@ -17,7 +17,7 @@ use super::{RestoreError, shell};
 use crate::holder::Held;
 use crate::image::sockets::{Ids, MAX_SOCKETS, Peer, SocketImage};
 use crate::image::{ConnectionsSupplement, FileKind, FilesImage, ProcessImage};
-pub use internet::as_owner;
+pub use internet::socket_of;
 use linux::act_as::{As, act_many};
 use linux::in_person::Person;
 use linux::socket_address as address;

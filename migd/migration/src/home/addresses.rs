@@ -13,7 +13,7 @@ use checkpoint::image::sockets::SocketImage;
 use checkpoint::image::{FileKind, ProcessImage};
 use checkpoint::inspect::sockets::file_number;
 use checkpoint::inspect::sockets::internet::serves;
-use checkpoint::restore::{Reserved, as_owner};
+use checkpoint::restore::{Reserved, socket_of};
 use linux::fd::copy_of;
 use linux::rights::Rights;
 use linux::{netdevice, socket, socket_address as address};
@@ -111,7 +111,7 @@ impl Addresses {
         let family = family_of(&endpoint.name)
             .filter(|family| matches!(*family, libc::AF_UNIX | libc::AF_INET | libc::AF_INET6));
         let family = family.ok_or(Errno::EINVAL)?;
-        let made = as_owner(user, &|| socket::make(family, endpoint.kind, endpoint.protocol))?;
+        let made = socket_of(user, family, endpoint.kind, endpoint.protocol)?;
         for &(level, name, value) in &endpoint.sharing {
             socket::set_option(made.as_fd(), level, name, &value.to_ne_bytes())?;
         }

@@ -184,6 +184,8 @@ struct Member {
     /// The state last read of the process, which says what the deputy must keep.
     image: ProcessImage,
     carried: carry::Carried,
+    /// The job has read the start time of the process, which a new deputy would change.
+    is_watched: bool,
     /// The process was born on a host, runs a program that was started there, or has got a new deputy ([`refork`]): its deputy
     /// knows nothing of what the process has changed of itself.
     born: bool,
@@ -211,6 +213,7 @@ impl Member {
             carried,
             born,
             is_being_filled: false,
+            is_watched: false,
             stopping,
             continued: false,
             looked: Instant::now(),
@@ -357,6 +360,7 @@ impl Home {
     ) -> Home {
         Home {
             keeping: Keeping::of(args.pid),
+            new_pids: new_pids::NewPids::new(&record::file_of_pids(&args.record)),
             args,
             key,
             sender: inbox.sender(),
@@ -389,7 +393,6 @@ impl Home {
             witnesses: Default::default(),
             patience: super::host::SILENCE_LIMIT,
             write_lag: homefs::client::WRITE_LAG,
-            new_pids: new_pids::NewPids::new(linux::next_pid::LAST.as_ref()),
             is_cut_off: false,
             needs_home: None,
             sockets: Default::default(),
@@ -427,6 +430,7 @@ impl Home {
             }
             checkpoint::tracee::let_late_go();
             self.attend_surroundings();
+            self.new_pids.keep_clear(preflight::pid_max());
             self.attend_silence();
             self.attend_addresses();
             self.attend_rivals();

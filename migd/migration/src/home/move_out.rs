@@ -70,6 +70,8 @@ impl Home {
                 return (Place::Home, Err(error.or_ended(self.args.pid)));
             }
         };
+        host.describe_home(self.args.pid, node);
+        linux::socket_group::choose(crate::machine::confinement::other_group(self.args.pid));
         let mut out = Out {
             course: Course::new(id, epoch, how),
             task: self.order_task(&host, how),
@@ -185,7 +187,7 @@ impl Home {
 
     /// The first message to a host. `keeps_memory`: home retains the memory of the processes, until further notice.
     pub(super) fn welcome(
-        &self,
+        &mut self,
         terminal: Option<(Vec<u8>, u64)>,
         keeps_memory: bool,
     ) -> Result<Welcome, MoveError> {
@@ -205,7 +207,7 @@ impl Home {
                 domainname,
                 token: self.token,
                 terminal,
-                tid_base: self.new_pids.reserve(pid_max),
+                new_pids: self.new_pids.first(pid_max),
                 pid_max,
                 root,
                 ancestors,

@@ -99,6 +99,7 @@ impl Home {
         self.announce_what_stays(&target);
         let terminal = self.terminal(&view);
         target.welcome(self.welcome(terminal, false)?)?;
+        target.describe_home(self.first_pid(), node);
         Ok(target)
     }
 }

@@ -418,6 +418,12 @@ impl Host {
         }
     }
 
+    /// Tells the host of this machine, before the process `pid` moves there.
+    pub fn describe_home(&self, pid: i32, node: &TargetNode) {
+        // If the host is lost, its link tells that.
+        let _ = self.tell(&ToHost::Machine(crate::host::HomeMachine::of(pid, node)));
+    }
+
     /// Waits for a silent host until its guests, which have this patience, have surely been ended.
     pub fn outwait(&self, patience: Duration) {
         self.link.set_patience(lease::at_home(patience));

@@ -69,6 +69,7 @@ impl Home {
         let view = self.view.clone().ok_or(Errno::EBADF)?;
         let file = |handle| view.handle_file(handle).ok_or(Errno::EBADF);
         Ok(match question {
+            Question::Uname => Reply { result: 0, bytes: crate::syscalls::uname::answer() },
             Question::Identity(question) => Reply::number(identity(pid, question)?),
             Question::Terminal { handle, request, value, bytes, caller } => {
                 terminal::answer(file(handle)?.as_fd(), (pid, caller), request, value, &bytes)

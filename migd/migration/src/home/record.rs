@@ -36,6 +36,11 @@ pub fn path(run_dir: &Path, pid: i32) -> PathBuf {
     folder(run_dir).join(format!("{pid}.json"))
 }
 
+/// The file of [`super::new_pids`], in the runtime directory that has this record.
+pub(super) fn file_of_pids(record: &Path) -> PathBuf {
+    record.parent().unwrap_or(record).with_file_name("reserved-pids")
+}
+
 /// Takes the processes that were lost while no daemon was there, and why. Each is given once.
 pub fn take_lost(run_dir: &Path) -> Vec<(i32, String)> {
     let Ok(entries) = fs::read_dir(folder(run_dir)) else { return Vec::new() };

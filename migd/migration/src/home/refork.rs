@@ -17,7 +17,7 @@ impl Member {
     ) -> Result<(Member, bool), TraceeError> {
         let is_confined = self.image.supplement.is_confined || above.supplement.is_confined;
         let has_locks = !Locks::of(self.deputy.pid(), &self.carried.locked).is_empty();
-        let is_plain = !has_locks && self.stopping.is_none() && !is_confined;
+        let is_plain = !has_locks && self.stopping.is_none() && !is_confined && !self.is_watched;
         let has_signals = !self.deputy.threads_with_signals(usize::MAX).is_empty();
         if !is_plain || has_signals || self.image.creds.securebits != above.creds.securebits {
             return Ok((self, false));

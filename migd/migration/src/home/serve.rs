@@ -53,6 +53,10 @@ impl Home {
                 self.control.send(&HomeEvent::Effort { requests, calls, bytes, runnable, fed });
             }
             ToHome::Event(HouseEvent::Ended { pid, status }) => return self.guest_ended(pid, status),
+            ToHome::Event(HouseEvent::WantsPids) => {
+                _ = away.host.tell(&ToHost::Pids(self.new_pids.further(crate::preflight::pid_max())));
+            }
+            ToHome::Event(HouseEvent::PidsUnused { first }) => self.new_pids.release(first),
             // The link itself tells when a host is gone.
             ToHome::Event(HouseEvent::Gone) => {}
             // Stops come as `ToHome::Stop`.
@@ -61,6 +65,9 @@ impl Home {
             ToHome::Over => {}
             ToHome::Paused(files) => self.guests_are_paused(&files),
             ToHome::Stays => self.vacancy.is_offered = true,
+            ToHome::StartTimeSeen { pid } => {
+                away.member(pid).into_iter().for_each(|one| one.is_watched = true)
+            }
             ToHome::Executes { pid } => {
                 if let Some(member) = away.member(pid) {
                     member.born = true;

@@ -4,11 +4,13 @@
 //! The home file system reports each path that leads to either folder (`homefs::client`, `gates.rs`). A file that home
 //! can serve is mounted over the house's when a guest first names it. A guest goes home for the others.
 
+use super::start_times::{self, Node, START_TIME};
 use super::{Wiring, lock};
+use crate::messages::session::ToHome;
 use crate::sandbox::UNCOVERED;
 use crate::syscalls::holds_its_parent;
 use linux::path_call::{PathCall, Purpose};
-use linux::proc::status::Status;
+use linux::proc::status::{Stat, Status};
 use linux::{apart, file_identity};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
@@ -22,9 +24,10 @@ const DEVICES: &str = "fd full null ptmx random shm stderr stdin stdout tty uran
 const SURROUNDINGS: &str = "cgroup mountinfo mounts mountstats net";
 /// Lists of sockets in `net`. Neither node has all of them.
 const SOCKET_LISTS: &str = "tcp tcp6 udp udp6 unix";
-/// Entries of `/proc` that are home's. The others tell of the CPUs, the memory and the kernel on which a guest runs.
-const OF_HOME: &str = "cmdline devices diskstats locks mdstat modules partitions swaps sysvipc";
-const BOOT_ID: &str = "sys/kernel/random/boot_id";
+/// Entries of `/proc` that are home's. The others tell of the CPUs and the memory on which a guest runs.
+const OF_HOME: &str = "cmdline devices diskstats locks mdstat modules partitions swaps sysvipc version";
+const SETTINGS_OF_HOME: [&str; 3] =
+    ["sys/kernel/random/boot_id", "sys/kernel/osrelease", "sys/kernel/version"];
 /// Most symbolic links that are followed on the way to `/proc` or `/dev`.
 const MOST_LINKS: usize = 8;
 
@@ -39,6 +42,8 @@ enum Goal<'a> {
     Served(&'a str),
     /// The folder of a process, or of the caller's; and the entry in it that is home's.
     Process(Option<i32>, Option<&'a str>),
+    /// The path may lead to the start time of a process, or of the caller's.
+    StartTime(Option<i32>),
     /// A name below `/dev` that a house need not have.
     Device,
     /// The path leads on through a symbolic link.
@@ -71,6 +76,7 @@ fn goal_of(path: &Path, purpose: Purpose) -> Goal<'_> {
         // No guest has the capability to follow these links.
         ["map_files", _] => Goal::Home,
         ["task", _, name, ..] if is_among(SURROUNDINGS, name) => Goal::Home,
+        [] | ["stat"] | ["task", _] | ["task", _, "stat"] if purpose == Purpose::Read => Goal::StartTime(pid),
         _ => Goal::Process(pid, SURROUNDINGS.split(' ').find(|name| below.first() == Some(name))),
     };
     let goal = match names_of(path)[..] {
@@ -84,13 +90,16 @@ fn goal_of(path: &Path, purpose: Purpose) -> Goal<'_> {
         ["proc", "self", ref below @ ..] => of_process(None, below),
         ["proc", "thread-self", name, ..] if is_among(SURROUNDINGS, name) => Goal::Home,
         ["proc", "thread-self", "ns", ..] if !looks => Goal::Home,
+        ["proc", "thread-self", "stat"] if purpose == Purpose::Read => Goal::StartTime(None),
         ["proc", "thread-self", ..] => Goal::House,
         ["proc", ref below @ ..] if matches!(below[0], "mounts" | "net") => of_process(None, below),
         ["proc", name, ref below @ ..] if name.parse::<i32>().is_ok() => of_process(name.parse().ok(), below),
         ["proc", ..] if matches!(purpose, Purpose::Change | Purpose::Make) => Goal::Home,
         ["proc", name, ..] if is_among(OF_HOME, name) => Goal::Served(name),
-        ["proc", ref below @ ..] if below.iter().copied().eq(BOOT_ID.split('/')) => Goal::Served(BOOT_ID),
-        ["proc", ..] => Goal::House,
+        ["proc", ref below @ ..] => {
+            let is_it = |name: &&str| below.iter().copied().eq(name.split('/'));
+            SETTINGS_OF_HOME.into_iter().find(is_it).map_or(Goal::House, Goal::Served)
+        }
         _ => Goal::Link,
     };
     if goal == Goal::Process(None, None) { Goal::House } else { goal }
@@ -107,6 +116,17 @@ impl Wiring {
     pub(super) fn needs_home(&self, tid: i32, call: &PathCall) -> Option<String> {
         let status = Status::read(tid).ok().filter(|_| self.is_guest(tid))?;
         let (process, inside) = (status.decimal("Tgid")? as i32, *status.numbers("NStgid").last()? as i32);
+        if let Goal::StartTime(pid) = goal_of(&call.path, call.purpose) {
+            let pid = pid.unwrap_or(inside);
+            self.await_deputy_of(pid, tid);
+            // A lost link is reported by the link itself.
+            let _ = self.tell(&ToHome::StartTimeSeen { pid });
+            self.serves_start_times.get_or_init(|| {
+                let init = lock(&self.staff).init;
+                _ = start_times::serve(init)
+                    .inspect_err(|error| tracing::warn!(%error, "start times need home"));
+            });
+        }
         let decide = || {
             apart::enter();
             let house = File::open(format!("/proc/{tid}/ns/mnt"))?;
@@ -136,12 +156,13 @@ impl Wiring {
                 return Ok(is_there(&path) || !is_wanted());
             }
             Goal::Served(name) => (at_home(&["proc", name]), format!("/proc/{name}")),
-            Goal::Process(Some(pid), _)
+            Goal::Process(Some(pid), _) | Goal::StartTime(Some(pid))
                 if self.is_staff(pid) || !is_there(Path::new(&format!("/proc/{pid}"))) =>
             {
                 return Ok(!is_there(&at_home(&["proc", &pid.to_string()])));
             }
             Goal::Process(_, None) => return Ok(true),
+            Goal::StartTime(pid) => return self.provide_start_time(pid.unwrap_or(caller)),
             Goal::Process(pid, Some(name)) => {
                 let pid = pid.unwrap_or(caller);
                 // All deputies of a job have the same surroundings.
@@ -162,6 +183,37 @@ impl Wiring {
             mount(Some(&served), over.as_str(), None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
         }
         Ok(true)
+    }
+
+    /// Mounts the files of [`start_times`] for a process of the house. `false`: only home knows the time.
+    fn provide_start_time(&self, pid: i32) -> io::Result<bool> {
+        let stat = |folder: &str| {
+            Ok::<_, io::Error>(Stat::parse(&String::from_utf8_lossy(&fs::read(format!(
+                "{folder}/proc/{pid}/stat"
+            ))?)))
+        };
+        let device = |path: &str| file_identity::of(Path::new(path)).map(|found| found.dev);
+        let mounted = || {
+            if device(&format!("/proc/{pid}/stat"))? != device("/proc")? {
+                return Ok(true);
+            }
+            if !lock(&self.guests).contains_key(&pid) {
+                // The folder of a further thread, or of a child that has ended, has nothing that lasts.
+                let status = Status::parse(&fs::read(format!("/proc/{pid}/status"))?);
+                return Ok(status.state() == 'Z' || status.decimal("Tgid") != Some(pid as u64));
+            }
+            let at_home = stat(UNCOVERED)?.number(START_TIME).ok_or(io::ErrorKind::InvalidData)?;
+            let start = at_home.saturating_add_signed(lock(&self.adaptation).home.ticks_ahead);
+            for node in [true, false].map(|is_of_thread| Node { pid, is_of_thread, start }) {
+                let over = format!("/proc/{}", node.original());
+                mount(Some(&node.path()), over.as_str(), None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
+            }
+            Ok(true)
+        };
+        // The process may have ended meanwhile.
+        mounted().or_else(|error| {
+            if stat("").is_ok_and(|stat| stat.field(3) != Some("Z")) { Err(error) } else { Ok(true) }
+        })
     }
 }
 
@@ -204,7 +256,8 @@ mod tests {
         check("/proc/mounts /etc/../proc//self/mounts", Purpose::Read, Goal::Process(None, Some("mounts")));
         check("/proc/7 /proc/7/stat", Purpose::Look, Goal::Process(Some(7), None));
         check("/proc/7/net/dev", Purpose::Read, Goal::Process(Some(7), Some("net")));
-        check("/proc/sys/kernel/random/boot_id", Purpose::Read, Goal::Served(BOOT_ID));
+        check("/proc/sys/kernel/random/boot_id", Purpose::Read, Goal::Served(SETTINGS_OF_HOME[0]));
+        check("/proc/7 /proc/7/stat /proc/7/task/7/stat", Purpose::Read, Goal::StartTime(Some(7)));
         check("/proc /proc/self/fd", Purpose::Measure, Goal::House);
         check("/dev", Purpose::Measure, Goal::Home);
         check("/dev/sda /dev/pts/3", Purpose::Look, Goal::Device);

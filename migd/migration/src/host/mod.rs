@@ -17,6 +17,7 @@ mod files;
 mod forebears;
 mod groups;
 mod handles;
+mod home_machine;
 mod interrupts;
 mod joined;
 mod listen;
@@ -30,14 +31,17 @@ mod receive;
 mod retained_memory;
 mod send;
 mod serve;
+pub mod shield;
 mod shortage;
 mod standing;
 mod start;
+mod start_times;
 mod stops;
 mod vacancy;
 mod waiting_writers;
 mod wiring;
 
+pub use home_machine::{Differences, HomeMachine};
 pub use start::main;
 
 use super::common_pages::CommonPages;
@@ -323,7 +327,6 @@ impl Host {
         }
         match event {
             Event::Message(ToHost::Welcome(welcome)) => {
-                *lock(&self.wiring.new_pids) = welcome.setup.tid_base..welcome.setup.pid_max;
                 (self.welcome, self.welcomed_ns) = (Some(*welcome), linux::time_namespace::clocks_ns());
                 self.tell_daemon("arriving");
             }
@@ -343,6 +346,11 @@ impl Host {
             Event::Message(ToHost::Names { host, domain }) => {
                 if let Some(house) = &mut self.house {
                     house.rename(host, domain)?;
+                }
+            }
+            Event::Message(ToHost::Pids(block)) => {
+                if let Some(house) = &mut self.house {
+                    house.add_pids(block)?;
                 }
             }
             Event::Message(ToHost::Parent { pid }) => {
@@ -365,6 +373,7 @@ impl Host {
             // The link's sink has taken these.
             Event::Message(
                 ToHost::Answer { .. }
+                | ToHost::Machine(_)
                 | ToHost::Pause(_)
                 | ToHost::Resume
                 | ToHost::KeepsSockets
@@ -492,6 +501,9 @@ impl Host {
                 Some(HouseEvent::Ended { pid, status }) => self.ended(pid, status),
                 Some(HouseEvent::Stopped { pid, signal }) => self.note_stop(pid, Some(signal)),
                 Some(HouseEvent::Continued { pid }) => self.note_stop(pid, None),
+                Some(event @ (HouseEvent::WantsPids | HouseEvent::PidsUnused { .. })) => {
+                    self.tell(&ToHome::Event(event))
+                }
                 Some(HouseEvent::Gone) => {
                     self.attend_ends();
                     return Ok(Some("the guests' init is gone".into()));
@@ -562,6 +574,7 @@ impl Host {
         if guest.top {
             self.offer_vacancy();
         }
+        let status = lock(&self.wiring.adaptation).status_at_home(status);
         self.tell(&ToHome::Event(HouseEvent::Ended { pid: inside, status }));
         self.tell_daemon("running");
     }

@@ -190,9 +190,8 @@ impl Wiring {
     /// Has home make a deputy if a number that the thread `writer` writes is a native's PID, and waits for that. A process at home
     /// that reads the number may look for the process at once, to signal it or to see whether its lock is stale.
     pub fn await_deputy_of(&self, inside: i32, writer: i32) {
-        let is_new = lock(&self.new_pids).contains(&inside);
         let has_deputy = || lock(&self.guests).contains_key(&inside);
-        if !is_new || has_deputy() || !self.is_relative(inside) {
+        if has_deputy() || !self.is_relative(inside) {
             return;
         }
         let Some(pid) = self.pid_here(inside) else { return };

@@ -25,7 +25,7 @@ use checkpoint::inspect;
 use checkpoint::inspect::mapped_files::named_and_written;
 use checkpoint::restore::prefill::Prefill;
 use checkpoint::restore::reports;
-use checkpoint::restore::{NativeVdso, RebuildOptions};
+use checkpoint::restore::{GUEST_CAPABILITIES, NativeVdso, RebuildOptions};
 use checkpoint::tracee::{Tracee, TraceeError};
 use homefs::client::DiskCache;
 use homefs::{self, HostView};
@@ -293,6 +293,7 @@ impl Host {
         let mut images = stream.states().context("receiving the states")?;
         // Another host does not know where its guests go.
         self.blockers = crate::preflight::blockers_for_hosts(&images);
+        self.blockers.extend(lock(&self.wiring.adaptation).arrive(&mut images));
         if images.iter().any(inspect::proc_files::writes_its_memory)
             && linux::process_vm::only_tracers_force()
         {
@@ -327,13 +328,13 @@ impl Host {
         // Dropping the tracees on an error would let them go. Here they stay, and die with their house.
         let mut family = Shells(Vec::with_capacity(images.len()));
         let mut programs = vec![Program::Unknown; images.len()];
-        let mut _alongside = None;
+        let alongside;
         let pids = if coming.has_all_tasks(&images) {
             family.0.extend(images.iter().filter_map(|image| coming.tasks.tracees.remove(&image.pid)));
             if family.0.len() != images.len() {
                 bail!("the image has a process twice");
             }
-            _alongside = coming.alongside(&images, family.0.iter().map(Tracee::pid));
+            alongside = coming.alongside(&images, family.0.iter().map(Tracee::pid));
             programs = coming.complete_tasks(house, &mut family.0, &images)?;
             Vec::new()
         } else if coming.is_back || coming.stands {
@@ -341,7 +342,7 @@ impl Host {
         } else {
             coming.let_run(&images, makes_children)?;
             let pids = house.spawn(&images).context("starting the guests' processes")?;
-            _alongside = coming.alongside(&images, pids.iter().copied());
+            alongside = coming.alongside(&images, pids.iter().copied());
             pids
         };
         for (image, pid) in images.iter().zip(pids) {
@@ -414,9 +415,13 @@ impl Host {
         if vmas.any(|vma| named_and_written(vma).is_some()) {
             house.write_back().context("seeing to mapped files")?;
         }
-        self.wiring.affinities.arrive(&images);
+        self.wiring.affinities.arrive(&images, lock(&self.wiring.adaptation).home.cpus);
         self.wiring.own_locks.bring(family.0.iter().map(Tracee::process).zip(&images));
         self.wiring.own_addresses.bring(family.0.iter().map(Tracee::process).zip(&images));
+        drop(alongside);
+        for pid in pids {
+            self.wiring.affinities.confine(pid).context("keeping it on CPUs whose numbers home has")?;
+        }
         self.cpu_time = super::cpu_time::CpuTime::of(&family.0, &images);
         let tracees = std::mem::take(&mut family.0);
         let built = tracees.into_iter().zip(filled).zip(&images);
@@ -479,8 +484,9 @@ fn fill(
     // A returning guest has the memory of its program already.
     let exe = !coming.is_back && program != Program::IsSet;
     let pdeathsig = image.ppid != 0;
+    let credentials = Some(GUEST_CAPABILITIES | image.creds.caps[4] & super::shield::CAPABILITY);
     let filling = Filling {
-        options: RebuildOptions { exe, pdeathsig, ..RebuildOptions::guest() },
+        options: RebuildOptions { exe, pdeathsig, credentials, ..RebuildOptions::guest() },
         prefill,
         heritage: coming.memory.heritages.remove(&image.pid),
         parent,

@@ -326,6 +326,10 @@ impl SupervisorHooks for Hooks {
         self.wiring.view.get().map(|view| &**view)
     }
 
+    fn differences(&self) -> super::Differences {
+        lock(&self.wiring.left_at_home).differences
+    }
+
     fn lacks_sockets(&self) -> bool {
         lock(&self.wiring.left_at_home).sockets
     }

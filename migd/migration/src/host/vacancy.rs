@@ -18,6 +18,7 @@ pub(super) fn leaves_nothing(message: &ToHome) -> bool {
         ToHome::Ask { question, .. } => matches!(
             question,
             Identity(_)
+                | Question::Uname
                 | Terminal { .. }
                 | FileSystem(_)
                 | PipeSize { .. }
@@ -26,6 +27,7 @@ pub(super) fn leaves_nothing(message: &ToHome) -> bool {
         ),
         ToHome::Move(_)
         | ToHome::Event(_)
+        | ToHome::StartTimeSeen { .. }
         | ToHome::Stop { .. }
         | ToHome::Stat { .. }
         | ToHome::Effort { .. }

@@ -1,5 +1,6 @@
 //! The part of a host shepherd that its other threads share: the link, its receiver, and the hooks of the home view.
 
+use super::home_machine::Adaptation;
 use super::shortage::Shortage;
 use super::{Event, interrupts, lock, machine_files, natives, vacancy};
 use crate::inbox::Sender;
@@ -13,7 +14,6 @@ use linux::path_call::PathCall;
 use nix::errno::Errno;
 use std::collections::HashMap;
 use std::io;
-use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak, mpsc};
 
@@ -37,8 +37,9 @@ pub(super) struct Wiring {
     pub guests: Mutex<HashMap<i32, (i32, bool)>>,
     /// The guests' memory is followed in a move. To be read and changed while `guests` is locked.
     pub leaving: AtomicBool,
-    /// The PIDs that the house gives to new processes.
-    pub new_pids: Mutex<Range<i32>>,
+    pub adaptation: Mutex<Adaptation>,
+    /// Is set once the house has the file system of [`super::start_times`].
+    pub serves_start_times: OnceLock<()>,
     /// The house may stay when its guests have ended.
     pub may_stay: AtomicBool,
     /// The other processes of the house.
@@ -126,6 +127,11 @@ impl Sink {
                 }
             }
             // The main thread may be waiting for the stream already, in which the order for the filter follows.
+            ToHost::Machine(home) => {
+                let adaptation = Adaptation::to(home);
+                lock(&self.0.left_at_home).differences = adaptation.differences();
+                *lock(&self.0.adaptation) = adaptation;
+            }
             ToHost::KeepsSockets => lock(&self.0.left_at_home).sockets = true,
             ToHost::SharedFiles(reported, files) => {
                 lock(&self.0.left_at_home).reported = reported;

@@ -32,6 +32,10 @@ pub const VERSION: u32 = 56;
 /// A message from the home shepherd to a host shepherd.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum ToHost {
+    /// Describes home's machine. This comes before the first step of each move to the host.
+    Machine(crate::host::HomeMachine),
+    /// A further block of numbers for new tasks, after a [`HouseEvent::WantsPids`].
+    Pids(std::ops::Range<i32>),
     /// The first message, also to a vacant house: describes the processes that come.
     Welcome(Box<Welcome>),
     /// A step of a move.
@@ -171,6 +175,11 @@ pub struct Welcome {
 /// A message from a host shepherd to the home shepherd.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum ToHome {
+    /// A guest reads the start time of a process, which must therefore keep its deputy.
+    StartTimeSeen {
+        /// PID at home of that process.
+        pid: i32,
+    },
     /// A step of a move.
     Move(Step),
     /// A guest makes a call that home must answer.
@@ -431,6 +440,8 @@ impl SendFigures {
 /// A question of a guest to its home.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Question {
+    /// Home's `struct utsname`.
+    Uname,
     /// getppid, getpgid, getsid….
     Identity(IdentityQuestion),
     /// A terminal request on an open file of home's.

@@ -229,6 +229,11 @@ impl GuestHouse {
         self.command(&Command::Rename { host, domain })
     }
 
+    /// Gives the house a further block of numbers for new tasks.
+    pub fn add_pids(&mut self, block: std::ops::Range<i32>) -> Result<(), HouseError> {
+        self.command(&Command::Pids(block))
+    }
+
     /// Gives the first guest the parent that it has at home by now.
     pub fn replace_parent(&mut self, pid: i32) -> Result<(), HouseError> {
         self.command(&Command::ReplaceParent { pid })

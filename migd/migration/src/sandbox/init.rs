@@ -5,6 +5,7 @@
 
 use super::ancestors::Ancestors;
 use super::guard::Guard;
+use super::numbering::Numbering;
 use super::protocol::{self, Command, HouseEvent, Report, Setup, Spawn};
 use super::{expected, family, files, mounts, namespaces, write_back};
 use anyhow::{Context, Result, bail};
@@ -92,7 +93,7 @@ fn serve(socket: &UnixStream, stage: &mounts::Stage) -> Result<()> {
 struct Init<'a> {
     socket: &'a UnixStream,
     setup: Setup,
-    numbering: mounts::Numbering,
+    numbering: Numbering,
     children: SignalFd,
     /// PIDs of the guests whose parent is PID 1 or an ancestor.
     tops: Vec<i32>,
@@ -110,7 +111,7 @@ struct Init<'a> {
 }
 
 impl<'a> Init<'a> {
-    fn start(socket: &'a UnixStream, setup: Setup, numbering: mounts::Numbering) -> Result<Init<'a>> {
+    fn start(socket: &'a UnixStream, setup: Setup, numbering: Numbering) -> Result<Init<'a>> {
         nix::sys::stat::umask(nix::sys::stat::Mode::empty());
         files::raise_limit()?;
         let mut set = SigSet::empty();
@@ -143,7 +144,9 @@ impl<'a> Init<'a> {
         self.report(&Report::Done)?;
         let mut more = false;
         loop {
-            let limit = if more { PollTimeout::ZERO } else { PollTimeout::NONE };
+            let (pause_ms, events) = self.numbering.look();
+            events.into_iter().try_for_each(|event| self.report(&Report::Event(event)))?;
+            let limit = if more { PollTimeout::ZERO } else { PollTimeout::from(pause_ms) };
             // Without ancestors, the socket is polled twice.
             let of_ancestors = self.ancestors.as_ref().map_or(self.socket.as_fd(), Ancestors::as_fd);
             let mut ready = [
@@ -194,6 +197,7 @@ impl<'a> Init<'a> {
                 });
                 self.answer(given)?;
             }
+            Ok(Some(Command::Pids(block))) => self.numbering.add(block),
             Ok(Some(Command::Adopt { pid })) => self.tops.push(pid),
             Ok(Some(Command::Rename { host, domain })) => {
                 if let Err(error) = namespaces::name(&host, &domain) {

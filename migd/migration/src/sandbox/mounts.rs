@@ -7,18 +7,18 @@
 //!
 //! A guest has the few devices that are the same everywhere, its terminal, and home's `/dev/ptmx`.
 
+use super::numbering::Numbering;
 use super::protocol::Setup;
-use anyhow::{Context, Result, bail};
-use linux::kernel;
+use anyhow::{Context, Result};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use nix::unistd::dup2_stdin;
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File};
-use std::io::{ErrorKind, Write};
+use std::io::ErrorKind;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, FileExt, symlink};
+use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::{Component, Path, PathBuf};
 
 /// Directories of any Linux system that may be hidden in our own mount namespace to build in.
@@ -203,54 +203,6 @@ fn inside_dev(path: &[u8]) -> Option<PathBuf> {
     let rest = Path::new(OsStr::from_bytes(path)).strip_prefix("/dev").ok()?;
     let plain = rest.components().all(|part| matches!(part, Component::Normal(_)));
     (plain && rest.components().next().is_some()).then(|| rest.to_path_buf())
-}
-
-/// The files by which the numbers of new threads are set. They are opened before `/proc/sys` becomes read-only.
-pub struct Numbering {
-    /// Absent where it may not be written.
-    limit: Option<File>,
-    next: File,
-}
-
-const LIMIT: &str = "sys/kernel/pid_max";
-const NEXT: &str = "sys/kernel/ns_last_pid";
-
-impl Numbering {
-    fn open(proc: &Path) -> Result<Numbering> {
-        let open = |name: &str| {
-            let path = proc.join(name);
-            File::options().write(true).open(&path).with_context(|| format!("cannot open {}", path.display()))
-        };
-        let next = open(NEXT).context("the kernel lacks CONFIG_CHECKPOINT_RESTORE")?;
-        Ok(Numbering { limit: open(LIMIT).ok(), next })
-    }
-
-    /// Has TIDs of threads that the guest itself makes come from a range that home does not use.
-    fn begin(&mut self, proc: &Path, setup: &Setup) -> Result<()> {
-        // Before Linux 6.14 there is one limit for the whole machine, which is not ours to change.
-        let pid_max = setup.pid_max.to_string();
-        let is_set = |mut limit: File| limit.write_all(pid_max.as_bytes()).is_ok();
-        if kernel::version() < (6, 14) || !self.limit.take().is_some_and(is_set) {
-            let text = fs::read_to_string(proc.join(LIMIT)).context("cannot read pid_max")?;
-            let got: i32 = text.trim().parse().context("pid_max is not a number")?;
-            if got <= setup.tid_base {
-                bail!(
-                    "this kernel's largest PID ({got}) leaves no numbers for the guest's new threads (from {} on); \
-                     raise kernel.pid_max on this node",
-                    setup.tid_base
-                );
-            }
-        }
-        self.begin_again(setup)
-    }
-
-    /// Sets the range for further guests. Guests can reach the open file, but the kernel judges each write by its writer
-    /// (`pid_ns_ctl_handler`).
-    pub fn begin_again(&self, setup: &Setup) -> Result<()> {
-        self.next
-            .write_all_at(setup.tid_base.to_string().as_bytes(), 0)
-            .context("cannot set the number of the guest's next thread")
-    }
 }
 
 /// Hides a process from everybody in the house, by a mount over its directory in `/proc`. Called by PID 1

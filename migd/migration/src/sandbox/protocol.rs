@@ -31,6 +31,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
+use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -56,8 +57,8 @@ pub struct Setup {
     pub token: [u8; 16],
     /// The guest's controlling terminal: its path at home, and its handle in the home view.
     pub terminal: Option<(Vec<u8>, u64)>,
-    /// The first of the TIDs that the guest's own new threads get: home must not use them.
-    pub tid_base: i32,
+    /// The first block of numbers for the guests' new threads and children.
+    pub new_pids: Range<i32>,
     /// TIDs must stay below this.
     pub pid_max: i32,
     /// The first guest, as it is related at home.
@@ -191,6 +192,8 @@ pub enum Command {
         /// Signal number.
         signal: i32,
     },
+    /// Home has reserved these numbers after a [`HouseEvent::WantsPids`].
+    Pids(Range<i32>),
     /// End everything.
     Quit,
     /// End all processes but PID 1.
@@ -215,6 +218,13 @@ pub enum Report {
 /// An event in a house.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HouseEvent {
+    /// The guests will soon need another block of numbers.
+    WantsPids,
+    /// No task has a number of an earlier block any more.
+    PidsUnused {
+        /// The block's first number.
+        first: i32,
+    },
     /// A guest whose parent is PID 1 has ended, with this raw wait status.
     Ended {
         /// The guest's PID in the house.

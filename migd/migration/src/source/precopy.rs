@@ -165,8 +165,9 @@ impl PreCopy {
         // Whatever has to be loaded once is loaded before the freeze.
         vm_flags::prepare();
         let sources: Vec<Followed> = with_own_memory(candidates).filter_map(&mut start).collect();
-        // Processes that have pages in common leave none behind.
-        let may_leave = |one: &Followed| one.original.is_none() && !has_memory_open(one.source.pid());
+        // Processes that have pages in common leave none behind. A core file would lack them.
+        let needs_all = |pid| has_memory_open(pid) || crate::machine::core_files::are_wanted_by(pid);
+        let may_leave = |one: &Followed| one.original.is_none() && !needs_all(one.source.pid());
         let manner = match manner.may_leave_pages() && sources.iter().all(may_leave) {
             true => manner,
             false => Manner { post_copy: PostCopy::Never, ..manner },

@@ -3,6 +3,9 @@
 //!
 //! The host serves such calls for a job that has come with all CPUs. In the images of a move, an empty mask says that a thread has
 //! all CPUs of its node.
+//!
+//! A guest runs only on CPUs whose numbers home has too. Allocators index arrays by the number of the present CPU (getcpu(2),
+//! rseq), and have sized them by home's `/sys`. Nothing can change the number that the kernel tells.
 
 use super::caller::thread_of;
 use super::memory;
@@ -10,6 +13,7 @@ use checkpoint::image::ProcessImage;
 use linux::sched;
 use linux::seccomp::{Answer, Call};
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The longest mask, bytes (`CONFIG_NR_CPUS` is 8192 at most).
@@ -35,13 +39,19 @@ pub fn leave_home(images: &mut [ProcessImage]) {
 pub struct Affinities {
     /// The CPUs that the node's owner has given to the daemon.
     offered: Vec<u8>,
+    /// See [`crate::machine::possible_cpus`].
+    cpus_at_home: AtomicUsize,
     /// The masks that guests have chosen, and that lack some CPU. `None`: the job has come with such a mask.
     chosen: Mutex<Option<BTreeSet<Vec<u8>>>>,
 }
 
 impl Default for Affinities {
     fn default() -> Affinities {
-        Affinities { offered: sched::affinity(0).unwrap_or_default(), chosen: Mutex::default() }
+        Affinities {
+            offered: sched::affinity(0).unwrap_or_default(),
+            cpus_at_home: AtomicUsize::new(8 * LONGEST),
+            chosen: Mutex::default(),
+        }
     }
 }
 
@@ -50,8 +60,24 @@ impl Affinities {
         self.chosen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// The offered CPUs whose numbers home has.
+    fn usable(&self) -> Vec<u8> {
+        let count = self.cpus_at_home.load(Ordering::Relaxed);
+        let below = |at: usize| ((1u16 << count.saturating_sub(8 * at).min(8)) - 1) as u8;
+        self.offered.iter().enumerate().map(|(at, cpus)| cpus & below(at)).collect()
+    }
+
+    /// Keeps the threads of a guest that has not run yet on these CPUs.
+    pub fn confine(&self, pid: i32) -> nix::Result<()> {
+        let usable = self.usable();
+        let tids =
+            if usable == self.offered { Vec::new() } else { linux::proc::tids(pid).unwrap_or_default() };
+        tids.into_iter().try_for_each(|tid| sched::set_affinity(tid, &usable))
+    }
+
     /// Begins a stay of these processes.
-    pub fn arrive(&self, images: &[ProcessImage]) {
+    pub fn arrive(&self, images: &[ProcessImage], cpus_at_home: usize) {
+        self.cpus_at_home.store(cpus_at_home, Ordering::Relaxed);
         let have_all =
             images.iter().flat_map(|image| &image.threads).all(|thread| thread.affinity.is_empty());
         *self.chosen() = have_all.then(BTreeSet::new);
@@ -83,7 +109,7 @@ impl Affinities {
             (chosen.as_mut().filter(|chosen| chosen.len() < MOST)?, sched::affinity(tid).ok()?);
         // The kernel takes out the CPUs that the guest's control group lacks.
         let give = |mask: &[u8]| sched::set_affinity(tid, mask).and_then(|()| sched::affinity(tid)).ok();
-        let all = give(&self.offered)?;
+        let all = give(&self.usable())?;
         if !covers(&wanted, &all) {
             let Some(given) = covers(&all, &wanted).then(|| give(&wanted)).flatten() else {
                 give(&before);

@@ -47,7 +47,7 @@ pub fn needs_home(nr: i64) -> Option<String> {
     let rule = judged().find(|rule| rule.nr == nr).or(super::policy::rule(nr).copied())?;
     let is_free = matches!(
         rule.what,
-        What::Clone3 | What::Return | What::ParentPid | What::ProcessGroup | What::Session
+        What::Clone3 | What::Return | What::Uname | What::ParentPid | What::ProcessGroup | What::Session
     );
     (!is_free).then(|| reason(&rule))
 }

@@ -12,6 +12,10 @@ pub trait SupervisorHooks: Send + Sync {
     fn affinities(&self) -> Option<&super::affinity::Affinities> {
         None
     }
+    /// How this node differs from home.
+    fn differences(&self) -> crate::host::Differences {
+        Default::default()
+    }
     /// Asks home about the guest's identity. An error: home cannot be asked now, and will be again.
     fn identity(&self, question: IdentityQuestion) -> io::Result<i64>;
     /// Makes a request (with its flags of [`crate::terminal`]) on an open file of home's: see

@@ -17,6 +17,8 @@ const FPROG: usize = 16;
 /// The parts of a job that stay at home, and for which further calls are told.
 #[derive(Debug, Clone, Default)]
 pub struct LeftAtHome {
+    /// How this node differs from home.
+    pub differences: crate::host::Differences,
     /// Sockets of the job stay.
     pub sockets: bool,
     /// The calls that are told because of shared open files.
@@ -25,7 +27,12 @@ pub struct LeftAtHome {
 
 impl LeftAtHome {
     fn native(&self, pid: i32, home: &Kin) -> Native {
-        Native { sockets: !self.sockets, shared: self.reported, ..Native::of(pid, home) }
+        Native {
+            differences: self.differences,
+            sockets: !self.sockets,
+            shared: self.reported,
+            ..Native::of(pid, home)
+        }
     }
 }
 

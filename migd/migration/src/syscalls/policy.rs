@@ -93,6 +93,10 @@ pub enum What {
     Own(u8),
     /// Like [`What::Own`], without an argument that names a process.
     OwnSelf,
+    /// uname(2): see [`super::uname`].
+    Uname,
+    /// capget(2): [`What::Retreat`] for guests that have the capability of [`crate::host::shield`].
+    Capabilities,
     /// getppid(2).
     ParentPid,
     /// getpgrp(2), or getpgid(2) of the first argument.
@@ -132,6 +136,8 @@ pub enum What {
 /// Questions of a guest about itself that the kernel answers here as at home. These calls are not told.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Native {
+    /// The differences from home, without which further answers are right.
+    pub differences: crate::host::Differences,
     /// The parent: getppid(2).
     pub parent: bool,
     /// The guest's own process group.
@@ -176,6 +182,8 @@ impl Native {
             _ => {}
         }
         match rule.what {
+            What::Uname if !self.differences.kernel => None,
+            What::Capabilities if !self.differences.capabilities => None,
             What::ParentPid if self.parent => None,
             What::ProcessGroup if self.group && rule.nr == libc::SYS_getpgrp => None,
             What::ProcessGroup if self.group => of_others,
@@ -356,6 +364,7 @@ pub const RULES: &[Rule] = rules! {
     "vfork" libc::SYS_vfork, Always, Fork;
     "execve" libc::SYS_execve, Always, Exec;
     "kill" libc::SYS_kill, UnlessSelf(0), Relative;
+    "uname" libc::SYS_uname, Always, What::Uname;
     "semget" libc::SYS_semget, Always, Ipc;
     "semop" libc::SYS_semop, Always, Ipc;
     "semctl" libc::SYS_semctl, Always, Ipc;
@@ -384,6 +393,7 @@ pub const RULES: &[Rule] = rules! {
     "setfsuid" libc::SYS_setfsuid, Always, Retreat;
     "setfsgid" libc::SYS_setfsgid, Always, Retreat;
     "getsid" libc::SYS_getsid, Always, Session;
+    "capget" libc::SYS_capget, Always, What::Capabilities;
     "capset" libc::SYS_capset, Always, Retreat;
     "rt_sigqueueinfo" libc::SYS_rt_sigqueueinfo, UnlessSelf(0), Relative;
     "mknod" libc::SYS_mknod, Device(1), Retreat;

@@ -2,6 +2,7 @@
 //! (`home/move_home.rs`).
 
 use super::{SupervisorHooks, memory, process_of};
+use crate::machine::core_files::are_allowed_by;
 use linux::proc::status::{Stat, Status};
 use linux::rlimit;
 use linux::seccomp::Call;
@@ -34,21 +35,27 @@ fn target_of(call: &Call) -> Option<i32> {
 }
 
 /// Whether a guest may have the setting. Real time would put it before the host's own work.
-pub fn may_be_native(call: &Call) -> bool {
+pub fn may_be_native(call: &Call, hooks: &dyn SupervisorHooks) -> bool {
     let policy = match call.nr {
         libc::SYS_sched_setscheduler => Some(call.args[1] as i32 & !libc::SCHED_RESET_ON_FORK),
         libc::SYS_sched_setattr => attributes(call).map(|(policy, _)| policy),
-        libc::SYS_setrlimit => return !forbids_writes(call.tid, call.args[0], call.args[1]),
-        libc::SYS_prlimit64 => return !forbids_writes(call.tid, call.args[1], call.args[2]),
+        libc::SYS_setrlimit => return !needs_home(call.tid, call.args[0], call.args[1], hooks),
+        libc::SYS_prlimit64 => return !needs_home(call.tid, call.args[1], call.args[2], hooks),
         _ => return true,
     };
     matches!(policy, Some(libc::SCHED_OTHER | libc::SCHED_BATCH | libc::SCHED_IDLE))
 }
 
-/// Whether a new limit allows files no byte. The kernel here would hold home's pipes and terminals to that too.
-fn forbids_writes(tid: i32, resource: u64, at: u64) -> bool {
+/// Whether a new limit would have another effect here.
+fn needs_home(tid: i32, resource: u64, at: u64, hooks: &dyn SupervisorHooks) -> bool {
     let mut soft = [0; 8];
-    resource as u32 == libc::RLIMIT_FSIZE && memory::read(tid, at, &mut soft).is_ok() && soft == [0; 8]
+    memory::read(tid, at, &mut soft).is_ok()
+        && match resource as u32 {
+            // The kernel here would hold home's pipes and terminals to that too.
+            libc::RLIMIT_FSIZE => soft == [0; 8],
+            libc::RLIMIT_CORE => hooks.differences().cores && are_allowed_by(u64::from_le_bytes(soft)),
+            _ => false,
+        }
 }
 
 /// The policy and the nice value of a sched_setattr(2). `None`: the call asks for more, such as clamps of utilisation.

@@ -5,7 +5,7 @@
 //! nodes if number and name agree.
 //!
 //! A host needs no account for its guests. The number must then be nobody's, which can change at any time. So such a guest is
-//! shielded, and goes home as soon as somebody has its number.
+//! shielded ([`migration::host::shield`]), and goes home as soon as somebody has its number.
 
 use super::super::protocol::Question;
 use super::super::{Daemon, moves};

@@ -18,6 +18,7 @@ use crate::inspect::sockets::internet::state;
 use crate::inspect::sockets::reuse::{self, Reuse};
 use crate::restore::RestoreError;
 use linux::in_person::Person;
+use linux::socket_group;
 use linux::{sock_diag, socket, socket_address as address};
 use nix::errno::Errno;
 use nix::unistd::{Uid, fchown, getegid, geteuid};
@@ -152,7 +153,7 @@ fn is_of(family: i32, name: &[u8]) -> bool {
 
 /// Has the `owner` of a socket make it. A firewall asks for the maker of the open file, which fchown(2) does not change (`owner_mt`,
 /// net/netfilter/xt_owner.c).
-pub fn as_owner(owner: u32, make: &(dyn Fn() -> Result<OwnedFd, Errno> + Sync)) -> Result<OwnedFd, Errno> {
+fn as_owner(owner: u32, make: &(dyn Fn() -> Result<OwnedFd, Errno> + Sync)) -> Result<OwnedFd, Errno> {
     if owner == 0 || !geteuid().is_root() {
         return make();
     }
@@ -160,9 +161,15 @@ pub fn as_owner(owner: u32, make: &(dyn Fn() -> Result<OwnedFd, Errno> + Sync)) 
     made.map_err(|error| Errno::from_raw(error.raw_os_error().unwrap_or(libc::EPERM)))?
 }
 
+/// Makes a socket as its owner would, and in the control group that [`socket_group::choose`] has named.
+pub fn socket_of(owner: u32, family: i32, kind: i32, protocol: i32) -> Result<OwnedFd, Errno> {
+    let in_group = socket_group::make(owner, family, kind, protocol);
+    in_group.unwrap_or_else(|| as_owner(owner, &|| socket::make(family, kind, protocol)))
+}
+
 /// Makes a socket with its owner, and sets what must be set before it has an address.
 fn new_one(image: &SocketImage) -> Result<OwnedFd, RestoreError> {
-    let made = as_owner(image.owner, &|| socket::make(image.family, image.kind, image.protocol))
+    let made = socket_of(image.owner, image.family, image.kind, image.protocol)
         .map_err(|errno| failed(image, "socket", errno))?;
     if !geteuid().is_root() {
         fchown(&made, Some(Uid::from_raw(image.owner)), None)

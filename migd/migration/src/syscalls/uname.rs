@@ -1,0 +1,45 @@
+//! uname(2) on a host whose kernel is not home's. Programs find headers and modules by the release, and a UTS namespace has only
+//! the names of its own.
+
+use super::{Outcome, SupervisorHooks};
+use crate::messages::session::Question;
+use linux::seccomp::Call;
+
+/// Length of a field of `struct utsname`.
+const FIELD: usize = 65;
+
+fn setting(name: &str) -> Vec<u8> {
+    let text = std::fs::read(format!("/proc/sys/kernel/{name}")).unwrap_or_default();
+    text.strip_suffix(b"\n").unwrap_or(&text).to_vec()
+}
+
+/// Release and version of this node's kernel.
+pub fn kernel() -> [Vec<u8>; 2] {
+    ["osrelease", "version"].map(setting)
+}
+
+/// This node's `struct utsname`.
+pub fn answer() -> Vec<u8> {
+    let ([release, version], machine) = (kernel(), std::env::consts::ARCH.into());
+    let fields = [setting("ostype"), setting("hostname"), release, version, machine, setting("domainname")];
+    let padded = |field: Vec<u8>| field.into_iter().take(FIELD - 1).chain(std::iter::repeat(0)).take(FIELD);
+    fields.into_iter().flat_map(padded).collect()
+}
+
+/// Gives a guest home's answer.
+pub(super) fn decide(call: &Call, hooks: &dyn SupervisorHooks) -> Outcome {
+    /// The bits of a personality with which the kernel changes its answer (`PER_MASK`, `UNAME26`).
+    const CHANGES: u32 = 0xff | 0x2_0000;
+    let personality = linux::proc::read(call.tid, "personality").unwrap_or_default();
+    if u32::from_str_radix(String::from_utf8_lossy(&personality).trim(), 16)
+        .is_ok_and(|bits| bits & CHANGES != 0)
+    {
+        return Outcome::Retreat("uname with another personality".into());
+    }
+    match hooks.ask(Question::Uname) {
+        Ok(reply) if reply.result == 0 => {
+            Outcome::Filled { address: call.args[0], bytes: reply.bytes, value: 0 }
+        }
+        _ => Outcome::Again,
+    }
+}
