@@ -268,9 +268,10 @@ programs! {
         refused: WAITING,
     }
 
+    /// The workers drop their capabilities, and move with their parent only if that has none either.
     fn stress_fork() = {
         needs: &["stress-ng"],
-        command: "exec stress-ng --verify --fork 2 --fork-ops 1200",
+        command: "exec $([ $(id -u) != 0 ] || echo setpriv --bounding-set -all) stress-ng --verify --fork 2 --fork-ops 1200",
         result: STRESSED,
         tree: true,
         refused: WAITING,

@@ -1,6 +1,7 @@
 """Jobs that look at who and where they are. The argument names one; `wait` lets the test move it."""
 
 import ctypes
+import fcntl
 import os
 import resource
 import socket
@@ -103,6 +104,45 @@ def connect() -> None:
     with socket.socket() as client:
         wait("1")
         print(os.strerror(client.connect_ex(("127.0.0.1", 9))))
+
+
+def key() -> None:
+    add_key, process_keyring = 248, -2
+    assert LIBC.syscall(add_key, b"logon", b"fscrypt:0123456789abcdef", b"secret", 6, process_keyring) > 0
+    wait("0")
+
+
+def mounts() -> None:
+    def look() -> list[str]:
+        os.chdir("/proc/self")
+        found = [read("mounts"), read("cgroup")]
+        os.chdir("/srv/jobs")
+        return found
+
+    before = look()
+    wait("0")
+    assert look() == before
+    wait("1")
+
+
+def reset() -> None:
+    at_mark = 0x8905
+    client = socket.create_connection(("127.0.0.1", 7))
+    wait("0")
+    assert 0 < client.send(bytes(64 << 20)) < 64 << 20
+    wait("1")
+    try:
+        client.send(b"more")
+    except OSError as error:
+        print(error.strerror)
+    print(fcntl.ioctl(client, at_mark, bytes(4)) == bytes(4))
+
+
+def resetter() -> None:
+    with socket.create_server(("127.0.0.1", 7)) as server:
+        wait("listens")
+        with server.accept()[0] as connection:
+            connection.recv(1 << 20, socket.MSG_WAITALL)
 
 
 def landlock() -> None:

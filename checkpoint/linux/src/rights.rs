@@ -37,10 +37,9 @@ thread_local! {
 }
 
 impl Rights {
-    /// The rights of a process with these credentials. Root's include those that its next program gets.
+    /// The rights of a process with these credentials.
     pub fn of(creds: &CredsImage) -> Rights {
-        let ((uid, gid), [_, _, effective, bounding, _]) = (creds.owner(), creds.caps);
-        let capabilities = if uid == 0 && !creds.no_new_privs { effective | bounding } else { effective };
+        let ((uid, gid), [_, _, capabilities, ..]) = (creds.owner(), creds.caps);
         Rights { person: Person { uid, gid }, groups: creds.groups.clone(), capabilities }
     }
 

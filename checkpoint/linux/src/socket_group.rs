@@ -1,8 +1,9 @@
-//! Makes sockets in the control group (version 2) of another process.
+//! Makes sockets with the group and in the control group (version 2) of another process.
 //!
 //! A socket keeps the group of its maker for good, and firewalls judge it by that (`socket cgroupv2` in nft(8), the BPF
 //! programs behind systemd's `IPAddressDeny=`). Moving a process into a group waits for all CPUs, but a child can begin there.
 
+use crate::in_person::Person;
 use nix::errno::Errno;
 use std::fs::File;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -16,6 +17,21 @@ pub fn choose(folder: Option<File>) {
     *GROUP.lock().unwrap_or_else(PoisonError::into_inner) = folder;
 }
 
+/// The users of that process and its relatives, each with its group.
+static PEOPLE: Mutex<Vec<Person>> = Mutex::new(Vec::new());
+
+/// Sets the answers of [`person`].
+pub fn introduce(people: Vec<Person>) {
+    *PEOPLE.lock().unwrap_or_else(PoisonError::into_inner) = people;
+}
+
+/// The maker of a user's sockets.
+pub fn person(uid: u32) -> Person {
+    let people = PEOPLE.lock().unwrap_or_else(PoisonError::into_inner);
+    let known = people.iter().copied().find(|person| person.uid == uid);
+    known.unwrap_or(Person { uid, gid: nix::unistd::getegid().as_raw() })
+}
+
 /// Has the user `owner` make a socket in the chosen group. `None`: there is no such group.
 pub fn make(owner: u32, family: i32, kind: i32, protocol: i32) -> Option<Result<OwnedFd, Errno>> {
     /// Of linux/sched.h.
@@ -25,13 +41,14 @@ pub fn make(owner: u32, family: i32, kind: i32, protocol: i32) -> Option<Result<
     let mut args = [0u64; 11];
     args[0] = (libc::CLONE_VM | libc::CLONE_VFORK | libc::CLONE_FILES) as u64 | INTO_CGROUP;
     args[10] = group.as_ref()?.as_raw_fd() as u64;
-    // The arguments of the child's calls, and its result.
+    // The child's user, the arguments of socket(2), its result, and the child's group.
     let mut words = [
         owner.into(),
         family.into(),
         (kind | libc::SOCK_CLOEXEC).into(),
         protocol.into(),
         -i64::from(libc::EINTR),
+        person(owner).gid.into(),
     ];
     let mask =
         nix::sys::signal::SigSet::all().thread_swap_mask(nix::sys::signal::SigmaskHow::SIG_SETMASK).ok()?;
@@ -41,11 +58,13 @@ pub fn make(owner: u32, family: i32, kind: i32, protocol: i32) -> Option<Result<
     unsafe {
         std::arch::asm!(
             "syscall", "test rax, rax", "jnz 3f",
+            "mov rdi, [r8 + 40]", "mov rsi, rdi", "mov rdx, rdi", "mov eax, {setresgid}", "syscall", "test rax, rax", "jnz 2f",
             "mov rdi, [r8]", "mov rsi, rdi", "mov rdx, rdi", "mov eax, {setresuid}", "syscall", "test rax, rax", "jnz 2f",
             "mov rdi, [r8 + 8]", "mov rsi, [r8 + 16]", "mov rdx, [r8 + 24]", "mov eax, {socket}", "syscall",
             "2:", "mov [r8 + 32], rax", "xor edi, edi", "mov eax, {exit}", "syscall",
             "3:",
-            setresuid = const libc::SYS_setresuid, socket = const libc::SYS_socket, exit = const libc::SYS_exit,
+            setresgid = const libc::SYS_setresgid, setresuid = const libc::SYS_setresuid,
+            socket = const libc::SYS_socket, exit = const libc::SYS_exit,
             inout("rax") libc::SYS_clone3 => child, in("rdi") args.as_ptr(), in("rsi") size_of_val(&args),
             in("r8") words.as_mut_ptr(), out("rcx") _, out("r11") _, options(nostack),
         );

@@ -237,6 +237,10 @@ impl<'a> Inside<'a> {
         self.tracee.pid()
     }
 
+    pub fn handling_above_vdso(&self, mapped: &[Vma]) -> Option<i32> {
+        self.tracee.handling_above_vdso(mapped)
+    }
+
     pub fn thread_count(&self) -> usize {
         self.tracee.thread_count()
     }

@@ -150,7 +150,7 @@ fn read_state_of(
     eventfds::complete(pid, &mut files);
     let status = status(pid)?;
     let stat = Stat::read(pid).map_err(|source| DumpError::Proc { what: "stat", pid, source })?;
-    let lost = inside.lost_leader();
+    let (lost, above_vdso) = (inside.lost_leader(), inside.handling_above_vdso(&vmas));
     let misc = read_misc(&inside, &told)?;
     let of_system = told.traits.clone();
     let contexts = inside.contexts(&vmas)?;
@@ -195,7 +195,13 @@ fn read_state_of(
         shares: SharesImage::default(),
         report: ReportImage::default(),
         traits,
-        supplement: SupplementImage { cpu_times, usage_us, next_timer_id, ..SupplementImage::default() },
+        supplement: SupplementImage {
+            cpu_times,
+            usage_us,
+            next_timer_id,
+            above_vdso,
+            ..SupplementImage::default()
+        },
     };
     if let Some(leader) = lost {
         add_lost_leader(leader, &mut image)?;

@@ -50,6 +50,9 @@ pub struct SupplementImage {
     // Sandboxes.
     /// The process is, or may be, in a sandbox of landlock(7) at home. Only processes between nodes have this mark.
     pub is_confined: bool,
+    // The vDSO.
+    /// A thread whose signal handler returns into the vDSO, and so cannot go on with another kernel's.
+    pub above_vdso: Option<i32>,
 }
 
 /// CPU time as the clocks of a process have shown it, ns. All 0: not recorded.

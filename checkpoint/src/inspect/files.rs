@@ -138,6 +138,10 @@ fn examine(pid: i32, fd: i32, family: &[i32], pidfd: Option<&OwnedFd>) -> io::Re
         }
         link => link?,
     };
+    // The link of such a file leads nowhere once its process has ended.
+    let original = COVERS.get().filter(|(device, _)| *device == found.dev).map(|(_, name)| name(found.ino));
+    let covered = original.as_ref().and_then(|path| process_of(path.as_bytes()));
+    let link = original.map_or(link, String::into_bytes);
     let stat = (found.dev, found.ino, found.mode, found.rdev);
     // An O_PATH descriptor answers no questions and takes no settings.
     let may_ask = flags & libc::O_PATH as u32 == 0;
@@ -145,7 +149,7 @@ fn examine(pid: i32, fd: i32, family: &[i32], pidfd: Option<&OwnedFd>) -> io::Re
     let is_served = is_served(found.dev) && flags & libc::O_ASYNC as u32 == 0;
     let copy =
         pidfd.filter(|_| may_ask && !is_served).and_then(|pidfd| fd::pidfd_getfd(pidfd.as_fd(), fd).ok());
-    let kind = match kind_of_served(found).filter(|_| may_ask) {
+    let kind = match covered.map(|pid| FileKind::Proc { pid }).or(kind_of_served(found).filter(|_| may_ask)) {
         Some(kind) => kind,
         None => classify((pid, fd), family, &link, &info, found, copy.as_ref()),
     };
@@ -162,6 +166,16 @@ static SERVED: AtomicU64 = AtomicU64::new(0);
 /// end to know.
 pub fn serve(device: u64) {
     SERVED.store(device, Ordering::Relaxed);
+}
+
+/// Gives the path in `/proc` for which the file with an inode number stands.
+type Original = fn(u64) -> String;
+
+static COVERS: std::sync::OnceLock<(u64, Original)> = std::sync::OnceLock::new();
+
+/// Declares that this program mounts the files of this device over files of `/proc`.
+pub fn cover_proc(device: u64, original: Original) {
+    COVERS.get_or_init(|| (device, original));
 }
 
 /// Whether this program serves the file system of this device.
@@ -298,10 +312,6 @@ fn of_special_file_system(pid: i32, fd: i32, link: &[u8], found: Identity) -> Op
     const MQUEUE_MAGIC: i64 = 0x1980_0202;
     if libc::major(found.dev) != 0 || link.first() != Some(&b'/') {
         return None;
-    }
-    // A host mounts a file of its own over this one.
-    if let Some(pid) = process_of(link).filter(|&pid| pid > 0 && link.ends_with(b"/stat")) {
-        return Some(FileKind::Proc { pid });
     }
     if ASKED.is_known(found.dev) {
         return None;

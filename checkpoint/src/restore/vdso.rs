@@ -176,10 +176,15 @@ fn fits(was: &Place, here: &Place, image: &ProcessImage, code: &[u8]) -> bool {
         && standing_in(image, was.code).is_none()
 }
 
-/// A thread that is in the middle of the vDSO's code.
+/// A thread that is in the middle of the vDSO's code, or in a signal handler that has interrupted that.
 fn standing_in(image: &ProcessImage, (start, end): (u64, u64)) -> Option<i32> {
     let inside = |regs: &[u64]| regs.get(RIP).is_some_and(|rip| (start..end).contains(rip));
-    image.threads.iter().find(|thread| inside(&thread.regs)).map(|thread| thread.tid)
+    image
+        .threads
+        .iter()
+        .find(|thread| inside(&thread.regs))
+        .map(|thread| thread.tid)
+        .or(image.supplement.above_vdso)
 }
 
 fn read(tracee: &Tracee, (start, end): (u64, u64)) -> Result<Vec<u8>, RestoreError> {

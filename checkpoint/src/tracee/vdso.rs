@@ -6,6 +6,7 @@
 
 use super::tasks;
 use super::{TraceeError, Turn, cpu_clocks};
+use crate::image::Vma;
 use linux::proc;
 use linux::process_vm;
 use linux::ptrace::{self, Regs};
@@ -16,7 +17,7 @@ const AT_SYSINFO_EHDR: u64 = 33;
 /// Most bytes of a vDSO's code, which are two pages (arch/x86/entry/vdso).
 const LEN: u64 = 2 << 12;
 /// Time after which a thread is left in the vDSO, where another kernel refuses it. A program that reads the clock all the
-/// time is in it more often than not. Nobody would notice a thread in a signal handler, so that gets twice the time.
+/// time is in it more often than not. A thread in a signal handler gets twice the time.
 const LIMIT: Duration = Duration::from_secs(1);
 /// Runs in a row after which a thread is left in a signal handler. The frame of one that has returned may look the same.
 const HANDLER_RUNS: u32 = 16;
@@ -24,8 +25,9 @@ const HANDLER_RUNS: u32 = 16;
 /// as the thread may have spent it in the stop for the next signal of a fast timer.
 const SHORTEST: Duration = Duration::from_micros(20);
 const LONGEST: Duration = Duration::from_millis(2);
-/// Bytes of a stack in which the frame of a signal handler is looked for.
-const STACK: usize = 2048;
+/// Bytes of a stack in which the frame of a signal handler is looked for: to let it run on, and to refuse another kernel.
+const STACK: u64 = 2048;
+const HANDLER_STACK: u64 = 16 << 10;
 /// The code segment of a 64-bit program (`__USER_CS`).
 const CODE_SEGMENT: u16 = 0x33;
 
@@ -72,21 +74,21 @@ impl Vdso {
         [Some(self.0), self.1].into_iter().flatten().any(|at| (at..at + LEN).contains(&address))
     }
 
-    /// Whether a stack has a `struct sigcontext` of the vDSO: the instruction pointer, flags, the code segment.
-    fn has_frame_in(self, stack: &[u8]) -> bool {
-        stack.as_chunks::<8>().0.windows(3).any(|words| {
-            self.contains(u64::from_le_bytes(words[0])) && words[2].starts_with(&CODE_SEGMENT.to_le_bytes())
-        })
+    /// The signal masks of the `struct sigcontext`s of the vDSO on a thread's stack, within so many bytes.
+    fn frames(self, tid: i32, regs: &Regs, bytes: u64) -> Vec<u64> {
+        let mut stack = vec![0; bytes as usize];
+        // A stack that ends sooner is read up to its end.
+        let _ = process_vm::read(tid, regs.rsp() & !7, &mut stack);
+        // The instruction pointer, flags, the code segment, two words about a trap, the mask.
+        let is_frame = |words: &&[[u8; 8]]| {
+            words[2].starts_with(&CODE_SEGMENT.to_le_bytes()) && self.contains(u64::from_le_bytes(words[0]))
+        };
+        stack.as_chunks().0.windows(6).filter(is_frame).map(|words| u64::from_le_bytes(words[5])).collect()
     }
 
     /// Whether a thread computes in a signal handler that has interrupted the vDSO.
     fn is_returned_to(self, tid: i32, regs: &Regs) -> bool {
-        let mut stack = [0; STACK];
-        (regs.orig_rax() as i64) < 0 && {
-            // A stack that ends sooner is read up to its end.
-            let _ = process_vm::read(tid, regs.rsp() & !7, &mut stack);
-            self.has_frame_in(&stack)
-        }
+        (regs.orig_rax() as i64) < 0 && !self.frames(tid, regs, STACK).is_empty()
     }
 
     /// Lets a thread that has just been stopped run on until it stands outside the vDSO. Returns its last stop, as
@@ -139,11 +141,20 @@ impl Vdso {
 }
 
 impl super::Tracee {
-    /// A thread of a stopped process whose signal handler returns into the vDSO. No freeze can let that one run on.
-    pub fn stopped_above_vdso(&self) -> Option<i32> {
-        let vdso = self.group_stop.and_then(|_| Vdso::of(self.pid()))?;
-        let mut threads = self.threads.iter().map(|thread| &thread.found);
-        threads.find(|found| vdso.is_returned_to(found.tid, &found.regs)).map(|found| found.tid)
+    /// A thread whose signal handler returns into the vDSO, although the freeze is over: it waits, works for long, or is stopped.
+    pub fn handling_above_vdso(&self, mapped: &[Vma]) -> Option<i32> {
+        let mut threads =
+            self.threads.iter().map(|thread| &thread.found).filter(|it| it.sigmask != 0).peekable();
+        let vdso = threads.peek().and_then(|_| Vdso::of(self.pid()))?;
+        // A handler blocks more signals than the code below it, which tells its frame from that of one that has returned.
+        let handles = |it: &&super::ThreadState| {
+            let is_below = |mask: u64| mask != it.sigmask && mask & !it.sigmask == 0;
+            // A mapping behind the stack may be one whose pages must not be asked for.
+            let rest =
+                mapped.iter().find(|vma| it.regs.rsp() < vma.end).map_or(0, |vma| vma.end - it.regs.rsp());
+            vdso.frames(it.tid, &it.regs, rest.min(HANDLER_STACK)).into_iter().any(is_below)
+        };
+        threads.find(handles).map(|it| it.tid)
     }
 }
 

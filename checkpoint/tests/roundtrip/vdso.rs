@@ -247,3 +247,24 @@ fn a_process_without_one() {
     assert!(status.success(), "{status}: {}", case.output());
     assert_eq!(case.output(), "it goes on\n");
 }
+
+#[test]
+fn a_handler_that_waits_above_the_vdso_is_refused_by_another_kernel() {
+    let test = "a_handler_that_waits_above_the_vdso_is_refused_by_another_kernel";
+    if !can_run(test) || !installed(test, "cc") {
+        return;
+    }
+    let case = Case::new();
+    let (source, program) =
+        (concat!(env!("CARGO_MANIFEST_DIR"), "/tests/programs/above_vdso.c"), case.path("above"));
+    assert!(
+        std::process::Command::new("cc").args([source, "-o"]).arg(&program).status().expect("cc").success()
+    );
+    let mut running = case.start(program.to_str().expect("UTF-8"), &[]);
+    case.await_file("ready");
+    case.dump(&mut running);
+    case.change(make_another);
+    let output = run(&["restore", case.path("img").to_str().expect("UTF-8"), "--dry-run"]);
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(said.contains("stands in it"), "{said}");
+}

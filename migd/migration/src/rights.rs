@@ -3,11 +3,10 @@
 //! Home learns only the user and the group of whoever asks for a file, or is born on a host. So a subtree leaves only if these
 //! tell all of a process' rights, for the whole stay. A guest goes home for each call that changes rights, but not for
 //! execve(2), which must therefore change none.
-//!
-//! Root's capabilities are exempt: without any, it still owns the system's files.
 
 use api::Blocker;
 use checkpoint::image::CredsImage;
+use linux::in_person::Person;
 use linux::proc::status::Owner;
 use linux::rights::Rights;
 use nix::errno::Errno;
@@ -15,6 +14,10 @@ use nix::errno::Errno;
 /// `CAP_NET_BIND_SERVICE`, `CAP_IPC_LOCK` and `CAP_SYS_NICE`. Administrators give them to the files of interpreters, and they open no
 /// file and no process.
 const HARMLESS: u64 = 1 << 10 | 1 << 14 | 1 << 23;
+/// `CAP_DAC_OVERRIDE` and `CAP_DAC_READ_SEARCH`. An ordinary user's access(2) ignores them, and home cannot tell that call from others.
+const OPEN_FILES: u64 = 1 << 1 | 1 << 2;
+/// `SECBIT_NOROOT`, with which root's programs get no capabilities.
+const NO_ROOT: u32 = 1;
 /// `SECBIT_KEEP_CAPS`, which ends with the program.
 const KEEP_CAPS: u32 = 1 << 4;
 
@@ -45,6 +48,11 @@ impl Users {
         self.find(owner).map(Rights::of).ok_or(Errno::EACCES)
     }
 
+    /// All users, each with its group.
+    pub fn people(&self) -> Vec<Person> {
+        self.0.iter().map(|creds| Rights::of(creds).person).collect()
+    }
+
     /// The rights of the first process.
     pub fn first(&self) -> Result<Rights, Errno> {
         self.0.first().map(Rights::of).ok_or(Errno::EACCES)
@@ -56,13 +64,16 @@ pub fn blockers<'a>(all: impl Iterator<Item = (i32, &'a CredsImage)>) -> Vec<Blo
     let (mut firsts, mut found) = (Vec::<(i32, &CredsImage)>::new(), Vec::new());
     let rest = |creds: &'a CredsImage| {
         let capabilities = (creds.caps.map(|set| set & !HARMLESS), creds.securebits & !KEEP_CAPS);
-        (&creds.groups, (creds.owner().0 != 0).then_some(capabilities))
+        (&creds.groups, capabilities)
     };
     for (pid, creds) in all {
         match firsts.iter().find(|(_, first)| first.owner() == creds.owner()) {
             _ if !outlast_programs(creds) => found.push(format!(
                 "process {pid} has several ids, or capabilities that end with its program (set-user-ID, seteuid, setcap)"
             )),
+            _ if creds.owner().0 != 0 && creds.caps[2] & OPEN_FILES != 0 => {
+                found.push(format!("process {pid} is an ordinary user's, with a capability that opens all files"))
+            }
             Some((other, first)) if rest(first) != rest(creds) => found.push(format!(
                 "processes {other} and {pid} have one user but other groups or capabilities, and cannot move together"
             )),
@@ -75,8 +86,10 @@ pub fn blockers<'a>(all: impl Iterator<Item = (i32, &'a CredsImage)>) -> Vec<Blo
 
 /// Whether a process has one user and one group, and the execve(2) of an ordinary program leaves its capabilities (capabilities(7)).
 fn outlast_programs(creds: &CredsImage) -> bool {
-    let ((uid, gid), [_, permitted, effective, _, ambient]) = (creds.owner(), creds.caps);
-    let stays = |set: u64| uid == 0 || (set ^ ambient) & !HARMLESS == 0;
+    let ((uid, gid), [inheritable, permitted, effective, bounding, ambient]) = (creds.owner(), creds.caps);
+    let given = if uid == 0 && creds.securebits & NO_ROOT == 0 { inheritable | bounding } else { ambient };
+    let next = if creds.no_new_privs { given & permitted } else { given };
+    let stays = |set: u64| (set ^ next) & !HARMLESS == 0;
     (creds.uids, creds.gids) == ([uid; 4], [gid; 4]) && stays(permitted) && stays(effective)
 }
 
@@ -96,12 +109,13 @@ mod tests {
     fn user_and_group_must_tell_all_rights() {
         let (root, plain) = (user(0, [0, 7, 7, 7, 0]), user(5, [0, 0, 0, 7, 0]));
         let (weak_root, strong, server) =
-            (user(0, [0; 5]), user(5, [4, 4, 4, 7, 4]), user(5, [0, 1024, 1024, 7, 0]));
+            (user(0, [0; 5]), user(5, [1, 1, 1, 7, 1]), user(5, [0, 1024, 1024, 7, 0]));
         assert!(may_leave(&[&root, &plain, &server, &CredsImage { no_new_privs: true, ..plain.clone() }]));
         assert!(may_leave(&[&weak_root, &strong]));
-        assert!(may_leave(&[&root, &weak_root]) && !may_leave(&[&plain, &strong]));
+        assert!(!may_leave(&[&root, &weak_root]) && !may_leave(&[&plain, &strong]));
+        assert!(!may_leave(&[&user(5, [4, 4, 4, 7, 4])]));
         assert!(!may_leave(&[&plain, &CredsImage { groups: vec![9], ..plain.clone() }]));
         assert!(!may_leave(&[&CredsImage { uids: [5, 5, 0, 5], ..plain }]));
-        assert!(!may_leave(&[&user(5, [0, 4, 4, 7, 0])]) && may_leave(&[&user(0, [0, 7, 0, 7, 0])]));
+        assert!(!may_leave(&[&user(5, [0, 4, 4, 7, 0])]) && !may_leave(&[&user(0, [0, 7, 0, 7, 0])]));
     }
 }

@@ -52,4 +52,5 @@ pub use files::to_open as files_to_open;
 pub use house::{GuestHouse, HouseError};
 pub use init::main;
 pub use mounts::{UNCOVERED, proc_of};
+pub use numbering::Blocks;
 pub use protocol::{HouseEvent, Kin, Setup, receive, receive_files, send, send_files, wait_readable};

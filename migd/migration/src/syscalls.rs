@@ -68,7 +68,6 @@ mod vfork;
 mod watches;
 
 pub use errands::{AT_HOME_ONLY, Errand, NO_DEPUTY};
-pub use file_system::IS_UNIFORM;
 pub use freezing::{admit_trackers, freeze, is_told, pause};
 pub use home_sockets::{NewSocket, Received, Sent, SocketRequest, Waited};
 pub use hooks::SupervisorHooks;
@@ -414,15 +413,12 @@ impl Shared {
                 self.settle(call, Outcome::NATIVE)
             }
             What::FileSystem if file_system::names_nothing(&call) => self.settle(call, Outcome::NATIVE),
-            What::FileSystem => match file_system::describe_again(&call) {
-                Some(outcome) => self.settle(call, outcome),
-                None => self.ask(call, rule.what),
-            },
             What::Map
             | What::CopyBytes
             | What::Splice
             | What::Position
             | What::NewWatcher
+            | What::FileSystem
             | What::ProtectionKey
             | What::Uname
             | What::ParentPid

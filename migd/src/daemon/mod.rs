@@ -229,6 +229,7 @@ async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()
     tokio::spawn(shutdown::run(Arc::clone(&daemon)));
     tokio::spawn(wills::run(Arc::clone(&daemon)));
     tokio::spawn(registry::run(Arc::clone(&daemon)));
+    tokio::spawn(moves::watch_confinement(Arc::clone(&daemon)));
     tokio::spawn(admission::accounts::watch(Arc::clone(&daemon)));
     tokio::spawn(guest_priority::run(Arc::clone(&daemon)));
     tokio::spawn(api_server::run(Arc::clone(&daemon), api));

@@ -21,7 +21,7 @@ mod retreats;
 mod talks;
 
 pub use self::limit::{MOVE_LIMIT, limit_for};
-pub use self::retreats::retreat;
+pub use self::retreats::{retreat, watch_confinement};
 
 use self::report::with_figures;
 use super::admission::needs::{self, Needs};

@@ -58,7 +58,7 @@ touch made; until [ -e seen ]; do sleep 0.05; done
 fn a_process_from_home_runs_another_program_where_it_is() {
     require_labs!();
     let lab = lab();
-    let second = "echo second $1; trap 'echo asked' USR1; echo $$ > /srv/jobs/pid; until [ -e /srv/jobs/end ]; do sleep 0.02; done\n\
+    let second = "echo second $1; trap 'echo asked; : >/srv/jobs/end' USR1; echo $$ > /srv/jobs/pid; until [ -e /srv/jobs/end ]; do sleep 0.02; done\n\
                   exec 3<&-; exec grep -c . /srv/jobs/second";
     fs::write(lab.srv("node1", "jobs/second"), second).expect("written");
     let running =
@@ -76,7 +76,6 @@ fn a_process_from_home_runs_another_program_where_it_is() {
         }
     }
     lab.sh("node1", &format!("kill -USR1 {pid}")).ok();
-    fs::write(lab.srv("node1", "jobs/end"), b"").expect("written");
     assert_eq!(running.end().ok(), format!("second {pid}\nasked\n2\nstatus 0\n"));
 }
 

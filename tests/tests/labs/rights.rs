@@ -34,9 +34,9 @@ fn home_allows_a_guest_what_it_would_allow_the_process() {
     let lab = lab();
     fs::write(lab.srv("node1", "rights.py"), include_str!("../../programs/rights.py")).expect("written");
     bash(&lab, LAYOUT);
-    let reader = "setpriv --reuid 1235 --regid 1235 --clear-groups --inh-caps +dac_read_search --ambient-caps +dac_read_search";
+    let owner = "setpriv --reuid 1235 --regid 1235 --clear-groups --inh-caps +fowner --ambient-caps +fowner";
     let (root, weak_root) = ("setpriv --groups 78", "setpriv --bounding-set -all --inh-caps -all");
-    for (first, second) in [(USER, ""), (root, USER), (weak_root, ""), (reader, "")] {
+    for (first, second) in [(USER, ""), (root, USER), (weak_root, ""), (owner, "")] {
         let run = |moves: &str| {
             let tries = "/usr/bin/python3 ../rights.py";
             let child = format!("{second} bash -c 'touch ready; after second; {tries}'");
@@ -136,6 +136,8 @@ fn rights_that_home_could_not_tell_apart_keep_a_job_there() {
     for (who, words) in [
         ("setpriv --groups 77", "other groups or capabilities"),
         ("setpriv --egid 77 --keep-groups", "several ids"),
+        ("setpriv --bounding-set -dac_override", "other groups or capabilities"),
+        ("setpriv --reuid 9 --inh-caps +dac_override --ambient-caps +dac_override", "opens all files"),
     ] {
         let said = bash(
             &lab,

@@ -75,17 +75,16 @@ fn a_job_gets_back_under_a_tight_limit_of_its_own() {
         start(&lab, "wait('0'); a = os.urandom(36 << 20); wait('1'); b = os.urandom(36 << 20); wait('2')");
     go_on(&lab, "0");
     await_step(&lab, "1");
-    // A job that has such a limit does not leave, so it gets it while it is away.
-    let leave = || {
-        lab.migrate("away", "node2");
-        Limit::of(running.pid().into(), 64 << 20).inspect(|limit| limit.add_tree(running.pid()))
-    };
-    let Some(limit) = leave() else { return skips::skip_this(NO_GROUPS) };
-    lab.migrate("away", "home");
-    drop(limit);
-    let _limit = leave();
+    // A job that has such a limit does not leave, so it gets it while it is away, and comes home for that.
+    let limit = || Limit::of(running.pid().into(), 64 << 20).inspect(|limit| limit.add_tree(running.pid()));
+    lab.migrate("away", "node2");
+    let Some(first) = limit() else { return skips::skip_this(NO_GROUPS) };
+    wait_for("the way home", || lab.job("node1", "away").filter(|job| job["node"] == "node1"));
+    drop(first);
+    lab.migrate("away", "node2");
     go_on(&lab, "1");
     await_step(&lab, "2");
+    let _second = limit();
     expect_no_room(&lab, "", "home");
     go_on(&lab, "2");
     running.end().ok();

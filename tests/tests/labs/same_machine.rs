@@ -243,3 +243,65 @@ fn a_socket_that_was_made_away_is_under_the_rules_of_the_jobs_group() {
     let Some(job) = job else { return skips::skip_this("needs nft, and control groups of version 2") };
     assert_eq!(job.ok(), "Network is unreachable\n");
 }
+
+#[test]
+fn a_socket_that_comes_home_is_under_the_rules_of_the_users_group() {
+    require_labs!();
+    let lab = lab();
+    let rule = "tcp dport 9 meta skgid 4321 reject with icmp type net-unreachable";
+    let table = format!("table ip t {{ chain c {{ type filter hook output priority 0; {rule}; }}; }}");
+    if lab.sh("node1", &format!("echo '{table}' | nft -f -")).status != 0 {
+        return skips::skip_this("needs nft");
+    }
+    let job = start(&lab, AS_4321, "connect");
+    tour(&lab, &["node2", "home"]);
+    assert_eq!(job.end().ok(), "Network is unreachable\n");
+}
+
+#[test]
+fn a_job_whose_user_has_a_key_to_files_stays() {
+    require_labs!();
+    let lab = lab();
+    // All labs have the same keys, so no other test has this user.
+    let job = start(&lab, "setpriv --reuid 43210 --regid 43210 --clear-groups", "key");
+    expect_refusal(&lab, "node2", "a key to files");
+    go_on(&lab, "0");
+    job.end().ok();
+}
+
+#[test]
+fn the_folder_of_a_process_has_the_mounts_of_home() {
+    require_labs!();
+    let lab = lab();
+    let job = start(&lab, AS_4321, "mounts");
+    tour(&lab, &["node2"]);
+    expect_at(&lab, "1", "node2");
+    go_on(&lab, "1");
+    job.end().ok();
+}
+
+#[test]
+fn a_reset_within_a_large_send_is_told_by_the_next_call() {
+    require_labs!();
+    let lab = lab();
+    let _server = lab.start("node1", "cd /srv/jobs; /usr/bin/python3 ../machine.py resetter");
+    await_step(&lab, "listens");
+    go_on(&lab, "listens");
+    let job = start(&lab, "", "reset");
+    tour(&lab, &["node2"]);
+    expect_at(&lab, "1", "node2");
+    go_on(&lab, "1");
+    assert_eq!(job.end().ok(), "Connection reset by peer\nTrue\n");
+}
+
+#[test]
+fn a_job_that_goes_from_host_to_host_keeps_few_numbers() {
+    require_labs!();
+    let lab = lab();
+    let _job = lab.start("node1", "exec mosrun -J away sleep 600");
+    lab.await_job("node1", "away");
+    ["node2", "node3", "node2", "node3"].into_iter().for_each(|node| _ = lab.migrate("away", node));
+    let blocks =
+        "grep -c OFDLCK $(find /proc/[0-9]*/fd -lname '*/reserved-pids' | sed s/fd/fdinfo/) | grep -c :1$";
+    wait_for("a single block", || (lab.sh("node1", blocks).stdout == "1\n").then_some(()));
+}

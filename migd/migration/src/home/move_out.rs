@@ -195,6 +195,9 @@ impl Home {
         let pid_max = preflight::pid_max();
         let (root, ancestors) = preflight::relations(pid).ok_or(MoveError::Ended)?;
         let (hostname, domainname) = preflight::utsname();
+        if !matches!(self.place, Place::Away(_)) {
+            self.new_pids.release_all();
+        }
         Ok(Welcome {
             home: self.args.name.clone(),
             pid: self.args.pid,
@@ -450,6 +453,7 @@ impl Out {
         }
         home.pids = images.iter().map(|image| image.pid).collect();
         home.users = Users::of(images.iter().map(|image| &image.creds));
+        linux::socket_group::introduce(home.users.people());
         self.images = images;
         Ok(())
     }

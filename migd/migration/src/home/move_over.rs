@@ -8,7 +8,8 @@ use super::run::{Course, Phases};
 use super::{Home, How, MoveError, Place, STEP_LIMIT};
 use crate::commit::{HomeEvent, Outcome};
 use crate::messages::control::{MoveFigures, TargetNode};
-use crate::messages::session::StepKind;
+use crate::messages::session::{StepKind, ToHost};
+use crate::sandbox::Blocks;
 use crate::transport::page_streams;
 use crate::transport::page_streams::relay::Relay;
 use api::move_options::{Manner, PostCopy};
@@ -51,6 +52,7 @@ impl Home {
                 }
                 // The source's reports from the freeze are not heard any more.
                 target.ask_stops();
+                let _ = target.tell(&ToHost::Pids(Blocks::Earlier(self.new_pids.earlier())));
                 match &mut self.place {
                     Place::Away(away) if late_pages > 0 => {
                         away.host = target;

@@ -94,6 +94,18 @@ impl NewPids {
         }
     }
 
+    /// Gives up all blocks, as the job's tasks are at home and hold their numbers themselves.
+    pub(super) fn release_all(&mut self) {
+        for block in std::mem::take(&mut self.blocks) {
+            self.set(libc::F_UNLCK, &block);
+        }
+    }
+
+    /// The blocks of earlier stays, when a stay has just begun.
+    pub(super) fn earlier(&self) -> Vec<Range<i32>> {
+        self.blocks[..self.blocks.len().saturating_sub(1)].to_vec()
+    }
+
     /// Moves home's counter past the blocks of all jobs if it is about to reach one of this job's.
     pub(super) fn keep_clear(&self, pid_max: i32) {
         let is_near = |last: i32, block: &Range<i32>| {

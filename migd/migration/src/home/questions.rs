@@ -4,7 +4,7 @@ use super::peer::Host;
 use super::shared_files::share_flags;
 use super::{Event, Home, Place, flush, locks, socket_calls, watches};
 use crate::messages::session::{IdentityQuestion, Question, Reply, ToHome};
-use crate::syscalls::{AddressRequest, IS_UNIFORM, LockRequest, SocketRequest};
+use crate::syscalls::{AddressRequest, LockRequest, SocketRequest};
 use crate::{preflight, terminal};
 use checkpoint::image::cpu::CpuImage;
 use checkpoint::restore::has_protection_keys;
@@ -74,11 +74,7 @@ impl Home {
             Question::Terminal { handle, request, value, bytes, caller } => {
                 terminal::answer(file(handle)?.as_fd(), (pid, caller), request, value, &bytes)
             }
-            Question::FileSystem(place) => {
-                let file = file(place)?;
-                let result = if view.is_uniform(file.as_fd(), pid) { IS_UNIFORM } else { 0 };
-                Reply { result, ..flush::describe(file)? }
-            }
+            Question::FileSystem(place) => flush::describe(file(place)?)?,
             Question::Watch { request, person } => {
                 watches::answer(&view, &request, &self.users.rights(person)?)?
             }

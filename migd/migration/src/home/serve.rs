@@ -54,7 +54,8 @@ impl Home {
             }
             ToHome::Event(HouseEvent::Ended { pid, status }) => return self.guest_ended(pid, status),
             ToHome::Event(HouseEvent::WantsPids) => {
-                _ = away.host.tell(&ToHost::Pids(self.new_pids.further(crate::preflight::pid_max())));
+                let block = self.new_pids.further(crate::preflight::pid_max());
+                _ = away.host.tell(&ToHost::Pids(crate::sandbox::Blocks::Next(block)));
             }
             ToHome::Event(HouseEvent::PidsUnused { first }) => self.new_pids.release(first),
             // The link itself tells when a host is gone.

@@ -65,7 +65,9 @@ fn carry_out(view: &HomeView, file: BorrowedFd<'_>, request: SocketRequest) -> R
             return socket_message::send(file, &bytes, &to, &[], None)
                 .map(|length| Reply::number(length as i64));
         }
-        SocketRequest::SendPart { sent, is_all } if is_stream || is_all => return send(&sent),
+        // A send that has moved bytes leaves an error to the next call (`tcp_sendmsg_locked`).
+        SocketRequest::SendPart { is_rest: true, .. } if has_error(file) => return Err(AT_HOME_ONLY),
+        SocketRequest::SendPart { sent, is_all, .. } if is_stream || is_all => return send(&sent),
         SocketRequest::ReceiveFrom { most, peeks } if is_stream => {
             return Ok(receive_part(file, most, peeks)?.into());
         }
@@ -75,6 +77,12 @@ fn carry_out(view: &HomeView, file: BorrowedFd<'_>, request: SocketRequest) -> R
         _ => return Err(AT_HOME_ONLY),
     };
     Ok(Reply { result: 0, bytes })
+}
+
+fn has_error(file: BorrowedFd<'_>) -> bool {
+    let mut asked = [PollFd::new(file, PollFlags::empty())];
+    poll(&mut asked, PollTimeout::ZERO).is_ok()
+        && asked[0].revents().is_some_and(|all| all.contains(PollFlags::POLLERR))
 }
 
 /// Carries out a request for a socket of rtnetlink(7).
@@ -90,7 +98,7 @@ fn on_route_socket(file: BorrowedFd<'_>, request: SocketRequest) -> Result<Reply
     match request {
         SocketRequest::Name => Ok(Reply { result: 0, bytes: socket::name(file)? }),
         SocketRequest::SendTo { bytes, to } if is_kernel(&to) => ask(&bytes),
-        SocketRequest::SendPart { sent, is_all: true } => ask(&sent.bytes),
+        SocketRequest::SendPart { sent, is_all: true, .. } => ask(&sent.bytes),
         // The kernel makes the parts of a list as large as the largest room so far (`netlink_dump`).
         SocketRequest::ReceiveFrom { most, peeks } => {
             receive_datagram(file, DATAGRAM.min(most as usize), most, peeks).map(Reply::from)

@@ -108,6 +108,7 @@ impl Home {
     /// Waits for the job's next program, if a house was kept for it.
     pub(super) fn await_next(&mut self) -> Option<HomeArgs> {
         let host = self.vacancy.host.clone()?;
+        self.mapped_files = Default::default();
         let next = self.vacancy.wish.take().and_then(|(socket, first)| {
             self.control.hang_up();
             fs::rename(&self.args.control, &socket).ok()?;

@@ -7,6 +7,7 @@ use crate::messages::control::TargetNode;
 use crate::syscalls::uname;
 use api::Blocker;
 use checkpoint::image::ProcessImage;
+use linux::proc::status::Stat;
 use linux::time_namespace::Offsets;
 use serde::{Deserialize, Serialize};
 
@@ -23,12 +24,17 @@ pub struct HomeMachine {
     pub(super) cpus: usize,
     /// How much later than home's shepherd the job sees each start time, as it has other clocks, ticks.
     pub(super) ticks_ahead: i64,
+    /// The job has a controlling terminal that home cannot open for it.
+    pub(super) has_nameless_terminal: bool,
+    /// See [`linux::process_vm::only_tracers_force`].
+    pub(super) only_tracers_force: bool,
 }
 
 impl HomeMachine {
     /// This machine, for the process `pid` on its way to `node`.
     pub fn of(pid: i32, node: &TargetNode) -> HomeMachine {
         let offset_ns = |pid| Offsets::of(pid).unwrap_or_default().boottime_ns;
+        let has_terminal = Stat::read(pid).is_ok_and(|stat| stat.number(7) != Some(0));
         HomeMachine {
             users: node.users.clone(),
             strangers: node.strangers.clone(),
@@ -36,6 +42,8 @@ impl HomeMachine {
             cores: CorePattern::here(),
             cpus: machine::possible_cpus(),
             ticks_ahead: (offset_ns(pid) - offset_ns(std::process::id() as i32)) / 10_000_000,
+            has_nameless_terminal: has_terminal && linux::pty::controlling(pid).is_none(),
+            only_tracers_force: linux::process_vm::only_tracers_force(),
         }
     }
 }

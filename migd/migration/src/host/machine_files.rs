@@ -11,6 +11,7 @@ use crate::sandbox::UNCOVERED;
 use crate::syscalls::holds_its_parent;
 use linux::path_call::{PathCall, Purpose};
 use linux::proc::status::{Stat, Status};
+use linux::process_vm::only_tracers_force;
 use linux::{apart, file_identity};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
@@ -44,6 +45,10 @@ enum Goal<'a> {
     Process(Option<i32>, Option<&'a str>),
     /// The path may lead to the start time of a process, or of the caller's.
     StartTime(Option<i32>),
+    /// `/dev/tty` is opened.
+    Terminal,
+    /// The memory of a process is opened for writing.
+    Memory,
     /// A name below `/dev` that a house need not have.
     Device,
     /// The path leads on through a symbolic link.
@@ -75,6 +80,7 @@ fn goal_of(path: &Path, purpose: Purpose) -> Goal<'_> {
         ["ns", ..] | ["task", _, "ns", ..] if !looks => Goal::Home,
         // No guest has the capability to follow these links.
         ["map_files", _] => Goal::Home,
+        ["mem"] if matches!(purpose, Purpose::Change | Purpose::Make) => Goal::Memory,
         ["task", _, name, ..] if is_among(SURROUNDINGS, name) => Goal::Home,
         [] | ["stat"] | ["task", _] | ["task", _, "stat"] if purpose == Purpose::Read => Goal::StartTime(pid),
         _ => Goal::Process(pid, SURROUNDINGS.split(' ').find(|name| below.first() == Some(name))),
@@ -85,6 +91,7 @@ fn goal_of(path: &Path, purpose: Purpose) -> Goal<'_> {
         ["proc"] if purpose == Purpose::Measure => Goal::House,
         ["proc" | "dev"] => Goal::Home,
         ["dev", "pts"] if !looks => Goal::Home,
+        ["dev", "tty"] if !looks => Goal::Terminal,
         ["dev", name, ..] if is_among(DEVICES, name) => Goal::House,
         ["dev", ..] => Goal::Device,
         ["proc", "self", ref below @ ..] => of_process(None, below),
@@ -151,6 +158,8 @@ impl Wiring {
         let (served, over) = match goal_of(&path, call.purpose) {
             Goal::House | Goal::Link => return Ok(true),
             Goal::Home => return Ok(false),
+            Goal::Terminal => return Ok(!lock(&self.adaptation).home.has_nameless_terminal),
+            Goal::Memory => return Ok(lock(&self.adaptation).home.only_tracers_force == only_tracers_force()),
             Goal::Device => {
                 let is_wanted = || call.purpose == Purpose::Make || is_there(&at_home(&names_of(&path)));
                 return Ok(is_there(&path) || !is_wanted());
@@ -162,7 +171,14 @@ impl Wiring {
                 return Ok(!is_there(&at_home(&["proc", &pid.to_string()])));
             }
             Goal::Process(_, None) => return Ok(true),
-            Goal::StartTime(pid) => return self.provide_start_time(pid.unwrap_or(caller)),
+            Goal::StartTime(pid) => {
+                // Paths that begin at the folder of a process pass no gate.
+                let inner =
+                    |name| self.provide(caller, &PathCall { path: path.join(name), purpose: Purpose::Read });
+                let is_folder = names_of(&path).len() == 2;
+                let has_all = !is_folder || SURROUNDINGS.split(' ').all(|name| inner(name).unwrap_or(false));
+                return Ok(has_all && self.provide_start_time(pid.unwrap_or(caller))?);
+            }
             Goal::Process(pid, Some(name)) => {
                 let pid = pid.unwrap_or(caller);
                 // All deputies of a job have the same surroundings.
@@ -259,6 +275,7 @@ mod tests {
         check("/proc/sys/kernel/random/boot_id", Purpose::Read, Goal::Served(SETTINGS_OF_HOME[0]));
         check("/proc/7 /proc/7/stat /proc/7/task/7/stat", Purpose::Read, Goal::StartTime(Some(7)));
         check("/proc /proc/self/fd", Purpose::Measure, Goal::House);
+        check("/proc/self/mem /proc/7/mem", Purpose::Change, Goal::Memory);
         check("/dev", Purpose::Measure, Goal::Home);
         check("/dev/sda /dev/pts/3", Purpose::Look, Goal::Device);
         check("/etc/mtab /srv/proc/9", Purpose::Read, Goal::Link);

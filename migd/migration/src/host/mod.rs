@@ -348,9 +348,9 @@ impl Host {
                     house.rename(host, domain)?;
                 }
             }
-            Event::Message(ToHost::Pids(block)) => {
+            Event::Message(ToHost::Pids(blocks)) => {
                 if let Some(house) = &mut self.house {
-                    house.add_pids(block)?;
+                    house.add_pids(blocks)?;
                 }
             }
             Event::Message(ToHost::Parent { pid }) => {

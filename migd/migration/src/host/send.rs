@@ -354,7 +354,7 @@ impl SourceNode for FromHost<'_> {
         let our_users = users_of(std::process::id() as i32);
         for (tracee, image) in tree.tracees().zip(&mut *images) {
             if copy_of_vdso(image).is_some_and(|at| self.host.vdsos.contains_key(&at))
-                && NativeVdso::strands(image).or_else(|| tracee.stopped_above_vdso()).is_some()
+                && NativeVdso::strands(image).is_some()
             {
                 return Err(MoveError::Failed(
                     "it is reading the clock of a kernel that is not home's: let it run, and try again"

@@ -115,6 +115,10 @@ impl Server {
         fs::create_dir_all(FOLDER)?;
         let options = format!("fd={},rootmode=40000,user_id=0,group_id=0,allow_other", device.as_raw_fd());
         mount(Some("migd"), FOLDER, Some("fuse.migd"), MsFlags::MS_RDONLY, Some(options.as_str()))?;
+        let served = linux::file_identity::of(FOLDER.as_ref())?.dev;
+        checkpoint::inspect::files::cover_proc(served, |number| {
+            format!("/proc/{}", Node::of(number).original())
+        });
         // This thread must not keep the house's mounts alive.
         setns(own, CloneFlags::CLONE_NEWNS)?;
         Ok(Server { device, proc, open: HashMap::new() })

@@ -19,6 +19,7 @@ pub(super) fn leaves_nothing(message: &ToHome) -> bool {
             question,
             Identity(_)
                 | Question::Uname
+                | Question::MayMap(_)
                 | Terminal { .. }
                 | FileSystem(_)
                 | PipeSize { .. }

@@ -4,8 +4,9 @@
 
 use crate::machine::Machine;
 use crate::machine::core_files::{self, CorePattern};
-use crate::preflight::of_one;
+use crate::preflight::{of_one, owner};
 use api::Blocker;
+use linux::in_person::Person;
 use std::collections::HashSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,6 +27,7 @@ pub fn blockers(pids: &[i32], guest_group: Option<&Path>) -> Vec<Blocker> {
     let own = std::process::id() as i32;
     let mut seen = HashSet::from([text(own, "cgroup"), text(own, "attr/current")]);
     let (mut cores, mut found) = (CorePattern::here().needs_home(), Vec::new());
+    let mut users = HashSet::new();
     for &pid in pids {
         let [groups, label] = ["cgroup", "attr/current"].map(|name| text(pid, name));
         let limit = seen.insert(groups.clone()).then(|| own_limit(&groups, guest_group)).flatten();
@@ -33,7 +35,9 @@ pub fn blockers(pids: &[i32], guest_group: Option<&Path>) -> Vec<Blocker> {
         let label = (seen.insert(label.clone()) && is_enforced()).then(|| confining(&label)).flatten();
         let sandbox = linux::landlock::confines_with_privileges(pid).then(|| SANDBOX.into());
         let cores = cores.take_if(|_| core_files::are_wanted_by(pid)).map(|what| (core_files::KIND, what));
-        let all = [limit, label, sandbox].into_iter().flatten().map(|what| ("kernel", what)).chain(cores);
+        let key = owner(pid).filter(|uid| users.insert(*uid)).and_then(key_to_files);
+        let all =
+            [limit, label, sandbox, key].into_iter().flatten().map(|what| ("kernel", what)).chain(cores);
         found.extend(all.map(|(kind, what)| of_one(pids[0], pid, Blocker { kind: kind.into(), what })));
     }
     found
@@ -44,6 +48,22 @@ pub fn other_group(pid: i32) -> Option<fs::File> {
     let path = |pid: &str| super::group_path(&fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?, "");
     let theirs = path(&pid.to_string()).filter(|theirs| Some(theirs) != path("self").as_ref())?;
     fs::File::open(super::group_root("")?.join(theirs.trim_start_matches('/'))).ok()
+}
+
+/// Describes a key of a user's that a file system seeks in the keyrings of its caller: fscrypt with a policy of version 1, CIFS
+/// and AFS. Home acts for a guest without its keyrings.
+fn key_to_files(uid: u32) -> Option<String> {
+    const LOGONS: [&str; 5] = ["fscrypt:", "ext4:", "f2fs:", "ubifs:", "cifs:"];
+    // The kernel lists the keys that the reader may see (keyrings(7)).
+    let keys = Person { uid, gid: uid }.act(|| fs::read("/proc/keys")).ok()?.ok()?;
+    String::from_utf8_lossy(&keys).lines().find_map(|line| {
+        let [.., kind, name] = *line.split_whitespace().collect::<Vec<_>>().first_chunk::<9>()?;
+        let is_for_files =
+            kind == "rxrpc" || kind == "logon" && LOGONS.iter().any(|one| name.starts_with(one));
+        is_for_files.then(|| {
+            format!("its user has a key to files that only serves at home: {}", name.trim_end_matches(':'))
+        })
+    })
 }
 
 /// Describes a label of AppArmor, SELinux or Smack, unless it restricts nothing.

@@ -34,8 +34,8 @@ pub const VERSION: u32 = 56;
 pub enum ToHost {
     /// Describes home's machine. This comes before the first step of each move to the host.
     Machine(crate::host::HomeMachine),
-    /// A further block of numbers for new tasks, after a [`HouseEvent::WantsPids`].
-    Pids(std::ops::Range<i32>),
+    /// Numbers that home has reserved for the job's tasks.
+    Pids(crate::sandbox::Blocks),
     /// The first message, also to a vacant house: describes the processes that come.
     Welcome(Box<Welcome>),
     /// A step of a move.

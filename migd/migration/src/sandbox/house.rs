@@ -229,9 +229,9 @@ impl GuestHouse {
         self.command(&Command::Rename { host, domain })
     }
 
-    /// Gives the house a further block of numbers for new tasks.
-    pub fn add_pids(&mut self, block: std::ops::Range<i32>) -> Result<(), HouseError> {
-        self.command(&Command::Pids(block))
+    /// Gives the house numbers that home has reserved.
+    pub fn add_pids(&mut self, blocks: super::Blocks) -> Result<(), HouseError> {
+        self.command(&Command::Pids(blocks))
     }
 
     /// Gives the first guest the parent that it has at home by now.

@@ -144,8 +144,10 @@ impl<'a> Init<'a> {
         self.report(&Report::Done)?;
         let mut more = false;
         loop {
-            let (pause_ms, events) = self.numbering.look();
-            events.into_iter().try_for_each(|event| self.report(&Report::Event(event)))?;
+            let (pause_ms, wants_pids) = self.numbering.look();
+            if wants_pids {
+                self.report(&Report::Event(HouseEvent::WantsPids))?;
+            }
             let limit = if more { PollTimeout::ZERO } else { PollTimeout::from(pause_ms) };
             // Without ancestors, the socket is polled twice.
             let of_ancestors = self.ancestors.as_ref().map_or(self.socket.as_fd(), Ancestors::as_fd);
@@ -197,7 +199,11 @@ impl<'a> Init<'a> {
                 });
                 self.answer(given)?;
             }
-            Ok(Some(Command::Pids(block))) => self.numbering.add(block),
+            Ok(Some(Command::Pids(blocks))) => self
+                .numbering
+                .add(blocks)
+                .into_iter()
+                .try_for_each(|event| self.report(&Report::Event(event)))?,
             Ok(Some(Command::Adopt { pid })) => self.tops.push(pid),
             Ok(Some(Command::Rename { host, domain })) => {
                 if let Err(error) = namespaces::name(&host, &domain) {

@@ -6,6 +6,7 @@
 use super::protocol::{HouseEvent, Setup};
 use anyhow::{Context, Result, bail};
 use linux::{kernel, next_pid};
+use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::Write;
 use std::ops::Range;
@@ -22,6 +23,15 @@ const FIRST_RATE: i32 = 8;
 const MARGIN: i32 = 64;
 /// A question may get lost in a move that fails.
 const ASK_AGAIN: Duration = Duration::from_secs(2);
+
+/// Numbers that home has reserved for a job.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Blocks {
+    /// The answer to [`HouseEvent::WantsPids`].
+    Next(Range<i32>),
+    /// The blocks of the stays before this one, in which tasks that have just arrived may live.
+    Earlier(Vec<Range<i32>>),
+}
 
 /// The counter of a house's PID namespace.
 pub struct Numbering {
@@ -82,27 +92,30 @@ impl Numbering {
         Ok(())
     }
 
-    /// Takes the next block.
-    pub fn add(&mut self, block: Range<i32>) {
-        self.used.extend(self.spare.replace(block));
-        self.asked = None;
+    /// Takes further blocks, and returns what home has to hear.
+    pub fn add(&mut self, blocks: Blocks) -> Vec<HouseEvent> {
+        match blocks {
+            Blocks::Next(block) => {
+                self.used.extend(self.spare.replace(block));
+                self.asked = None;
+            }
+            Blocks::Earlier(blocks) => self.used.extend(blocks),
+        }
+        let empty = self.used.extract_if(.., |block| !block.clone().any(next_pid::is_in_use));
+        empty.map(|block| HouseEvent::PidsUnused { first: block.start }).collect()
     }
 
-    /// Looks at the counter. Returns the time until the next look, ms, and what home has to hear.
-    pub fn look(&mut self) -> (u16, Vec<HouseEvent>) {
+    /// Looks at the counter. Returns the time until the next look, ms, and whether home is to be asked for a block.
+    pub fn look(&mut self) -> (u16, bool) {
         let mut text = [0; 16];
         let length = self.next.read_at(&mut text, 0).unwrap_or(0);
         let last = String::from_utf8_lossy(&text[..length]).trim().parse().unwrap_or(self.last);
         let rate = if std::mem::replace(&mut self.last, last) == last { FIRST_RATE } else { BUSY_RATE };
-        let mut events = Vec::new();
         let left = if last >= self.block.start - 1 { self.block.end - last } else { 0 };
         let may_ask = self.spare.is_none() && self.asked.is_none_or(|at| at.elapsed() > ASK_AGAIN);
-        if left <= self.block.len() as i32 * 7 / 8 && may_ask {
+        let asks = left <= self.block.len() as i32 * 7 / 8 && may_ask;
+        if asks {
             self.asked = Some(Instant::now());
-            let is_empty = |block: &mut Range<i32>| !block.clone().any(next_pid::is_in_use);
-            let empty = self.used.extract_if(.., is_empty);
-            events.extend(empty.map(|block| HouseEvent::PidsUnused { first: block.start }));
-            events.push(HouseEvent::WantsPids);
         }
         if left <= MARGIN {
             let old = self.block.clone();
@@ -112,6 +125,6 @@ impl Numbering {
                 _ => _ = self.enter(old),
             }
         }
-        (((self.block.end - self.last) / rate).clamp(1, 1000) as u16, events)
+        (((self.block.end - self.last) / rate).clamp(1, 1000) as u16, asks)
     }
 }

@@ -192,8 +192,8 @@ pub enum Command {
         /// Signal number.
         signal: i32,
     },
-    /// Home has reserved these numbers after a [`HouseEvent::WantsPids`].
-    Pids(Range<i32>),
+    /// Home has reserved these numbers.
+    Pids(super::Blocks),
     /// End everything.
     Quit,
     /// End all processes but PID 1.

@@ -52,9 +52,9 @@ const fn high(arg: u8) -> u32 {
 /// file system, 0x12 block device, 0x89 socket; btrfs, FAT, f2fs, bcachefs, Ceph.
 const REQUEST_TYPES: [u32; 12] =
     [0x5400, 0x6600, 0x5800, 0x7600, 0x1500, 0x1200, 0x8900, 0x9400, 0x7200, 0xf500, 0xbc00, 0x9700];
-/// Requests of these types that are the kernel's own business: FIOCLEX, FIONCLEX, SIOCATMARK, SIOCOUTQNSD. FICLONE and
+/// Requests of these types that are the kernel's own business: FIOCLEX, FIONCLEX. FICLONE and
 /// FICLONERANGE fail here: `cp` tries the first for each file, and then has home copy it.
-const LOCAL_REQUESTS: [u32; 6] = [0x5451, 0x5450, 0x8905, 0x894b, 0x4004_9409, 0x4020_940d];
+const LOCAL_REQUESTS: [u32; 4] = [0x5451, 0x5450, 0x4004_9409, 0x4020_940d];
 
 /// The filter of a guest with PID `own` whose stub's code page is at `stub`. `native`: answers that the
 /// kernel gives here as at home.

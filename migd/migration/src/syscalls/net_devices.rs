@@ -56,7 +56,8 @@ impl DeviceRequest {
 
 /// Whether a request of ioctl(2) is about the network's devices, routes or neighbours.
 pub fn is_asked_by(call: &Call) -> bool {
-    (libc::SIOCADDRT..=0x89ff).contains(&u64::from(call.args[1] as u32))
+    let request = u64::from(call.args[1] as u32);
+    (libc::SIOCADDRT..=0x89ff).contains(&request) && request != libc::SIOCOUTQNSD
 }
 
 impl Shared {

@@ -1,6 +1,7 @@
 //! What a host must have in common with a process' home, so that the process notices no difference.
 
 use super::super::Daemon;
+use super::super::moves::unix_ms;
 use super::super::protocol::Answer;
 use super::accounts::{self, Account};
 use super::cpu;
@@ -14,6 +15,10 @@ use serde::{Deserialize, Serialize};
 pub const CPU: &str = "cpu";
 const IDENTITY: &str = "identity";
 const KERNEL: &str = "kernel";
+const CLOCK: &str = "clock";
+
+/// The most by which two wall clocks may differ, with the time that the question takes. No namespace has a wall clock of its own.
+const CLOCKS_APART_MS: u64 = 5000;
 
 /// Settings that the host's kernel applies to home's files when it walks a guest's paths (proc_sys_fs(5)).
 const PROTECTIONS: [&str; 4] =
@@ -36,6 +41,8 @@ pub struct Needs {
     cores: Option<CorePattern>,
     /// Home's values of [`PROTECTIONS`].
     protections: [String; 4],
+    /// The time on home's wall clock.
+    unix_ms: u64,
 }
 
 impl Needs {
@@ -54,6 +61,7 @@ impl Needs {
             accounts,
             cores,
             protections: protections(),
+            unix_ms: unix_ms(),
         })
     }
 
@@ -65,6 +73,17 @@ impl Needs {
     /// Answers whether this node meets the needs of a process of `home`.
     pub async fn judge(&self, daemon: &Daemon, home: &str) -> Answer {
         let refused = |kind: &str, reason| Answer::Refused { kind: kind.into(), reason };
+        let apart_ms = self.unix_ms.abs_diff(unix_ms());
+        if apart_ms > CLOCKS_APART_MS {
+            return refused(CLOCK, format!("its clock and home's are {} s apart", apart_ms / 1000));
+        }
+        // These unmount `/proc` if a thread is killed on its way there, so the host cannot watch that way.
+        if matches!(linux::kernel::version(), (6, 0 | 2..=4)) {
+            return refused(
+                CPU,
+                "its kernel would show guests its own /proc: Linux 6.0 and 6.2 to 6.4 do".into(),
+            );
+        }
         if let Some(why) = cpu::mismatch(&self.features) {
             return refused(CPU, why);
         }
@@ -95,6 +114,7 @@ pub fn unmet(what: &str, node: &str, answer: &Answer) -> Option<ApiError> {
     let Answer::Refused { kind, reason } = answer else { return None };
     let next = match kind.as_str() {
         IDENTITY => "choose another node, or give each person a user number of their own on all nodes".into(),
+        CLOCK => "set both clocks by a time server: `timedatectl set-ntp true`".into(),
         CPU => "choose another node: see `mosctl nodes`".into(),
         KERNEL => "choose another node, or give that setting one value on all nodes: sysctl(8)".into(),
         core_files::KIND => inspect::advice([core_files::KIND], inspect::Rules::Homed),

@@ -1,8 +1,10 @@
-//! Brings a guest home that waits in a call which only home can make.
+//! Brings a guest home that waits in a call which only home can make, or has got a restriction that holds only there.
 
 use super::super::Daemon;
 use super::{Cause, Wish, begin, call_off, limit_for};
 use api::move_options::Manner;
+use migration::machine::confinement;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -68,4 +70,31 @@ pub fn retreat(daemon: &Arc<Daemon>, pid: i32) {
             }
         }
     });
+}
+
+/// Brings subtrees home whose deputies have got a restriction: a limit of their control group, or the label of a new program.
+pub async fn watch_confinement(daemon: Arc<Daemon>) {
+    const LOOK_EVERY: Duration = Duration::from_secs(2);
+    /// A way home may fail, as the job does not fit under its new limit.
+    const TRY_EVERY: Duration = Duration::from_secs(60);
+    let mut tried = BTreeMap::<i32, Instant>::new();
+    loop {
+        tokio::time::sleep(LOOK_EVERY).await;
+        let mut subtrees = BTreeMap::<i32, Vec<i32>>::new();
+        for (&pid, process) in daemon.lock().jobs.processes.iter().filter(|(_, one)| one.moving.is_none()) {
+            process.with.into_iter().for_each(|first| subtrees.entry(first).or_default().push(pid));
+        }
+        tried.retain(|_, at| at.elapsed() < TRY_EVERY);
+        subtrees.retain(|first, _| !tried.contains_key(first));
+        for (first, pids) in subtrees {
+            let group = daemon.config.guest_group.clone();
+            let found =
+                tokio::task::spawn_blocking(move || confinement::blockers(&pids, group.as_deref())).await;
+            if let Some(blocker) = found.unwrap_or_default().first() {
+                tracing::info!(pid = first, reason = blocker.what, "comes home");
+                tried.insert(first, Instant::now());
+                retreat(&daemon, first);
+            }
+        }
+    }
 }

@@ -17,7 +17,6 @@ use crate::inspect::sockets as inventory;
 use crate::inspect::sockets::internet::state;
 use crate::inspect::sockets::reuse::{self, Reuse};
 use crate::restore::RestoreError;
-use linux::in_person::Person;
 use linux::socket_group;
 use linux::{sock_diag, socket, socket_address as address};
 use nix::errno::Errno;
@@ -154,10 +153,11 @@ fn is_of(family: i32, name: &[u8]) -> bool {
 /// Has the `owner` of a socket make it. A firewall asks for the maker of the open file, which fchown(2) does not change (`owner_mt`,
 /// net/netfilter/xt_owner.c).
 fn as_owner(owner: u32, make: &(dyn Fn() -> Result<OwnedFd, Errno> + Sync)) -> Result<OwnedFd, Errno> {
-    if owner == 0 || !geteuid().is_root() {
+    let person = socket_group::person(owner);
+    if (person.uid, person.gid) == (0, getegid().as_raw()) || !geteuid().is_root() {
         return make();
     }
-    let made = Person { uid: owner, gid: getegid().as_raw() }.act(make);
+    let made = person.act(make);
     made.map_err(|error| Errno::from_raw(error.raw_os_error().unwrap_or(libc::EPERM)))?
 }
 

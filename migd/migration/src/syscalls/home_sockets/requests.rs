@@ -40,6 +40,8 @@ pub enum SocketRequest {
         sent: Sent,
         /// The call has no other bytes, so these may be a datagram.
         is_all: bool,
+        /// The call has sent bytes already.
+        is_rest: bool,
     },
     /// connect(2) to this address. The call is made again to learn how it has ended.
     Connect(Vec<u8>),

@@ -122,6 +122,7 @@ impl Transfer<'_> {
             [0, _] => Ok(SocketRequest::SendPart {
                 sent: Sent { owner: inside(tid), person: person_of(tid), bytes },
                 is_all,
+                is_rest: self.done > 0,
             }),
             [at, length] => match address_at(self.call, at, length) {
                 Some(to) if is_all => Ok(SocketRequest::SendTo { bytes, to }),
