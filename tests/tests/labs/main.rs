@@ -29,6 +29,7 @@ mod file_promises;
 mod file_suites;
 mod group_signals;
 mod guest_view;
+mod histories;
 mod home_sockets;
 mod in_flight;
 mod installed_files;
