@@ -29,6 +29,7 @@ fn a_file_crosses_the_link_once_and_is_always_homes() {
     require_labs!();
     let lab = Lab::up_with(2, &["--cpus-per-node", "0"]);
     let make = format!("head -c {LENGTH} /dev/urandom >/srv/open && install -m 600 /srv/open /srv/secret");
+    let make = format!("{make} && mkdir -m 700 /srv/closed && cp /srv/open /srv/closed");
     lab.sh("node1", &format!("mosctl policy set balance=off && mkfifo /srv/go && {make}")).ok();
     assert!(read_away(&lab, "/srv/open") > LENGTH);
     // A busy host keeps less at a time.
@@ -45,6 +46,8 @@ fn a_file_crosses_the_link_once_and_is_always_homes() {
     lab.sh("node2", &format!("dd if=/dev/urandom bs=1M count=9 conv=notrunc of={copy}")).ok();
     assert!(read_away(&lab, "/srv/open") > LENGTH / 2);
 
-    assert!(read_away(&lab, "/srv/secret") > LENGTH);
-    assert_eq!(copies(), copy, "a file that others may not read is not kept");
+    for private in ["/srv/secret", "/srv/closed/open"] {
+        assert!(read_away(&lab, private) > LENGTH);
+        assert_eq!(copies(), copy, "others may not read {private}");
+    }
 }

@@ -121,3 +121,16 @@ fn a_job_keeps_its_installed_file_through_upgrades_of_both_nodes() {
     }
     end(&lab, job);
 }
+
+#[test]
+fn a_job_that_cannot_leave_never_reads_the_hosts_changed_file() {
+    require_labs!();
+    let Some(lab) = lab() else { return };
+    let job = start_on_own_file(&lab);
+    // No move takes an `O_PATH` descriptor of a pipe along.
+    assert_eq!(ask(&lab, "os.open(f'/proc/self/fd/{os.pipe()[0]}', os.O_PATH)"), "aa");
+    let watch = "while mapped[:1] == b'a': __import__('time').sleep(0.001)\nos._exit(0)";
+    lab.sh("node1", &format!("echo \"{watch}\" >/srv/go")).ok();
+    lab.sh("node2", "printf b | dd of=/opt/file conv=notrunc").ok();
+    assert_eq!(job.end().status, 121);
+}

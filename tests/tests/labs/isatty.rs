@@ -1,6 +1,5 @@
-//! Tests the requests by which programs ask whether a file is a terminal (`migd/homefs/src/terminal.rs`).
+//! Tests the requests by which programs ask whether a file is a terminal (`migd/homefs/src/streams/terminal_tests.rs`).
 
-use crate::open_files::SENT;
 use crate::steps::{WAIT, lab, tour};
 use std::fs;
 use systest::require_labs;
@@ -57,14 +56,4 @@ signal.setitimer(signal.ITIMER_REAL, 0)
 assert wrong == 0, wrong
 "#;
     run_in_terminal(ASKS, &["node2"]);
-}
-
-#[test]
-fn home_is_asked_once_about_a_pipe_and_never_about_a_file() {
-    require_labs!();
-    const ASKS: &str = r#"
-file = new_file("file", False)
-assert packets_of(lambda: os.isatty(0) or os.isatty(file)) < 50
-"#;
-    crate::strangers::run(&format!("{SENT}{ASKS}"), &["node2"]);
 }

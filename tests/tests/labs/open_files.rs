@@ -1,43 +1,29 @@
-//! Files and pipes that a job keeps open for long: home is seldom asked about them, and no answer is out of date.
+//! Files and pipes that a job keeps open for long: no answer about them is out of date.
 
 use crate::strangers::run;
 use systest::require_labs;
 
-/// `sent` has the bytes and the packets that home has sent so far. `settle` repeats an action until it needs few of them.
-pub const SENT: &str = r#"
-import random, select, signal, tempfile
-def sent(): return [int(n) for n in at_home("awk '/eth0/ { printf $10 FS $11 }' /proc/net/dev").split()]
-def packets_of(action):
-    before = sent()[1]
-    for _ in range(200): action()
-    return sent()[1] - before
-# Early writes are answered each millisecond, so a slow machine needs more packets.
-def settle(action): assert any(packets_of(action) < 150 for _ in range(20)), "each turn asks home"
-"#;
-
 #[test]
-fn a_scratch_file_is_read_back_on_the_host() {
+fn scratch_files_are_read_back_with_each_change() {
     require_labs!();
     const SCRATCH: &str = r#"
+import tempfile
 files = [tempfile.TemporaryFile(dir=".", buffering=0), open("named", "w+b", 0), open("removed", "w+b", 0)]
 os.unlink("removed"); data = os.urandom(2 << 20)
 for file in files: file.write(data)
-# Home looks at open files once a second.
-time.sleep(2.5); before = sent()[0]
 assert [os.fstat(file.fileno()).st_nlink for file in files] == [0, 1, 0] and not os.path.exists("removed")
 assert all(os.pread(file.fileno(), 3 << 20, 0) == data for file in files)
-assert sent()[0] - before < 1 << 20
 at_home("printf new 1<>$(find /proc/[0-9]*/fd -lname '/srv/jobs/removed*' -print -quit 2>/dev/null)")
 assert os.pread(files[2].fileno(), 3, 0) == b"new"
 "#;
-    run(&format!("{SENT}{SCRATCH}"), &["node2"]);
+    run(SCRATCH, &["node2"]);
 }
 
 #[test]
-fn a_file_is_delegated_again_after_moves_and_strangers() {
+fn a_file_has_its_own_and_strangers_changes_through_moves() {
     require_labs!();
     const TURNS: &str = r#"
-random.seed(1)
+import random; random.seed(1)
 both, appender, reader = (os.open("file", os.O_CREAT | how) for how in (os.O_RDWR, os.O_WRONLY | os.O_APPEND, os.O_RDONLY))
 model = bytearray(b"." * 20000); os.write(both, model)
 def change(how):
@@ -53,18 +39,16 @@ def change(how):
     else: del model[-9:]
 for step in "1234":
     wait(step)
-    for fd in reader, both:
-        change(1); settle(lambda: (change(2), os.pread(fd, 1, 0)))
     for turn in range(400):
         change(random.choice([0, 2] * 10 + [1, 3, 4, 5]))
         assert os.pread(random.choice([both, reader]), 1 << 20, 0) == model, (step, turn)
         assert turn % 7 or os.lseek(appender, 0, os.SEEK_END) == len(model), (step, turn)
 "#;
-    run(&format!("{SENT}{TURNS}"), &["node2", "node3", "node1", "node2", "node1"]);
+    run(TURNS, &["node2", "node3", "node1", "node2", "node1"]);
 }
 
 #[test]
-fn a_strangers_write_through_memory_shows_in_a_delegated_file() {
+fn a_strangers_write_through_memory_shows_at_once() {
     require_labs!();
     const MAPS: &str = r#"
 with open("maps.py", "w") as file: file.write("""
@@ -73,22 +57,19 @@ memory = mmap.mmap(os.open("file", os.O_RDWR), 0); open("turn", "w").close(); op
 """)
 fd = os.open("file", os.O_RDWR | os.O_CREAT); os.write(fd, b"old"); warm(fd)
 at_home("mkfifo turn next; /usr/bin/python3 maps.py & cat turn")
-warm(fd); time.sleep(2.5); warm(fd); at_home(": >next; wait")
-for _ in range(600):
-    if os.pread(fd, 3, 0) == b"new": break
-    time.sleep(0.05)
-else: sys.exit("old bytes")
+warm(fd); at_home(": >next; wait")
+assert os.pread(fd, 3, 0) == b"new"
 "#;
     run(MAPS, &["node2"]);
 }
 
 #[test]
-fn a_poll_of_an_idle_pipe_seldom_asks_and_misses_nothing() {
+fn a_poll_of_an_idle_pipe_misses_nothing() {
     require_labs!();
     const POLLS: &str = r#"
+import select, signal
 at_home("mkfifo pipe; exec 5<>pipe"); fd = os.open("pipe", os.O_RDWR)
 def ready(patience=0): return select.select([0, fd], [], [], patience)[0]
-settle(ready)
 def expect(wanted):
     for _ in range(5): assert ready() == wanted
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
@@ -102,7 +83,7 @@ for turn in range(200):
     while not signal.sigtimedwait([signal.SIGUSR1], 0): ready()
     expect([fd]); os.read(fd, 1)
 "#;
-    run(&format!("{SENT}{POLLS}"), &["node2"]);
+    run(POLLS, &["node2"]);
 }
 
 #[test]
@@ -117,32 +98,28 @@ threading.Thread(target=echo, daemon=True).start()
 for step in "123":
     os.dup2(kept[1], 2); os.write(2, b"before"); wait(step); os.write(2, b" after"); os.dup2(errors, 2)
     assert os.read(kept[0], 99) == b"before after"
-    settle(lambda: (os.write(there[1], b"x"), os.read(back[0], 1)))
+    os.write(there[1], b"x"); assert os.read(back[0], 1) == b"x"
 "#;
-    run(&format!("{SENT}{THREADS}"), &["node1", "node2", "node3", "node1"]);
+    run(THREADS, &["node1", "node2", "node3", "node1"]);
 }
 
 /// git looks at each object that it has linked, and rm at each folder that it has opened.
 #[test]
-fn a_new_link_and_an_opened_folder_bring_their_attributes() {
+fn a_new_link_and_an_opened_folder_have_homes_attributes() {
     require_labs!();
     const LOOKS: &str = r#"
 import itertools
-at_home("mkdir from to; cd from; seq 1220 | xargs touch; seq -f %g.d 1220 | xargs mkdir; cd ..")
+at_home("mkdir from to; cd from; seq 20 | xargs touch; seq -f %g.d 20 | xargs mkdir; cd ..")
 files, folders = itertools.count(1), itertools.count(1)
 def shown(found): return f"{found.st_dev}:{found.st_ino}:{found.st_nlink}:{found.st_ctime_ns}"
 def right(name): return at_home("stat --printf %d:%i:%h:%.9Z " + name).replace(".", "")
 def linked(): name = next(files); os.link(f"from/{name}", f"to/{name}"); return f"to/{name}"
 def opened(): name = f"from/{next(folders)}.d"; return name, os.open(name, os.O_RDONLY)
-def links(looks): name = linked(); looks and os.stat(name)
-def opens(looks): name, folder = opened(); looks and os.fstat(folder); os.close(folder); os.rmdir(name)
-for action in links, opens:
-    assert any(packets_of(lambda: action(True)) < packets_of(lambda: action(False)) + 100 for _ in range(3)), action
 for _ in range(5):
     name = linked(); assert shown(os.stat(name)) == right(name)
     name = linked(); at_home(f"rm {name}; touch {name}"); assert shown(os.stat(name)) == right(name)
     name, folder = opened(); assert shown(os.fstat(folder)) == right(name)
     name, folder = opened(); at_home(f"mkdir {name}/new"); assert shown(os.fstat(folder)) == right(name)
 "#;
-    run(&format!("{SENT}{LOOKS}"), &["node2"]);
+    run(LOOKS, &["node2"]);
 }

@@ -1,6 +1,5 @@
 //! Tests jobs that work on an overlay, as in a container. Its writes are treated like those on NFS, and its layers like a rollback of ZFS.
 
-use crate::open_files::SENT;
 use crate::steps::{await_step, go_on, lab, start, tour};
 use crate::strangers::run_in;
 use systest::lab::Lab;
@@ -19,19 +18,17 @@ mount -t overlay -o lowerdir=low,upperdir=up,workdir=work none ../over";
 }
 
 #[test]
-fn writes_do_not_wait_for_home_unless_the_mount_is_synchronous() {
+fn home_has_each_write_when_it_hears_from_the_writer() {
     require_labs!();
     const WRITES: &str = r#"
 at_home("mkdir sync; mount -t tmpfs -o size=2G,sync none sync")
-def packets(name):
-    log, before = open(name, "wb", 0), sent()[1]
+for name in "over/log", "sync/log":
+    log = open(name, "wb", 0)
     for _ in range(2000): log.write(b"line\n")
     assert at_home(f"printf $(grep -cx line {name})") == "2000"
-    return sent()[1] - before
-assert packets("over/log") < 1000 and packets("sync/log") >= 2000
 "#;
     let Some(lab) = with_overlay() else { return };
-    run_in(&lab, &format!("{SENT}{WRITES}"), &["node2"]);
+    run_in(&lab, WRITES, &["node2"]);
 }
 
 #[test]

@@ -120,3 +120,44 @@ for step in "123":
 "#;
     run(BRINGS, &["node2", "node1", "node2", "node3"]);
 }
+
+#[test]
+fn an_append_ends_behind_those_of_others() {
+    require_labs!();
+    const APPENDS: &str = r#"
+fd = os.open("log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+for turn in range(1, 50):
+    at_home("printf abc >>log"); os.write(fd, b"de")
+    assert os.lseek(fd, 0, os.SEEK_CUR) == 5 * turn
+"#;
+    run(APPENDS, &["node2"]);
+}
+
+#[test]
+fn a_descriptor_for_direct_access_comes_along() {
+    require_labs!();
+    const DIRECT: &str = r#"
+import fcntl, mmap
+wait("1")
+fd, block = os.open("file", os.O_RDWR | os.O_CREAT | os.O_DIRECT), mmap.mmap(-1, 4096)
+for step in "234":
+    wait(step)
+    block[:] = step.encode() * 4096; assert os.pwrite(fd, block, 0) == 4096
+    at_home("printf x 1<>file")
+    assert os.preadv(fd, [block], 0) == 4096 and block[:2] == b"x" + step.encode()
+    assert fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_DIRECT
+"#;
+    run(DIRECT, &["node2", "node1", "node2", "node3", "node1"]);
+}
+
+#[test]
+fn a_program_that_has_just_started_cannot_be_overwritten() {
+    require_labs!();
+    const STARTS: &str = r#"
+at_home("cp /bin/cat own")
+child = subprocess.Popen(["./own"], stdin=subprocess.PIPE)
+assert at_home("cp /bin/true own 2>&1 | grep -c 'Text file busy' | head -c 1") == "1"
+child.communicate()
+"#;
+    run(STARTS, &["node2"]);
+}

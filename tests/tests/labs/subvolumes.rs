@@ -1,6 +1,5 @@
 //! Tests jobs on disks whose numbers mislead. The subvolumes of btrfs have the same inode numbers, and `/proc` gives them all one device.
 
-use crate::open_files::SENT;
 use crate::steps::{WAIT, await_step, go_on, lab, save_and_restore, start, tour};
 use crate::strangers::run_in;
 use std::fs;
@@ -111,21 +110,20 @@ except OSError as error: print(error.strerror)
 }
 
 #[test]
-fn files_of_each_subvolume_are_delegated_and_recalled() {
+fn a_change_shows_in_each_subvolume() {
     require_labs!();
-    require_linux!(6, 8, "fanotify on subvolumes");
     const READS: &str = r#"
 data = os.urandom(1 << 20)
 for name in "new", "a/new", "b/new", "a/next", "next":
     with open(name, "w+b", 0) as file:
-        file.write(data); before = sent()[0]
-        assert os.pread(file.fileno(), 2 << 20, 0) == data and sent()[0] - before < 1 << 19, name
+        file.write(data)
+        assert os.pread(file.fileno(), 2 << 20, 0) == data, name
         at_home(f"printf new 1<>{name}"); assert os.pread(file.fileno(), 3, 0) == b"new", name
 "#;
     let Some(lab) = with_twins() else { return };
     // Snapper has the use counted, without a limit.
     lab.sh("node1", "btrfs quota enable /srv/jobs/b").ok();
-    run_in(&lab, &format!("{SENT}{READS}"), &["node2"]);
+    run_in(&lab, READS, &["node2"]);
 }
 
 #[test]

@@ -243,6 +243,16 @@ impl HostView {
         self.local.passthrough.wanted().map(|path| format!("a change of {}", path.display()))
     }
 
+    /// Whether the guests have to pause, as that writer will soon go on.
+    pub fn is_overdue(&self) -> bool {
+        self.local.passthrough.is_overdue()
+    }
+
+    /// Such a file of this host that has been written. The guests are lost, as a truncation also drops their private pages of it.
+    pub fn overwritten(&self) -> Option<std::path::PathBuf> {
+        self.local.passthrough.overwritten()
+    }
+
     /// Asks for the way home, unless that was done a moment ago.
     pub fn retreat_now_and_then(&self, reason: &str) {
         if self.threads.may_retreat() {

@@ -272,6 +272,9 @@ impl Host {
     fn run(&mut self) -> anyhow::Result<String> {
         let started = Instant::now();
         loop {
+            if let Some(path) = self.wiring.view.get().and_then(|view| view.overwritten()) {
+                anyhow::bail!("{} was overwritten here, and its guests could not leave", path.display());
+            }
             while let Some(event) = self.inbox.pop() {
                 if let Next::End(why) = self.handle(event)? {
                     return Ok(why);

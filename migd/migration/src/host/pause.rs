@@ -1,5 +1,5 @@
-//! Pauses the guests while home is silent ([`crate::commit::lease`]), and while a process elsewhere uses a file that they have
-//! mapped (`home/mapped_files.rs`).
+//! Pauses the guests while home is silent ([`crate::commit::lease`]), while a process elsewhere uses a file that they have
+//! mapped (`home/mapped_files.rs`), and before an installed file that they read from this disk can change.
 
 use super::{Host, SILENCE_LIMIT, lock};
 use crate::commit::lease::PAUSE_AFTER;
@@ -27,6 +27,10 @@ pub(super) enum Order {
 impl Host {
     fn is_pause_ordered(&self) -> bool {
         self.released && lock(&self.wiring.pause).is_some()
+    }
+
+    fn is_overdue(&self) -> bool {
+        self.wiring.view.get().is_some_and(|view| view.is_overdue())
     }
 
     /// Keeps the guests paused for home, and tells it when their pages are there.
@@ -93,11 +97,13 @@ impl Host {
         if self.is_pause_ordered() {
             return self.obey_pause();
         }
-        if !self.released || self.silence() < PAUSE_AFTER {
+        if !self.released || self.silence() < PAUSE_AFTER && !self.is_overdue() {
             return self.end_pause();
         }
         if self.pause.is_empty() && !self.guests.is_empty() {
-            tracing::warn!(pid = self.guests[0].inside, "a guest waits, as its home is silent");
+            let cause =
+                if self.is_overdue() { "an installed file is about to change" } else { "its home is silent" };
+            tracing::warn!(pid = self.guests[0].inside, "a guest waits, as {cause}");
         }
         // A thread may make another one until it is held.
         while self.pause.is_due() {
@@ -110,7 +116,7 @@ impl Host {
     }
 
     pub(super) fn end_pause(&mut self) {
-        if !self.pause.is_empty() && !self.is_pause_ordered() {
+        if !self.pause.is_empty() && !self.is_pause_ordered() && !self.is_overdue() {
             tracing::info!("the guests go on after a pause");
             // Calls that wait at home for a pipe or a terminal end at once, and are made again.
             self.wiring.freezing.store(true, Ordering::Release);

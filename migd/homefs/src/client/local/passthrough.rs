@@ -4,7 +4,8 @@
 //! stay home's. Home lends such a file (`server/loans.rs`), and the host takes the loan if its own file has the same hash.
 //!
 //! A mapping cannot be taken back, and the kernel does not tell when it ends. So both nodes keep their files from changing for
-//! the whole stay. If somebody wants to write either, the job goes home.
+//! the whole stay. If somebody wants to write either, the job goes home. The kernels hold the writer up only for a while
+//! (`fs.lease-break-time`), so a job that cannot leave pauses before that.
 
 use super::copies::open_alike;
 use crate::client::HostView;
@@ -18,11 +19,17 @@ use nix::errno::Errno;
 use parking_lot::Mutex;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+/// The kernel's default for `fs.lease-break-time`, s.
+const BREAK_TIME: u64 = 45;
 
 /// A loan that the host has taken.
 struct Loan {
     path: PathBuf,
     own: ReadLease,
+    /// The length and the time of the last write of the host's file.
+    contents: Option<(i64, i64, i64)>,
     /// The kernel's number for the host's file.
     backing: i32,
     /// A guest or somebody at home wants to write the file.
@@ -36,6 +43,8 @@ struct State {
     loans: HashMap<u64, Loan>,
     /// The number of ordinary opens of each node. The kernel refuses to mix both kinds (`fuse_file_io_open`, fs/fuse/iomode.c).
     ordinary: HashMap<u64, u64>,
+    /// The time from which the guests must not run, once a writer has been found.
+    deadline: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -75,11 +84,8 @@ impl Passthrough {
             .map(|(own, device)| (add_backing_file(device.as_fd(), own.as_fd()), own));
         match added {
             Some((Ok(backing), own)) => {
-                _ = self
-                    .0
-                    .lock()
-                    .loans
-                    .insert(node, Loan { path: offer.path.clone().into(), own, backing, is_wanted: false })
+                let (path, contents) = (offer.path.clone().into(), contents_of(&own));
+                self.0.lock().loans.insert(node, Loan { path, own, contents, backing, is_wanted: false });
             }
             // This kernel passes no file through.
             Some((Err(Errno::EPERM | Errno::ENOTTY | Errno::EOPNOTSUPP), _))
@@ -109,13 +115,35 @@ impl Passthrough {
 
     /// A lent file that somebody on either node waits to write.
     pub fn wanted(&self) -> Option<PathBuf> {
-        self.0
-            .lock()
-            .loans
-            .values()
-            .find(|loan| loan.is_wanted || loan.own.is_wanted())
-            .map(|loan| loan.path.clone())
+        let state = &mut *self.0.lock();
+        let wanted = state.loans.values().find(|loan| loan.is_wanted || loan.own.is_wanted())?;
+        state.deadline.get_or_insert_with(|| Instant::now() + break_time() / 2);
+        Some(wanted.path.clone())
     }
+
+    /// Whether a writer that [`Passthrough::wanted`] has found will soon go on.
+    pub fn is_overdue(&self) -> bool {
+        self.0.lock().deadline.is_some_and(|deadline| deadline <= Instant::now())
+    }
+
+    /// A file of this host that has been written in spite of its lease.
+    pub fn overwritten(&self) -> Option<PathBuf> {
+        let state = self.0.lock();
+        state.deadline?;
+        let loan = state.loans.values().find(|loan| contents_of(&loan.own) != loan.contents)?;
+        Some(loan.path.clone())
+    }
+}
+
+fn contents_of(file: &ReadLease) -> Option<(i64, i64, i64)> {
+    nix::sys::stat::fstat(file).ok().map(|found| (found.st_size, found.st_mtime, found.st_mtime_nsec))
+}
+
+/// The time for which the kernel holds up the writer of a leased file. Without a limit, the guests pause as with the default.
+fn break_time() -> Duration {
+    let set = std::fs::read_to_string("/proc/sys/fs/lease-break-time").ok();
+    let seconds = set.and_then(|text| text.trim().parse().ok()).filter(|&seconds| seconds > 0);
+    Duration::from_secs(seconds.unwrap_or(BREAK_TIME))
 }
 
 /// The host's own file, if it has the hash of home's.
