@@ -245,7 +245,9 @@ fn files_that_others_map_or_write() {
     fs::write(&path, vec![0; 4096]).expect("writes");
     let open = format!("import mmap, os; f = os.open('{}', os.O_RDWR); ", path.display());
     let shared = format!("{open}m = mmap.mmap(f, 4096); os.close(f)");
+    let reading = format!("f = open('{}')", path.display());
     let others = [
+        (reading.clone(), "has open"),
         (format!("{open}m = mmap.mmap(f, 4096, prot=mmap.PROT_READ); os.close(f)"), "maps as well"),
         (open, "has open to be written"),
     ];
@@ -255,10 +257,6 @@ fn files_that_others_map_or_write() {
         let found = refusals(&shared, Rules::Homed);
         only(&found, &format!("mapped shared and writable, which process {} {words}", other.pid()));
     }
-    let reading = format!("f = open('{}')", path.display());
-    let reader = Victim::python(&format!("{reading}\ntell(1); time.sleep(60)\n"));
-    reader.line();
-    assert_eq!(refusals(&shared, Rules::Homed), Vec::<String>::new());
     // A process that merely reads a mapped file is in nobody's way.
     let other = Victim::python(&format!("{shared}\ntell(1); time.sleep(60)\n"));
     other.line();

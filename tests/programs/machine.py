@@ -143,6 +143,8 @@ def resetter() -> None:
         wait("listens")
         with server.accept()[0] as connection:
             connection.recv(1 << 20, socket.MSG_WAITALL)
+            # A close resets the connection if bytes are unread.
+            connection.recv(1, socket.MSG_PEEK)
 
 
 def landlock() -> None:

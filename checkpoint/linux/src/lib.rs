@@ -59,7 +59,6 @@ pub mod socket_address;
 pub mod socket_group;
 pub mod socket_message;
 pub mod soft_dirty;
-pub mod sorting;
 pub mod standstill;
 pub mod stat_board;
 pub mod statx;

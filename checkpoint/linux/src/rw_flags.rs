@@ -7,9 +7,6 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 /// The call does not wait. Files that cannot promise that return `EOPNOTSUPP`.
 pub const NOWAIT: i32 = 0x8;
-/// The call writes at its offset, even if the file is open for appending (Linux 6.9).
-pub const NOAPPEND: i32 = 0x20;
-
 /// Reads at `offset`.
 pub fn read(fd: BorrowedFd<'_>, out: &mut [u8], offset: i64, flags: i32) -> io::Result<usize> {
     let part = libc::iovec { iov_base: out.as_mut_ptr().cast(), iov_len: out.len() };

@@ -45,11 +45,6 @@ pub fn nice_of(attributes: &[u8]) -> i32 {
     attributes.get(16..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| i32::from_ne_bytes(*bytes))
 }
 
-/// Returns a copy of scheduling attributes with the policy SCHED_IDLE.
-pub fn when_idle(attributes: &[u8]) -> Vec<u8> {
-    [&attributes[..4], &libc::SCHED_IDLE.to_ne_bytes(), &attributes[8..]].concat()
-}
-
 /// Scheduling attributes with the policy SCHED_FIFO, and with `SCHED_FLAG_*` flags.
 pub fn first_in_first_out(priority: u32, flags: u64) -> [u8; 48] {
     let mut attributes = [0; 48];

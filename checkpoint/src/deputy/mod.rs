@@ -202,11 +202,6 @@ impl Deputy {
         }
     }
 
-    /// Whether a reported signal has not been passed on yet.
-    pub fn is_holding(&self) -> bool {
-        self.holding
-    }
-
     /// Stops the deputy as the guest was stopped, so that the parent sees it.
     pub fn stop(&mut self, signal: u8) -> Result<(), TraceeError> {
         if i32::from(signal) == libc::SIGSTOP {

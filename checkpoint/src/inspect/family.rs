@@ -6,7 +6,7 @@ use crate::image::{Backing, Vma};
 use linux::file_identity;
 use linux::kcmp::{self, Shared};
 use linux::proc::status::Stat;
-use linux::proc::{self, maps};
+use linux::proc::{self, fdinfo::FdInfo, maps};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -218,6 +218,14 @@ impl Family {
                 }
             }
             found
+        })
+    }
+
+    /// The processes outside that can read or write a file through a descriptor, each with whether it can write.
+    pub fn openers_outside(&self, file: (u64, u64)) -> impl Iterator<Item = (i32, bool)> {
+        self.open_outside().get(&file).into_iter().flatten().filter_map(|&(pid, fd)| {
+            let flags = FdInfo::parse(&proc::read(pid, &format!("fdinfo/{fd}")).ok()?)?.flags as i32;
+            (flags & libc::O_PATH == 0).then_some((pid, flags & libc::O_ACCMODE != libc::O_RDONLY))
         })
     }
 

@@ -5,7 +5,7 @@ use super::Blocker;
 use super::family::Family;
 use super::objects::segment_of;
 use crate::image::{Backing, MappedFile, Vma};
-use linux::proc::{self, fdinfo::FdInfo};
+
 use linux::{file_identity, file_lock, in_person};
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -66,16 +66,12 @@ pub(super) fn used_outside(pid: i32, family: &Family, vma: &Vma, file: &MappedFi
 /// The use by a process outside the family that is in the way of a shared mapping on another node, in words. `file`: device
 /// and inode number as stat(2) tells them.
 pub fn rival(family: &Family, file: (u64, u64), is_writable: bool) -> Option<String> {
-    let opener = |&(pid, fd): &(i32, i32)| {
-        let flags = FdInfo::parse(&proc::read(pid, &format!("fdinfo/{fd}")).ok()?)?.flags as i32;
-        match flags & (libc::O_ACCMODE | libc::O_PATH) {
-            libc::O_PATH => None,
-            libc::O_RDONLY => is_writable.then(|| format!("process {pid} has open")),
-            _ => Some(format!("process {pid} has open to be written")),
-        }
+    let opener = |(pid, writes)| match writes {
+        true => Some(format!("process {pid} has open to be written")),
+        false => is_writable.then(|| format!("process {pid} has open")),
     };
     // Descriptors come first, as a process may map a file and close it between the two looks.
-    let open = family.open_outside().get(&file).into_iter().flatten().find_map(opener);
+    let open = family.openers_outside(file).find_map(opener);
     let mapped = match is_writable {
         true => family.mappers_outside(file).next().map(|pid| format!("process {pid} maps as well")),
         false => family

@@ -94,5 +94,5 @@ fn kind(file: &OpenFile) -> &'static str {
 
 /// A process outside the family that has the file open. It would not see what the family writes to a copy.
 pub(super) fn holder_outside(family: &Family, id: (u64, u64)) -> Option<i32> {
-    family.open_outside().get(&id)?.first().map(|&(pid, _)| pid)
+    family.openers_outside(id).next().map(|(pid, _)| pid)
 }

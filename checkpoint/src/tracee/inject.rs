@@ -91,11 +91,6 @@ impl Tracee {
         Ok(Some(Journal::parse_entries(phase, &entries)))
     }
 
-    /// Whether the process stands as a parked deputy.
-    pub fn is_parked(&self) -> Result<bool, TraceeError> {
-        Ok(self.read_journal()?.is_some_and(|journal| journal.phase == Phase::Parked))
-    }
-
     /// Finds a stub that an earlier tracer left.
     pub(super) fn find_stub(&self, maps: &str) -> Option<Stub> {
         let ranges: Vec<(u64, u64, &str)> = maps.lines().filter_map(parse_range).collect();

@@ -15,6 +15,8 @@ static int mapper;
 
 static long noted(long number) { return NOTE("%ld", number), number; }
 static long result(long number) { return number < 0 ? NOTE("= %s", strerrorname_np(errno)) : NOTE("= %ld", number), number; }
+// If both paths of a call are at fault, POSIX allows either error.
+static void result_of_two(int outcome) { outcome < 0 && (errno == EACCES || errno == ENOENT) ? NOTE("= bad path") : result(outcome); }
 static int opened(int fd) { return fd < 0 ? result(fd) : fd; }
 static const char *word(const char *it) { return NOTE("%s", it), it; }
 
@@ -154,14 +156,14 @@ static void list(void) {
 }
 
 static void remove_name(void) { result(unlink(name())); }
-static void add_name(void) { const char *from = file_name(); result(link(from, name())); }
+static void add_name(void) { const char *from = file_name(); result_of_two(link(from, name())); }
 static void add_symlink(void) { const char *to = word(below(2) ? "a" : "b"); result(symlink(to, name())); }
 static void change_folder(void) { result(noted(below(3)) ? mkdir(folder(), 0755) : rmdir(folder())); }
-static void rename_folder(void) { const char *from = folder(); result(rename(from, folder())); }
+static void rename_folder(void) { const char *from = folder(); result_of_two(rename(from, folder())); }
 
 static void rename_file(void) {
     const char *from = name(), *to = name();
-    result(renameat2(AT_FDCWD, from, AT_FDCWD, to, noted(ONE_OF(0, 0, RENAME_NOREPLACE, RENAME_EXCHANGE))));
+    result_of_two(renameat2(AT_FDCWD, from, AT_FDCWD, to, noted(ONE_OF(0, 0, RENAME_NOREPLACE, RENAME_EXCHANGE))));
 }
 
 static void change_mode(void) {

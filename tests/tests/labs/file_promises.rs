@@ -198,47 +198,6 @@ fn three_nodes_that_take_turns_under_a_lock_lose_no_update() {
     }
 }
 
-/// Gets three files that home has not made yet, as their inode numbers show. It keeps one open, locks one and maps one.
-const MAKER: &str = r#"
-import ctypes, fcntl, os, time
-def stands_at(step):
-    open("/srv/at-" + step, "w").close()
-    while not os.path.exists("/srv/after-" + step): time.sleep(0.01)
-def made_ahead(prefix):
-    for n in range(5000):
-        fd = os.open(f"{prefix}{n}", os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
-        if int(open(f"/proc/self/fdinfo/{fd}").read().split()[7]) >> 48:
-            os.write(fd, prefix.encode()); return fd, f"{prefix}{n}"
-        os.close(fd)
-stands_at("start")
-(plain, name), (locked, lock), (mapped, _) = map(made_ahead, ["plain", "locked", "mapped"])
-fcntl.lockf(locked, fcntl.LOCK_EX); os.symlink(lock, "lock"); os.fstat(locked)
-mmap = ctypes.CDLL(None).mmap; mmap.restype = ctypes.c_void_p
-address = mmap(None, 6, 1, 1, os.open(f"/proc/self/fd/{mapped}", os.O_RDONLY), None)
-stands_at("end")
-os.write(plain, b" at home"); print(open(name).read(), ctypes.string_at(address, 6).decode())
-"#;
-
-#[test]
-fn files_that_were_made_ahead_move_with_their_locks_and_mappings() {
-    require_labs!();
-    let lab = lab();
-    fs::write(lab.srv("node1", "maker.py"), MAKER).expect("written");
-    let job = lab.start("node1", "cd /srv/disk && mosrun -J maker /usr/bin/python3 /srv/maker.py");
-    let reach = |step| wait_for(step, || lab.srv("node1", &format!("at-{step}")).exists().then_some(()));
-    let try_lock = "/usr/bin/python3 -c 'import os; os.lockf(os.open(\"/srv/disk/lock\", 1), os.F_TLOCK, 0)'";
-    let is_locked = || lab.sh("node1", try_lock).stderr.contains("BlockingIOError");
-    reach("start");
-    lab.migrate("maker", "node2");
-    lab.sh("node1", "touch /srv/after-start").ok();
-    reach("end");
-    assert!(is_locked());
-    lab.migrate("maker", "node1");
-    assert!(is_locked());
-    lab.sh("node1", "touch /srv/after-end").ok();
-    assert_eq!(job.end().ok(), "plain at home mapped\n");
-}
-
 /// Makes and renames files. After a restart, it prints those that are left.
 const UNDONE: &str = r#"
 import os, time

@@ -37,8 +37,8 @@ fn the_close_reports_a_write_that_has_failed() {
     const WRITES: &str = r#"
 import errno
 wait("0"); file = os.open("over/file", os.O_WRONLY | os.O_CREAT); os.write(file, bytes(4096)); wait("1")
-try: print(os.write(file, b"x" * 32 * 4096)); os.close(file)
-except OSError as error: print(errno.errorcode[error.errno])
+try: print(os.write(file, b"x" * 32 * 4096), file=sys.stderr); os.close(file)
+except OSError as error: print(errno.errorcode[error.errno], file=sys.stderr)
 "#;
     let Some(lab) = with_overlay() else { return };
     let running = start(&lab, WRITES);
@@ -47,7 +47,8 @@ except OSError as error: print(errno.errorcode[error.errno])
     lab.sh("node1", "mount -o remount,size=64k /srv/jobs/disk").ok();
     go_on(&lab, "1");
     let ran = running.end();
-    assert!(ran.stdout == "131072\nENOSPC\n" && ran.stderr.contains("over/file"), "{ran:?}");
+    let is_told = ["131072", "ENOSPC", "over/file"].iter().all(|part| ran.stderr.contains(part));
+    assert!(is_told && ran.status != 0, "{ran:?}");
 }
 
 #[test]

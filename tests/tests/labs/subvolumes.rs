@@ -89,14 +89,13 @@ assert 0 < written == stored < 4_000_000, (written, stored)
 }
 
 #[test]
-fn a_write_that_meets_a_new_quota_is_named_and_the_next_ones_wait() {
+fn a_write_that_meets_a_new_quota_is_named_and_ends_all_changes() {
     require_labs!();
     const FILLS: &str = r#"
 wait("0")
-with open("b/new", "wb", 0) as file: file.write(b"first"); wait("limit"); file.write(bytes(100_000))
-os.mkdir("round-trip"); print(open("b/new", "rb").read(9))
-try: open("b/1", "ab", 0).write(bytes(100_000))
-except OSError as error: print(error.strerror)
+try:
+    with open("b/new", "wb", 0) as file: file.write(b"first"); wait("limit"); file.write(bytes(100_000))
+finally: os.mkdir("after")
 "#;
     let Some(lab) = with_twins() else { return };
     let running = start(&lab, FILLS);
@@ -105,8 +104,8 @@ except OSError as error: print(error.strerror)
     limit(&lab, "1K");
     go_on(&lab, "limit");
     let ran = running.end();
-    assert!(ran.stderr.contains("has lost a change of \"/srv/jobs/b/new\"\n  why:  Quota"), "{}", ran.stderr);
-    assert_eq!(ran.ok(), "b'first'\nDisk quota exceeded\n");
+    assert!(ran.stderr.contains("could not write all of \"/srv/jobs/b/new\"\n  why:  Quota"), "{ran:?}");
+    assert!(ran.status != 0 && !lab.srv("node1", "jobs/after").exists(), "{ran:?}");
 }
 
 #[test]

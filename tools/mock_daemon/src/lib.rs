@@ -164,6 +164,7 @@ pub fn snapshot() -> Snapshot {
              "cause": "user", "bytes": 3_u64 << 20, "wire_bytes": 1_u64 << 20, "pages": 768, "rounds": 1,
              "total_ms": 1250.0, "freeze_ms": 45.5},
         ],
+        "remarks": [],
     });
     serde_json::from_value(text).expect("decodes")
 }

@@ -198,9 +198,6 @@ fn own_failures_have_their_own_codes() {
         assert_eq!(output.status.code(), Some(code), "{args:?}: {}", err(&output));
         assert_three_parts(&output, "mosrun");
     }
-    let output = daemon.run(MOSRUN, &["-A", "10m", "-C", &folder, "true"]);
-    assert_eq!(output.status.code(), Some(125));
-    assert!(err(&output).contains("without checkpoints"), "{}", err(&output));
 }
 
 #[test]

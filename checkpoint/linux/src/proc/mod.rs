@@ -166,12 +166,6 @@ pub fn call_of_asker(tid: i32) -> Option<(libc::c_long, [u64; 6])> {
     call_within(tid, Duration::from_secs(60))
 }
 
-/// The address at which a thread goes on, if it waits in this call.
-pub fn end_of_call(tid: i32, call: libc::c_long) -> Option<u64> {
-    call_of(tid).filter(|(number, _)| *number == call)?;
-    u64::from_str_radix(call_text(tid)?.trim_end().rsplit_once("0x")?.1, 16).ok()
-}
-
 /// The stack pointer of a thread that waits in a call. A thread that is only about to wait is waited for up to `limit`.
 pub fn stack_of(tid: i32, limit: Duration) -> Option<u64> {
     let text = text_at_rest(tid, limit)?;

@@ -214,8 +214,10 @@ impl HostView {
         Ok(self.home.tell(&ToHome::WorksIn { thread, node: places::node_of(here, "cwd")? })?)
     }
 
-    /// Gives up the files that are kept open at home for the guests' next open.
+    /// Gives up the files that are kept open at home for the guests' next open, and keeps none of those that are open now. Home ends
+    /// all handles when the guests leave.
     pub fn give_up_closed(&self) {
+        self.open_files.keep_none();
         self.home.close(&self.cache.take_closed(Duration::ZERO));
     }
 

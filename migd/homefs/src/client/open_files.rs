@@ -86,6 +86,12 @@ impl OpenFiles {
         Some((file, opens == 1))
     }
 
+    /// Has home close each of the files when the kernel does.
+    pub fn keep_none(&self) {
+        let all: Vec<_> = self.0.lock().files.values().map(|(file, _)| Arc::clone(file)).collect();
+        all.iter().for_each(|file| file.state().opener = None);
+    }
+
     pub fn any_flushes(&self) -> bool {
         !self.0.lock().flushing.is_empty()
     }

@@ -156,7 +156,8 @@ mod tests {
             [6, 4, 1].map(|size| begin(&all, size.into(), size, now)),
             [Some(true), Some(false), None]
         );
-        all.confirm(6, done(Room::Disk));
+        all.confirm(6, done(Room::None));
+        all.confirm(4, done(Room::Disk));
         assert_eq!(
             [7, 8, 9, 10].map(|unique| begin(&all, unique, 1 << 20, now).is_some()),
             [true, true, true, false]

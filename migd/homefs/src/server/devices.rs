@@ -153,7 +153,7 @@ impl Device {
     }
 
     /// Whether a server has the files, or a program of FUSE.
-    fn has_server(&self) -> bool {
+    pub fn has_server(&self) -> bool {
         !self.local && !self.changes_only_here
     }
 }
@@ -239,33 +239,19 @@ impl Found {
     }
 }
 
+/// Whether the disk of a file can be written, and has less than 1 GiB left. This would ask a server.
+pub fn is_nearly_full(file: BorrowedFd<'_>) -> bool {
+    nix::sys::statvfs::fstatvfs(file).is_ok_and(|disk| {
+        disk.blocks_available().saturating_mul(disk.fragment_size()) < 1 << 30
+            && !disk.flags().contains(nix::sys::statvfs::FsFlags::ST_RDONLY)
+    })
+}
+
 fn dev_of(st: &Statx) -> u64 {
     u64::from(st.stx_dev_major) << 32 | u64::from(st.stx_dev_minor)
 }
 
 impl super::HomeView {
-    /// Whether statfs(2) tells process `pid` the same of all folders on this folder's device. Mounts have flags of their own, and the
-    /// folders of a project with a quota have its size.
-    pub fn is_uniform(&self, folder: BorrowedFd<'_>, pid: i32) -> bool {
-        let is_plain = |found: Found| {
-            found.kind() == libc::S_IFDIR && found.device.is_plain_disk() && !found.device.is_zfs
-        };
-        let has_one_kind_of_mount = || {
-            let mount = statx::statx(folder, c"", libc::AT_EMPTY_PATH, libc::STATX_MNT_ID).ok()?.stx_mnt_id;
-            let mounts = String::from_utf8_lossy(&linux::proc::read(pid, "mountinfo").ok()?).into_owned();
-            // The fields of proc_pid_mountinfo(5): the mount, its device, its flags.
-            let mounts = || {
-                mounts.lines().filter_map(|line| {
-                    let mut fields = line.split(' ');
-                    Some((fields.next()?, fields.nth(1)?, fields.nth(2)?))
-                })
-            };
-            let own = mounts().find(|other| other.0.parse() == Ok(mount))?;
-            Some(mounts().all(|other| other.1 != own.1 || other.2 == own.2))
-        };
-        self.shared.devices.find(folder).is_ok_and(is_plain) && has_one_kind_of_mount() == Some(true)
-    }
-
     /// Whether a call for this file may wait for a server.
     pub fn has_server(&self, file: BorrowedFd<'_>) -> bool {
         let st = statx::statx(

@@ -8,7 +8,8 @@
 //! If a file was closed in this way, a descriptor holds its mount, as the file's own descriptor would.
 //!
 //! A client of NFS does not remove a file of which any descriptor is open. It renames it to `.nfs…` (`nfs_sillyrename`), so the folder
-//! cannot be removed. Such descriptors are *brief*: they are closed before each answer.
+//! cannot be removed. Such descriptors are *brief*: they are closed before each answer. So are those on a disk that is nearly full, where
+//! the room of a removed file must be free at once.
 
 use crate::proto::fuse::{Answer, errno_of};
 use parking_lot::{Mutex, MutexGuard};
@@ -184,6 +185,10 @@ impl Kept {
 
     fn lock(&self) -> MutexGuard<'_, Option<Arc<OwnedFd>>> {
         self.file.lock()
+    }
+
+    pub fn is_brief(&self) -> bool {
+        self.is_brief
     }
 
     /// Makes a new descriptor a brief one.

@@ -4,7 +4,7 @@
 //! the guest visits. A handle ends when its last open ends, wherever that is; while the owner holds
 //! the table ([`Handles::hold`], during a move) none ends.
 
-use super::devices::Device;
+use super::devices::{Device, is_nearly_full};
 use super::leases::versions::Stamp;
 use crate::proto::fuse::{Answer, fopen};
 use crate::proto::{Opened, Room};
@@ -74,36 +74,18 @@ pub struct Handle {
     pub handed_over: bool,
     /// The file's disk, if writes may be answered before they are made.
     behind: Option<Device>,
-    pub append: Append,
+    flags: Flags,
     pub stamp: Stamp,
     /// Keeps writers from a program that a guest runs.
     program: Option<ProgramHold>,
 }
 
-/// Follows a guest's O_APPEND. A FUSE server is not told of fcntl(F_SETFL), but each write says whether the flag is on. The value
-/// says whether the guest's open or its last write had it.
-pub struct Append(AtomicBool);
-
-impl Append {
-    /// Changes the flag of home's file if the guest has changed it, and returns whether the file has it. So a flag that a host has
-    /// forgotten never turns an append into an overwrite.
-    pub fn follow(&self, file: &OwnedFd, is_on: bool) -> Answer<bool> {
-        let mut flags = OFlag::from_bits_retain(fcntl(file, FcntlArg::F_GETFL)?);
-        if self.0.swap(is_on, Ordering::SeqCst) != is_on {
-            flags.set(OFlag::O_APPEND, is_on);
-            fcntl(file, FcntlArg::F_SETFL(flags))?;
-        }
-        Ok(flags.contains(OFlag::O_APPEND))
-    }
-
-    /// Notes a further open of the handle.
-    pub fn opened_again(&self, is_on: bool) {
-        self.0.fetch_and(is_on, Ordering::SeqCst);
-    }
-
-    pub fn is_on(&self) -> bool {
-        self.0.load(Ordering::SeqCst)
-    }
+/// Who decides on `O_APPEND` and `O_NONBLOCK`. A FUSE server is not told of fcntl(F_SETFL), but each request has the host's flags.
+struct Flags {
+    /// Processes elsewhere may change the flags, so guests change them at home, and those of a host may be out of date.
+    are_shared: AtomicBool,
+    /// Whether the guest's open or its last write had `O_APPEND`.
+    appended: AtomicBool,
 }
 
 impl Handle {
@@ -135,7 +117,7 @@ impl Handle {
                 direct | if flushes { 0 } else { fopen::NOFLUSH }
             }
         };
-        let append = Append(has(libc::O_APPEND).into());
+        let flags = Flags { are_shared: false.into(), appended: has(libc::O_APPEND).into() };
         Handle {
             id,
             file,
@@ -143,8 +125,8 @@ impl Handle {
             open_flags,
             handed_over: false,
             behind,
-            append,
-            stamp: Stamp::default(),
+ flags,
+ stamp: Stamp::default(),
             program: None,
         }
     }
@@ -167,6 +149,35 @@ impl Handle {
         fcntl(&self.file, FcntlArg::F_GETFL).map_or(OFlag::O_PATH, OFlag::from_bits_retain)
     }
 
+    /// Notes that only the flags of this file count, and not those of a host's.
+    pub fn share_flags(&self) {
+        self.flags.are_shared.store(true, Ordering::SeqCst);
+    }
+
+    /// Whether a request with these flags must not wait.
+    pub fn is_nonblocking(&self, on_host: bool) -> bool {
+        let are_shared = self.flags.are_shared.load(Ordering::SeqCst);
+        if are_shared { self.flags().contains(OFlag::O_NONBLOCK) } else { on_host }
+    }
+
+    /// Changes `O_APPEND` if the guest has changed it on its host, and returns whether the file has it. So a flag that a host has
+    /// forgotten never turns an append into an overwrite.
+    pub fn follow_append(&self, on_host: bool) -> Answer<bool> {
+        let mut flags = self.flags();
+        if !self.flags.are_shared.load(Ordering::SeqCst)
+            && self.flags.appended.swap(on_host, Ordering::SeqCst) != on_host
+        {
+            flags.set(OFlag::O_APPEND, on_host);
+            fcntl(&self.file, FcntlArg::F_SETFL(flags))?;
+        }
+        Ok(flags.contains(OFlag::O_APPEND))
+    }
+
+    /// Notes a further open of the handle.
+    pub fn opened_again(&self, appends: bool) {
+        self.flags.appended.fetch_and(appends, Ordering::SeqCst);
+    }
+
     /// `O_RDONLY`, `O_WRONLY` or `O_RDWR`.
     pub fn access(&self) -> i32 {
         self.flags().bits() & libc::O_ACCMODE
@@ -174,15 +185,8 @@ impl Handle {
 
     /// Whether the next writes to a regular file may be answered before they are made: its disk has to be far from full.
     pub fn room(&self) -> Room {
-        const FAR: u64 = 1 << 30;
-        // At home too, a full disk of an NFS server shows only in a later call. statvfs(3) would ask the server.
-        let has_room = |device: Device| {
-            let free = || {
-                nix::sys::statvfs::fstatvfs(&self.file)
-                    .map(|it| it.blocks_available().saturating_mul(it.fragment_size()))
-            };
-            device.is_nfs || free().is_ok_and(|free| free >= FAR)
-        };
+        // At home too, a full disk of an NFS server shows only in a later call.
+        let has_room = |device: Device| device.is_nfs || !is_nearly_full(self.file.as_fd());
         if self.behind.is_some_and(has_room) { Room::Disk } else { Room::None }
     }
 

@@ -72,11 +72,6 @@ impl HomeView {
         self.shared.handles.regular().iter().any(|handle| handle.access() == libc::O_RDWR)
     }
 
-    /// Whether a file lies on a disk or in the memory of this node, where each open and each lock is this kernel's.
-    pub fn is_only_here(&self, file: BorrowedFd<'_>) -> bool {
-        self.shared.devices.find(file).is_ok_and(|found| found.device.changes_only_here)
-    }
-
     /// Whether a guest has opened the file of this handle, and nobody else has it open or mapped. This is quick, but a
     /// second open file of the guests counts as somebody else's.
     pub fn is_only_open(&self, handle: u64) -> bool {

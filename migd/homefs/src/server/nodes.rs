@@ -82,10 +82,18 @@ impl Node {
 
     /// The node of a file that was `found`.
     pub fn of_file(id: u64, mut kept: Kept, view: u64, found: &Found) -> Node {
-        if found.device.is_nfs && found.kind() != libc::S_IFDIR {
+        let lacks_room = || kept.if_open().is_some_and(|file| super::devices::is_nearly_full(file.as_fd()));
+        if found.device.is_nfs && found.kind() != libc::S_IFDIR
+            || found.device.changes_only_here && found.kind() == libc::S_IFREG && lacks_room()
+        {
             kept.make_brief();
         }
         Node { view, device: Some(found.device), ..Node::new(id, Body::File(kept), found.kind()) }
+    }
+
+    /// Whether the file may be open here while no guest has it open.
+    pub fn may_stay_open(&self) -> bool {
+        !matches!(&self.body, Body::File(kept) if kept.is_brief())
     }
 
     /// Whether inotify(7) tells of each change of the node.
@@ -103,11 +111,6 @@ impl Node {
             Body::Handle(handle, _) => handle.upgrade().map(NodeFd::Handle).ok_or(Errno::ESTALE),
             Body::TokenDir | Body::Link(..) => Err(Errno::EPERM),
         }
-    }
-
-    /// Whether the file lies on NFS.
-    pub fn is_on_nfs(&self) -> bool {
-        self.device.is_some_and(|device| device.is_nfs)
     }
 
     /// Whether the node is a stream, which the host's kernel is told to be a regular file.
@@ -247,7 +250,7 @@ impl Nodes {
         };
         self.keeper.close_brief(|id| {
             act(asked, |node, kept| {
-                if node.kind == libc::S_IFDIR && node.is_on_nfs() {
+                if node.kind == libc::S_IFDIR {
                     kept.anchor_mount()
                 }
             });

@@ -17,6 +17,11 @@ impl Handle {
         Some(away.lock())
     }
 
+    /// Notes the position in the host's kernel, which leaves the true one as it is.
+    pub(super) fn is_away_at(&self, position: i64) {
+        self.position_away().into_iter().for_each(|mut away| *away = position);
+    }
+
     /// Makes up for an lseek(2) by which the host's position has come to be `offset`.
     fn catch_up(&self, away: &mut i64, offset: i64) -> Answer<()> {
         if std::mem::replace(away, offset) != offset {
@@ -63,11 +68,12 @@ impl Handle {
 impl HomeView {
     /// Notes the position with which guests get the file of a handle.
     pub fn leaves_at(&self, handle: u64, position: u64) {
-        if let Ok(handle) = self.shared.handles.get(handle)
-            && let Some(mut away) = handle.position_away()
-        {
-            *away = position as i64;
-        }
+        self.shared.handles.get(handle).iter().for_each(|handle| handle.is_away_at(position as i64));
+    }
+
+    /// Notes that guests change the flags of a handle's file at home.
+    pub fn shares_flags(&self, handle: u64) {
+        self.shared.handles.get(handle).iter().for_each(|handle| handle.share_flags());
     }
 
     /// Takes in the position that guests bring home, if others share it.
@@ -78,11 +84,6 @@ impl HomeView {
             // A position beyond the limit of home's file system is lost.
             let _ = handle.catch_up(&mut away, position as i64);
         }
-    }
-
-    /// Whether the guests' last write through a handle was an append. Home's file has followed that flag.
-    pub fn was_appended_to(&self, handle: u64) -> bool {
-        self.shared.handles.get(handle).is_ok_and(|handle| handle.append.is_on())
     }
 
     /// Makes a guest's lseek(2). `position` is the host's, which has to become the result unless the call only asks.

@@ -40,7 +40,12 @@ pub fn lookup(call: &Call<'_>) -> Answer<()> {
         view.moved_folders.found(call.header.nodeid, name, entry.node);
     }
     let reply = |out: EntryOut| call.answer_now(Ok(out.as_bytes()));
-    if !call.settled(|| view.cache.give_name(&call.header, name, found, reply)) {
+    // Home cannot lead a task to its folder past a name that the kernel remembers.
+    let give_name = || match may_know {
+        true => view.cache.give_name(&call.header, name, found, reply),
+        false => reply(found.unwrap_or_default().out(0)),
+    };
+    if !call.settled(give_name) {
         view.cache.forget(found.map(|entry| (entry.node, 1)).into_iter());
     }
     Ok(())

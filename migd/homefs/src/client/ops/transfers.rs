@@ -83,6 +83,11 @@ pub fn write(call: &Call<'_>) -> Answer<()> {
     }
     file.state().is_written = true;
     let hints = offsets(call, write.is_direct() && file.opened.shares_position);
+    if hints.writes_at && write.has(libc::O_APPEND) && !file.is_stream() {
+        // The kernel has replaced the program's offset, but a process elsewhere may have ended that flag.
+        repeat::at_home(call, "pwrite of a file with O_APPEND that other processes share");
+        return Ok(());
+    }
     // Only home knows where an append ends, and the program may ask for that next.
     let appends = write.has(libc::O_APPEND) && !file.is_stream() && !file.opened.shares_position;
     let behind = Write {

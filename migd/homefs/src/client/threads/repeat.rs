@@ -38,7 +38,8 @@ pub fn at_home_if_mapped(call: &Call<'_>) -> bool {
     would_miss
 }
 
-fn at_home(call: &Call<'_>, reason: &str) {
+/// Sends a guest home, where it makes the call again. This answers the request.
+pub fn at_home(call: &Call<'_>, reason: &str) {
     call.view.retreat_now_and_then(reason);
     let is_held = (0..MOST_PAUSES).find_map(|_| {
         std::thread::sleep(PAUSE);

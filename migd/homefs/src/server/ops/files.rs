@@ -53,7 +53,7 @@ pub fn open(call: &mut Call<'_>, open: OpenIn) -> Answer<Done> {
     if let Body::Handle(..) = &node.body {
         let handle = shared.handles.open(call.connection.id, node.view)?;
         // A second open by way of `/proc` has flags of its own, and the same handle.
-        handle.append.opened_again(flags.contains(OFlag::O_APPEND));
+        handle.opened_again(flags.contains(OFlag::O_APPEND));
         return Ok(Done::Now(Outcome::Opened(handle.opened())));
     }
     if node.is_stream() {
@@ -82,7 +82,7 @@ pub fn open(call: &mut Call<'_>, open: OpenIn) -> Answer<Done> {
 pub fn open_ahead(call: &mut Call<'_>, node: u64, ahead: OpenAhead, room: &mut usize) -> Option<()> {
     let shared = call.shared;
     let node = shared.nodes.get(node).ok().filter(|node| node.kind == libc::S_IFREG)?;
-    shared.nodes.keeper.lets_stay(shared.handles.len()).then_some(())?;
+    may_stay_open(shared, &node).then_some(())?;
     let lease = shared.leases.begin(&node, Object::attributes(node.id))?;
     call.assume().ok()?;
     let file = shared.reopen(node.fd().ok()?, OFlag::O_NONBLOCK).ok()?;
@@ -92,6 +92,10 @@ pub fn open_ahead(call: &mut Call<'_>, node: u64, ahead: OpenAhead, room: &mut u
     *room -= file.contents.as_ref().map_or(0, Vec::len);
     call.facts.push((None, Fact::Opened { node: node.id, file }));
     call.assume().ok()
+}
+
+fn may_stay_open(shared: &Shared, node: &Node) -> bool {
+    node.may_stay_open() && shared.nodes.keeper.lets_stay(shared.handles.len())
 }
 
 /// Makes the handle of a file that was just opened, with all that its first reads need. Contents of up to `most` bytes come along.
@@ -116,7 +120,7 @@ fn add(
     if opened.version.is_none() {
         return Ok(opened);
     }
-    opened.lease = lease.filter(|_| shared.nodes.keeper.lets_stay(shared.handles.len()));
+    opened.lease = lease.filter(|_| may_stay_open(shared, node));
     let has_copy = opened.described.as_ref().is_some_and(|file| file.digest.is_some());
     if size <= most as u64 && opened.version != call.hints.pages && !has_copy && node.is_leasable() {
         // One byte more would show that the file has grown.

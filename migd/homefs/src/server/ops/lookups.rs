@@ -94,7 +94,11 @@ pub fn read_ahead(call: &mut Call<'_>) {
 
 /// Looks the names of a path up, unless this reply has them. Returns the node at its end.
 fn follow(call: &mut Call<'_>, walk: &Walk) -> Option<u64> {
-    let mut at = walk.from;
+    let (shared, mut at) = (call.shared, walk.from);
+    // The host's kernel holds the first folder meanwhile, and a server that does not answer must hold up only its own folders.
+    let server = |folder: &Node| folder.device.filter(|device| device.has_server());
+    let first = server(&*shared.nodes.get(at).ok()?);
+    let folder = |at| shared.nodes.get(at).ok().filter(|it| server(it).is_none() || server(it) == first);
     for name in walk.path.split(|byte| *byte == b'/').filter(|name| !matches!(*name, b"" | b".")) {
         (check_name(name).is_ok() && call.facts.len() < MOST_ITEMS).then_some(())?;
         let known = call.facts.iter().find_map(|(_, fact)| match fact {
@@ -104,7 +108,7 @@ fn follow(call: &mut Call<'_>, walk: &Walk) -> Option<u64> {
         at = match known {
             Some(node) => node?,
             None if at == ROOT_ID && COVERED.contains(&name) => return None,
-            None => match look_up(call, &*call.shared.nodes.get(at).ok()?, name) {
+            None => match look_up(call, &*folder(at)?, name) {
                 Ok(Outcome::Entry(entry)) => entry.node,
                 _ => return None,
             },

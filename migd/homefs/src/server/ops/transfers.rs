@@ -31,7 +31,10 @@ pub fn read(call: &mut Call<'_>, read: TransferIn) -> Answer<Done> {
     match &handle.kind {
         // Bytes that went into the host's page cache, after readahead(2) for example, would never reach a read(2).
         Kind::Stream(_) if !read.is_direct() => return Err(Errno::EINVAL),
-        Kind::Stream(_) => return streams::server::read(call, handle, size, read.has(libc::O_NONBLOCK)),
+        Kind::Stream(_) => {
+            let nonblock = handle.is_nonblocking(read.has(libc::O_NONBLOCK));
+            return streams::server::read(call, handle, size, nonblock);
+        }
         Kind::Directory(_) => return Err(Errno::EISDIR),
         Kind::Semaphore(_) => return Err(Errno::EBADF),
         Kind::Regular(_) => {}
@@ -61,7 +64,10 @@ pub fn write(call: &mut Call<'_>, request: Request<'_>) -> Answer<Done> {
         return Err(Errno::EINVAL);
     }
     let position = match &handle.kind {
-        Kind::Stream(_) => return streams::server::write(call, handle, bytes, write.has(libc::O_NONBLOCK)),
+        Kind::Stream(_) => {
+            let nonblock = handle.is_nonblocking(write.has(libc::O_NONBLOCK));
+            return streams::server::write(call, handle, bytes, nonblock);
+        }
         Kind::Regular(position) => position,
         Kind::Directory(_) | Kind::Semaphore(_) => return Err(Errno::EBADF),
     };
@@ -71,7 +77,11 @@ pub fn write(call: &mut Call<'_>, request: Request<'_>) -> Answer<Done> {
         write_pages(shared, &handle, bytes, write.offset)?;
         return Ok(Done::Now(Outcome::Written(Written { size: write.size, ..Written::default() })));
     }
-    let appends = handle.append.follow(&handle.file, write.has(libc::O_APPEND))?;
+    let appends = handle.follow_append(write.has(libc::O_APPEND))?;
+    if write.has(libc::O_APPEND) && !call.hints.writes_at {
+        // The host's kernel has taken the end of the file for the offset. That is no lseek(2).
+        handle.is_away_at(write.offset);
+    }
     if handle.flags().contains(OFlag::O_DIRECT) {
         let room = call.thread.payload.aligned_room(bytes.len(), PAGE);
         room.copy_from_slice(bytes);
