@@ -3,7 +3,6 @@
 use std::io;
 use std::thread::{Builder, JoinHandle};
 
-
 /// Starts a thread with a name.
 pub fn spawn<T: Send + 'static>(
     name: &str,

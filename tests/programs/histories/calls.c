@@ -107,7 +107,11 @@ static void copy(void) {
     struct stat one, other;
     // Within one file, the result depends on the size of the kernel's pieces.
     if (fstat(from, &one) || fstat(to, &other) || noted(one.st_ino == other.st_ino)) return;
+    // At home too, a signal ends these calls (`splice_from_pipe_next`, fs/splice.c).
+    sigset_t all, before;
+    sigfillset(&all), sigprocmask(SIG_BLOCK, &all, &before);
     result(noted(below(2)) ? copy_file_range(from, &at, to, NULL, count, 0) : sendfile(to, from, &at, count));
+    sigprocmask(SIG_SETMASK, &before, NULL);
 }
 
 // The child leaves it to its end to close the file.

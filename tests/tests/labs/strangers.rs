@@ -36,6 +36,25 @@ pub fn run_in(lab: &Lab, program: &str, nodes: &[&str]) {
 }
 
 #[test]
+fn only_one_of_two_renames_to_the_same_name_wins() {
+    require_labs!();
+    // The guest's kernel still has the old name when home tells it of the new one.
+    const RENAMES: &str = r#"
+for links in "", "ln task other;":
+    at_home(f"rm -f done; : >task; {links} sleep 0.02"); os.stat("task"); os.stat("task")
+    signal = "pkill -f '[s]hepherd home' --signal"
+    print(f"sleep 0.1; {signal} STOP; mv task done 2>&-; lost=$?; sleep 1; {signal} CONT; echo $lost", flush=True)
+    time.sleep(0.5)
+    try: os.rename("task", "done"); has_won = True
+    except FileNotFoundError: has_won = False
+    assert has_won != (input() == "0"), links
+os.rename("done", "other")
+assert os.path.samefile("done", "other")
+"#;
+    run(RENAMES, &["node2"]);
+}
+
+#[test]
 fn the_next_read_has_each_change() {
     require_labs!();
     const CHANGES: &str = r#"

@@ -125,8 +125,8 @@ impl Handle {
             open_flags,
             handed_over: false,
             behind,
- flags,
- stamp: Stamp::default(),
+            flags,
+            stamp: Stamp::default(),
             program: None,
         }
     }

@@ -82,11 +82,13 @@ impl Node {
 
     /// The node of a file that was `found`.
     pub fn of_file(id: u64, mut kept: Kept, view: u64, found: &Found) -> Node {
-        let lacks_room = || kept.if_open().is_some_and(|file| super::devices::is_nearly_full(file.as_fd()));
-        if found.device.is_nfs && found.kind() != libc::S_IFDIR
-            || found.device.changes_only_here && found.kind() == libc::S_IFREG && lacks_room()
-        {
-            kept.make_brief();
+        let is_on_full_disk = found.device.changes_only_here
+            && kept.if_open().is_some_and(|file| super::devices::is_nearly_full(file.as_fd()));
+        match found.kind() {
+            libc::S_IFDIR if is_on_full_disk => kept.anchor_mount(),
+            libc::S_IFDIR => {}
+            kind if found.device.is_nfs || is_on_full_disk && kind == libc::S_IFREG => kept.make_brief(),
+            _ => {}
         }
         Node { view, device: Some(found.device), ..Node::new(id, Body::File(kept), found.kind()) }
     }

@@ -165,7 +165,7 @@ impl Home {
                     carried.shared.extend((part == Part::Listing).then_some(handle));
                     let has_holder = outside.contains(&(who, index as u32));
                     self.shared_files.add(SharedFile { handle, inode, part }, has_holder)?;
- view.shares_flags(handle);
+                    view.shares_flags(handle);
                 }
                 if !file.locks.is_empty() {
                     carried.locked.extend(&fds);

@@ -156,6 +156,11 @@ impl Cache {
         self.state.lock().node(node).is_some_and(|node| node.is_stream)
     }
 
+    /// Whether the kernel has a node already that has just been counted for it.
+    pub fn is_known_twice(&self, node: u64) -> bool {
+        self.state.lock().node(node).is_some_and(|node| node.uses > 1)
+    }
+
     pub fn is_folder(&self, node: u64) -> bool {
         self.state.lock().node(node).is_some_and(|node| node.is_folder)
     }

@@ -54,7 +54,7 @@ pub struct Node {
     /// The look-ups that home has counted.
     counted: u64,
     /// The look-ups of the kernel, and of [`Recent`].
-    uses: u64,
+    pub uses: u64,
     /// The leased names that lead here, with their folders.
     pub names: Vec<(u64, Vec<u8>)>,
     pub is_folder: bool,

@@ -2,7 +2,7 @@
 
 use crate::client::cache::NAME_SECONDS;
 use crate::client::call::Call;
-use crate::client::threads::gates;
+use crate::client::threads::{gates, renames};
 use crate::proto::fuse::{Answer, EntryOut};
 use crate::proto::{Entry, Hints, OpenAhead, Outcome, Purpose, Walk};
 use linux::path_call::{self, PathCall, path_at};
@@ -36,6 +36,9 @@ pub fn lookup(call: &Call<'_>) -> Answer<()> {
             other => return Err(other.err().unwrap_or(Errno::EIO)),
         },
     };
+    if found.is_some_and(|entry| renames::repeat_if_overtaken(call, name, entry)) {
+        return Ok(());
+    }
     if let Some(entry) = found.filter(|entry| entry.stat.kind() == libc::S_IFDIR) {
         view.moved_folders.found(call.header.nodeid, name, entry.node);
     }

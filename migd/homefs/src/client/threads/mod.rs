@@ -10,6 +10,7 @@ pub mod forked_buffers;
 pub mod gates;
 pub mod killed;
 pub mod polls;
+pub mod renames;
 pub mod repeat;
 pub mod stat;
 
@@ -36,6 +37,7 @@ const RETREAT_AGAIN: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub struct Threads {
     pub gates: gates::Gates,
+    renames: renames::Renames,
     /// When the way home was last asked for.
     retreated: Mutex<Option<Instant>>,
     /// The files that guests write through memory, on kernels before Linux 6.7.
