@@ -9,7 +9,6 @@ pub mod dirents;
 pub mod epoll;
 pub mod exit_status;
 pub mod fd;
-pub mod file_events;
 pub mod file_handle;
 pub mod file_identity;
 pub mod file_lock;

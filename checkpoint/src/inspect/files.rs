@@ -10,13 +10,13 @@ use linux::kcmp::Descriptions;
 use linux::proc;
 use linux::proc::fdinfo::FdInfo;
 use linux::{apart, fd, file_owner};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 /// Bound on the descriptors that are read.
@@ -295,12 +295,12 @@ struct Devices(Mutex<BTreeMap<u64, Instant>>);
 impl Devices {
     /// The answer expires, as another file system may get the device number.
     fn is_known(&self, device: u64) -> bool {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.0.lock();
         known.get(&device).is_some_and(|at| at.elapsed() < BELIEVED)
     }
 
     fn learn(&self, device: u64) {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock();
         known.retain(|_, at| at.elapsed() < BELIEVED);
         known.insert(device, Instant::now());
     }

@@ -9,11 +9,11 @@ use linux::proc::{self, maps};
 use linux::vm_flags;
 use linux::{apart, bpf};
 use nix::sys::statfs::{FsType, NFS_SUPER_MAGIC, TMPFS_MAGIC, statfs};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// From this length of `maps` on (some 600 mappings), learning what the kernel's flags mean takes less time than
@@ -133,7 +133,7 @@ static NAMED: Mutex<BTreeMap<Name, Instant>> = Mutex::new(BTreeMap::new());
 
 /// Whether a name leads to its file ([`names_file`]), or did a moment ago ([`BELIEVED`]).
 pub(crate) fn named_lately(pid: i32, path: &[u8], dev: u64, ino: u64) -> bool {
-    let lock = || NAMED.lock().unwrap_or_else(PoisonError::into_inner);
+    let lock = || NAMED.lock();
     // All guests of a host have one root, and the programs of a script map the same libraries.
     let key = (if super::files::is_served(dev) { 0 } else { pid }, path.to_vec(), dev, ino);
     if lock().get(&key).is_some_and(|at| at.elapsed() < BELIEVED) {

@@ -32,10 +32,10 @@ use nix::errno::Errno;
 use nix::sys::stat::fstat;
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use nix::unistd::{Whence, lseek};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 
 const PAGE: u64 = 4096;
@@ -269,7 +269,7 @@ impl Memory {
         let left = Mutex::new(trackers.iter_mut());
         let look = || {
             let (mut dirty, mut is_whole) = (Ranges::default(), true);
-            for tracker in std::iter::from_fn(|| left.lock().unwrap_or_else(PoisonError::into_inner).next()) {
+            for tracker in std::iter::from_fn(|| left.lock().next()) {
                 let pid = tracker.pid();
                 for (_, mapping) in self.mappings.iter().filter(|(of, _)| *of == pid) {
                     is_whole &= tracker.written_to(mapping, data, only_looks, &mut dirty);

@@ -161,11 +161,6 @@ impl Source {
         self.tracker.dirty_pages()
     }
 
-    /// Bytes that all rounds have written so far, for measuring the link.
-    pub fn wire_bytes(&self) -> u64 {
-        self.wire_bytes
-    }
-
     /// Ends the tracking while the process runs on. Nothing is left in the process.
     pub fn stop(self) {
         self.tracker.stop();

@@ -117,11 +117,6 @@ pub struct RoundReader {
 }
 
 impl RoundReader {
-    /// Whether the last look at the frozen process has been read.
-    pub fn has_ended(&self) -> bool {
-        self.ended
-    }
-
     /// Reads the next section to its end, and calls `each` with its changes. If the result is an error, the changes of
     /// this section must not be used.
     pub fn next<E: From<StreamError>>(

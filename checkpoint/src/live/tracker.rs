@@ -195,11 +195,6 @@ impl Tracker {
         Identity::of(self.pid).map_or(true, |now| now != self.watch.identity)
     }
 
-    /// Number of looks so far, including those at the frozen process.
-    pub fn rounds(&self) -> u32 {
-        self.rounds
-    }
-
     /// Runs one round: calls `each` with the changes since the last round. The first round gives all pages.
     ///
     /// An error of `each` ends the round, and makes the tracker useless: changes that were not given are not given

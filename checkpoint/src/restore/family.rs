@@ -135,18 +135,6 @@ impl<'a> Family<'a> {
         Ok(family)
     }
 
-    /// Begins with one task for each image. The tasks are only filled.
-    pub fn standing(
-        images: &'a [ProcessImage],
-        tracees: Vec<Tracee>,
-        options: [RebuildOptions; 2],
-    ) -> Result<Family<'a>, RestoreError> {
-        if tracees.len() != images.len() {
-            return Err(RestoreError::Unfit("there are not as many tasks as processes".into()));
-        }
-        Ok(Family::new(images, tracees, options))
-    }
-
     fn new(images: &'a [ProcessImage], tracees: Vec<Tracee>, options: [RebuildOptions; 2]) -> Family<'a> {
         let mut members: Vec<Option<Member>> =
             tracees.into_iter().map(|tracee| Some(Member { tracee, filled: None, born: None })).collect();

@@ -19,10 +19,10 @@ use linux::rlimit::Lifted;
 use linux::userfaultfd::{self, Event, FAULTS_FLAGS, Faults, USERFAULTFD_IOC_NEW};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use parking_lot::Mutex;
 use std::fmt;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::mpsc::{self, TryRecvError};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 const PAGE: u64 = 4096;
@@ -232,25 +232,21 @@ impl Missing {
         Ok(Missing { state: Mutex::new(State { memories, witness }), process })
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether the process has all of its memory, or has ended.
     pub fn is_whole(&self) -> bool {
-        self.lock().memories.is_empty()
+        self.state.lock().memories.is_empty()
     }
 
     /// The number of missing pages, and the source's addresses of at most `most` of them.
     pub fn rest(&self, most: usize) -> (u64, Vec<u64>) {
-        let state = self.lock();
+        let state = self.state.lock();
         let missed = || state.memories.iter().map(|memory| &memory.missed);
         (missed().map(Missed::pages).sum(), missed().flat_map(Missed::origins).take(most).collect())
     }
 
     /// Gives up the missing pages: from here on they are zeros. Only for a process that is never to run with them.
     pub fn give_up(&self) {
-        let State { memories, witness } = &mut *self.lock();
+        let State { memories, witness } = &mut *self.state.lock();
         // While the witness has its copy, each munmap(2) in the process waits for a reader of its event.
         memories.drain(..).for_each(|memory| witness(memory.faults.as_fd()));
     }
@@ -263,7 +259,7 @@ impl Missing {
             let _ = self.faults(Duration::ZERO);
         }
         let is_alone =
-            self.lock().memories.iter().all(|memory| memory.pid.is_some() || memory.faults.has_ended());
+            self.state.lock().memories.iter().all(|memory| memory.pid.is_some() || memory.faults.has_ended());
         if is_alone {
             self.give_up();
         }
@@ -295,7 +291,7 @@ impl Missing {
         let mut most = MOST_MADE;
         loop {
             // The lock is held while pages are made: dropped pages must not come back ([`Missing::faults`]).
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             let mut each = state.memories.iter_mut().enumerate();
             let next = each.find_map(|(n, memory)| Some((n, memory.missed.first(start, end)?)));
             let Some((n, part)) = next else { return state.let_go() };
@@ -333,7 +329,7 @@ impl Missing {
         let deadline = Instant::now() + limit;
         loop {
             let copies = {
-                let state = self.lock();
+                let state = self.state.lock();
                 if state.memories.is_empty() {
                     return Ok(Vec::new());
                 }
@@ -355,7 +351,7 @@ impl Missing {
                 Err(errno) => return Err(errno),
             }
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let mut wanted = Vec::new();
         let mut at = 0;
         while at < state.memories.len() {

@@ -30,10 +30,11 @@ use crate::live::mapping_kind::{Kind, kind};
 use crate::tracee::{Call, Tracee};
 use linux::pagemap_scan::{IS_FILE, Part, Scanner};
 use linux::userfaultfd::Tracking;
+use parking_lot::Mutex;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use told_mappings::{
     Mapped, end_of, has, is_plain, is_same_memory, kept_of, map, memory_of, of_file, protecting, told,
     unmapping, wants_huge_pages, without_lost,
@@ -86,26 +87,21 @@ pub struct Prefill {
 /// Memory of a process that several threads place.
 pub type Shared = Arc<Mutex<Prefill>>;
 
-/// Locks the memory, even if a thread has panicked with the lock.
-pub fn lock(shared: &Shared) -> MutexGuard<'_, Prefill> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Places contents. Several threads may do so at a time, each with other pages, while no thread calls [`Prefill::fit`].
 pub fn place(shared: &Shared, addr: u64, bytes: &[u8]) -> Result<(), RestoreError> {
-    let (writer, parts) = lock(shared).prepare(addr, bytes)?;
+    let (writer, parts) = shared.lock().prepare(addr, bytes)?;
     let refused = write_parts(&writer, addr, bytes, &parts)?;
-    if refused.is_empty() { Ok(()) } else { lock(shared).keep_refused(addr, bytes, refused) }
+    if refused.is_empty() { Ok(()) } else { shared.lock().keep_refused(addr, bytes, refused) }
 }
 
 /// Reads whole pages that were placed.
 pub fn read(shared: &Shared, addr: u64, buffer: &mut [u8]) -> Result<(), RestoreError> {
-    let (writer, aside) = lock(shared).look_up(addr, buffer)?;
+    let (writer, aside) = shared.lock().look_up(addr, buffer)?;
     if aside == 0 {
         return writer.read(addr, buffer);
     }
     for (at, page) in (addr..).step_by(PAGE as usize).zip(buffer.chunks_exact_mut(PAGE as usize)) {
-        let kept = lock(shared).aside.get(&at).map(|kept| page.copy_from_slice(kept));
+        let kept = shared.lock().aside.get(&at).map(|kept| page.copy_from_slice(kept));
         if kept.is_none() {
             writer.read(at, page)?;
         }

@@ -64,7 +64,7 @@ pub use vdso::mark_copy as mark_copy_of_vdso;
 pub use way_back::forget_additions;
 
 use crate::image::RseqImage;
-use linux::ptrace::{self, Regs, Stop};
+use linux::ptrace::{self, Regs};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::marker::PhantomData;
@@ -561,9 +561,4 @@ impl Tracee {
             thread.masked = true;
         }
     }
-}
-
-/// Whether a stop is the end of the task.
-pub fn is_end(stop: Stop) -> bool {
-    matches!(stop, Stop::Gone(_))
 }

@@ -4,7 +4,7 @@
 //! such tasks, and leave it to the tracer to amend the result. The kernel does not tell them a tracer's interrupt from a signal,
 //! which another thread of the task's process may take.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
 use std::thread::{self, Thread};
 
 struct Tracers {
@@ -16,7 +16,7 @@ struct Tracers {
 
 fn tracers() -> MutexGuard<'static, Tracers> {
     static TRACERS: Mutex<Tracers> = Mutex::new(Tracers { seizing: Vec::new(), yielding: Vec::new() });
-    TRACERS.lock().unwrap_or_else(PoisonError::into_inner)
+    TRACERS.lock()
 }
 
 /// Marks the calling thread as one that has yet to interrupt its tasks, until it is dropped.

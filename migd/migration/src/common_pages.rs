@@ -3,8 +3,9 @@
 //! Only a walk through the page tables tells that, in some 10 ms for each GiB. So a thread of its own does it now and then.
 
 use linux::proc::{self, status::Status};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 /// The memory below which a process is not worth a walk, bytes. A move gives such a one copies.
@@ -34,7 +35,7 @@ struct Measured {
 }
 
 fn lock(measured: &Mutex<Measured>) -> MutexGuard<'_, Measured> {
-    measured.lock().unwrap_or_else(PoisonError::into_inner)
+    measured.lock()
 }
 
 impl CommonPages {

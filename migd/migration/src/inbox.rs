@@ -4,10 +4,11 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
+use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How many events may wait before further ones are refused: far more than the protocol can have under way.
@@ -30,7 +31,7 @@ impl<T> Clone for Sender<T> {
 impl<T> Sender<T> {
     /// Adds an event; `false` if far too many wait.
     pub fn push(&self, event: T) -> bool {
-        let mut queue = self.0.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queue = self.0.queue.lock();
         if queue.len() >= LIMIT {
             return false;
         }
@@ -65,28 +66,28 @@ impl<T> Inbox<T> {
 
     /// The next event, without waiting.
     pub fn pop(&self) -> Option<T> {
-        self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner).pop_front()
+        self.shared.queue.lock().pop_front()
     }
 
     /// The first event of a kind, without waiting. The others keep their order.
     pub fn pick(&self, is_wanted: impl Fn(&T) -> bool) -> Option<T> {
-        let mut queue = self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queue = self.shared.queue.lock();
         queue.iter().position(is_wanted).and_then(|at| queue.remove(at))
     }
 
     /// Whether an event of a kind waits.
     pub fn has(&self, is_wanted: impl Fn(&T) -> bool) -> bool {
-        self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner).iter().any(is_wanted)
+        self.shared.queue.lock().iter().any(is_wanted)
     }
 
     /// Puts an event back to the front.
     pub fn unpop(&self, event: T) {
-        self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner).push_front(event);
+        self.shared.queue.lock().push_front(event);
     }
 
     /// Waits for an event, a SIGCHLD, or something readable on `more`, but not longer than `until`.
     pub fn wait(&self, until: Instant, more: &[BorrowedFd<'_>]) -> io::Result<()> {
-        if !self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner).is_empty() {
+        if !self.shared.queue.lock().is_empty() {
             return Ok(());
         }
         let left = until.saturating_duration_since(Instant::now()) + Duration::from_micros(999);

@@ -9,8 +9,8 @@
 //!   Asked --> Held: home cannot be reached, SIGTTOU is on its way
 //!   Held --> Asked: after a while
 //!   Told --> Held: retreat
-//!   Asked --> Frozen: Supervisor.freeze
-//!   Held --> Frozen: Supervisor.freeze
+//!   Asked --> Frozen: freeze
+//!   Held --> Frozen: freeze
 //!   Frozen --> [*]: the call is made at home
 //!   Frozen --> Told: the move has failed
 //! ```
@@ -21,7 +21,7 @@
 //! then is repeated (`retries`).
 //!
 //! A tracer's interrupt does not end such a call either. The guest must therefore be frozen by
-//! [`Supervisor::freeze`], which lets its calls go. If the freeze ends at home, the calls are repeated there,
+//! [`freeze`], which lets its calls go. If the freeze ends at home, the calls are repeated there,
 //! natively. If the move fails, they are repeated here, and told again. The fate of each call stands in
 //! `policy`.
 //!
@@ -103,12 +103,13 @@ use linux::seccomp::{self, ARCH_X86_64, Answer, Call};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::eventfd::{EfdFlags, EventFd};
+use parking_lot::{Mutex, MutexGuard};
 use policy::{Rule, What, When};
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -695,11 +696,11 @@ impl Shared {
     }
 
     fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiting.lock()
     }
 
     fn held(&self) -> MutexGuard<'_, HashMap<i32, Held>> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+        self.held.lock()
     }
 }
 

@@ -21,11 +21,12 @@ use checkpoint::restore::{FileSource, Rebuild, RebuildOptions, RestoreError};
 use checkpoint::series::Merged;
 use checkpoint::tracee::Tracee;
 use intake::Intake;
+use parking_lot::Mutex;
 use shared_memory::WithShared;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Work on a task that stands in its stub, with the files that it maps.
@@ -87,7 +88,7 @@ impl Ahead {
         }
         if let Told::Mappings(vmas) = &told {
             match self.prefills.get(&pid) {
-                Some(prefill) => prefill::lock(prefill).end_inheritance(),
+                Some(prefill) => prefill.lock().end_inheritance(),
                 // A source leaves a child out of the first round if it has much in common with its parent.
                 None if self.pages.round > 1 => self.inherit(tasks, pid, vmas)?,
                 None => {}
@@ -96,7 +97,7 @@ impl Ahead {
         let arms = self.arms;
         let new = || if arms { Arc::new(Mutex::new(Prefill::arming())) } else { prefill::Shared::default() };
         let shared = self.prefills.entry(pid).or_insert_with(new);
-        let mut prefill = prefill::lock(shared);
+        let mut prefill = shared.lock();
         let placed = match told {
             Told::Anew => return tasks.standing(pid, &[], &mut |tracee, _| prefill.forget(tracee)),
             Told::Mappings(vmas) => {
@@ -128,7 +129,7 @@ impl Ahead {
             return Ok(());
         }
         tasks.standing(pid, vmas, &mut |fork, _| {
-            let own = prefill::lock(&self.prefills[&parent]).for_fork(fork, vmas)?;
+            let own = self.prefills[&parent].lock().for_fork(fork, vmas)?;
             self.prefills.insert(pid, Arc::new(Mutex::new(own)));
             Ok(())
         })
@@ -136,13 +137,13 @@ impl Ahead {
 
     /// Whether much memory was placed for a process that its child with these mappings may have too.
     pub fn is_worth_a_fork(&self, parent: i32, vmas: &[Vma]) -> bool {
-        self.prefills.get(&parent).is_some_and(|prefill| prefill::lock(prefill).is_worth_a_fork(vmas))
+        self.prefills.get(&parent).is_some_and(|prefill| prefill.lock().is_worth_a_fork(vmas))
     }
 
     /// Takes the memory that was placed for a process.
     pub fn take(&mut self, pid: i32) -> Option<Prefill> {
         let shared = self.prefills.remove(&pid)?;
-        let prefill = std::mem::take(&mut *prefill::lock(&shared));
+        let prefill = std::mem::take(&mut *shared.lock());
         Some(prefill)
     }
 
@@ -154,7 +155,7 @@ impl Ahead {
         tracee: &mut Tracee,
         heirs: &[i32],
     ) -> Result<(), RestoreError> {
-        let Some(mut prefill) = self.prefills.get(&pid).map(prefill::lock) else { return Ok(()) };
+        let Some(mut prefill) = self.prefills.get(&pid).map(|it| it.lock()) else { return Ok(()) };
         let heritage = if heirs.is_empty() { None } else { prefill.heritage(tracee)? };
         prefill.set_inherited(tracee, heritage.is_some())?;
         self.heritages.extend(heirs.iter().filter_map(|&heir| Some((heir, heritage.clone()?))));
@@ -163,17 +164,17 @@ impl Ahead {
 
     /// The memory that a fork of a process' task would keep, after the last round.
     pub fn heritage(&self, pid: i32, tracee: &mut Tracee) -> Result<Option<Heritage>, RestoreError> {
-        self.prefills.get(&pid).map_or(Ok(None), |prefill| prefill::lock(prefill).heritage(tracee))
+        self.prefills.get(&pid).map_or(Ok(None), |prefill| prefill.lock().heritage(tracee))
     }
 
     /// Lets later children of a process have its memory, as usual.
     pub fn after_births(&self, pid: i32, tracee: &mut Tracee) -> Result<(), RestoreError> {
-        self.prefills.get(&pid).map_or(Ok(()), |prefill| prefill::lock(prefill).set_inherited(tracee, true))
+        self.prefills.get(&pid).map_or(Ok(()), |prefill| prefill.lock().set_inherited(tracee, true))
     }
 
     /// Ends the tracking of a process' writes. Memory that comes late is registered with another userfaultfd.
     pub fn disarm(&self, pid: i32) {
-        self.prefills.get(&pid).into_iter().for_each(|prefill| prefill::lock(prefill).disarm());
+        self.prefills.get(&pid).into_iter().for_each(|prefill| prefill.lock().disarm());
     }
 }
 

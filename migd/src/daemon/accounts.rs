@@ -15,10 +15,11 @@ use super::{Daemon, sampler};
 use api::jobs::JobInfo;
 use api::{ApiError, ErrorKind, MigrationInfo, Response};
 use finished::Finished;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// The most jobs in one answer, and their most bytes of text. A client takes a line of 16 MiB.
 const MAX_LISTED: usize = 20_000;
@@ -57,7 +58,7 @@ pub struct Account {
 
 impl Account {
     fn exit(&self) -> exits::Exit {
-        *self.exit.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.exit.lock()
     }
 
     /// Takes in the job's processes, as a look at `/proc` has shown them.

@@ -5,13 +5,14 @@ use super::names::{Caller, error};
 use super::{Daemon, starting, verbs};
 use anyhow::Context;
 use api::{ErrorKind, MAX_LINE, MAX_TEXT, Request, Response};
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::fs;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
@@ -69,7 +70,7 @@ struct Seat(Arc<Guests>, u32);
 
 impl Guests {
     fn seat(self: &Arc<Self>, uid: u32) -> Option<Seat> {
-        let mut seats = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seats = self.0.lock();
         let all: usize = seats.values().sum();
         let own = seats.entry(uid).or_default();
         if all >= MAX_ALL || (uid != 0 && *own >= MAX_PER_USER) {
@@ -82,7 +83,7 @@ impl Guests {
 
 impl Drop for Seat {
     fn drop(&mut self) {
-        let mut seats = self.0.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seats = self.0.0.lock();
         if let Some(own) = seats.get_mut(&self.1) {
             *own -= 1;
             if *own == 0 {

@@ -8,10 +8,11 @@ use super::{Daemon, load_gossip, views};
 use api::cluster::{Cluster, Unanswered};
 use api::events::Event;
 use api::{MigrationInfo, ProcessInfo, Response, Snapshot};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
@@ -59,7 +60,7 @@ pub fn part(daemon: &Daemon, caller: Caller) -> Part {
 pub async fn look(daemon: &Arc<Daemon>, caller: Caller, max_age: Duration) -> Arc<Cluster> {
     let asked = Instant::now();
     let last = {
-        let mut views = daemon.views.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut views = daemon.views.0.lock();
         let is_fresh = |last: &Gathered| last.as_ref().is_some_and(|(at, _)| at.elapsed() < ASK_LIMIT);
         views.retain(|_, last| {
             Arc::strong_count(last) > 1 || last.try_lock().is_ok_and(|last| is_fresh(&last))

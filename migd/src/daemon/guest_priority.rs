@@ -15,12 +15,13 @@
 
 use super::Daemon;
 use migration::machine;
+use parking_lot::Mutex;
 use std::collections::HashSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 
@@ -238,7 +239,7 @@ fn place_all(daemon: &Daemon) -> io::Result<()> {
         (state.limits.guests_yield, state.guest_processes().map(|(pid, _)| pid).collect::<Vec<_>>())
     };
     let chosen = daemon.config.guest_group.as_deref();
-    let mut way = daemon.yielding.0.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut way = daemon.yielding.0.lock();
     if way.as_ref().is_some_and(|way| !way.holds()) {
         *way = None;
     }

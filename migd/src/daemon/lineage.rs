@@ -9,8 +9,8 @@ use super::processes::Stat;
 use super::state::State;
 use api::JobSpec;
 use linux::task_events::TaskEvents;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The kernel's notes of forks, as the module describes them.
 #[derive(Debug, Default)]
@@ -134,7 +134,7 @@ impl Tree {
 
 impl Lineage {
     fn lock(&self) -> MutexGuard<'_, Tree> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Prepares the kernel's notes. That takes a moment, and no job should wait for it.

@@ -71,6 +71,7 @@ use api::advice::advised;
 use api::client::LOCK_FILE;
 use cluster_key::ClusterKey;
 use nix::fcntl::{Flock, FlockArg};
+use parking_lot::{Mutex, MutexGuard};
 use setup::config::{Config, Settings};
 use state::State;
 use std::fs::{self, File};
@@ -79,7 +80,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -131,7 +132,7 @@ type ReadSettings = Box<dyn Fn() -> anyhow::Result<Config> + Send + Sync>;
 impl Daemon {
     fn lock(&self) -> MutexGuard<'_, State> {
         // A panic while the lock was held has left no half-done change that the next holder could not bear.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -8,12 +8,13 @@ use super::troubles::{self, Clock, Kind, Troubles};
 use cluster_key::preamble::{Preamble, PreambleKind};
 use linux::socket;
 use nix::sys::socket::{setsockopt, sockopt::TcpUserTimeout};
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::io::{AsyncWriteExt, BufReader, BufWriter};
 use tokio::net::TcpStream;
@@ -68,10 +69,6 @@ pub struct Peers {
     numbers: AtomicU64,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Sets the options that every connection between daemons has, on either side.
 pub fn tune(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
@@ -105,17 +102,17 @@ impl Peers {
 
     /// The reason why the last attempt to dial has failed, for each address that cannot be reached.
     pub fn unreachable(&self) -> HashMap<SocketAddr, String> {
-        lock(&self.unreachable).clone()
+        self.unreachable.lock().clone()
     }
 
     /// Forgets the failures of all addresses that `is_wanted` does not accept.
     pub fn keep_unreachable(&self, is_wanted: impl Fn(&SocketAddr) -> bool) {
-        lock(&self.unreachable).retain(|address, _| is_wanted(address));
+        self.unreachable.lock().retain(|address, _| is_wanted(address));
     }
 
     /// The round-trip time of each address that was dialled, µs.
     pub fn round_trips(&self) -> HashMap<SocketAddr, u32> {
-        lock(&self.round_trips).clone()
+        self.round_trips.lock().clone()
     }
 
     /// Sends a message if that is possible soon. `false`: the message is dropped.
@@ -139,7 +136,7 @@ impl Peers {
             let id = self.numbers.fetch_add(1, Ordering::Relaxed);
             let (tell, told) = oneshot::channel();
             {
-                let mut waiting = lock(&waiting);
+                let mut waiting = waiting.lock();
                 if waiting.len() >= MAX_WAITING {
                     return Err(PeerError::Late(address));
                 }
@@ -151,7 +148,7 @@ impl Peers {
                 told.await.ok()
             });
             let answer = asked.await;
-            lock(&waiting).remove(&id);
+            waiting.lock().remove(&id);
             match answer {
                 Ok(Some(answer)) => return Ok(answer),
                 Ok(None) => continue,
@@ -163,11 +160,11 @@ impl Peers {
 
     /// The link to `address`, which is begun if there is none. `None`: dialling failed a moment ago.
     fn link(self: &Arc<Self>, address: SocketAddr) -> Option<(mpsc::Sender<PeerMessage>, Waiting)> {
-        let mut links = lock(&self.links);
+        let mut links = self.links.lock();
         if let Some(link) = links.get(&address).filter(|link| !link.queue.is_closed()) {
             return Some((link.queue.clone(), Arc::clone(&link.waiting)));
         }
-        if lock(&self.failed).get(&address).is_some_and(|at| at.elapsed() < DIAL_PAUSE) {
+        if self.failed.lock().get(&address).is_some_and(|at| at.elapsed() < DIAL_PAUSE) {
             return None;
         }
         let (queue, outgoing) = mpsc::channel(QUEUE);
@@ -180,8 +177,8 @@ impl Peers {
             let result = peers.run(address, outgoing, &answers).await;
             tracing::debug!(%address, ?result, "link ended");
             // All tasks that wait for an answer hear that there is none.
-            lock(&answers).clear();
-            let mut links = lock(&peers.links);
+            answers.lock().clear();
+            let mut links = peers.links.lock();
             if links.get(&address).is_some_and(|link| link.number == number) {
                 links.remove(&address);
             }
@@ -213,10 +210,10 @@ impl Peers {
                 return Err(error);
             }
         };
-        lock(&self.unreachable).remove(&address);
+        self.unreachable.lock().remove(&address);
         // The kernel has measured the round trip during the handshake.
         if let Some(us) = socket::round_trip_us(stream.get_ref().0.as_fd()) {
-            lock(&self.round_trips).insert(address, us);
+            self.round_trips.lock().insert(address, us);
         }
         let (reader, writer) = tokio::io::split(stream);
         tokio::select! {
@@ -238,11 +235,11 @@ impl Peers {
 
     fn dial_failed(&self, address: SocketAddr, error: &io::Error) {
         {
-            let mut failed = lock(&self.failed);
+            let mut failed = self.failed.lock();
             failed.retain(|_, at| at.elapsed() < DIAL_PAUSE);
             failed.insert(address, Instant::now());
         }
-        let mut unreachable = lock(&self.unreachable);
+        let mut unreachable = self.unreachable.lock();
         if unreachable.len() < MAX_UNREACHABLE || unreachable.contains_key(&address) {
             unreachable.insert(address, error.to_string());
         }
@@ -277,7 +274,7 @@ async fn receive<R: tokio::io::AsyncRead + Unpin>(
         if let (protocol::TO_HELLO, Answer::Refused { reason, .. }) = (id, &answer) {
             return Err(io::Error::new(io::ErrorKind::Unsupported, reason.clone()));
         }
-        if let Some(waiter) = lock(waiting).remove(&id) {
+        if let Some(waiter) = waiting.lock().remove(&id) {
             let _ = waiter.send(answer);
         }
     }

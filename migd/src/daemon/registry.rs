@@ -3,10 +3,11 @@
 
 use super::{Daemon, processes};
 use migration::files;
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const FILE: &str = "jobs.json";
@@ -61,7 +62,7 @@ pub fn restore(daemon: &Daemon) {
 pub fn save(daemon: &Daemon, with_habits: bool) {
     // Two threads that save at the same time would write the same new file.
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
-    let _one = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+    let _one = ONE_AT_A_TIME.lock();
     let saved = daemon.lock().jobs.take_unsaved();
     write(&daemon.config.run_dir.join(FILE), saved);
     let accounts = daemon.lock().accounts.open.clone();

@@ -9,11 +9,12 @@ use super::peers::{PeerError, Peers};
 use super::protocol::{Answer, MAX_FRAME, Question};
 use super::{Daemon, cluster_view, moves, sampler, signals, verbs, wills};
 use api::{ApiError, ErrorKind, MAX_TEXT, Request, Response};
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
@@ -76,7 +77,7 @@ impl Relays {
 
     /// The name of a user of this node.
     pub async fn name(&self, uid: u32) -> Option<String> {
-        let names = || self.names.lock().unwrap_or_else(PoisonError::into_inner);
+        let names = || self.names.lock();
         names().retain(|_, (_, at)| at.elapsed() < NAME_KEPT);
         if let Some((name, _)) = names().get(&uid) {
             return Some(name.clone());
@@ -93,7 +94,7 @@ impl Relays {
     }
 
     fn seats(&self, from: &str, is_slow: bool) -> Arc<Semaphore> {
-        let mut seats = self.seats.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seats = self.seats.lock();
         let new = || Arc::new(Semaphore::new(if is_slow { SLOW_AT_ONCE } else { QUICK_AT_ONCE }));
         Arc::clone(seats.entry((from.to_string(), is_slow)).or_insert_with(new))
     }
@@ -226,7 +227,7 @@ mod tests {
     #[tokio::test]
     async fn a_number_with_another_name_is_a_stranger() {
         let relays = Relays::default();
-        relays.names.lock().expect("free").insert(1000, ("ada".into(), Instant::now()));
+        relays.names.lock().insert(1000, ("ada".into(), Instant::now()));
         for (uid, name, wanted) in
             [(1000, "ada", 1000), (1000, "bob", STRANGER), (1000, "", STRANGER), (0, "", 0)]
         {

@@ -29,6 +29,7 @@ use nix::spawn::{PosixSpawnAttr, PosixSpawnFileActions, posix_spawn};
 use nix::sys::signal::SigSet;
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::Pid;
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use setup::config::Config;
@@ -39,7 +40,7 @@ use std::net::TcpStream;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
@@ -144,7 +145,7 @@ fn start(
 
 /// Has the fork server make a shepherd.
 fn fork(words: &[&str], session: Option<&TcpStream>) -> io::Result<i32> {
-    let mut server = FORK_SERVER.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut server = FORK_SERVER.lock();
     if let Some(Ok(pid)) = server.as_ref().map(|server| server.fork(words, session)) {
         return Ok(pid);
     }

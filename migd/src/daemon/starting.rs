@@ -8,7 +8,8 @@ use super::{Daemon, checkpoints, load_gossip, policy, processes, spreading};
 use api::move_options::Manner;
 use api::{ApiError, ErrorKind, JobSpec, MAX_PLACES, NodeInfo, Response, is_job_name, shortened_command};
 use checkpoint::inspect::tree;
-use std::sync::{Arc, Mutex};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How long a program runs after its exec before it is placed, so that the loader does its work at home, where that

@@ -13,7 +13,7 @@ use api::{ApiError, ErrorKind, NodeSwitch};
 use migration::files;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 const FILE: &str = "switches.json";
@@ -78,7 +78,7 @@ async fn keep(
     let path = daemon.config.state_dir.join(FILE);
     let file = path.clone();
     let kept = tokio::task::spawn_blocking(move || {
-        let mut orders = daemon.orders.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut orders = daemon.orders.lock();
         let mut wanted = *orders;
         change(&mut wanted);
         files::write_json_for_good(&file, &wanted)?;

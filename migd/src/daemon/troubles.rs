@@ -3,11 +3,11 @@
 
 use super::names::error;
 use api::{ApiError, DoctorCheck, ErrorKind};
+use parking_lot::Mutex;
 use rustls::{AlertDescription, CertificateError};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 /// How long a trouble is remembered after its last sign. A node with another key or version dials every few seconds, so
@@ -64,13 +64,9 @@ struct Trouble {
 pub struct Troubles(Mutex<BTreeMap<(Kind, IpAddr), Trouble>>);
 
 impl Troubles {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<(Kind, IpAddr), Trouble>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records a trouble with the node at this address.
     pub fn note(&self, kind: Kind, peer: IpAddr, what: String) {
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         all.retain(|(kind, _), trouble| *kind == Kind::Clock || trouble.at.elapsed() < LASTS);
         let is_new = !all.contains_key(&(kind, peer));
         if is_new && all.len() >= MAX {
@@ -84,14 +80,14 @@ impl Troubles {
 
     /// Forgets a trouble that is over.
     pub fn solved(&self, kind: Kind, peer: IpAddr) {
-        if self.lock().remove(&(kind, peer)).is_some() {
+        if self.0.lock().remove(&(kind, peer)).is_some() {
             tracing::info!(%peer, what = kind.name(), "right again");
         }
     }
 
     /// The refusal of any request for a node, by name or address, that has another version. Its trouble begins with its name.
     pub fn other_version(&self, node: &str) -> Option<ApiError> {
-        let all = self.lock();
+        let all = self.0.lock();
         let (_, trouble) = all.iter().find(|((kind, peer), trouble)| {
             let is_meant = trouble.what.split(' ').next() == Some(node) || peer.to_string() == node;
             *kind == Kind::Version && is_meant && trouble.at.elapsed() < LASTS
@@ -136,7 +132,7 @@ impl Troubles {
 
     /// The troubles as checks of `mosctl doctor`, one for each. `name_of`: the name of the member at an address.
     pub fn checks(&self, name_of: impl Fn(IpAddr) -> Option<String>) -> Vec<DoctorCheck> {
-        let all = self.lock();
+        let all = self.0.lock();
         let current = all.iter().filter(|((kind, peer), trouble)| match kind {
             // A peer tells its clock once a connection, so this trouble holds as long as the node is there.
             Kind::Clock => trouble.at.elapsed() < LASTS || name_of(*peer).is_some(),

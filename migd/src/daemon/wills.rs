@@ -8,11 +8,12 @@ use super::Daemon;
 use super::names::{Caller, error};
 use super::relay::{self, Asker, Errand, STRANGER};
 use api::{ApiError, ErrorKind, Inheritance, Response, Will};
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::io;
 use std::process::{Output, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::io::AsyncWriteExt;
 
@@ -55,10 +56,6 @@ pub struct Wills {
     heard: Mutex<HashMap<(u32, String), Heard>>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Takes the will of one of the caller's jobs.
 pub fn bequeath(daemon: &Daemon, caller: Caller, will: Will) -> Result<Response, ApiError> {
     daemon.find_processes(caller, &will.pid.to_string())?;
@@ -69,13 +66,13 @@ pub fn bequeath(daemon: &Daemon, caller: Caller, will: Will) -> Result<Response,
         let why = "its variables for the bucket are too long";
         return Err(error(ErrorKind::Usage, "no other node can take the job over", why, "unset some"));
     }
-    lock(&daemon.wills.own).insert(will.pid, Own { uid: caller.uid, will, revoked: 0 });
+    daemon.wills.own.lock().insert(will.pid, Own { uid: caller.uid, will, revoked: 0 });
     Ok(Response::Done)
 }
 
 /// Notes the wills of a user on another home. A user without an account here cannot have a job here.
 pub fn hear(daemon: &Daemon, caller: Caller, wills: Vec<Will>) {
-    let (mut heard, at) = (lock(&daemon.wills.heard), Instant::now());
+    let (mut heard, at) = (daemon.wills.heard.lock(), Instant::now());
     for will in wills.into_iter().filter(|_| caller.uid != STRANGER) {
         let key = (caller.uid, will.series.clone());
         if will.lease_ms == 0 {
@@ -94,7 +91,7 @@ pub async fn run(daemon: Arc<Daemon>) {
         for (uid, wills) in to_tell(&daemon) {
             tell(&daemon, daemon.relays.asker(uid).await, &wills);
         }
-        let mut heard = lock(&daemon.wills.heard);
+        let mut heard = daemon.wills.heard.lock();
         heard.retain(|_, one| one.at.elapsed() < KEPT_FOR);
         for ((uid, _), one) in heard.iter_mut() {
             if one.due.take_if(|due| *due <= Instant::now()).is_some() {
@@ -107,7 +104,7 @@ pub async fn run(daemon: Arc<Daemon>) {
 /// The wills that are to be told, by their users. That of a job which has ended is void: its user may have killed the escort
 /// too, which leaves the lease behind.
 fn to_tell(daemon: &Daemon) -> HashMap<u32, Vec<Will>> {
-    let mut own = lock(&daemon.wills.own);
+    let mut own = daemon.wills.own.lock();
     own.retain(|_, one| one.revoked < REVOCATIONS);
     let mut of_users = HashMap::<u32, Vec<Will>>::new();
     for (pid, one) in own.iter_mut() {
@@ -169,7 +166,7 @@ async fn see_to(daemon: Arc<Daemon>, uid: u32, will: Will) {
             true
         }
     };
-    let (mut heard, key) = (lock(&daemon.wills.heard), (uid, series));
+    let (mut heard, key) = (daemon.wills.heard.lock(), (uid, series));
     match heard.get_mut(&key) {
         Some(one) if !is_over || one.at > begun => one.due = Some(Instant::now() + SILENCE),
         _ => drop(heard.remove(&key)),

@@ -12,9 +12,9 @@
 
 use axum::http::{HeaderMap, header};
 use blake3::Hash;
+use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How long a link can be used.
@@ -39,7 +39,7 @@ struct Secrets(Mutex<Vec<(Hash, User, Instant)>>);
 
 impl Secrets {
     fn valid(&self) -> MutexGuard<'_, Vec<(Hash, User, Instant)>> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|(_, _, until)| Instant::now() < *until);
         all
     }

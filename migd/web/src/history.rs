@@ -5,7 +5,7 @@ use crate::routes::Shared;
 use api::NodeInfo;
 use serde::Serialize;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 const STEP: Duration = Duration::from_secs(5);
@@ -44,7 +44,7 @@ pub async fn run(shared: Arc<Shared>) {
     loop {
         every.tick().await;
         let nodes = shared.backend.nodes();
-        shared.history.lock().unwrap_or_else(PoisonError::into_inner).add(&nodes);
+        shared.history.lock().add(&nodes);
     }
 }
 

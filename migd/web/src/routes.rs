@@ -12,9 +12,10 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use futures_util::{StreamExt, stream};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::json;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
@@ -158,7 +159,7 @@ async fn follow(State(site): Site, headers: HeaderMap) -> Result<Response, NoLog
     let user = site.gate.viewer(&headers)?;
     let hello = Event::default().event("hello").json_data(json!({ "user": user }));
     let history = Event::default().event("history");
-    let history = history.json_data(&*site.history.lock().unwrap_or_else(PoisonError::into_inner));
+    let history = history.json_data(&*site.history.lock());
     let views =
         stream::unfold((site, headers, None), async |(site, headers, pause): (_, _, Option<Duration>)| {
             if let Some(pause) = pause {

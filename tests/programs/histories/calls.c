@@ -216,7 +216,7 @@ static void unmap(void) {
 static void map(void) {
     if (mapper != STRANGER && mapper != me) return read_all(mapped_name());
     unmap();
-    int writes = noted(below(2)), fd = MUST(open(mapped_name(), writes ? O_RDWR : O_RDONLY));
+    int writes = noted(below(2)), fd = MUST(open(writes ? "mapped1" : mapped_name(), writes ? O_RDWR : O_RDONLY));
     mapping = (char *)MUST(mmap(NULL, MAPPED_PAGES * PAGE, PROT_READ | (writes ? PROT_WRITE : 0), MAP_SHARED, fd, 0));
     close(fd);
 }
@@ -245,7 +245,8 @@ static void change_mapped(void) {
     result(close(fd));
 }
 
-static void cut_mapped(void) { const char *it = mapped_name(); result(truncate(it, noted(1 + below(MAPPED_PAGES)) * PAGE)); }
+// Nobody writes this file through memory: see the known exceptions in docs/guarantees.md.
+static void cut_mapped(void) { result(truncate("mapped0", noted(1 + below(MAPPED_PAGES)) * PAGE)); }
 
 // Replaces a file on a disk that has room for some of them. It does not matter whether write(2) or close(2) tells the error.
 static void save(void) {

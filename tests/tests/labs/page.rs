@@ -2,7 +2,6 @@
 //!
 //! ```sh
 //! PAGE_SCREENSHOTS=FOLDER cargo test --release -p systest page::                  # also saves pictures
-//! cargo test --release -p systest page::figures -- --ignored --nocapture          # measures
 //! ```
 
 mod browser;
@@ -11,7 +10,7 @@ mod large;
 use browser::Browser;
 use large::{Large, MARKUP};
 use serde_json::{Value, json};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use systest::lab::{Lab, wait_for};
 use systest::require_labs;
 
@@ -201,46 +200,4 @@ fn pictures() {
         std::thread::sleep(Duration::from_secs(2));
         browser.screenshot(name);
     }
-}
-
-/// Prints the time to the first paint, and the CPU use of all of Chromium's processes while the page is open.
-fn measure(browser: &mut Browser, what: &str, link: &str) {
-    let used = |browser: &mut Browser| -> f64 {
-        let all = browser.call("SystemInfo.getProcessInfo", json!({}));
-        all["processInfo"].as_array().expect("a list").iter().filter_map(|one| one["cpuTime"].as_f64()).sum()
-    };
-    let share = |browser: &mut Browser| {
-        // Chromium has work of its own after its start, and after it has loaded a page.
-        std::thread::sleep(Duration::from_secs(15));
-        let (before, begun) = (used(browser), Instant::now());
-        std::thread::sleep(Duration::from_secs(30));
-        (used(browser) - before) / begun.elapsed().as_secs_f64() * 100.0
-    };
-    browser.window(1280, 1010, "light");
-    let blank = share(browser);
-    browser.open(link);
-    let paints = (0..5).map(|_| {
-        browser.value("window.isOld = true");
-        browser.call("Page.reload", json!({}));
-        browser.until("!window.isOld && performance.getEntriesByName('first-contentful-paint').length");
-        browser
-            .value("Math.round(performance.getEntriesByName('first-contentful-paint')[0].startTime)")
-            .to_string()
-    });
-    let paints = paints.collect::<Vec<_>>().join(", ");
-    println!(
-        "{what}: first paint after {paints} ms; CPU {:.2} %, with a blank page {blank:.2} %",
-        share(browser)
-    );
-}
-
-#[test]
-#[ignore = "measures for three minutes: see the top of this file"]
-fn figures() {
-    require_labs!();
-    let (lab, mut browser) = lab_with_page(3);
-    measure(&mut browser, "3 idle nodes", lab.sh("node1", "mosctl web").ok().trim());
-    drop((browser, lab));
-    let large = Large::serve();
-    measure(&mut Browser::start(None), "60 nodes, 2,000 processes", &large.link);
 }

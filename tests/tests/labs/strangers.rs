@@ -55,6 +55,21 @@ assert os.path.samefile("done", "other")
 }
 
 #[test]
+fn a_mapping_has_the_length_that_a_truncate_by_name_gives() {
+    require_labs!();
+    const GROWS: &str = r#"
+import ctypes
+mmap = ctypes.CDLL(None).mmap; mmap.restype = ctypes.c_void_p
+address = mmap(None, 99 << 12, 1, 1, new_file("file", False), None)
+for pages in range(2, 40):
+    if pages == 20: wait("1")
+    at_home(f"perl -e 'truncate q(file), {pages << 12}'")
+    assert ctypes.string_at(address + (pages << 12) - 1, 1) == b"\0"
+"#;
+    run(GROWS, &["node2", "node3"]);
+}
+
+#[test]
 fn the_next_read_has_each_change() {
     require_labs!();
     const CHANGES: &str = r#"

@@ -5,7 +5,7 @@
 //! child's first round ([`Prefill::for_fork`]).
 
 use super::told_mappings::{is_plain, is_private, kept_of, memory_of, told, unmapping, wants_huge_pages};
-use super::{PAGE, Prefill, Shared, lock};
+use super::{PAGE, Prefill, Shared};
 use crate::dump::parents::{Frames, Whose};
 use crate::image::inherited::{outside, piece};
 use crate::image::{MmImage, ProcessImage, Vma};
@@ -97,7 +97,7 @@ impl Prefill {
 /// Keeps the inherited pages of a range in which a child is like its parent. Returns the parts that are still to be placed.
 pub fn keep_common(child: &Shared, parent: &Shared, start: u64, end: u64) -> Vec<(u64, u64)> {
     let common: Vec<(u64, u64)> = same_frames(child, parent, start, end).into_iter().flatten().collect();
-    let mut child = lock(child);
+    let mut child = child.lock();
     let kept: Vec<(u64, u64)> =
         common.into_iter().flat_map(|(from, to)| child.inherited.remove(from, to)).collect();
     kept.iter().for_each(|&(from, to)| drop(child.stale.remove(from, to)));
@@ -106,12 +106,13 @@ pub fn keep_common(child: &Shared, parent: &Shared, start: u64, end: u64) -> Vec
 
 /// The pages of a range that are one for both tasks, and have the contents that were told for the parent.
 fn same_frames(child: &Shared, parent: &Shared, start: u64, end: u64) -> Option<Ranges> {
-    let pid = Some(lock(child)).filter(|child| child.inherited.parts(start, end).next().is_some())?.task()?;
-    let above = lock(parent).task()?;
+    let pid =
+        Some(child.lock()).filter(|child| child.inherited.parts(start, end).next().is_some())?.task()?;
+    let above = parent.lock().task()?;
     let parts = Frames::of_fork(pid, above).ok()?.split(start, end).ok()?;
     let mut same: Ranges =
         parts.iter().filter(|part| part.2 == Whose::Parents).map(|part| (part.0, part.1)).collect();
-    let parent = lock(parent);
+    let parent = parent.lock();
     let aside = parent.aside.range(start..end).map(|(&at, _)| (at, at + PAGE));
     parent.stale.parts(start, end).chain(aside).for_each(|(from, to)| drop(same.remove(from, to)));
     Some(same)

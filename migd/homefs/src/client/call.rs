@@ -165,7 +165,8 @@ impl<'a> Call<'a> {
     pub fn settled<T>(&self, answer: impl FnOnce() -> T) -> T {
         let dentries = &self.view.cache.dentries;
         let ticket = self.ticket.get().unwrap_or_else(|| dentries.ticket());
-        if dentries.is_settled(ticket) || !self.may_wait {
+        // The question of a thread of this process may be the one for which the ticket waits.
+        if dentries.is_settled(ticket) || !self.may_wait || self.view.tree.is_renewed_by(self.tid()) {
             return answer();
         }
         if !may_hold_folder(self.header.opcode) {

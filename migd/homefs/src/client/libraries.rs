@@ -30,6 +30,10 @@ impl Libraries {
         matches!(header.opcode, op::LOOKUP | op::OPEN) && !task.opens_handle
     }
 
+    pub fn are_opened_by(&self, thread: i32) -> bool {
+        self.0.lock().as_ref().is_some_and(|task| task.thread == thread)
+    }
+
     /// Takes the walks to the files, as many as one request can have.
     pub fn take_walks(&self) -> Option<Vec<Walk>> {
         self.0.lock().as_mut().map(|task| task.walks.drain(..task.walks.len().min(MOST_WALKS)).collect())

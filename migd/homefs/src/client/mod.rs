@@ -284,6 +284,14 @@ impl HostView {
         }
     }
 
+    /// [`HostView::renew_pages_of`] for a shared mapping, whose length is then kept right.
+    pub fn prepare_mapping(&self, pid: i32, fd: i32) {
+        if let Ok(Some(node)) = places::node_of(pid, &format!("fd/{fd}")) {
+            self.cache.note_mapped(node);
+        }
+        self.renew_pages_of(pid, fd);
+    }
+
     /// Forgets which files have changed so far. The guests of a new move look all of theirs up.
     pub fn forget_changed_files(&self) {
         self.cache.take_changed();

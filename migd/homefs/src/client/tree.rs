@@ -69,6 +69,8 @@ pub struct Tree {
     root: OnceLock<(PathBuf, [u8; 16])>,
     /// The threads that are in [`Tree::open`].
     openers: Mutex<Vec<i32>>,
+    /// The threads that are in [`Tree::renew`].
+    renewers: Mutex<Vec<i32>>,
     /// The files that are to be renewed soon.
     stale: Mutex<BTreeSet<u64>>,
     chores: Chores,
@@ -117,7 +119,7 @@ impl Tree {
     /// Drops the pages of a file, and corrects its length unless that is `size`. This waits for home. Returns whether it was done.
     pub fn renew(&self, node: u64, size: Option<u64>) -> bool {
         static WARNED: Once = Once::new();
-        let renew = || renew_size(self.open(node)?.as_fd(), size);
+        let renew = || as_member(&self.renewers, || renew_size(self.open(node)?.as_fd(), size));
         let Err(error) = AsksHome::ask(renew).and_then(|renewed| renewed) else { return true };
         // These errors say that the file, the mount or home is gone.
         if !matches!(
@@ -141,7 +143,11 @@ impl Tree {
         }
     }
 
-    /// Whether a thread makes such an open.
+    pub fn is_renewed_by(&self, thread: i32) -> bool {
+        self.renewers.lock().contains(&thread)
+    }
+
+    /// Whether a thread is in [`Tree::open`].
     pub fn is_opened_by(&self, thread: i32) -> bool {
         self.openers.lock().contains(&thread)
     }

@@ -272,36 +272,33 @@ pub struct Handles {
 }
 
 impl Handles {
-    fn lock(&self) -> MutexGuard<'_, Table> {
-        self.table.lock()
-    }
-
     /// The handle `id`; `EBADF` if there is none.
     pub fn get(&self, id: u64) -> Answer<Arc<Handle>> {
-        self.lock().handles.get(&id).map(|e| Arc::clone(&e.handle)).ok_or(Errno::EBADF)
+        self.table.lock().handles.get(&id).map(|e| Arc::clone(&e.handle)).ok_or(Errno::EBADF)
     }
 
     /// Gives new handles numbers above this one.
     pub fn number_above(&self, id: u64) {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         table.next = table.next.max(id);
     }
 
     /// Whether there is such a handle.
     pub fn any(&self, is_it: fn(&Handle) -> bool) -> bool {
-        self.lock().handles.values().any(|entry| is_it(&entry.handle))
+        self.table.lock().handles.values().any(|entry| is_it(&entry.handle))
     }
 
     /// The handles of regular files.
     pub fn regular(&self) -> Vec<Arc<Handle>> {
-        let table = self.lock();
+        let table = self.table.lock();
         let all = table.handles.values().map(|entry| &entry.handle);
         all.filter(|handle| matches!(handle.kind, Kind::Regular(_))).cloned().collect()
     }
 
     /// The numbers of the handles that guests have opened away.
     pub fn opened_away(&self) -> Vec<u64> {
-        self.lock()
+        self.table
+            .lock()
             .handles
             .values()
             .filter(|entry| !entry.handle.handed_over)
@@ -311,7 +308,7 @@ impl Handles {
 
     /// Adds a handle: opened once by `connection`, or handed over and not yet opened.
     pub fn add(&self, connection: Option<u64>, make: impl FnOnce(u64) -> Handle) -> Answer<Arc<Handle>> {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         if table.handles.len() >= MAX_HANDLES {
             return Err(Errno::ENFILE);
         }
@@ -322,7 +319,7 @@ impl Handles {
 
     /// Counts one more open of the handle `id`.
     pub fn open(&self, connection: u64, id: u64) -> Answer<Arc<Handle>> {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         let entry = table.handles.get_mut(&id).ok_or(Errno::EBADF)?;
         entry.opened = true;
         match entry.opens.iter_mut().find(|(c, _)| *c == connection) {
@@ -334,7 +331,7 @@ impl Handles {
 
     /// Counts one open less. The last one ends the handle.
     pub fn release(&self, connection: u64, id: u64) {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         let Some(entry) = table.handles.get_mut(&id) else { return };
         if let Some(own) = entry.opens.iter_mut().find(|(c, _)| *c == connection) {
             own.1 -= 1;
@@ -347,7 +344,7 @@ impl Handles {
 
     /// Ends all opens of the host behind `connection`, which is gone.
     pub fn release_connection(&self, connection: u64) {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         for entry in table.handles.values_mut() {
             entry.opens.retain(|(c, _)| *c != connection);
         }
@@ -356,12 +353,12 @@ impl Handles {
 
     /// Keeps every handle until the matching [`Handles::unhold`].
     pub fn hold(&self) {
-        self.lock().holds += 1;
+        self.table.lock().holds += 1;
     }
 
     /// Ends a hold; with the last one, handles without an open end.
     pub fn unhold(&self) {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         table.holds = table.holds.saturating_sub(1);
         finish(table, Which::All);
     }
@@ -373,18 +370,19 @@ impl Handles {
 
     /// Ends all handles but those that are to stay.
     pub fn clear_but(&self, stays: impl Fn(&Handle) -> bool) {
-        let gone: Vec<(u64, Entry)> = self.lock().handles.extract_if(|_, it| !stays(&it.handle)).collect();
+        let gone: Vec<(u64, Entry)> =
+            self.table.lock().handles.extract_if(|_, it| !stays(&it.handle)).collect();
         drop(gone);
     }
 
     /// Sets a callback that gets the number of each handle whose last open has ended, if the deputy has the file open.
     pub fn set_on_closed(&self, call: Closed) {
-        self.lock().on_closed = Some(call);
+        self.table.lock().on_closed = Some(call);
     }
 
     /// Notes that a deputy has the file of this handle open as well. `false`: the handle has ended.
     pub fn shared_with_deputy(&self, id: u64) -> bool {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         let is_open = table.handles.contains_key(&id);
         if is_open {
             table.of_deputies.insert(id);
@@ -394,7 +392,7 @@ impl Handles {
 
     /// Number of handles.
     pub fn len(&self) -> usize {
-        self.lock().handles.len()
+        self.table.lock().handles.len()
     }
 }
 

@@ -57,11 +57,6 @@ impl HomeView {
         self.shared.handles.get(handle).is_ok_and(|handle| self.shared.note_mapped(&handle))
     }
 
-    /// Whether guests write the file through memory.
-    pub fn is_mapped(&self, file: BorrowedFd<'_>) -> bool {
-        self.shared.is_mapped(file)
-    }
-
     /// Whether guests write any file through memory.
     pub fn has_mapped(&self) -> bool {
         self.shared.mapped.lock().values().flatten().any(|handle| handle.strong_count() > 0)

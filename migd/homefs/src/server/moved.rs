@@ -11,7 +11,7 @@ use super::places::{self, Confirmed, Place};
 use crate::proto::ToHost;
 use crate::proto::fuse::{Answer, Reader};
 use crate::proto::paths::{Goal, removed_path};
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
 use std::ffi::CString;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -84,13 +84,9 @@ impl Moves {
         })
     }
 
-    fn held(&self) -> MutexGuard<'_, Held> {
-        self.held.lock()
-    }
-
     /// Adds the directory `node`, which a guest has opened as `handle`.
     pub fn open(&self, shared: &Arc<Shared>, handle: u64, node: u64) {
-        let mut held = self.held();
+        let mut held = self.held.lock();
         if held.open.len() < OPEN {
             held.open.insert(handle, node);
             drop(held);
@@ -100,13 +96,13 @@ impl Moves {
 
     /// Removes a directory that a guest has closed.
     pub fn close(&self, handle: u64) {
-        self.held().open.remove(&handle);
+        self.held.lock().open.remove(&handle);
     }
 
     /// Adds the directory `node`, in which a guest may work from here on.
     pub fn enter(&self, shared: &Arc<Shared>, node: u64) {
         let is_folder = shared.nodes.get(node).is_ok_and(|node| node.kind == libc::S_IFDIR);
-        let mut held = self.held();
+        let mut held = self.held.lock();
         if is_folder && held.entered.back() != Some(&node) {
             held.entered.retain(|other| *other != node);
             if held.entered.len() >= ENTERED {
@@ -122,14 +118,14 @@ impl Moves {
     /// name, even if another guest, or this one, works in that directory.
     pub fn refuse(&self, shared: &Arc<Shared>, above: u64, name: &[u8]) {
         let held: Vec<u64> = {
-            let held = self.held();
+            let held = self.held.lock();
             held.entered.iter().chain(held.open.values()).copied().collect()
         };
         let nodes = held.into_iter().filter_map(|node| shared.nodes.get(node).ok());
         let mut refused = nodes.filter(|node| node.place.is(above, name)).peekable();
         if refused.peek().is_some() {
             refused.for_each(|node| node.place.forget());
-            self.held().has_lost_name = true;
+            self.held.lock().has_lost_name = true;
             self.attend(shared);
         }
     }
@@ -159,7 +155,7 @@ impl Moves {
     pub fn settle(&self) {
         let Some(moves) = self.moves.get() else { return };
         let deadline = Instant::now() + SETTLED_WITHIN;
-        let mut behind = self.behind();
+        let mut behind = self.behind.lock();
         while behind.looks || behind.told > 0 || moves.is_readable(0) {
             if Instant::now() >= deadline {
                 // A host that has not looked by now may be lost.
@@ -170,13 +166,9 @@ impl Moves {
         }
     }
 
-    fn behind(&self) -> MutexGuard<'_, Behind> {
-        self.behind.lock()
-    }
-
     /// Counts that a host has looked where it was told to.
     pub fn looked(&self) {
-        let mut behind = self.behind();
+        let mut behind = self.behind.lock();
         behind.told = behind.told.saturating_sub(1);
         self.caught_up.notify_all();
     }
@@ -189,15 +181,16 @@ impl Moves {
         let (mut told, mut in_place, mut since) = (HashSet::default(), HashSet::default(), Instant::now());
         while !self.closed.load(Ordering::SeqCst) {
             let _ = self.changed.read();
-            let has_news =
-                moves.take_events() | removals.take_events() | std::mem::take(&mut self.held().has_lost_name);
+            let has_news = moves.take_events()
+                | removals.take_events()
+                | std::mem::take(&mut self.held.lock().has_lost_name);
             if has_news || in_place.is_empty() || since.elapsed() >= IN_PLACE_FOR {
                 (in_place, since) = (HashSet::default(), Instant::now());
                 moves.begin_anew();
                 removals.begin_anew();
             }
             let (open, entered): (Vec<u64>, Vec<u64>) = {
-                let held = self.held();
+                let held = self.held.lock();
                 (held.open.values().copied().collect(), held.entered.iter().copied().collect())
             };
             told.retain(|node| open.contains(node) || entered.contains(node));
@@ -218,7 +211,7 @@ impl Moves {
             moves.end_others();
             removals.end_others();
             let more = moves.take_events() | removals.take_events();
-            *self.behind() = Behind { looks: more, told: news };
+            *self.behind.lock() = Behind { looks: more, told: news };
             if more {
                 in_place.clear();
                 continue;
@@ -238,7 +231,7 @@ impl Moves {
         let _ = poll(&mut all, PollTimeout::NONE);
         // Most directories are closed again within the pause.
         if moves.is_readable(PAUSE_MS) {
-            self.behind().looks = true;
+            self.behind.lock().looks = true;
         }
     }
 }
@@ -275,28 +268,24 @@ impl Watch {
         has_happened
     }
 
-    fn marks(&self) -> MutexGuard<'_, (HashSet<i32>, HashSet<i32>)> {
-        self.marks.lock()
-    }
-
     fn add(&self, directory: &OwnedFd, mask: u32) {
         if let Ok(path) = CString::new(format!("/proc/self/fd/{}", directory.as_raw_fd()))
             // An error is a limit of the machine's. A move of this directory is then seen when something else happens.
             && let Ok(mark) = inotify::add(self.file.as_fd(), &path, mask | libc::IN_ONLYDIR)
         {
-            self.marks().0.insert(mark);
+            self.marks.lock().0.insert(mark);
         }
     }
 
     /// Begins a look at all directories.
     fn begin_anew(&self) {
-        let (new, old) = &mut *self.marks();
+        let (new, old) = &mut *self.marks.lock();
         *old = std::mem::take(new);
     }
 
     /// Removes the watches that were not added again.
     fn end_others(&self) {
-        let mut marks = self.marks();
+        let mut marks = self.marks.lock();
         let (new, old) = &mut *marks;
         for mark in old.difference(new) {
             // The watch may have gone with its directory.

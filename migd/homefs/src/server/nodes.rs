@@ -171,28 +171,24 @@ impl Nodes {
         Nodes { table: Mutex::new(table), keeper, fixed: [Arc::new(root), Arc::new(token)] }
     }
 
-    fn lock(&self) -> parking_lot::MutexGuard<'_, Table> {
-        self.table.lock()
-    }
-
     /// The node `id`; `ESTALE` if it is not known.
     pub fn get(&self, id: u64) -> Answer<Arc<Node>> {
         match id {
             ROOT_ID => Ok(Arc::clone(&self.fixed[0])),
             TOKEN_DIR_ID => Ok(Arc::clone(&self.fixed[1])),
-            _ => self.lock().nodes.get(&id).map(|e| Arc::clone(&e.node)).ok_or(Errno::ESTALE),
+            _ => self.table.lock().nodes.get(&id).map(|e| Arc::clone(&e.node)).ok_or(Errno::ESTALE),
         }
     }
 
     /// The number of the file with this `key`, if there is one.
     pub fn number(&self, key: &Key) -> Option<u64> {
-        self.lock().by_key.get(key).copied()
+        self.table.lock().by_key.get(key).copied()
     }
 
     /// Whether hosts are to be asked to forget nodes, as the table or the descriptors run out. They are asked again after each quarter
     /// of the room that was left.
     pub fn are_crowded(&self) -> bool {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         let room =
             self.keeper.last_few().or((table.nodes.len() + LAST_NODES > MAX_NODES).then_some(LAST_NODES));
         let is_due = room.is_some_and(|room| table.next - table.crowded_at > room as u64 / 4);
@@ -212,7 +208,7 @@ impl Nodes {
         fd: OwnedFd,
         make: impl FnOnce(u64, Kept) -> Node,
     ) -> Answer<u64> {
-        let mut guard = self.lock();
+        let mut guard = self.table.lock();
         let table = &mut *guard;
         let known = key.and_then(|k| table.by_key.get(&k).copied());
         let mut fd = fd;
@@ -238,7 +234,7 @@ impl Nodes {
 
     /// Counts one more look-up of a node.
     pub fn count(&self, connection: u64, id: u64) {
-        self.lock().nodes.entry(id).and_modify(|entry| entry.count(connection));
+        self.table.lock().nodes.entry(id).and_modify(|entry| entry.count(connection));
     }
 
     /// Closes the brief descriptors (`fd_cache.rs`) before the answer to a request about the node `asked`.
@@ -263,7 +259,7 @@ impl Nodes {
     /// Closes some descriptors if there are many. A request may open that of a node which was found long ago.
     pub fn keep_few_descriptors(&self) {
         if self.keeper.is_full() {
-            self.keep_few(&self.lock());
+            self.keep_few(&self.table.lock());
         }
     }
 
@@ -280,7 +276,7 @@ impl Nodes {
 
     /// The number for a node without a file of its own.
     pub fn enter(&self, connection: u64, key: Key, make: impl FnOnce(u64) -> Node) -> Answer<u64> {
-        let mut guard = self.lock();
+        let mut guard = self.table.lock();
         let table = &mut *guard;
         if let Some(id) = table.by_key.get(&key).copied()
             && let Some(entry) = table.nodes.get_mut(&id)
@@ -293,7 +289,7 @@ impl Nodes {
 
     /// The kernel behind `connection` has forgotten `count` lookups of `id`. Returns whether the node has ended.
     pub fn forget(&self, connection: u64, id: u64, count: u64) -> bool {
-        let mut guard = self.lock();
+        let mut guard = self.table.lock();
         let table = &mut *guard;
         let Some(entry) = table.nodes.get_mut(&id) else { return false };
         if let Some(own) = entry.lookups.iter_mut().find(|(c, _)| *c == connection) {
@@ -307,7 +303,7 @@ impl Nodes {
 
     /// Forgets all lookups of the kernel behind `connection`, which is gone. Returns the nodes that have ended.
     pub fn forget_connection(&self, connection: u64) -> Vec<u64> {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         for entry in table.nodes.values_mut() {
             entry.lookups.retain(|(c, _)| *c != connection);
         }
@@ -320,12 +316,12 @@ impl Nodes {
 
     /// Number of nodes, besides the two fixed ones.
     pub fn len(&self) -> usize {
-        self.lock().nodes.len()
+        self.table.lock().nodes.len()
     }
 
     /// Closes all descriptors whose files can be found again.
     pub fn close_all(&self) {
-        let table = self.lock();
+        let table = self.table.lock();
         // The files of a mount can be found again once one of its folders has been closed.
         for entry in table.nodes.values().chain(table.nodes.values()) {
             if let Body::File(kept) = &entry.node.body {

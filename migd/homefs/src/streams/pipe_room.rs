@@ -10,7 +10,7 @@ use crate::proto::fuse::Answer;
 use crate::proto::{Room, ToHost};
 use crate::server::Shared;
 use crate::server::handles::Handle;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::os::fd::AsFd;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -34,14 +34,10 @@ const PAGE: u32 = 4096;
 pub struct PipeRoom(Mutex<Vec<(Weak<Handle>, Instant)>>);
 
 impl PipeRoom {
-    fn lock(&self) -> MutexGuard<'_, Vec<(Weak<Handle>, Instant)>> {
-        self.0.lock()
-    }
-
     /// The room that is left after a write.
     pub fn of(&self, handle: &Arc<Handle>) -> Room {
         let Some(room) = room_in(handle).filter(|&room| room > 0) else { return Room::None };
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         all.retain(|(other, _)| other.strong_count() > 0 && other.as_ptr() != Arc::as_ptr(handle));
         if all.len() == MOST {
             return Room::None;
@@ -52,7 +48,7 @@ impl PipeRoom {
 
     /// Tells hosts which of the pipes have lost their last reader.
     pub fn tell(&self, shared: &Shared) {
-        self.lock().retain(|(handle, told)| {
+        self.0.lock().retain(|(handle, told)| {
             let Some(handle) = handle.upgrade().filter(|_| told.elapsed() < LOOKED_AT_FOR) else {
                 return false;
             };

@@ -21,10 +21,11 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{MsgFlags, recv};
 use nix::sys::stat::fstat;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Time after which a way home that did not happen is asked for again.
@@ -82,10 +83,6 @@ fn family_of(name: &[u8]) -> Option<i32> {
     Some(u16::from_ne_bytes(*name.first_chunk()?).into())
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn is_called(socket: &OwnedFd) -> bool {
     poll(&mut [PollFd::new(socket.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) == Ok(1)
 }
@@ -98,14 +95,14 @@ fn waiting(image: &SocketImage) -> usize {
 impl Addresses {
     /// Gives all addresses up.
     pub fn clear(&self) {
-        self.held().clear();
-        lock(&self.expected).clear();
-        *lock(&self.called) = None;
+        self.held.lock().clear();
+        self.expected.lock().clear();
+        *self.called.lock() = None;
     }
 
     /// Makes a socket that is to stand in for one of `user`. `ENOBUFS`: the job has too many.
     fn make(&self, endpoint: &Endpoint, user: u32) -> Result<OwnedFd, Errno> {
-        if self.held().len() >= MAX_HELD {
+        if self.held.lock().len() >= MAX_HELD {
             return Err(Errno::ENOBUFS);
         }
         let family = family_of(&endpoint.name)
@@ -125,17 +122,13 @@ impl Addresses {
         Ok(name)
     }
 
-    fn held(&self) -> MutexGuard<'_, BTreeMap<Key, Vec<StandIn>>> {
-        lock(&self.held)
-    }
-
     fn add(&self, key: Key, socket: OwnedFd, stale: usize) {
         let stand_in = StandIn { socket: Arc::new(socket), stale, given: None };
-        self.held().entry(key).or_default().push(stand_in);
+        self.held.lock().entry(key).or_default().push(stand_in);
     }
 
     fn sockets(&self) -> Vec<Arc<OwnedFd>> {
-        self.held().values().flatten().map(|stand_in| Arc::clone(&stand_in.socket)).collect()
+        self.held.lock().values().flatten().map(|stand_in| Arc::clone(&stand_in.socket)).collect()
     }
 
     /// Answers a question about an address. `person` checks the ids that the host names.
@@ -159,7 +152,7 @@ impl Addresses {
                 names
                     .iter()
                     .filter_map(|(kind, name)| key(*kind, name, None))
-                    .for_each(|key| _ = self.held().remove(&key));
+                    .for_each(|key| _ = self.held.lock().remove(&key));
                 Reply::number(0)
             }
             AddressRequest::Device(asked) => {
@@ -181,7 +174,7 @@ impl Addresses {
         }
         match key(endpoint.kind, &endpoint.name, None) {
             // The kernel there knows whether another socket of the job still has the address.
-            Some(wanted) if self.held().contains_key(&wanted) => return Ok(endpoint.name.clone()),
+            Some(wanted) if self.held.lock().contains_key(&wanted) => return Ok(endpoint.name.clone()),
             Some((.., Address::Internet(at)))
                 if at.port() < first_free_port() && !caller.binds_low_ports() =>
             {
@@ -200,7 +193,7 @@ impl Addresses {
 
     /// Gives an address of the job to a new socket, in the place of its stand-in. No other program can take it meanwhile.
     pub fn pass_on(&self, kind: i32, name: &[u8], to: BorrowedFd<'_>) -> Option<()> {
-        let (key, mut held) = (key(kind, name, None)?, self.held());
+        let (key, mut held) = (key(kind, name, None)?, self.held.lock());
         let [StandIn { socket: old, .. }] = &held.get(&key)?[..] else { return None };
         (kind == libc::SOCK_STREAM || !is_called(old)).then_some(())?;
         let both = [old.as_fd(), to];
@@ -215,12 +208,12 @@ impl Addresses {
 
     fn has_port_of(&self, endpoint: &Endpoint) -> bool {
         let port = address::read(&endpoint.name).map(|at| at.port());
-        self.held().keys().any(|key| matches!(key, (kind, _, Address::Internet(at)) if (*kind, Some(at.port())) == (endpoint.kind, port)))
+        self.held.lock().keys().any(|key| matches!(key, (kind, _, Address::Internet(at)) if (*kind, Some(at.port())) == (endpoint.kind, port)))
     }
 
     fn listen(&self, endpoint: &Endpoint, backlog: i32) -> Result<(), Errno> {
         let key = key(endpoint.kind, &endpoint.name, endpoint.file).ok_or(Errno::EINVAL)?;
-        match self.held().get(&key).and_then(|all| all.first()) {
+        match self.held.lock().get(&key).and_then(|all| all.first()) {
             Some(stand_in) => {
                 socket::listen(stand_in.socket.as_fd(), u32::try_from(backlog).unwrap_or(u32::MAX))
             }
@@ -236,7 +229,7 @@ impl Addresses {
             self.sockets().iter().filter_map(|held| Some(fstat(&**held).ok()?.st_ino)).collect();
         match key(endpoint.kind, &endpoint.name, None) {
             Some((.., Address::Internet(at))) => serves(endpoint.kind, at, &ours),
-            Some(ref key @ (.., Address::Abstract(ref name))) if !self.held().contains_key(key) => {
+            Some(ref key @ (.., Address::Abstract(ref name))) if !self.held.lock().contains_key(key) => {
                 Ok(linux::sock_diag::unix_sockets()?.iter().any(|other| other.name == *name))
             }
             _ => Ok(false),
@@ -262,14 +255,14 @@ impl Addresses {
 
     /// Takes back what was given to processes that did not come home after all.
     pub fn take_back(&self) {
-        for stand_in in self.held().values_mut().flatten() {
+        for stand_in in self.held.lock().values_mut().flatten() {
             stand_in.stale += stand_in.given.take().unwrap_or(0);
         }
     }
 
     /// Removes what has gone along with the job.
     fn discard_stale(&self) {
-        for ((kind, ..), all) in self.held().iter_mut() {
+        for ((kind, ..), all) in self.held.lock().iter_mut() {
             // The kernel has spread the clients over the sockets of one address, and does not tell how.
             let mut stale: usize = all.iter_mut().map(|stand_in| std::mem::take(&mut stand_in.stale)).sum();
             for StandIn { socket, .. } in all {
@@ -288,7 +281,7 @@ impl Addresses {
 
     /// Sockets at which a client may call. None for a while after one has.
     pub fn doors(&self) -> Vec<Arc<OwnedFd>> {
-        if lock(&self.called).is_some_and(|called| called.elapsed() < RETREAT_AGAIN) {
+        if self.called.lock().is_some_and(|called| called.elapsed() < RETREAT_AGAIN) {
             return Vec::new();
         }
         // poll(2) never waits for a TCP socket that neither listens nor is connected.
@@ -296,7 +289,7 @@ impl Addresses {
             kind == libc::SOCK_DGRAM
                 || socket::number(socket.as_fd(), libc::SOL_SOCKET, libc::SO_ACCEPTCONN) == Ok(1)
         };
-        let held = self.held();
+        let held = self.held.lock();
         let open = held.iter().flat_map(|(key, all)| all.iter().filter(|one| is_open(key.0, &one.socket)));
         open.map(|one| Arc::clone(&one.socket)).collect()
     }
@@ -313,7 +306,7 @@ impl Addresses {
         let has_called =
             |one: &PollFd<'_>| one.revents().is_some_and(|found| found.contains(PollFlags::POLLIN));
         let at = asked.iter().position(has_called)?;
-        *lock(&self.called) = Some(Instant::now());
+        *self.called.lock() = Some(Instant::now());
         let name = socket::name(doors[at].as_fd()).ok()?;
         Some(address::read(&name).map_or_else(|| address::unix_label(&name), |at| at.to_string()))
     }
@@ -322,7 +315,7 @@ impl Addresses {
 impl Reserved for Addresses {
     fn take(&self, image: &SocketImage) -> Option<OwnedFd> {
         self.discard_stale();
-        let mut held = self.held();
+        let mut held = self.held.lock();
         let (key, is_unix) = (key_of(image)?, image.family == libc::AF_UNIX);
         if is_unix && !image.can_be_called() {
             // A client gets its name anew: a stand-in that was connected could not serve in a second attempt.

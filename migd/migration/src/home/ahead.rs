@@ -15,12 +15,13 @@ use checkpoint::deputy::{Deputy, Locks, pages_of_command};
 use checkpoint::image::Vma;
 use checkpoint::image::objects::ObjectKey;
 use checkpoint::restore::objects::Objects;
-use checkpoint::restore::prefill::{self, Prefill};
+use checkpoint::restore::prefill::Prefill;
 use homefs::HomeView;
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 impl Homewards {
@@ -208,9 +209,9 @@ impl Homewards {
             let member = deputies.members.iter().find(|member| member.deputy.pid() == pid);
             // `ps` and `pkill -f` read these pages, which are among retained memory.
             if let Some(shown) = member.and_then(|member| pages_of_command(&member.image)) {
-                prefill::lock(&prefill).leave_to_task(shown);
+                prefill.lock().leave_to_task(shown);
             }
-            let forget = deputies.standing(pid, &[], &mut |tracee, _| prefill::lock(&prefill).forget(tracee));
+            let forget = deputies.standing(pid, &[], &mut |tracee, _| prefill.lock().forget(tracee));
             match forget {
                 // A child that has ended meanwhile has no deputy any more.
                 Ok(()) | Err(MoveError::Ended) => {}

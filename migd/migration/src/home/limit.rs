@@ -4,7 +4,8 @@
 //! mean that it does not.
 
 use super::MoveError;
-use std::sync::{Arc, Mutex, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The limit of a move that no daemon has ordered, and of a restart. The job cannot go on without it, whatever its size.
@@ -20,7 +21,7 @@ pub struct CalledOff(Arc<Mutex<Vec<u64>>>);
 impl CalledOff {
     /// Calls a move off.
     pub fn add(&self, id: u64) {
-        let mut ids = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ids = self.0.lock();
         if ids.len() == MOST {
             ids.remove(0);
         }
@@ -28,7 +29,7 @@ impl CalledOff {
     }
 
     fn has(&self, id: u64) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).contains(&id)
+        self.0.lock().contains(&id)
     }
 }
 

@@ -89,7 +89,9 @@ impl MappedFiles {
 
     /// Takes the lease of an installed file. `false`: the file needs the guard.
     fn lease(&self, file: BorrowedFd<'_>) -> bool {
-        let Some(id) = id_of(file).ok().filter(|_| is_installed(&name_of(file))) else { return false };
+        let Some(id) = id_of(file).ok().filter(|_| homefs::is_installed(&name_of(file))) else {
+            return false;
+        };
         if self.leases.borrow().contains_key(&id) {
             return true;
         }
@@ -237,12 +239,6 @@ fn has_room(file: BorrowedFd<'_>) -> bool {
     let (Ok(found), Ok(disk)) = (fstat(file), fstatvfs(file)) else { return true };
     let holes = (found.st_size as u64).saturating_sub(found.st_blocks as u64 * 512);
     disk.blocks() == 0 || holes <= disk.blocks_available().saturating_mul(disk.fragment_size())
-}
-
-fn is_installed(path: &std::path::Path) -> bool {
-    ["/usr", "/opt", "/bin", "/sbin", "/lib", "/lib64", "/nix/store"]
-        .iter()
-        .any(|folder| path.starts_with(folder))
 }
 
 fn id_of(file: BorrowedFd<'_>) -> Result<FileId, Errno> {

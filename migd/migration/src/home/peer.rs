@@ -14,10 +14,11 @@ use cluster_key::ClusterKey;
 use cluster_key::preamble::{Preamble, PreambleKind};
 use homefs::server::Work;
 use homefs::{HomeView, Wire};
+use parking_lot::Mutex;
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 const CONNECT_LIMIT: Duration = Duration::from_secs(3);
@@ -60,7 +61,7 @@ impl Traffic {
     /// new. A part of the whole would leap whenever a guest ends.
     pub fn of_one(&self, guests: usize) -> [u64; 2] {
         let guests = guests.max(1) as u64;
-        let mut dealt = self.dealt.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut dealt = self.dealt.lock();
         for ((all, each), count) in dealt.iter_mut().zip([&self.calls, &self.bytes]) {
             let more = count.load(Ordering::Relaxed).saturating_sub(*all) / guests;
             (*all, *each) = (*all + more * guests, *each + more);
@@ -121,15 +122,15 @@ impl LinkSink for Sink {
     fn frame(&mut self, channel: Channel, body: Vec<u8>) {
         match channel {
             Channel::Home => self.request(&body).into_iter().for_each(Work::hand_on),
-            Channel::Image => match &*lock(&self.relay.image_to) {
+            Channel::Image => match &*self.relay.image_to.lock() {
                 Some(link) => drop(link.send(Channel::Image, body)),
                 None => self.queue.push(body),
             },
-            Channel::Credit => match &*lock(&self.relay.credit_to) {
+            Channel::Credit => match &*self.relay.credit_to.lock() {
                 Some(link) => drop(link.send(Channel::Credit, body)),
                 None => self.credits.taken(&body),
             },
-            Channel::Placed => match &*lock(&self.relay.credit_to) {
+            Channel::Placed => match &*self.relay.credit_to.lock() {
                 Some(link) => drop(link.send(Channel::Placed, body)),
                 None => self.credits.placed(&body),
             },
@@ -182,7 +183,7 @@ impl Sink {
         }
         // The mark has to lie between the requests for files that came before it, and those that follow.
         if let ToHome::Stands(stands) = &message {
-            let marking = lock(&self.expected).take_if(|marking| marking.epoch == stands.epoch);
+            let marking = self.expected.lock().take_if(|marking| marking.epoch == stands.epoch);
             return marking.into_iter().for_each(|marking| marking.mark(&self.view, stands));
         }
         if matches!(message, ToHome::OutOfMemory) {
@@ -212,10 +213,6 @@ fn takes_writes_for_done(message: &ToHome) -> bool {
         ToHome::Move(_) | ToHome::Stands(_) | ToHome::Retreat { .. } => true,
         _ => false,
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 struct LinkWire(Link, Arc<Traffic>);
@@ -398,13 +395,13 @@ impl Host {
     }
 
     pub fn welcome(&self, welcome: Welcome) -> Result<(), MoveError> {
-        *lock(&self.welcomed) = Some(welcome.setup.root);
+        *self.welcomed.lock() = Some(welcome.setup.root);
         self.tell(&ToHost::Welcome(Box::new(welcome)))
     }
 
     /// How the first process was related when the host was last told who comes.
     pub fn welcomed(&self) -> Option<Kin> {
-        *lock(&self.welcomed)
+        *self.welcomed.lock()
     }
 
     /// Tells the host how long its guests are to wait for a silent home, how far they may be ahead of it, and whether the job
@@ -431,7 +428,7 @@ impl Host {
 
     /// Has home's files marked when the guests stand for this checkpoint.
     pub fn expect_stands(&self, marking: Arc<Marking>) {
-        *lock(&self.expected) = Some(marking);
+        *self.expected.lock() = Some(marking);
     }
 
     /// Sends a step of a move.
@@ -450,14 +447,14 @@ impl Host {
 
     /// Forwards image frames of `self` to `target`, and the target's credits back.
     pub fn relay_image_to(&self, target: &Host) {
-        *lock(&self.relay.image_to) = Some(target.link.clone());
-        *lock(&target.relay.credit_to) = Some(self.link.clone());
+        *self.relay.image_to.lock() = Some(target.link.clone());
+        *target.relay.credit_to.lock() = Some(self.link.clone());
     }
 
     /// Ends the forwarding.
     pub fn end_relay(&self, target: &Host) {
-        *lock(&self.relay.image_to) = None;
-        *lock(&target.relay.credit_to) = None;
+        *self.relay.image_to.lock() = None;
+        *target.relay.credit_to.lock() = None;
     }
 }
 

@@ -5,7 +5,6 @@ use super::{Home, Member, MoveError, Place};
 use crate::messages::session::Program;
 use checkpoint::deputy::{Appearance, pass_one, program, rights};
 use checkpoint::image::ProcessImage;
-use checkpoint::restore::prefill;
 use std::os::fd::AsFd;
 
 /// A mapping that home may have no room for, bytes. Without one, the freeze is spared a trial of the program.
@@ -66,7 +65,7 @@ impl Homewards {
             rights::forbid_new(&mut frozen.tracee)?;
         }
         // A host sends memory ahead only of programs that it has named, and the deputy has tried those.
-        let has_memory = self.memory.prefills.get(&image.pid).is_some_and(|it| prefill::lock(it).is_whole());
+        let has_memory = self.memory.prefills.get(&image.pid).is_some_and(|it| it.lock().is_whole());
         if has_memory || home.has_program(image) {
             return Ok(());
         }

@@ -17,7 +17,8 @@ use checkpoint::page_set::PageSet;
 use checkpoint::restore::missing::Missing;
 use checkpoint::tracee::Tracee;
 use linux::userfaultfd;
-use std::sync::{Arc, Mutex, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How often to check whether all memory has come.
@@ -46,7 +47,7 @@ impl Pull {
         let outcome: Arc<Mutex<Option<Pulled>>> = Arc::default();
         let told = Arc::clone(&outcome);
         let late = Late::new(move |pulled| {
-            told.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(pulled);
+            told.lock().get_or_insert(pulled);
         });
         Pull { late, lane: None, pids: Vec::new(), guard: None, missing: Vec::new(), outcome }
     }
@@ -100,7 +101,7 @@ impl Pull {
     }
 
     fn outcome(&self) -> Option<Pulled> {
-        self.outcome.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.outcome.lock().take()
     }
 }
 

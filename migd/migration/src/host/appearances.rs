@@ -1,7 +1,7 @@
 //! Tells home the programs, names, command lines and groups of guests whose deputies do not have them from birth, and applies
 //! the settings that others have given to deputies.
 
-use super::{Host, lock};
+use super::Host;
 use crate::messages::session::{Program, ToHome};
 use crate::messages::settings::Setting;
 use checkpoint::deputy::Appearance;
@@ -44,7 +44,7 @@ impl Host {
     /// Tells home of guests that have begun another program, or have changed their name or group.
     pub(super) fn tell_appearances(&mut self) {
         let mut before = std::mem::take(&mut self.appearances);
-        let known = lock(&self.wiring.guests).clone();
+        let known = self.wiring.guests.lock().clone();
         let mut changed = Vec::new();
         for (inside, (pid, _)) in known.into_iter().filter(|(_, (_, is_native))| *is_native) {
             let Some(now) = Told::of(pid) else { continue };

@@ -2,7 +2,7 @@
 //!
 //! At home it is placed in their deputies. So a guest that was born here needs a deputy first, which runs its program.
 
-use super::{Guest, Host, lock};
+use super::{Guest, Host};
 use crate::preflight;
 use crate::sandbox::Kin;
 use crate::source::candidates::Candidate;
@@ -63,7 +63,7 @@ impl Host {
     }
 
     fn is_of_the_job(&self, pid: i32) -> bool {
-        !lock(&self.wiring.staff).pids.contains(&pid)
+        !self.wiring.staff.lock().pids.contains(&pid)
     }
 
     fn may_follow(&self, guest: &Guest) -> bool {
@@ -76,7 +76,7 @@ impl Host {
     /// The group and session at home of a guest, which is given by its PIDs here and there.
     pub(super) fn relation_at_home(&self, pid: i32, inside: i32) -> (i32, i32) {
         let is_from_home = self.guests.iter().any(|guest| guest.inside == inside && !guest.born);
-        let is_unchanged = is_from_home && !lock(&self.wiring.staff).regrouped.contains(&inside);
+        let is_unchanged = is_from_home && !self.wiring.staff.lock().regrouped.contains(&inside);
         self.relations.get(&inside).copied().filter(|_| is_unchanged).unwrap_or_else(|| self.relation_of(pid))
     }
 }

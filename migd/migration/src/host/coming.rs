@@ -20,11 +20,12 @@ use anyhow::{Context, bail};
 use checkpoint::image::ProcessImage;
 use checkpoint::live::in_use;
 use checkpoint::restore::memory_holder::Keeper;
-use checkpoint::restore::prefill::{self, Heritage};
+use checkpoint::restore::prefill::Heritage;
 use checkpoint::tracee::Alongside;
 use linux::sched;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 /// Processes whose memory comes before the rest of their state is known.
 pub(super) struct Coming {
@@ -163,7 +164,7 @@ impl Coming {
         pages.await_all(STEP_LIMIT)?;
         for (pid, tracee) in &mut self.tasks.tracees {
             if let Some(prefill) = prefills.get(pid) {
-                prefill::lock(prefill).drop_stale(tracee).context("dropping pages")?;
+                prefill.lock().drop_stale(tracee).context("dropping pages")?;
             }
         }
         Ok(pages.tell_placed(&self.link.0, self.link.1)?)
@@ -175,7 +176,7 @@ impl Coming {
     fn open_ahead(&mut self, house: &mut GuestHouse, pid: i32, in_use: &[(u64, u64)]) {
         let Some(tracee) = self.tasks.tracees.get_mut(&pid) else { return };
         let readied = self.readied.entry(pid).or_default();
-        let vmas = self.memory.prefills.get(&pid).map(|prefill| prefill::lock(prefill).vmas().to_vec());
+        let vmas = self.memory.prefills.get(&pid).map(|prefill| prefill.lock().vmas().to_vec());
         if let Err(error) = readied.opened.open(house, tracee, &vmas.unwrap_or_default(), self.is_back) {
             tracing::debug!(error = format!("{error:#}"), "its files are opened when it stands");
         }

@@ -1,6 +1,6 @@
 //! The CPU time of the guests: their limits, and the sum that home counts for the job.
 
-use super::{Host, lock};
+use super::Host;
 use crate::cpu_limit::Elsewhere;
 use crate::messages::session::ToHome;
 use crate::preflight;
@@ -44,7 +44,7 @@ impl CpuTime {
 impl Host {
     /// Tells home the CPU time that the guests have used since the last call. The first call begins the count.
     pub(super) fn tell_cpu_time(&mut self) {
-        let staff = lock(&self.wiring.staff);
+        let staff = self.wiring.staff.lock();
         // The time of a guest that has ended is with its parent, which may be one of the staff.
         let of_one = |pid: i32| {
             let usage = preflight::usage(pid)?;

@@ -8,7 +8,6 @@
 //! A copy keeps its file open: a program that was written cannot be run, and a lock of flock(2) stays. So the copies of
 //! descriptors that a guest has closed meanwhile are closed before each exec and each lock, and soon in any case.
 
-use super::lock;
 use anyhow::Context;
 use checkpoint::image::{FileKind, FilesImage};
 use homefs;
@@ -16,13 +15,14 @@ use linux::fd::{pidfd_getfd, pidfd_open};
 use linux::{apart, file_identity, kcmp};
 use nix::errno::Errno;
 use nix::unistd::{Whence, gettid, lseek};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// How often the copies are compared with the descriptors of guests that run, for the sake of processes at home.
@@ -116,12 +116,12 @@ impl Handles {
 
     /// Gives the thread an order, if there is one. A thread that has ended has no copies.
     fn tell(&self, order: Question) {
-        lock(&self.thread).as_ref().inspect(|thread| _ = thread.send(order));
+        self.thread.lock().as_ref().inspect(|thread| _ = thread.send(order));
     }
 
     /// Asks a question for which copies are made.
     fn ask(&self, question: Question) -> std::io::Result<()> {
-        let mut thread = lock(&self.thread);
+        let mut thread = self.thread.lock();
         let thread = match &mut *thread {
             Some(thread) => thread,
             none => {

@@ -4,8 +4,8 @@
 //! The home file system reports each path that leads to either folder (`homefs::client`, `gates.rs`). A file that home
 //! can serve is mounted over the house's when a guest first names it. A guest goes home for the others.
 
+use super::Wiring;
 use super::start_times::{self, Node, START_TIME};
-use super::{Wiring, lock};
 use crate::messages::session::ToHome;
 use crate::sandbox::UNCOVERED;
 use crate::syscalls::holds_its_parent;
@@ -129,7 +129,7 @@ impl Wiring {
             // A lost link is reported by the link itself.
             let _ = self.tell(&ToHome::StartTimeSeen { pid });
             self.serves_start_times.get_or_init(|| {
-                let init = lock(&self.staff).init;
+                let init = self.staff.lock().init;
                 _ = start_times::serve(init)
                     .inspect_err(|error| tracing::warn!(%error, "start times need home"));
             });
@@ -158,8 +158,8 @@ impl Wiring {
         let (served, over) = match goal_of(&path, call.purpose) {
             Goal::House | Goal::Link => return Ok(true),
             Goal::Home => return Ok(false),
-            Goal::Terminal => return Ok(!lock(&self.adaptation).home.has_nameless_terminal),
-            Goal::Memory => return Ok(lock(&self.adaptation).home.only_tracers_force == only_tracers_force()),
+            Goal::Terminal => return Ok(!self.adaptation.lock().home.has_nameless_terminal),
+            Goal::Memory => return Ok(self.adaptation.lock().home.only_tracers_force == only_tracers_force()),
             Goal::Device => {
                 let is_wanted = || call.purpose == Purpose::Make || is_there(&at_home(&names_of(&path)));
                 return Ok(is_there(&path) || !is_wanted());
@@ -182,7 +182,7 @@ impl Wiring {
             Goal::Process(pid, Some(name)) => {
                 let pid = pid.unwrap_or(caller);
                 // All deputies of a job have the same surroundings.
-                let guests = lock(&self.guests);
+                let guests = self.guests.lock();
                 let deputy =
                     guests.contains_key(&pid).then_some(pid).or_else(|| guests.keys().copied().min());
                 (at_home(&["proc", &deputy.unwrap_or(pid).to_string(), name]), format!("/proc/{pid}/{name}"))
@@ -213,13 +213,13 @@ impl Wiring {
             if device(&format!("/proc/{pid}/stat"))? != device("/proc")? {
                 return Ok(true);
             }
-            if !lock(&self.guests).contains_key(&pid) {
+            if !self.guests.lock().contains_key(&pid) {
                 // The folder of a further thread, or of a child that has ended, has nothing that lasts.
                 let status = Status::parse(&fs::read(format!("/proc/{pid}/status"))?);
                 return Ok(status.state() == 'Z' || status.decimal("Tgid") != Some(pid as u64));
             }
             let at_home = stat(UNCOVERED)?.number(START_TIME).ok_or(io::ErrorKind::InvalidData)?;
-            let start = at_home.saturating_add_signed(lock(&self.adaptation).home.ticks_ahead);
+            let start = at_home.saturating_add_signed(self.adaptation.lock().home.ticks_ahead);
             for node in [true, false].map(|is_of_thread| Node { pid, is_of_thread, start }) {
                 let over = format!("/proc/{}", node.original());
                 mount(Some(&node.path()), over.as_str(), None::<&str>, MsFlags::MS_BIND, None::<&str>)?;

@@ -67,8 +67,8 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::collections::HashMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use wiring::Wiring;
 
@@ -123,10 +123,6 @@ enum Event {
         tid: i32,
         behind: u64,
     },
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A process of the subtree that runs here.
@@ -569,7 +565,7 @@ impl Host {
             self.wiring.view.get().inspect(|view| view.send_closes());
             self.release_addresses();
         }
-        lock(&self.wiring.guests).remove(&inside);
+        self.wiring.guests.lock().remove(&inside);
         let guest = self.guests.remove(at);
         *self.told_ms.entry(guest.parent).or_default() += guest.cpu_ms;
         self.tell_natives(guest.top || !self.natives_can_wait());
@@ -577,7 +573,7 @@ impl Host {
         if guest.top {
             self.offer_vacancy();
         }
-        let status = lock(&self.wiring.adaptation).status_at_home(status);
+        let status = self.wiring.adaptation.lock().status_at_home(status);
         self.tell(&ToHome::Event(HouseEvent::Ended { pid: inside, status }));
         self.tell_daemon("running");
     }

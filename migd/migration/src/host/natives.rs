@@ -5,7 +5,7 @@
 //! whose PID is written down for others, and of all if a guest's end leaves any behind: home can make their deputies only
 //! as long as it has a relative of theirs.
 
-use super::{Event, Guest, Host, Wiring, lock};
+use super::{Event, Guest, Host, Wiring};
 use crate::common_pages::Resident;
 use crate::messages::session::ToHome;
 use crate::preflight::{self, Usage};
@@ -117,28 +117,28 @@ impl Wiring {
         let Ok(status) = Status::read(tid) else { return false };
         let pid = status.decimal("Tgid").unwrap_or(0) as i32;
         // Only processes of the house have numbers in more than one PID namespace, seen from here.
-        status.numbers("NSpid").len() > 1 && !lock(&self.staff).pids.contains(&pid)
+        status.numbers("NSpid").len() > 1 && !self.staff.lock().pids.contains(&pid)
     }
 
     /// Whether the process of a thread was born here.
     pub fn is_native(&self, tid: i32) -> bool {
         let pid = linux::proc::process_of(tid);
-        self.is_guest(tid) && !lock(&self.guests).values().any(|&(ours, was_born)| ours == pid && !was_born)
+        self.is_guest(tid) && !self.guests.lock().values().any(|&(ours, was_born)| ours == pid && !was_born)
     }
 
     /// Whether a group of the house stands for one that has another number at home.
     pub fn is_stand_in(&self, group: i32) -> bool {
-        lock(&self.staff).groups.get(&group).is_some_and(|&at_home| at_home != group)
+        self.staff.lock().groups.get(&group).is_some_and(|&at_home| at_home != group)
     }
 
     /// Whether a group was there before the guests came.
     pub fn was_brought(&self, group: i32) -> bool {
-        lock(&self.staff).brought.contains(&group)
+        self.staff.lock().brought.contains(&group)
     }
 
     /// The PIDs on this node of all guests, with or without a deputy.
     pub fn all_guests(&self) -> Vec<i32> {
-        let staff = lock(&self.staff);
+        let staff = self.staff.lock();
         tree::descendants(staff.init).into_iter().filter(|pid| !staff.pids.contains(pid)).collect()
     }
 
@@ -150,8 +150,8 @@ impl Wiring {
 
     /// Notes that a guest, given by its number in the house, changes its group or session.
     pub fn has_regrouped(&self, inside: i32) {
-        let is_from_home = lock(&self.guests).get(&inside).is_some_and(|(_, is_native)| !is_native);
-        let mut staff = lock(&self.staff);
+        let is_from_home = self.guests.lock().get(&inside).is_some_and(|(_, is_native)| !is_native);
+        let mut staff = self.staff.lock();
         staff.has_groups = true;
         staff.regrouped.extend(is_from_home.then_some(inside));
     }
@@ -163,20 +163,20 @@ impl Wiring {
 
     /// The group and session at home of a thread of this node, if the guests are not all in one group.
     pub fn relation_among_groups(&self, tid: i32) -> Option<(i32, i32)> {
-        let has_groups = lock(&self.staff).has_groups;
+        let has_groups = self.staff.lock().has_groups;
         has_groups.then(|| self.relation_of(tid))?
     }
 
     /// The numbers at home of a group and a session of the house.
     fn relation(&self, pgid: i32, sid: i32) -> (i32, i32) {
-        let staff = lock(&self.staff);
+        let staff = self.staff.lock();
         (*staff.groups.get(&pgid).unwrap_or(&pgid), *staff.sessions.get(&sid).unwrap_or(&sid))
     }
 
     /// Lets a guest run another program here, and tells home. `false`: not now.
     pub fn may_execute(&self, tid: i32, tell: impl FnOnce(i32) -> bool) -> bool {
         let pid = linux::proc::process_of(tid);
-        let mut guests = lock(&self.guests);
+        let mut guests = self.guests.lock();
         let guest = guests.iter_mut().find(|(_, (ours, is_native))| *ours == pid && !*is_native);
         // A native always may: its parent may have to stand still in vfork(2) until then.
         let Some((&inside, (_, is_native))) = guest else { return true };
@@ -190,7 +190,7 @@ impl Wiring {
     /// Has home make a deputy if a number that the thread `writer` writes is a native's PID, and waits for that. A process at home
     /// that reads the number may look for the process at once, to signal it or to see whether its lock is stale.
     pub fn await_deputy_of(&self, inside: i32, writer: i32) {
-        let has_deputy = || lock(&self.guests).contains_key(&inside);
+        let has_deputy = || self.guests.lock().contains_key(&inside);
         if has_deputy() || !self.is_relative(inside) {
             return;
         }
@@ -206,18 +206,18 @@ impl Wiring {
     /// The PID on this node of a process of the house.
     pub fn pid_here(&self, inside: i32) -> Option<i32> {
         let is_it = |pid: &i32| Status::read(*pid).ok().and_then(|status| status.inner_id()) == Some(inside);
-        let init = lock(&self.staff).init;
+        let init = self.staff.lock().init;
         tree::descendants(init).into_iter().find(is_it)
     }
 
     /// Whether a number in the house is that of PID 1, or of another process that is no guest.
     pub fn is_staff(&self, inside: i32) -> bool {
-        inside == 1 || lock(&self.staff).inside.contains(&inside)
+        inside == 1 || self.staff.lock().inside.contains(&inside)
     }
 
     /// Whether a process of the house, by its number there, is a guest.
     pub fn is_relative(&self, inside: i32) -> bool {
-        let init = lock(&self.staff).init;
+        let init = self.staff.lock().init;
         // The house's own `/proc` has its processes only.
         inside > 0 && !self.is_staff(inside) && sandbox::proc_of(init).join(format!("{inside}/stat")).exists()
     }
@@ -227,7 +227,7 @@ impl Host {
     /// Takes in which guests run another program than they came with: they are like natives that have a deputy. From here
     /// on, no other guest can begin one.
     pub(super) fn take_in_programs(&mut self) {
-        let known = lock(&self.wiring.guests);
+        let known = self.wiring.guests.lock();
         self.wiring.leaving.store(true, Ordering::Release);
         for guest in &mut self.guests {
             guest.born |= known.get(&guest.inside).is_some_and(|(_, is_native)| *is_native);
@@ -239,7 +239,7 @@ impl Host {
 
     /// The natives that live here, parents first, as far as home does not know them.
     pub(super) fn natives(&self) -> Vec<Found> {
-        let staff = lock(&self.wiring.staff);
+        let staff = self.wiring.staff.lock();
         if staff.init == 0 {
             return Vec::new();
         }
@@ -401,7 +401,7 @@ impl Host {
         self.natives.retain(|_, native| !pids.contains(&native.inside));
         for found in natives.iter().filter(|found| pids.contains(&found.kin.pid)) {
             let Ok(pidfd) = pidfd_open(found.pid) else { continue };
-            lock(&self.wiring.guests).insert(found.kin.pid, (found.pid, true));
+            self.wiring.guests.lock().insert(found.kin.pid, (found.pid, true));
             let (pid, inside) = (found.pid, found.kin.pid);
             // A new deputy runs, so home is still to hear of a stop.
             let stop = super::stops::Stop::known_at_home(None);

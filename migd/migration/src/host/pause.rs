@@ -1,7 +1,7 @@
 //! Pauses the guests while home is silent ([`crate::commit::lease`]), while a process elsewhere uses a file that they have
 //! mapped (`home/mapped_files.rs`), and before an installed file that they read from this disk can change.
 
-use super::{Host, SILENCE_LIMIT, lock};
+use super::{Host, SILENCE_LIMIT};
 use crate::commit::lease::PAUSE_AFTER;
 use crate::messages::session::ToHome;
 use crate::syscalls;
@@ -26,7 +26,7 @@ pub(super) enum Order {
 
 impl Host {
     fn is_pause_ordered(&self) -> bool {
-        self.released && lock(&self.wiring.pause).is_some()
+        self.released && self.wiring.pause.lock().is_some()
     }
 
     fn is_overdue(&self) -> bool {
@@ -58,7 +58,7 @@ impl Host {
         if !self.dismissed.is_gone() {
             return;
         }
-        let order = lock(&self.wiring.pause).as_mut().map(|order| std::mem::replace(order, Order::Answered));
+        let order = self.wiring.pause.lock().as_mut().map(|order| std::mem::replace(order, Order::Answered));
         let Some(Order::New(inodes)) = order else { return };
         let pids = self.wiring.all_guests().into_iter().chain(self.keeper.iter().map(|keeper| keeper.pid()));
         let users: Vec<_> = pids.map(proc::face).flat_map(|pid| uses_of(pid, &inodes)).collect();

@@ -6,7 +6,7 @@ use super::files::{Program, enter_directory, note_directory};
 use super::natives::Staff;
 use super::objects::{self, Known};
 use super::stops::Stop;
-use super::{Event, Guest, Host, Next, STEP_LIMIT, lock};
+use super::{Event, Guest, Host, Next, STEP_LIMIT};
 use crate::commit::{Order, TargetAction, TargetEvent};
 use crate::messages::session::StepKind;
 use crate::preflight;
@@ -206,9 +206,9 @@ impl Host {
             .built
             .iter()
             .filter_map(|built| Some((built.inside, (built.tracee.pid(), *deputies.get(&built.inside)?))));
-        lock(&self.wiring.guests).extend(known);
+        self.wiring.guests.lock().extend(known);
         self.wiring.leaving.store(false, Ordering::Release);
-        *lock(&self.wiring.staff) = staff;
+        *self.wiring.staff.lock() = staff;
         self.supervisors.clear();
         // All supervisors listen before the first guest can make a call.
         for built in &mut self.built {
@@ -293,7 +293,7 @@ impl Host {
         let mut images = stream.states().context("receiving the states")?;
         // Another host does not know where its guests go.
         self.blockers = crate::preflight::blockers_for_hosts(&images);
-        self.blockers.extend(lock(&self.wiring.adaptation).arrive(&mut images));
+        self.blockers.extend(self.wiring.adaptation.lock().arrive(&mut images));
         if images.iter().any(inspect::proc_files::writes_its_memory)
             && linux::process_vm::only_tracers_force()
         {
@@ -415,7 +415,7 @@ impl Host {
         if vmas.any(|vma| named_and_written(vma).is_some()) {
             house.write_back().context("seeing to mapped files")?;
         }
-        self.wiring.affinities.arrive(&images, lock(&self.wiring.adaptation).home.cpus);
+        self.wiring.affinities.arrive(&images, self.wiring.adaptation.lock().home.cpus);
         self.wiring.own_locks.bring(family.0.iter().map(Tracee::process).zip(&images));
         self.wiring.own_addresses.bring(family.0.iter().map(Tracee::process).zip(&images));
         drop(alongside);
@@ -504,7 +504,7 @@ fn fill(
     late.context("making ready for memory that comes late")?;
     // Threads are made before the filter is installed, as all of them are to have it.
     rebuild.make_threads().context("making its threads")?;
-    let left = lock(&coming.left_at_home).clone();
+    let left = coming.left_at_home.lock().clone();
     let listener = match listener {
         Some(_) if image.supplement.is_confined => bail!("it has a filter that does not keep its sandbox"),
         Some(listener) => listener,

@@ -6,8 +6,8 @@
 //!
 //! The keeper must not outlast the guest's program here: the kernel writes a mapped file when its memory's last user ends.
 
+use super::Host;
 use super::coming::Coming;
-use super::{Host, lock};
 use crate::commit::{Source, Target};
 use crate::messages::control::HostEvent;
 use crate::preflight;
@@ -19,8 +19,9 @@ use checkpoint::inspect::mapped_files::named_and_written;
 use checkpoint::restore::memory_holder::Keeper;
 use checkpoint::restore::prefill::{self, Prefill};
 use checkpoint::tracee::Tracee;
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// How long PID 1 may take to report the end of a guest.
@@ -47,7 +48,7 @@ impl Host {
         self.wiring.released.store(false, Ordering::Release);
         self.apply_patience();
         self.watch_shortage();
-        lock(&self.wiring.guests).clear();
+        self.wiring.guests.lock().clear();
         self.guests.clear();
         self.supervisors.clear();
         // The pages are armed anew when the guest comes again.
@@ -80,7 +81,7 @@ impl Host {
     /// Dismisses the keeper of a guest that runs another program, and reports an end that has waited for a keeper.
     pub(super) fn attend_keeper(&mut self) {
         let has_executed =
-            |inside| lock(&self.wiring.guests).get(&inside).is_some_and(|&(_, is_native)| is_native);
+            |inside| self.wiring.guests.lock().get(&inside).is_some_and(|&(_, is_native)| is_native);
         if self.guests.first().is_some_and(|guest| has_executed(guest.inside)) {
             self.dismiss_keeper();
         }

@@ -370,7 +370,7 @@ impl SourceNode for FromHost<'_> {
                 proc_files::mark_half_read(tracee.pid(), &mut image.files);
             }
             self.host.wiring.affinities.leave(image);
-            super::lock(&self.host.wiring.adaptation).leave(image);
+            self.host.wiring.adaptation.lock().leave(image);
             // No descendant of a confined guest can lose `no_new_privs`.
             image.supplement.is_confined = self.host.has_confined && image.creds.no_new_privs;
             self.host.wiring.handles.name(tracee.pid(), &mut image.files).map_err(MoveError::failed)?;

@@ -1,6 +1,6 @@
 //! Serves a running guest: signals from home, questions and retreats.
 
-use super::{Host, Wiring, lock};
+use super::{Host, Wiring};
 use crate::messages::session::{IdentityQuestion, Question, Reply, ToHome, ToHost};
 use crate::preflight::{Usage, further_runnable, is_fed};
 use crate::syscalls::affinity::Affinities;
@@ -200,7 +200,7 @@ struct Hooks {
 impl Hooks {
     /// The guest in whose name home is asked. Home does not know every guest that was born away.
     fn asker(&self) -> i32 {
-        let guests = lock(&self.wiring.guests);
+        let guests = self.wiring.guests.lock();
         let known = guests.contains_key(&self.pid).then_some(self.pid);
         known.or_else(|| guests.keys().copied().min()).unwrap_or(self.pid)
     }
@@ -236,7 +236,7 @@ impl SupervisorHooks for Hooks {
         }
         let id = SERIAL.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = mpsc::channel();
-        let mut questions = lock(&self.wiring.questions);
+        let mut questions = self.wiring.questions.lock();
         if questions.are_deputies_busy && question.needs_deputy() {
             return Ok(Reply::refused(nix::errno::Errno::EINTR));
         }
@@ -244,7 +244,7 @@ impl SupervisorHooks for Hooks {
         drop(questions);
         let asked = self.wiring.tell(&ToHome::Ask { pid: self.asker(), id, question });
         let reply = asked.and_then(|()| self.await_answer(&receiver));
-        lock(&self.wiring.questions).waiting.remove(&id);
+        self.wiring.questions.lock().waiting.remove(&id);
         self.wiring.view.get().inspect(|view| _ = view.settle_names());
         reply
     }
@@ -269,7 +269,7 @@ impl SupervisorHooks for Hooks {
     fn terminal(&self, tid: i32, handle: u64, request: u64, value: u64, bytes: &[u8]) -> io::Result<Reply> {
         // bash asks for the foreground at each fork.
         let tests = IS_TERMINAL.contains(&request) || request == libc::TIOCGPGRP;
-        if tests && lock(&self.wiring.no_terminals).contains(&handle) {
+        if tests && self.wiring.no_terminals.lock().contains(&handle) {
             return Ok(Reply::refused(nix::errno::Errno::ENOTTY));
         }
         let caller = self.place_at_home(tid);
@@ -279,7 +279,7 @@ impl SupervisorHooks for Hooks {
             // The terminal of another session answers so too.
             self.terminal(tid, handle, libc::TCGETS, 0, &[])?;
         } else if is_none && tests {
-            let mut known = lock(&self.wiring.no_terminals);
+            let mut known = self.wiring.no_terminals.lock();
             known.insert(0, handle);
             known.truncate(MOST_NO_TERMINALS);
         }
@@ -327,11 +327,11 @@ impl SupervisorHooks for Hooks {
     }
 
     fn differences(&self) -> super::Differences {
-        lock(&self.wiring.left_at_home).differences
+        self.wiring.left_at_home.lock().differences
     }
 
     fn lacks_sockets(&self) -> bool {
-        lock(&self.wiring.left_at_home).sockets
+        self.wiring.left_at_home.lock().sockets
     }
 
     fn shared_files(&self) -> Option<&crate::syscalls::SharedFiles> {

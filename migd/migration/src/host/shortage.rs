@@ -6,7 +6,7 @@
 //! The kernel only counts its kills, for each control group, and does so before the victim gets its signal
 //! (`__oom_kill_process` in mm/oom_kill.c). So a job is hit if the count has risen and one of its processes has ended.
 
-use super::{Host, lock};
+use super::Host;
 use crate::machine;
 use checkpoint::inspect::tree;
 use checkpoint::tracee::goes_on;
@@ -114,12 +114,12 @@ impl Host {
     /// Watches running guests that can start again. To be called before they run, and once a second.
     pub(super) fn watch_shortage(&self) {
         let Some(guest) = self.guests.first().filter(|_| self.restarts && self.released) else {
-            return *lock(&self.wiring.shortage) = None;
+            return *self.wiring.shortage.lock() = None;
         };
-        let init = lock(&self.wiring.staff).init;
+        let init = self.wiring.staff.lock().init;
         let groups = std::fs::read_to_string(format!("/proc/{}/cgroup", guest.pid));
         let census = Census::of(init);
-        let mut shortage = lock(&self.wiring.shortage);
+        let mut shortage = self.wiring.shortage.lock();
         if shortage.as_mut().is_none_or(|known| known.renew(&census))
             // The daemon may put guests into other groups.
             && let Ok(groups) = groups

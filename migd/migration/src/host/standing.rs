@@ -18,11 +18,12 @@ use crate::sandbox::{self, GuestHouse, Kin};
 use crate::syscalls;
 use anyhow::{Context, bail};
 use checkpoint::image::ProcessImage;
-use checkpoint::restore::prefill::{self, Prefill};
+use checkpoint::restore::prefill::Prefill;
 use checkpoint::tracee::{Alongside, Tracee};
 use std::os::fd::OwnedFd;
 
-use std::sync::{Arc, Mutex};
+use parking_lot::Mutex;
+use std::sync::Arc;
 
 /// The parts that a task has before the state of its process comes.
 #[derive(Default)]
@@ -73,7 +74,7 @@ impl Coming {
             if !self.is_back {
                 settle_in(house, tracee, kin.pid, kin.ppid == 0)?;
             }
-            if let Some(prefill) = self.memory.prefills.get(&kin.pid).map(prefill::lock) {
+            if let Some(prefill) = self.memory.prefills.get(&kin.pid).map(|it| it.lock()) {
                 make_way(tracee, prefill.wanted())?;
                 prefill.unmap_own(tracee).context("unmapping its own program")?;
             }
@@ -85,7 +86,7 @@ impl Coming {
                 None => enter_directory(tracee, kin.pid, &self.token).ok(),
             };
             let at_home = if kin.ppid == 0 { Kin { ppid: self.root.ppid, ..kin } } else { kin };
-            let left = super::lock(&self.left_at_home).clone();
+            let left = self.left_at_home.lock().clone();
             let listener = syscalls::install(tracee, &at_home, &left);
             readied.listener = Some(listener.context("installing the filter")?);
         }

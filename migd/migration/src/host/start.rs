@@ -15,11 +15,12 @@ use checkpoint::tracee::Pause;
 use cluster_key::ClusterKey;
 use linux::wait;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicI32};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 /// Descriptors for which there is room from the start: several for each guest, and one for each local copy of a file.

@@ -3,7 +3,7 @@
 //! The next guest finds the link, the namespaces and all that is known of home's files. A house stays only after guests
 //! that have left nothing else, here or at home.
 
-use super::{Host, Wiring, lock};
+use super::{Host, Wiring};
 use crate::messages::control::HostEvent;
 use crate::messages::session::{Question, ToHome};
 use crate::sandbox::GuestHouse;
@@ -67,7 +67,7 @@ impl Host {
     pub(super) fn into_vacant(self) -> anyhow::Result<Host> {
         let Host { args, inbox, wiring, control, mut house, clock_ahead_ns, room, stops_asked, .. } = self;
         wiring.released.store(false, Ordering::Release);
-        *lock(&wiring.staff) = Default::default();
+        *wiring.staff.lock() = Default::default();
         wiring.view.get().inspect(|view| _ = view.end_board());
         house.as_mut().context("there is no house")?.vacate()?;
         control.send(&HostEvent::Left { bytes: 0 });

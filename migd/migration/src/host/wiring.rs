@@ -2,7 +2,7 @@
 
 use super::home_machine::Adaptation;
 use super::shortage::Shortage;
-use super::{Event, interrupts, lock, machine_files, natives, vacancy};
+use super::{Event, interrupts, machine_files, natives, vacancy};
 use crate::inbox::Sender;
 use crate::messages::session::{Reply, Step, StepKind, ToHome, ToHost};
 use crate::syscalls::{OwnAddresses, OwnLocks};
@@ -12,10 +12,11 @@ use checkpoint::image::codec;
 use homefs::{Hold, HostHooks, HostView, InterruptReply, Wire};
 use linux::path_call::PathCall;
 use nix::errno::Errno;
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak, mpsc};
+use std::sync::{Arc, OnceLock, Weak, mpsc};
 
 /// Everything that other threads need of a link.
 pub(super) struct Wiring {
@@ -111,7 +112,7 @@ impl LinkSink for Sink {
         self.0.queue.end(&why);
         self.0.credits.end();
         self.0.lanes.end(None, &why);
-        lock(&self.0.questions).waiting.clear();
+        self.0.questions.lock().waiting.clear();
         self.0.sender.push(Event::Lost(why));
         // The main thread may be waiting for a frozen guest, and that guest for one of home's files.
         self.0.view.get().inspect(|view| view.stop());
@@ -122,31 +123,31 @@ impl Sink {
     fn control(&mut self, message: ToHost) {
         match message {
             ToHost::Answer { id, reply } => {
-                if let Some((waiter, _)) = lock(&self.0.questions).waiting.remove(&id) {
+                if let Some((waiter, _)) = self.0.questions.lock().waiting.remove(&id) {
                     let _ = waiter.send(reply);
                 }
             }
             // The main thread may be waiting for the stream already, in which the order for the filter follows.
             ToHost::Machine(home) => {
                 let adaptation = Adaptation::to(home);
-                lock(&self.0.left_at_home).differences = adaptation.differences();
-                *lock(&self.0.adaptation) = adaptation;
+                self.0.left_at_home.lock().differences = adaptation.differences();
+                *self.0.adaptation.lock() = adaptation;
             }
-            ToHost::KeepsSockets => lock(&self.0.left_at_home).sockets = true,
+            ToHost::KeepsSockets => self.0.left_at_home.lock().sockets = true,
             ToHost::SharedFiles(reported, files) => {
-                lock(&self.0.left_at_home).reported = reported;
+                self.0.left_at_home.lock().reported = reported;
                 self.0.shared_files.set(&files);
                 // A stay begins.
                 self.0.leased_files.clear();
-                *lock(&self.0.pause) = None;
+                *self.0.pause.lock() = None;
             }
             message => {
                 // A later welcome is for the next guest of a vacant house. The first may follow the word about sockets.
                 if matches!(message, ToHost::Welcome(_)) && self.0.was_welcomed.swap(true, Ordering::AcqRel) {
-                    *lock(&self.0.left_at_home) = Default::default();
+                    *self.0.left_at_home.lock() = Default::default();
                 }
                 if let ToHost::Move(Step { kind, .. }) = &message {
-                    lock(&self.0.questions).follow(kind);
+                    self.0.questions.lock().follow(kind);
                 }
                 if let ToHost::Move(Step { kind: StepKind::Abort { why }, epoch }) = &message {
                     self.0.queue.end(why);
@@ -157,9 +158,9 @@ impl Sink {
                 // The main thread drops messages while its guests are frozen.
                 match &message {
                     ToHost::Pause(inodes) => {
-                        *lock(&self.0.pause) = Some(super::pause::Order::New(inodes.clone()))
+                        *self.0.pause.lock() = Some(super::pause::Order::New(inodes.clone()))
                     }
-                    ToHost::Resume => *lock(&self.0.pause) = None,
+                    ToHost::Resume => *self.0.pause.lock() = None,
                     _ => {}
                 }
                 if is_signal(&message) {
@@ -208,7 +209,7 @@ impl Wiring {
     /// The link, for a word about the guests. It is closed first if they are lost for lack of memory.
     fn link_home(&self) -> io::Result<&Link> {
         let link = self.link.get().ok_or(io::ErrorKind::NotConnected)?;
-        let mut shortage = lock(&self.shortage);
+        let mut shortage = self.shortage.lock();
         if shortage.take_if(|shortage| shortage.has_struck()).is_some() {
             self.is_out_of_memory.store(true, Ordering::Release);
             // Home learns of the loss by the link's end in any case.

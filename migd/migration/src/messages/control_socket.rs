@@ -9,6 +9,7 @@
 use super::control::{HomeEvent, HostEvent};
 use api::MAX_LINE;
 use linux::next_pid;
+use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, VecDeque};
@@ -18,7 +19,7 @@ use std::net::Shutdown;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Events that may wait for a daemon; the oldest are dropped.
@@ -90,7 +91,7 @@ pub struct ControlServer<E> {
 }
 
 fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
+    state.lock()
 }
 
 impl<E: ControlEvent> ControlServer<E> {
@@ -128,7 +129,7 @@ impl<E: ControlEvent> ControlServer<E> {
                     read_orders(reader, |read| {
                         let state = lock(&shared);
                         if number > state.hung_up {
-                            (order.lock().unwrap_or_else(PoisonError::into_inner))(read);
+                            (order.lock())(read);
                         }
                     });
                     let mut state = lock(&shared);

@@ -371,13 +371,6 @@ impl GuestHouse {
         }
     }
 
-    /// Ends everything in the house in order. Dropping the house does the same by force.
-    pub fn quit(mut self) -> Result<(), HouseError> {
-        let told = self.command(&Command::Quit);
-        self.wait_end(END_LIMIT);
-        told
-    }
-
     fn command(&mut self, command: &Command) -> Result<(), HouseError> {
         protocol::send(&self.socket, command).map_err(|error| match error.kind() {
             io::ErrorKind::BrokenPipe => HouseError::Ended,

@@ -139,13 +139,8 @@ fn trackers(sources: &mut [Followed]) -> Vec<&mut Tracker> {
 pub type Late = BTreeMap<i32, PageSet>;
 
 impl PreCopy {
-    /// Begins to follow processes, parents first. The memory of a process that cannot be followed is copied
-    /// in the freeze.
-    pub fn start(candidates: &[Candidate], manner: Manner) -> PreCopy {
-        PreCopy::resume(candidates, manner, BTreeMap::new())
-    }
-
-    /// Begins like [`PreCopy::start`]. The processes in `known`, by their PIDs on this node, have been
+    /// Begins to follow processes, parents first. The memory of a process that cannot be followed is copied in the freeze.
+    /// The processes in `known`, by their PIDs on this node, have been
     /// tracked since they came ([`Followable`]).
     pub fn resume(candidates: &[Candidate], manner: Manner, mut known: BTreeMap<i32, Followable>) -> PreCopy {
         // Parents come first, so that no process in the shortened list lacks its parent.

@@ -11,11 +11,12 @@ use crate::transport::page_streams::{Pages, TlsStream, asking};
 use checkpoint::live::Contents;
 use checkpoint::page_set::PageSet;
 use checkpoint::tracee::{Memory, goes_on};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::{Shutdown, TcpStream};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 const PAGE: u64 = 4096;
@@ -142,7 +143,7 @@ impl Left {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn is_killed(&self, pid: i32) -> bool {

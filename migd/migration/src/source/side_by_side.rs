@@ -1,9 +1,9 @@
 //! Lets several threads write the parts of one stream, which keep their order.
 
 use linux::sched;
+use parking_lot::Mutex;
 use std::io::{self, Write};
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::sync::{Mutex, PoisonError};
 
 /// Most threads that write at the same time.
 const MOST_THREADS: usize = 4;
@@ -54,7 +54,7 @@ pub fn write_parts<T: Send, A: Send, R: Send>(
     let (parts, readers): (Vec<_>, Vec<_>) = items.iter().map(|_| sync_channel(AHEAD)).unzip();
     // Items are begun in their order, so the part whose turn it is never waits for a thread.
     let left = Mutex::new(items.into_iter().zip(parts).enumerate());
-    let next = || left.lock().unwrap_or_else(PoisonError::into_inner).next();
+    let next = || left.lock().next();
     let here = sched::current_cpu();
     let work = |number: usize| -> Vec<(usize, R)> {
         // New threads may share one CPU for milliseconds: that on which they were made, or an idle one.

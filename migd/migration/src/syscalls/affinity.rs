@@ -12,9 +12,9 @@ use super::memory;
 use checkpoint::image::ProcessImage;
 use linux::sched;
 use linux::seccomp::{Answer, Call};
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The longest mask, bytes (`CONFIG_NR_CPUS` is 8192 at most).
 const LONGEST: usize = 1024;
@@ -56,10 +56,6 @@ impl Default for Affinities {
 }
 
 impl Affinities {
-    fn chosen(&self) -> MutexGuard<'_, Option<BTreeSet<Vec<u8>>>> {
-        self.chosen.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The offered CPUs whose numbers home has.
     fn usable(&self) -> Vec<u8> {
         let count = self.cpus_at_home.load(Ordering::Relaxed);
@@ -80,13 +76,13 @@ impl Affinities {
         self.cpus_at_home.store(cpus_at_home, Ordering::Relaxed);
         let have_all =
             images.iter().flat_map(|image| &image.threads).all(|thread| thread.affinity.is_empty());
-        *self.chosen() = have_all.then(BTreeSet::new);
+        *self.chosen.lock() = have_all.then(BTreeSet::new);
     }
 
     /// Leaves only those masks in the image of a guest that the job has chosen.
     pub fn leave(&self, image: &mut ProcessImage) {
         for thread in &mut image.threads {
-            match &*self.chosen() {
+            match &*self.chosen.lock() {
                 Some(chosen) if chosen.contains(&thread.affinity) => {}
                 Some(_) => thread.affinity.clear(),
                 None => thread.affinity = AS_AT_HOME.into(),
@@ -104,7 +100,7 @@ impl Affinities {
             0 => call.tid,
             other => thread_of(call.tid, other)?,
         };
-        let mut chosen = self.chosen();
+        let mut chosen = self.chosen.lock();
         let (chosen, before) =
             (chosen.as_mut().filter(|chosen| chosen.len() < MOST)?, sched::affinity(tid).ok()?);
         // The kernel takes out the CPUs that the guest's control group lacks.

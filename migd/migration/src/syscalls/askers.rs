@@ -1,8 +1,8 @@
 //! The threads that wait for home on behalf of a guest's call. Starting a thread takes longer than most answers, so some stay.
 
+use parking_lot::{Mutex, MutexGuard};
 use std::io;
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Most threads that wait for work.
 const MOST_IDLE: usize = 4;
@@ -11,7 +11,7 @@ type Work = Box<dyn FnOnce() + Send>;
 
 fn idle() -> MutexGuard<'static, Vec<Sender<Work>>> {
     static IDLE: Mutex<Vec<Sender<Work>>> = Mutex::new(Vec::new());
-    IDLE.lock().unwrap_or_else(PoisonError::into_inner)
+    IDLE.lock()
 }
 
 /// Does work in a thread that ends with it. The work may trace a guest.

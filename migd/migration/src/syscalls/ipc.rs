@@ -11,9 +11,9 @@ use checkpoint::tracee::Tracee;
 use libc::{IPC_NOWAIT, IPC_RMID, IPC_SET, IPC_STAT};
 use linux::seccomp::{Answer, Call};
 use nix::errno::Errno;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::io;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Length of the type in front of a message's text.
@@ -248,7 +248,7 @@ impl Shared {
 /// Counts the time of a call, and tells whether the guests are better off at home. The balancer cannot see these calls there.
 fn is_too_dear(took: Duration) -> bool {
     static PAID_AT: Mutex<Option<Instant>> = Mutex::new(None);
-    let (mut paid_at, now) = (PAID_AT.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+    let (mut paid_at, now) = (PAID_AT.lock(), Instant::now());
     *paid_at = Some(paid_at.unwrap_or(now).max(now) + took.min(LONGEST) * PARTS);
     paid_at.take_if(|at| *at > now + CREDIT * PARTS).is_some()
 }

@@ -5,9 +5,9 @@ use super::{Outcome, SupervisorHooks};
 use crate::messages::session::Question;
 use linux::seccomp::Call;
 use nix::fcntl::{FcntlArg, fcntl};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeSet;
 use std::os::fd::BorrowedFd;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// How home protects a mapped file. Its answer to [`Question::MayMap`] is this number, or 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub struct LeasedFiles(Mutex<BTreeSet<u64>>);
 
 impl LeasedFiles {
     fn inodes(&self) -> MutexGuard<'_, BTreeSet<u64>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Forgets the files of an earlier stay.
@@ -71,6 +71,6 @@ pub(super) fn decide(call: &Call, guest: BorrowedFd<'_>, hooks: &dyn SupervisorH
         Ok(_) => return retreat,
         Err(_) => return Outcome::Again,
     }
-    hooks.view().inspect(|view| view.renew_pages_of(call.tid, fd as i32));
+    hooks.view().inspect(|view| view.prepare_mapping(call.tid, fd as i32));
     Outcome::NATIVE
 }

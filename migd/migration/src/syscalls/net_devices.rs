@@ -14,13 +14,13 @@ use linux::seccomp::{Answer, Call};
 use linux::{loopback, proc, socket};
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, setns};
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -114,7 +114,7 @@ fn give(call: &Call, told: &[u8]) -> Result<(), Errno> {
 /// Threads that have bound a socket of rtnetlink(7) here, and have sent nothing since.
 fn binders() -> MutexGuard<'static, BTreeSet<i32>> {
     static BINDERS: Mutex<BTreeSet<i32>> = Mutex::new(BTreeSet::new());
-    BINDERS.lock().unwrap_or_else(PoisonError::into_inner)
+    BINDERS.lock()
 }
 
 /// Held while a port is chosen. A socket that takes its port home meanwhile would be found neither there nor here.
@@ -188,7 +188,7 @@ fn know_home(tid: i32, hooks: &dyn SupervisorHooks) -> Outcome {
     static KNOWN: Mutex<Option<(PathBuf, Instant)>> = Mutex::new(None);
     let path = format!("/proc/{tid}/ns/net");
     let Ok(network) = std::fs::read_link(&path) else { return Outcome::Nothing };
-    let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut known = KNOWN.lock();
     if known.as_ref().is_some_and(|(of, since)| *of == network && since.elapsed() < LASTS) {
         return Outcome::NATIVE;
     }

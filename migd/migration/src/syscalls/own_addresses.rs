@@ -11,10 +11,10 @@ use linux::fd::{pidfd_getfd, pidfd_open};
 use linux::{socket, socket_address as address};
 use nix::errno::Errno;
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Most addresses that are looked at before each word of a guest's.
 const MOST_LOOKED_AT: usize = 32;
@@ -40,7 +40,7 @@ pub struct HeldAddresses {
 impl OwnAddresses {
     /// Locks the addresses.
     pub fn lock(&self) -> MutexGuard<'_, HeldAddresses> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Takes in the sockets that processes have brought along, each given with its PID on this node. The addresses of earlier
@@ -63,7 +63,7 @@ impl OwnAddresses {
 
     /// Whether home may hold the address of a closed socket. A look takes time for each socket, so none is made at many.
     pub fn may_be_closed(&self) -> bool {
-        self.0.try_lock().is_ok_and(|all| all.numbers.len() <= MOST_LOOKED_AT && all.closed().is_some())
+        self.0.try_lock().is_some_and(|all| all.numbers.len() <= MOST_LOOKED_AT && all.closed().is_some())
     }
 
     /// Has home give up the addresses of closed sockets, and waits for that.
@@ -75,7 +75,7 @@ impl OwnAddresses {
 
     /// Has `tell` give up the addresses of closed sockets, unless another thread sees to that.
     pub fn release_closed(&self, tell: impl FnOnce(Question)) {
-        if let Ok(mut all) = self.0.try_lock() {
+        if let Some(mut all) = self.0.try_lock() {
             all.release_closed().map(tell);
         }
     }

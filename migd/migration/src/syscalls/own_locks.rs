@@ -10,8 +10,9 @@ use crate::messages::session::Question;
 use checkpoint::image::{FileKind, LockImage, LockKind, ProcessImage};
 use checkpoint::inspect::locks::parse_all;
 use linux::proc::{self, fdinfo::FdInfo, status::Status};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -119,7 +120,7 @@ impl OwnLocks {
         pid: i32,
         hooks: &dyn SupervisorHooks,
     ) -> Option<Turn<'a>> {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock();
         let begun = Instant::now();
         while last.as_ref().is_some_and(|call| call.tid != tid && !call.is_made()) {
             if begun.elapsed() > CALL_LIMIT {
@@ -226,7 +227,7 @@ impl OwnLocks {
     }
 
     fn holders(&self) -> MutexGuard<'_, Holders> {
-        self.holders.lock().unwrap_or_else(PoisonError::into_inner)
+        self.holders.lock()
     }
 }
 

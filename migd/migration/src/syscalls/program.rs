@@ -10,13 +10,13 @@ use linux::{apart, file_identity};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2};
 use nix::sys::stat::Mode;
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::ffi::CString;
 use std::fs::File;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 /// Most programs of which it is remembered whether they have capabilities.
 const MAX_KNOWN: usize = 4096;
@@ -145,7 +145,7 @@ fn gives_rights(
         return has;
     }
     let has = has_capabilities(program);
-    let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut known = KNOWN.lock();
     let all = known.get_or_insert_default();
     if all.len() >= MAX_KNOWN {
         all.clear();
@@ -160,7 +160,7 @@ fn key(found: &libc::statx) -> Program {
 
 /// Whether a program has capabilities, if that is remembered.
 fn known_capabilities(found: &libc::statx) -> Option<bool> {
-    let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut known = KNOWN.lock();
     known.get_or_insert_default().get(&key(found)).copied()
 }
 

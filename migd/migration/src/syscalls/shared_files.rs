@@ -8,10 +8,10 @@ use linux::seccomp::{Answer, Call};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::unistd::{Whence, lseek};
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::BorrowedFd;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The flags that a guest changes at home. It goes home to change other flags of a shared file.
 pub const SHARED_FLAGS: i32 = libc::O_APPEND | libc::O_NONBLOCK;
@@ -73,7 +73,7 @@ struct Table {
 
 impl SharedFiles {
     fn table(&self) -> MutexGuard<'_, Table> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Takes home's list.

@@ -9,8 +9,8 @@ use linux::proc::status::Status;
 use linux::ptrace::{self, Regs, Stop};
 use linux::seccomp::{Answer, Call};
 use nix::errno::Errno;
+use parking_lot::{Condvar, Mutex};
 use std::sync::atomic::Ordering;
-use std::sync::{Condvar, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -26,15 +26,15 @@ impl Bell {
     }
 
     pub fn ring(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) += 1;
+        *self.0.lock() += 1;
         self.1.notify_all();
     }
 
     /// Waits for more than `heard` rings, and returns their number.
     fn wait(&self, heard: u64, limit: Duration) -> u64 {
-        let rings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let waited = self.1.wait_timeout_while(rings, limit, |rings| *rings == heard);
-        *waited.unwrap_or_else(PoisonError::into_inner).0
+        let mut rings = self.0.lock();
+        self.1.wait_while_for(&mut rings, |rings| *rings == heard, limit);
+        *rings
     }
 }
 

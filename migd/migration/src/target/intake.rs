@@ -11,8 +11,8 @@
 //! - The first 4 MiB of a move are not checked.
 
 use crate::machine::{Headroom, Machine};
+use parking_lot::Mutex;
 use std::io;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The reason for which such a move fails. Home knows it by these words, also from another node.
@@ -54,18 +54,14 @@ struct Count {
 }
 
 impl Intake {
-    fn count(&self) -> std::sync::MutexGuard<'_, Count> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Observes the limits of another process, in which the pages are placed.
     pub fn charge_to(&self, pid: Option<i32>) {
-        self.count().payer = pid;
+        self.0.lock().payer = pid;
     }
 
     /// Asks whether so many bytes may be placed. They need not take new memory.
     pub fn take(&self, bytes: u64) -> io::Result<()> {
-        let mut count = self.count();
+        let mut count = self.0.lock();
         count.taken = count.taken.saturating_add(bytes);
         let is_allowed = |(at, allowed): (Instant, u64)| count.taken <= allowed && at.elapsed() < HOLDS;
         if count.taken <= STEP || count.allowed.is_some_and(is_allowed) {
@@ -83,11 +79,11 @@ impl Intake {
 
     /// Whether bytes were refused. The other end may report the broken stream before anybody has looked at this one.
     pub fn is_full(&self) -> bool {
-        self.count().is_full
+        self.0.lock().is_full
     }
 
     /// Asks for bytes that come after the commit, when they cannot be refused any more.
     pub fn promise(&self, bytes: u64) -> io::Result<()> {
-        self.take(bytes).map(|()| self.count().promised += bytes)
+        self.take(bytes).map(|()| self.0.lock().promised += bytes)
     }
 }

@@ -33,10 +33,11 @@ use checkpoint::image::Vma;
 use checkpoint::page_set::PageSet;
 use checkpoint::restore::missing::{Missing, Witness};
 use checkpoint::tracee::Tracee;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How often to check whether anything is still missing.
@@ -73,7 +74,7 @@ impl Late {
     /// Makes ready to ask for pages on `lane`, once all that come late are known.
     pub fn begin(&mut self, lane: Option<TlsStream>) -> io::Result<()> {
         self.pages.retain(|_, pages| !pages.is_empty());
-        self.figures.lock().unwrap_or_else(PoisonError::into_inner).incomplete = self.pages.len();
+        self.figures.lock().incomplete = self.pages.len();
         if !self.pages.is_empty() {
             let lane = lane.ok_or(io::Error::other("home has made no connection for what comes late"))?;
             self.asking = Some(Arc::new(Mutex::new(Asking::new(lane)?)));
@@ -100,8 +101,8 @@ impl Late {
         linux::threads::spawn("missing", move || {
             priority::hurry();
             let served = serve(pid, &missing, &asking, &figures);
-            let asked_bytes = asking.lock().unwrap_or_else(PoisonError::into_inner).wire_bytes();
-            let mut figures = figures.lock().unwrap_or_else(PoisonError::into_inner);
+            let asked_bytes = asking.lock().wire_bytes();
+            let mut figures = figures.lock();
             figures.incomplete -= 1;
             figures.pulled.wire_bytes = late_bytes.load(Ordering::Relaxed) + asked_bytes;
             match served {
@@ -131,7 +132,7 @@ fn serve(
         }
         for pages in wanted.chunks(ASKED) {
             let begun = Instant::now();
-            let mut asking = asking.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut asking = asking.lock();
             let came = asking.ask(pid, pages)?;
             if came.ranges.is_empty() {
                 drop(asking);
@@ -146,7 +147,7 @@ fn serve(
                     coming.left.saturating_sub(came.ranges.iter().map(|range| u64::from(range.pages)).sum());
                 continue;
             }
-            let pulled = &mut figures.lock().unwrap_or_else(PoisonError::into_inner).pulled;
+            let pulled = &mut figures.lock().pulled;
             pulled.faults += pages.len() as u64;
             pulled.waited_us += took * pages.len() as u64;
             pulled.worst_us = pulled.worst_us.max(took);

@@ -33,10 +33,11 @@ use self::mending::Mending;
 use self::outgoing::Outgoing;
 use self::readers::Readers;
 use crate::messages::session::VERSION;
+use parking_lot::Mutex;
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::os::fd::AsFd;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Largest body of a frame, bytes.
@@ -247,7 +248,7 @@ fn start(
     tls.set_buffer_limit(None);
     let tls = Arc::new(Mutex::new(tls));
     let out = Outgoing::new(Cable::new(stream, so_far, patience)?, Arc::clone(&tls));
-    let mending = Mending::new(&tls.lock().unwrap_or_else(PoisonError::into_inner), Arc::clone(&out));
+    let mending = Mending::new(&tls.lock(), Arc::clone(&out));
     let mending = Arc::new(mending?);
     let incoming = Incoming::new(Arc::clone(&out), tls, Arc::clone(&mending));
     let writer = Arc::clone(&out);

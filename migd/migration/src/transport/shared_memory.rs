@@ -4,12 +4,13 @@
 use checkpoint::image::objects::ObjectKey;
 use linux::shared_memory;
 use nix::fcntl::{FallocateFlags, fallocate};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::FileExt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// The first number. The kernel gives no PID above 4,194,304 (`PID_MAX_LIMIT`).
 const FIRST: i32 = 1 << 30;
@@ -90,13 +91,9 @@ struct Came {
 pub struct SharedAhead(Mutex<BTreeMap<i32, Came>>);
 
 impl SharedAhead {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<i32, Came>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Makes a memory of this length, unless it was made before.
     pub fn make(&self, number: i32, size: u64, key: ObjectKey) -> io::Result<Arc<Memory>> {
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         if let Some(came) = all.get_mut(&number).filter(|came| came.memory.size == size) {
             came.key = key;
             return Ok(Arc::clone(&came.memory));
@@ -110,7 +107,7 @@ impl SharedAhead {
     pub fn add_file(&self, number: i32, size: u64, file: File) -> io::Result<Arc<Memory>> {
         file.set_len(size)?;
         let memory = Arc::new(Memory { file, size });
-        self.lock().insert(
+        self.0.lock().insert(
             number,
             Came { memory: Arc::clone(&memory), key: (0, 0), is_file: true, is_whole: false },
         );
@@ -119,7 +116,7 @@ impl SharedAhead {
 
     /// Hands over the file that has all contents of an object.
     pub fn take_file(&self, key: ObjectKey) -> io::Result<Option<File>> {
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         let number = all
             .iter()
             .find(|(_, came)| came.is_file && came.is_whole && came.key == key)
@@ -129,23 +126,23 @@ impl SharedAhead {
 
     /// The memory with this number.
     pub fn get(&self, number: i32) -> Option<Arc<Memory>> {
-        self.lock().get(&number).map(|came| Arc::clone(&came.memory))
+        self.0.lock().get(&number).map(|came| Arc::clone(&came.memory))
     }
 
     /// Notes the end of a round. `last`: the round was taken at frozen processes.
     pub fn end_of_round(&self, number: i32, last: bool) {
-        self.lock().get_mut(&number).into_iter().for_each(|came| came.is_whole = last);
+        self.0.lock().get_mut(&number).into_iter().for_each(|came| came.is_whole = last);
     }
 
     /// The memory that takes the place of an object, if all of it has come.
     pub fn object(&self, key: ObjectKey) -> Option<Arc<Memory>> {
-        let all = self.lock();
+        let all = self.0.lock();
         all.values().find(|came| came.is_whole && came.key == key).map(|came| Arc::clone(&came.memory))
     }
 
     /// The memory behind a descriptor.
     pub fn of_descriptor(&self, number: i32) -> Option<Arc<Memory>> {
-        let all = self.lock();
+        let all = self.0.lock();
         all.values().find(|came| came.memory.descriptor() == number).map(|came| Arc::clone(&came.memory))
     }
 }

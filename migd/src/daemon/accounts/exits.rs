@@ -8,9 +8,10 @@ use crate::daemon::moves::unix_ms;
 use linux::exit_status::{self, Exits};
 use nix::errno::Errno;
 use nix::sys::resource::{Resource, getrlimit};
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::unix::pipe::Receiver;
 use tokio::sync::Semaphore;
@@ -55,10 +56,6 @@ pub struct Watcher {
     wanted: Wanted,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Default for Watcher {
     fn default() -> Watcher {
         let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft);
@@ -80,7 +77,7 @@ impl Watcher {
         let permit = Arc::clone(&self.descriptors).try_acquire_owned().ok();
         let pidfd = permit.and_then(|permit| Some((linux::fd::pidfd_open(pid).ok()?, permit)));
         if pidfd.is_none() || !self.pidfd_suffices {
-            let mut wanted = lock(&self.wanted);
+            let mut wanted = self.wanted.lock();
             if wanted.is_none()
                 && let Ok(exits) = Exits::listen()
             {
@@ -103,7 +100,7 @@ impl Watcher {
 
     /// Stops reading the connector for processes that are not known any more: their PIDs may be given out again.
     pub fn keep(&self, is_known: impl Fn(i32) -> bool) {
-        if let Some(wanted) = lock(&self.wanted).as_mut() {
+        if let Some(wanted) = self.wanted.lock().as_mut() {
             wanted.retain(|pid, _| is_known(*pid));
         }
     }
@@ -119,7 +116,7 @@ async fn await_exit(pid: i32, pidfd: OwnedFd, exit: &Mutex<Exit>) {
     // The pidfd has the status before the zombie is gone (`release_task` in kernel/exit.c), so one of them has it.
     let of_zombie = of_zombie(pid);
     let status = exit_status::of_pidfd(pidfd.as_fd()).or(of_zombie);
-    let mut exit = lock(exit);
+    let mut exit = exit.lock();
     (exit.unix_ms, exit.status) = (unix_ms, status);
 }
 
@@ -137,14 +134,14 @@ async fn read_connector(exits: Exits, wanted: Wanted) {
         let told =
             (0..AT_ONCE).map(|_| exits.next()).take_while(|told| matches!(told, Ok(_) | Err(Errno::ENOBUFS)));
         let told: Vec<(i32, i32)> = told.flatten().collect();
-        let mut wanted = lock(&wanted);
+        let mut wanted = wanted.lock();
         let Some(processes) = wanted.as_ref().filter(|processes| !processes.is_empty()) else {
             *wanted = None;
             return;
         };
         for (pid, status) in told {
             if let Some(exit) = processes.get(&pid) {
-                lock(exit).last_thread = Some((status, unix_ms()));
+                exit.lock().last_thread = Some((status, unix_ms()));
             }
         }
     }

@@ -11,9 +11,10 @@ use super::super::protocol::Question;
 use super::super::{Daemon, moves};
 use linux::proc::status::Status;
 use nix::unistd::{Uid, User};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How long a look at a number holds, and how often the numbers of guests are looked at.
@@ -49,10 +50,6 @@ pub struct Accounts {
     admitted: Mutex<HashMap<(String, u32), Account>>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// The user numbers of these processes, without root's. Root is root everywhere: it holds the cluster key.
 pub fn users_of(pids: impl IntoIterator<Item = i32>) -> BTreeSet<u32> {
     let all = pids.into_iter().flat_map(Status::read).flat_map(|status| status.numbers("Uid"));
@@ -61,15 +58,15 @@ pub fn users_of(pids: impl IntoIterator<Item = i32>) -> BTreeSet<u32> {
 
 impl Accounts {
     async fn holder(&self, uid: u32) -> Result<Holder, String> {
-        lock(&self.holders).retain(|_, (_, at)| at.elapsed() < HOLDS);
-        if let Some((holder, _)) = lock(&self.holders).get(&uid) {
+        self.holders.lock().retain(|_, (_, at)| at.elapsed() < HOLDS);
+        if let Some((holder, _)) = self.holders.lock().get(&uid) {
             return Ok(holder.clone());
         }
         let lookup = tokio::time::timeout(LOOKUP_LIMIT, tokio::task::spawn_blocking(move || holder_of(uid)));
         let Ok(Ok(Ok(holder))) = lookup.await else {
             return Err(format!("its directory of users does not tell who has the number {uid}"));
         };
-        lock(&self.holders).insert(uid, (holder.clone(), Instant::now()));
+        self.holders.lock().insert(uid, (holder.clone(), Instant::now()));
         Ok(holder)
     }
 
@@ -83,14 +80,14 @@ impl Accounts {
     pub async fn admit(&self, home: &str, account: &Account) -> Result<bool, String> {
         let holder = self.holder(account.uid).await?;
         clash(account, &holder).map_or(Ok(()), Err)?;
-        lock(&self.admitted).insert((home.into(), account.uid), account.clone());
+        self.admitted.lock().insert((home.into(), account.uid), account.clone());
         Ok(matches!(holder, Holder::Account(_)))
     }
 
     /// The reason why the guests of `home` with these numbers cannot stay, if there is one.
     async fn clash_among(&self, home: &str, uids: BTreeSet<u32>) -> Option<String> {
         for uid in uids {
-            let account = lock(&self.admitted).get(&(home.into(), uid)).cloned();
+            let account = self.admitted.lock().get(&(home.into(), uid)).cloned();
             if let Some(why) = account.zip(self.holder(uid).await.ok()).and_then(|(a, h)| clash(&a, &h)) {
                 return Some(why);
             }

@@ -6,6 +6,7 @@
 use super::board::{Boards, Closure};
 use crate::client::chores::Chores;
 use crate::client::device::Device;
+use crate::client::tree::Tree;
 use crate::proto::fuse::{InHeader, InvalEntryOut, InvalInodeOut, notify};
 use foldhash::HashMap;
 use linux::proc::{self, status::Stat};
@@ -34,6 +35,7 @@ struct Answered {
 pub struct Dentries {
     device: Arc<Device>,
     boards: Arc<Boards>,
+    tree: Arc<Tree>,
     /// The kernel can be told to drop a name.
     is_able: AtomicBool,
     /// The numbers of the expiries that have been ordered and made. They change under `answered`'s lock.
@@ -45,9 +47,9 @@ pub struct Dentries {
 }
 
 impl Dentries {
-    pub fn new(device: Arc<Device>, boards: Arc<Boards>) -> Dentries {
+    pub fn new(device: Arc<Device>, boards: Arc<Boards>, tree: Arc<Tree>) -> Dentries {
         let (is_able, ordered, made, answered, changed, worker) = Default::default();
-        Dentries { device, boards, is_able, ordered, made, answered, changed, worker }
+        Dentries { device, boards, tree, is_able, ordered, made, answered, changed, worker }
     }
 
     pub fn set_able(&self, is_able: bool) {
@@ -78,10 +80,11 @@ impl Dentries {
         self.answered.lock().retain(|_, last| last.at.elapsed() < TAKEN_WITHIN);
     }
 
-    /// Has the kernel drop these names, and the pages of these files. A guest that uses the board makes no request that could wait, so the board is closed meanwhile.
-    pub fn expire(self: &Arc<Self>, mut names: Vec<(u64, Vec<u8>)>, files: Vec<u64>) {
+    /// Has the kernel drop these names and the pages of these files, and learn the lengths of the `mapped` ones. A guest that uses the
+    /// board makes no request that could wait, so the board is closed meanwhile.
+    pub fn expire(self: &Arc<Self>, mut names: Vec<(u64, Vec<u8>)>, files: Vec<u64>, mapped: Vec<u64>) {
         names.retain(|_| self.is_able());
-        if names.is_empty() && files.is_empty() {
+        if names.is_empty() && files.is_empty() && mapped.is_empty() {
             return;
         }
         let answered = self.answered.lock();
@@ -99,6 +102,7 @@ impl Dentries {
             for ino in files {
                 dentries.device.notify(notify::INVAL_INODE, InvalInodeOut { ino, off: 0, len: 0 }.as_bytes());
             }
+            mapped.into_iter().for_each(|node| _ = dentries.tree.renew(node, None));
             dentries.pass(ticket);
         });
     }

@@ -53,7 +53,7 @@ pub struct Cache {
 impl Cache {
     pub fn new(device: Arc<Device>, home: Arc<Home>, tree: Arc<Tree>) -> Cache {
         let boards = Arc::<Boards>::default();
-        let dentries = Arc::new(Dentries::new(device, Arc::clone(&boards)));
+        let dentries = Arc::new(Dentries::new(device, Arc::clone(&boards), Arc::clone(&tree)));
         Cache {
             state: Mutex::new(State::new(Arc::clone(&boards))),
             dentries,
@@ -73,9 +73,9 @@ impl Cache {
     }
 
     /// To be called under the lock, so that nobody finds a new fact before the expiry of an old name has its ticket.
-    fn apply(&self, Effects { expired, stale, closed, forgotten }: Effects) {
+    fn apply(&self, Effects { expired, stale, mapped, closed, forgotten }: Effects) {
         stale.iter().for_each(|node| self.tree.renew_soon(*node));
-        self.dentries.expire(expired, stale);
+        self.dentries.expire(expired, stale, mapped);
         closed.chunks(MOST_ITEMS).for_each(|some| self.mention_soon(ToHome::Close(some.to_vec())));
         forgotten.chunks(MOST_ITEMS).for_each(|some| self.mention_soon(ToHome::Forget(some.to_vec())));
     }
@@ -108,7 +108,7 @@ impl Cache {
         let repeatable = state.accept(reply, &waiter.header);
         self.apply(state.take_effects());
         let ticket = self.dentries.ticket();
-        self.dentries.expire(own, Vec::new());
+        self.dentries.expire(own, Vec::new(), Vec::new());
         (ticket, repeatable)
     }
 
@@ -243,6 +243,10 @@ impl Cache {
         let mut state = self.state.lock();
         state.change_node(node, |node| node.has_pages = true);
         state.stat(node).is_some()
+    }
+
+    pub fn note_mapped(&self, node: u64) {
+        self.state.lock().change_node(node, |node| node.is_mapped = true);
     }
 
     /// Counts the open files that are read through the kernel's pages.

@@ -65,6 +65,8 @@ pub struct Node {
     pub has_pages: bool,
     /// The number of open files that are read through the pages, and may be mapped.
     pub readers: usize,
+    /// A guest has mapped the file shared, or has come with it.
+    pub is_mapped: bool,
     pub misses: Misses,
 }
 
@@ -75,6 +77,8 @@ pub struct Effects {
     pub expired: Vec<(u64, Vec<u8>)>,
     /// Open files that have changed, and of which the kernel has pages.
     pub stale: Vec<u64>,
+    /// Those that are mapped. An access behind the length that the kernel knows gets `SIGBUS`, without a request.
+    pub mapped: Vec<u64>,
     /// Handles that home is to close.
     pub closed: Vec<u64>,
     /// Nodes that home is to forget, with their look-ups.
@@ -326,10 +330,10 @@ impl State {
 
     fn recall(&mut self, object: Object) {
         let node = object.node;
-        if object.part == Part::Attributes
-            && self.node(node).is_some_and(|node| node.has_pages && node.readers > 0)
-        {
-            self.effects.stale.push(node);
+        match self.node(node).filter(|node| object.part == Part::Attributes && node.readers > 0) {
+            Some(known) if known.is_mapped && !self.holder.is_written(node) => self.effects.mapped.push(node),
+            Some(known) if known.has_pages || known.is_mapped => self.effects.stale.push(node),
+            _ => {}
         }
         let Some(facts) = self.holder.recall(object) else { return };
         for (name, known) in facts.names {

@@ -102,6 +102,9 @@ fn give(
     if is_file && !has(fopen::DIRECT_IO | fopen::NOFLUSH) && !view.hooks.may_remember() {
         view.threads.note_mapped(node);
     }
+    if is_file && view.libraries.are_opened_by(call.tid()) {
+        view.cache.note_mapped(node);
+    }
     let file = view.open_files.add(node, opened, is_file && !has(fopen::NOFLUSH));
     let mut state = file.state();
     let reads_pages = has(fopen::NOFLUSH) && !has(fopen::DIRECT_IO | fopen::PASSTHROUGH);

@@ -56,7 +56,7 @@ struct State {
     broken: Option<String>,
     /// The guests are given up, and may change nothing any more.
     is_closed: bool,
-    recorder: Option<Arc<std::sync::Mutex<Recorder>>>,
+    recorder: Option<Arc<Mutex<Recorder>>>,
 }
 
 impl State {
@@ -125,7 +125,7 @@ impl Shared {
         let Some(mut state) = self.journal.enter()? else { return pass.make(file, flags) };
         let recorder = state.recorder.as_ref().filter(|_| flags == rw_flags::NOWAIT);
         let recorded = recorder.zip(state.generations.last()).map(|(recorder, last)| {
-            let mut recorder = recorder.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+            let mut recorder = recorder.lock();
             match &mut pass {
                 Pass::Read(room) => recorder.read(last.writer.label(pipe, false), file, room),
                 Pass::Write(data) => recorder.write(last.writer.label(pipe, true), file, data),
@@ -156,7 +156,7 @@ impl Shared {
 
 impl HomeView {
     /// Has bytes pass through pipes by way of a recorder, so that none is missing if this process is killed.
-    pub fn record_pipes(&self, recorder: Arc<std::sync::Mutex<Recorder>>) {
+    pub fn record_pipes(&self, recorder: Arc<Mutex<Recorder>>) {
         self.shared.journal.lock().recorder = Some(recorder);
     }
 

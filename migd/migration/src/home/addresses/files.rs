@@ -1,7 +1,7 @@
 //! Stand-ins for Unix sockets whose name is a file. The guest's own bind(2) makes the file through the home view, which
 //! has the stand-in bound at that moment: with the guest's rights, and in order with its other changes of the folder.
 
-use super::{Address, Addresses, MAX_HELD, lock};
+use super::{Address, Addresses, MAX_HELD};
 use crate::syscalls::Endpoint;
 use linux::{socket, socket_address as address};
 use nix::errno::Errno;
@@ -30,10 +30,11 @@ impl Addresses {
         user: u32,
     ) -> Result<(), Errno> {
         // Nobody can call at a file that was removed.
-        self.held()
+        self.held
+            .lock()
             .retain(|_, all| all.iter().all(|one| file_of(&one.socket).is_none_or(|file| file.st_nlink > 0)));
         let socket = self.make(&endpoint, user)?;
-        let mut expected = lock(&self.expected);
+        let mut expected = self.expected.lock();
         // Binds that fail before they make a file stay here.
         if expected.len() >= MAX_HELD {
             return Err(Errno::ENOBUFS);
@@ -52,7 +53,7 @@ impl Addresses {
 
 impl homefs::StandIns for Addresses {
     fn bind(&self, thread: u32, name: &[u8], root: BorrowedFd<'_>) -> Option<Result<(), Errno>> {
-        let Expected { socket, endpoint, directory } = lock(&self.expected).remove(&thread)?;
+        let Expected { socket, endpoint, directory } = self.expected.lock().remove(&thread)?;
         (address::path(&endpoint.name)?.rsplit(|&byte| byte == b'/').next() == Some(name)).then(|| {
             socket::bind_within(socket.as_fd(), &endpoint.name, root, directory.as_fd())?;
             linux::rights::with_capabilities(|| self.add_bound(endpoint.kind, socket)).map(drop)
@@ -60,7 +61,7 @@ impl homefs::StandIns for Addresses {
     }
 
     fn file(&self, number: u32) -> Option<OwnedFd> {
-        let held = self.held();
+        let held = self.held.lock();
         let (_, all) = held.iter().find(|((.., at), _)| *at == Address::File(number))?;
         socket::file(all.first()?.socket.as_fd()).ok()
     }

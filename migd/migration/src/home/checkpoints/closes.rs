@@ -8,9 +8,10 @@ use crate::home::{Event, Home, Place};
 use crate::messages::session::ToHost;
 use homefs::HomeView;
 use linux::file_identity;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// A host answers no such question during a move.
@@ -22,7 +23,7 @@ pub struct Held(Arc<Mutex<BTreeMap<u64, OwnedFd>>>);
 
 impl Held {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, OwnedFd>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Keeps the file of a handle open until its close is confirmed.

@@ -20,6 +20,7 @@ use linux::in_person;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::stat::stat;
 use nix::unistd::{Whence, isatty, lseek};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ffi::{OsStr, OsString};
@@ -29,7 +30,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// Most bytes that are read of files for their marks. Requests of the guests wait meanwhile.
 const BUDGET: u64 = 1 << 20;
@@ -435,20 +436,16 @@ impl Marking {
         Arc::new(Marking { epoch, held, shelf, first, state: Mutex::default() })
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn set_generation(&self, generation: Writer) {
-        self.lock().generation = Some(generation);
+        self.state.lock().generation = Some(generation);
     }
 
     pub(super) fn call_off(&self) {
-        self.lock().is_called_off = true;
+        self.state.lock().is_called_off = true;
     }
 
     pub(super) fn unless_called_off<T>(&self, act: impl FnOnce() -> T) -> Option<T> {
-        let state = self.lock();
+        let state = self.state.lock();
         (!state.is_called_off).then(act)
     }
 
@@ -467,7 +464,7 @@ impl Marking {
                 .filter(|(_, pin)| is_shared(pin))
                 .for_each(|(&handle, _)| held.add(view, handle));
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if let Some(generation) = state.generation.take() {
             state.journal = Some(generation.descriptor());
             view.mark(generation, pins.as_ref().map(Pins::ids).unwrap_or_default());
@@ -476,7 +473,7 @@ impl Marking {
     }
 
     pub(super) fn home_files(&self) -> Result<HomeFiles, String> {
-        match &mut self.lock().pins {
+        match &mut self.state.lock().pins {
             // The pins stay until the next checkpoint, and need no contents.
             Some(Ok(Pins { files, .. })) => {
                 Ok(HomeFiles { nameless: std::mem::take(&mut files.nameless), ..files.clone() })
@@ -488,7 +485,7 @@ impl Marking {
 
     /// The pins and the descriptor of the journal, if the job can start again from this checkpoint.
     pub(super) fn take_pins(&self) -> Option<(Pins, RawFd)> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.pins.take()?.ok().zip(state.journal)
     }
 }

@@ -14,12 +14,13 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 use nix::sys::socket::{MsgFlags, send};
+use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
 use std::io::{self, Read};
 use std::net::{Shutdown, TcpStream};
 use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How often the reader looks whether a silent peer is lost.
@@ -83,10 +84,6 @@ pub struct Cable {
     bell: Epoll,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Sending {
     fn end(&self) -> u64 {
         self.first + self.backlog.len() as u64
@@ -147,7 +144,7 @@ impl Cable {
 
     /// Lets `add` append to the stream, and sends as much as goes without waiting. Returns whether all has gone.
     pub fn send(&self, add: impl FnOnce(&mut VecDeque<u8>) -> io::Result<()>) -> io::Result<bool> {
-        let mut sending = lock(&self.sending);
+        let mut sending = self.sending.lock();
         add(&mut sending.backlog)?;
         sending.write();
         Ok(sending.written == sending.end())
@@ -159,7 +156,7 @@ impl Cable {
             if self.is_over() {
                 return false;
             }
-            let sending = lock(&self.sending);
+            let sending = self.sending.lock();
             let socket = sending.failure.is_none().then(|| Arc::clone(&sending.socket));
             drop(sending);
             let room = socket.as_ref().map(|socket| PollFd::new(socket.as_fd(), PollFlags::POLLOUT));
@@ -170,24 +167,24 @@ impl Cable {
 
     /// The number of bytes that have not reached the peer's node.
     pub fn under_way(&self) -> usize {
-        let sending = lock(&self.sending);
+        let sending = self.sending.lock();
         (sending.end() - sending.written) as usize
             + linux::socket::queued(sending.socket.as_fd(), true).unwrap_or(0)
     }
 
     /// Ends the stream behind what has been appended.
     pub fn finish(&self) {
-        lock(&self.sending).is_finished = true;
+        self.sending.lock().is_finished = true;
     }
 
     /// Notes that the peer has the stream up to this position.
     pub fn confirm(&self, position: u64) {
-        lock(&self.sending).drop_before(position);
+        self.sending.lock().drop_before(position);
     }
 
     /// Gives back the memory that a large transfer has needed.
     pub fn shrink(&self) {
-        let backlog = &mut lock(&self.sending).backlog;
+        let backlog = &mut self.sending.lock().backlog;
         if backlog.len() < IDLE_ROOM {
             backlog.shrink_to(IDLE_ROOM);
         }
@@ -195,15 +192,15 @@ impl Cable {
 
     /// The position up to which the peer's stream has come.
     pub fn position(&self) -> u64 {
-        lock(&self.receiving).read
+        self.receiving.lock().read
     }
 
     /// Reads for a moment. Returns the part of `buffer` that has new bytes; an empty one: nothing has come. An error:
     /// nothing will come any more.
     pub fn read(&self, buffer: &mut [u8]) -> io::Result<Range<usize>> {
-        let mut state = lock(&self.receiving);
+        let mut state = self.receiving.lock();
         if state.failure.is_some() && state.end.is_none() {
-            state = self.mended.wait_timeout(state, LOOK_EVERY).unwrap_or_else(PoisonError::into_inner).0;
+            self.mended.wait_for(&mut state, LOOK_EVERY);
         }
         if state.failure.is_none() && state.end.is_none() {
             let socket = Arc::clone(&state.socket);
@@ -211,8 +208,8 @@ impl Cable {
             let got =
                 (&*socket).read(buffer).map_err(|error| Errno::from_raw(error.raw_os_error().unwrap_or(0)));
             // A write may have taken the socket's error, which leaves the reader a plain end.
-            let refused = (got == Ok(0)).then(|| lock(&self.sending).failure).flatten();
-            state = lock(&self.receiving);
+            let refused = (got == Ok(0)).then(|| self.sending.lock().failure).flatten();
+            state = self.receiving.lock();
             match got {
                 // The new connection brings these bytes again.
                 _ if !Arc::ptr_eq(&socket, &state.socket) => {}
@@ -233,22 +230,22 @@ impl Cable {
 
     /// For how long the reader has waited in vain.
     pub fn silence(&self) -> Duration {
-        let state = lock(&self.receiving);
+        let state = self.receiving.lock();
         if state.has_waited { state.heard.elapsed() } else { Duration::ZERO }
     }
 
     /// Whether the connection has failed, and no other has taken its place.
     pub fn is_broken(&self) -> bool {
-        lock(&self.receiving).failure.is_some()
+        self.receiving.lock().failure.is_some()
     }
 
     /// Whether the peer's node has reset the connection.
     pub fn is_reset(&self) -> bool {
-        lock(&self.receiving).is_reset()
+        self.receiving.lock().is_reset()
     }
 
     pub fn set_patience(&self, patience: Duration) {
-        lock(&self.receiving).patience = patience;
+        self.receiving.lock().patience = patience;
     }
 
     /// Goes on with a new connection. `agree` gets the positions of the backlog's beginning and of the peer's stream
@@ -259,7 +256,7 @@ impl Cable {
         agree: impl FnOnce(&TcpStream, Counts) -> io::Result<Counts>,
     ) -> io::Result<()> {
         socket.set_read_timeout(Some(LOOK_EVERY))?;
-        let (mut sending, mut state) = (lock(&self.sending), lock(&self.receiving));
+        let (mut sending, mut state) = (self.sending.lock(), self.receiving.lock());
         if state.end.is_some() {
             return Err(io::ErrorKind::NotConnected.into());
         }
@@ -285,7 +282,7 @@ impl Cable {
 
     /// Ends both directions, for this reason unless one is known.
     pub fn end(&self, why: &str) {
-        let mut state = lock(&self.receiving);
+        let mut state = self.receiving.lock();
         state.end.get_or_insert_with(|| why.into());
         let _ = state.socket.shutdown(Shutdown::Both);
         state.replaced.clear();
@@ -293,14 +290,14 @@ impl Cable {
     }
 
     pub fn is_over(&self) -> bool {
-        lock(&self.receiving).end.is_some()
+        self.receiving.lock().end.is_some()
     }
 
     /// Sets the events of the connection for which the bell rings once.
     pub fn set_bell(&self, events: EpollFlags) {
         let mut event = EpollEvent::new(events | EpollFlags::EPOLLONESHOT, 0);
         // Without the bell, the other thread comes at its next look.
-        let _ = self.bell.modify(&lock(&self.receiving).socket, &mut event);
+        let _ = self.bell.modify(&self.receiving.lock().socket, &mut event);
     }
 
     /// Waits for the bell, or until it is time to look for silence.

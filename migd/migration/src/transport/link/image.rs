@@ -5,11 +5,12 @@ use super::outgoing::ALIVE_EVERY;
 use super::{Channel, Link};
 use crate::transport::shared_memory::SharedAhead;
 use checkpoint::inspect::files;
+use parking_lot::{Condvar, Mutex};
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
+use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Most image bytes that may be under way.
@@ -40,14 +41,13 @@ struct CreditState {
 impl Credits {
     /// Begins a transfer: nothing is under way.
     fn reset(&self, epoch: u64) {
-        *self.state.lock().unwrap_or_else(PoisonError::into_inner) =
-            CreditState { epoch, ..CreditState::default() };
+        *self.state.lock() = CreditState { epoch, ..CreditState::default() };
     }
 
     /// Notes that the peer has taken so many bytes (the body of a [`Channel::Credit`] frame).
     pub fn taken(&self, body: &[u8]) {
         let Ok(bytes) = body.try_into().map(u32::from_le_bytes) else { return };
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         state.under_way = state.under_way.saturating_sub(bytes as usize);
         self.changed.notify_all();
     }
@@ -56,17 +56,16 @@ impl Credits {
     pub fn placed(&self, body: &[u8]) {
         let Some((epoch, round)) = body.split_first_chunk::<8>() else { return };
         let Ok(round) = round.try_into().map(u32::from_le_bytes) else { return };
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         state.placed = (u64::from_le_bytes(*epoch), round);
         self.changed.notify_all();
     }
 
     /// Waits up to `limit` until the peer has placed a round. Returns whether it has.
     fn await_placed(&self, epoch: u64, round: u32, limit: Duration) -> io::Result<bool> {
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let early = |state: &mut CreditState| !state.ended && state.placed < (epoch, round);
-        let waited = self.changed.wait_timeout_while(state, limit, early);
-        let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        self.changed.wait_while_for(&mut state, early, limit);
         match state.ended {
             true => Err(io::Error::new(io::ErrorKind::BrokenPipe, "the transfer was given up")),
             false => Ok(state.placed >= (epoch, round)),
@@ -75,10 +74,8 @@ impl Credits {
 
     /// Waits up to `limit` until at most so many bytes are under way. Returns whether they are.
     fn await_room(&self, most: usize, limit: Duration) -> io::Result<bool> {
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let waited =
-            self.changed.wait_timeout_while(state, limit, |state| !state.ended && state.under_way > most);
-        let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
+        self.changed.wait_while_for(&mut state, |state| !state.ended && state.under_way > most, limit);
         match state.ended {
             true => Err(io::Error::new(io::ErrorKind::BrokenPipe, "the transfer was given up")),
             false => Ok(state.under_way <= most),
@@ -92,21 +89,20 @@ impl Credits {
 
     /// Ends the transfer, unless it is that of a later move than `epoch`.
     pub fn give_up(&self, epoch: u64) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         state.ended |= state.epoch <= epoch;
         self.changed.notify_all();
     }
 
     /// Waits up to `limit` for room, and takes it. Returns whether it has.
     fn take(&self, bytes: usize, limit: Duration) -> io::Result<bool> {
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let full = |state: &mut CreditState| !state.ended && state.under_way + bytes > IMAGE_WINDOW;
-        let (mut state, timeout) =
-            self.changed.wait_timeout_while(state, limit, full).unwrap_or_else(PoisonError::into_inner);
+        self.changed.wait_while_for(&mut state, full, limit);
         if state.ended {
             return Err(io::Error::new(io::ErrorKind::BrokenPipe, "the transfer was given up"));
         }
-        if timeout.timed_out() {
+        if full(&mut state) {
             return Ok(false);
         }
         state.under_way += bytes;
@@ -297,18 +293,18 @@ impl QueueState {
 impl ImageQueue {
     /// Begins a transfer. A reader that still waits for an earlier one is told that it is over.
     pub fn reset(&self) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         *state = QueueState { number: state.number + 1, ..QueueState::default() };
         self.changed.notify_all();
     }
 
     fn number(&self) -> u64 {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner).number
+        self.state.lock().number
     }
 
     /// Takes a frame that has arrived. A frame over the window is dropped, which the stream's checksums detect.
     pub fn push(&self, frame: Vec<u8>) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if state.frames.len() < 4 * IMAGE_WINDOW / IMAGE_FRAME {
             state.frames.push_back(frame);
         }
@@ -323,7 +319,7 @@ impl ImageQueue {
     /// Lets the reader fail, unless it is that of a later move than `epoch`. A peer's last word about a move may come when
     /// the next one has begun.
     pub fn give_up(&self, epoch: u64, why: &str) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         // The reader of each move gets the first reason.
         if state.why_ended(epoch).is_none() {
             state.ended.push((epoch, why.to_string()));
@@ -333,12 +329,11 @@ impl ImageQueue {
 
     /// Waits for the next frame of this transfer.
     fn pop(&self, number: u64, epoch: u64, limit: Duration) -> io::Result<Vec<u8>> {
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let empty = |state: &mut QueueState| {
             state.frames.is_empty() && state.why_ended(epoch).is_none() && state.number == number
         };
-        let (mut state, _) =
-            self.changed.wait_timeout_while(state, limit, empty).unwrap_or_else(PoisonError::into_inner);
+        self.changed.wait_while_for(&mut state, empty, limit);
         if state.number != number {
             return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the transfer was given up"));
         }

@@ -2,9 +2,10 @@
 
 use super::mending::Mending;
 use super::outgoing::Outgoing;
+use parking_lot::Mutex;
 use std::io::{self, Read};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// How much is read from the socket at once, bytes.
 const AT_ONCE: usize = 256 << 10;
@@ -30,7 +31,7 @@ impl Incoming {
 
     /// Whether everything that was taken from the socket has been read, except for a part of a record.
     pub fn is_drained(&self) -> bool {
-        self.unread.is_empty() && self.tls.lock().unwrap_or_else(PoisonError::into_inner).wants_read()
+        self.unread.is_empty() && self.tls.lock().wants_read()
     }
 
     /// Waits for more records, for as long as the link's patience lasts.
@@ -55,7 +56,7 @@ impl Read for Incoming {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         loop {
             {
-                let mut tls = self.tls.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut tls = self.tls.lock();
                 loop {
                     match tls.reader().read(out) {
                         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}

@@ -5,10 +5,11 @@
 
 use super::cable::Cable;
 use super::{Channel, header_of};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::io::{self, Write};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How often a frame is sent even if there is nothing to say.
@@ -122,7 +123,7 @@ impl Outgoing {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// See [`super::Link::under_way`].
@@ -152,8 +153,8 @@ impl Outgoing {
     pub fn send(&self, channel: Channel, body: Vec<u8>) -> io::Result<()> {
         let full =
             |state: &mut State| state.queue.len() >= MOST_WAITING && !state.is_closed && !NEVER_WAITS.get();
-        let state = self.changed.wait_while(self.lock(), full);
-        let mut state = state.unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.lock();
+        self.changed.wait_while(&mut state, full);
         if state.is_closed {
             return Err(io::ErrorKind::NotConnected.into());
         }
@@ -171,7 +172,7 @@ impl Outgoing {
 
     /// Sends frames that were `held`, and further ones. Returns whether the socket has taken all of them at once.
     fn encrypt(&self, mut held: Vec<u8>, frames: &[(Channel, Vec<u8>)]) -> io::Result<bool> {
-        let mut tls = self.tls.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tls = self.tls.lock();
         let mut writer = tls.writer();
         // Each write makes a record of its own, which costs more than to copy a small frame.
         for (channel, body) in frames {
@@ -219,8 +220,9 @@ impl Outgoing {
 
     /// Waits until nothing more can come from the peer. Returns whether it is so.
     pub fn await_end(&self, limit: Duration) -> bool {
-        let waited = self.changed.wait_timeout_while(self.lock(), limit, |state| !state.is_over);
-        waited.unwrap_or_else(PoisonError::into_inner).0.is_over
+        let mut state = self.lock();
+        self.changed.wait_while_for(&mut state, |state| !state.is_over, limit);
+        state.is_over
     }
 
     /// The link's own thread.
@@ -237,7 +239,7 @@ impl Outgoing {
             let rest = state.rest_time();
             if !rest.is_zero() {
                 (state.sleeps_long, state.is_watched) = (rest > HELD_FOR, false);
-                state = self.changed.wait_timeout(state, rest).unwrap_or_else(PoisonError::into_inner).0;
+                self.changed.wait_for(&mut state, rest);
                 state.sleeps_long = false;
             }
             if state.is_over {
@@ -271,13 +273,15 @@ impl Outgoing {
 
     /// Ends the stream. Its last bytes may have to go again on a new connection, until the peer has closed too.
     fn write_end(&self) -> io::Result<()> {
-        let mut tls = self.tls.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tls = self.tls.lock();
         tls.send_close_notify();
         self.send_records(tls)?;
         self.cable.finish();
         while self.cable.flush() {
             let is_idle = |state: &mut State| !state.is_over && !std::mem::take(&mut state.has_rest);
-            if self.changed.wait_while(self.lock(), is_idle).unwrap_or_else(PoisonError::into_inner).is_over {
+            let mut state = self.lock();
+            self.changed.wait_while(&mut state, is_idle);
+            if state.is_over {
                 break;
             }
         }

@@ -8,9 +8,10 @@ use super::incoming::Incoming;
 use super::outgoing::{self, Outgoing};
 use super::{Channel, ENDED, Errand, HEADER, LinkSink, parse_header};
 use nix::sys::epoll::EpollFlags;
+use parking_lot::{Mutex, MutexGuard};
 use std::io::{self, Read};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, TryLockError};
+use std::sync::{Arc, OnceLock};
 
 /// The state that belongs to the thread with the turn. `None`: the link is lost.
 type Turn = Option<(Incoming, Box<dyn LinkSink>)>;
@@ -58,13 +59,9 @@ impl Readers {
 
     fn await_turn(&self) -> MutexGuard<'_, Turn> {
         loop {
-            let turn = match self.turn.try_lock() {
-                Ok(turn) => turn,
-                Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
-                Err(TryLockError::WouldBlock) => {
-                    self.out.cable().await_bell();
-                    continue;
-                }
+            let Some(turn) = self.turn.try_lock() else {
+                self.out.cable().await_bell();
+                continue;
             };
             self.out.cable().set_bell(EpollFlags::empty());
             return turn;

@@ -5,6 +5,7 @@ use super::super::link::{GONE, Link, is_for_mending};
 use super::inbound::Inbound;
 use super::{LANES, Sender, TlsStream, greeted};
 use crate::sandbox::{receive_files, send_files};
+use parking_lot::{Condvar, Mutex};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Read, Write};
@@ -13,7 +14,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// How long page streams that home has dialled may take to arrive.
@@ -101,7 +102,7 @@ impl Lanes {
         match sender {
             Sender::Home => self.inbound(epoch).add(lane),
             Sender::Asked | Sender::Asks => {
-                let mut state = self.lock();
+                let mut state = self.state.lock();
                 if state.ended.is_none() {
                     // Page streams of moves that are over are dropped.
                     state.asking.retain(|&(other, _), _| other >= epoch);
@@ -112,7 +113,7 @@ impl Lanes {
                 Ok(())
             }
             Sender::Host => {
-                let mut state = self.lock();
+                let mut state = self.state.lock();
                 if state.ended.is_none() && state.outbound.len() < MOVES {
                     state.outbound.entry(epoch).or_default().push(lane);
                 }
@@ -123,13 +124,9 @@ impl Lanes {
         }
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The page streams that bring pages here for a move.
     pub fn inbound(&self, epoch: u64) -> Arc<Inbound> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let inbound = Arc::clone(state.inbound.entry(epoch).or_default());
         if let Some(why) = &state.ended {
             inbound.end(why);
@@ -145,8 +142,9 @@ impl Lanes {
     pub fn asking(&self, epoch: u64, answers: bool) -> Option<TlsStream> {
         let is_late =
             |state: &mut State| state.ended.is_none() && !state.asking.contains_key(&(epoch, answers));
-        let waited = self.changed.wait_timeout_while(self.lock(), ARRIVAL_LIMIT, is_late);
-        waited.unwrap_or_else(PoisonError::into_inner).0.asking.remove(&(epoch, answers))
+        let mut state = self.state.lock();
+        self.changed.wait_while_for(&mut state, is_late, ARRIVAL_LIMIT);
+        state.asking.remove(&(epoch, answers))
     }
 
     /// The page streams for a move away, which home has dialled.
@@ -154,8 +152,8 @@ impl Lanes {
         let some = |state: &mut State| {
             state.ended.is_none() && state.outbound.get(&epoch).is_none_or(|lanes| lanes.len() < LANES)
         };
-        let waited = self.changed.wait_timeout_while(self.lock(), ARRIVAL_LIMIT, some);
-        let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
+        self.changed.wait_while_for(&mut state, some, ARRIVAL_LIMIT);
         if let Some(why) = &state.ended {
             return Err(io::Error::new(io::ErrorKind::ConnectionAborted, why.clone()));
         }
@@ -169,7 +167,7 @@ impl Lanes {
     /// Ends the page streams of a move that is off, or all of them if home is lost. Nothing is received or
     /// sent on them any more. The end of one move does not touch later ones.
     pub fn end(&self, epoch: Option<u64>, why: &str) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if epoch.is_none() {
             state.ended.get_or_insert_with(|| why.to_string());
         }

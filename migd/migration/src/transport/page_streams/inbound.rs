@@ -9,11 +9,12 @@ use crate::transport::shared_memory::Memory;
 use checkpoint::restore::RestoreError;
 use checkpoint::restore::missing::Missing;
 use checkpoint::restore::prefill::{self, Shared as Prefill};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::{Shutdown, TcpStream};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How long mappings may take to be made when pages for them have come already.
@@ -42,7 +43,7 @@ impl Place {
         match self {
             // If the process is one of a family and has ended, its pages are not wanted any more.
             Place::Ahead(prefill) => match prefill::place(prefill, addr, bytes) {
-                Err(_) if prefill::lock(prefill).has_ended() => Ok(()),
+                Err(_) if prefill.lock().has_ended() => Ok(()),
                 placed => placed.map_err(told),
             },
             Place::Shared(memory) => memory.write(addr, bytes),
@@ -73,7 +74,7 @@ impl Place {
             let length = buffer.len().min((end - at) as usize);
             let pages = &mut buffer[..length];
             if let Err(error) = prefill::read(prefill, at, pages) {
-                if !prefill::lock(prefill).has_ended() {
+                if !prefill.lock().has_ended() {
                     return Err(told(error));
                 }
                 came.skip_changes((length / PAGE) as u32)?;
@@ -125,7 +126,7 @@ impl Place {
 
     fn zero(&self, addr: u64, len: u64) -> io::Result<()> {
         match self {
-            Place::Ahead(prefill) => prefill::lock(prefill).zero(addr, len).map_err(told),
+            Place::Ahead(prefill) => prefill.lock().zero(addr, len).map_err(told),
             Place::Running(missing) => missing.zero(addr, len).map_err(io::Error::from),
             Place::Shared(memory) => memory.zero(addr, len),
             Place::Nowhere => Ok(()),
@@ -190,7 +191,7 @@ impl Inbound {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Takes one more page stream, and places what comes by it.
@@ -241,9 +242,9 @@ impl Inbound {
             if Instant::now() >= deadline {
                 return Err(io::Error::new(io::ErrorKind::TimedOut, "the pages of a round do not come"));
             }
-            let state = self.lock();
+            let mut state = self.lock();
             if state.ended.is_none() && state.ends.get(&round).is_none_or(|&ends| ends < lanes) {
-                drop(self.changed.wait_timeout(state, Duration::from_millis(20)));
+                self.changed.wait_for(&mut state, Duration::from_millis(20));
             }
         }
         Ok(())
@@ -325,12 +326,11 @@ impl Inbound {
 
     /// Where the pages of a process go. Waits until the mappings of the process are those of the pages' round.
     fn place_of(&self, pid: i32, round: u32) -> io::Result<Place> {
-        let state = self.lock();
+        let mut state = self.lock();
         let is_late = |state: &mut State| {
             state.ended.is_none() && state.places.get(&pid).is_none_or(|(open, _)| *open < round)
         };
-        let waited = self.changed.wait_timeout_while(state, MAPPING_LIMIT, is_late);
-        let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        self.changed.wait_while_for(&mut state, is_late, MAPPING_LIMIT);
         let place = state.places.get(&pid).filter(|(open, _)| *open >= round);
         match (&state.ended, place) {
             (None, Some((_, place))) => Ok(place.clone()),

@@ -9,11 +9,12 @@ use super::delta::{Changed, Sent};
 use super::frame::{self, CONTENTS, PAGE, Pages};
 use crate::priority;
 use checkpoint::live::Contents;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::VecDeque;
 use std::io;
 use std::net::{Shutdown, TcpStream};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How many frames may wait for a page stream.
@@ -47,7 +48,7 @@ impl Pace {
         }
         let takes = Duration::from_secs_f64(bytes as f64 / self.bytes_per_sec as f64);
         let turn = {
-            let mut next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut next = self.next.lock();
             let turn = (*next).max(Instant::now());
             *next = turn + takes;
             turn
@@ -90,7 +91,7 @@ struct Shared {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn fail(&self, why: &io::Error) {
@@ -247,10 +248,7 @@ impl Outbound {
         let mut state = self.shared.lock();
         while state.queues[lane].len() >= WAITING {
             self.check(&state, since)?;
-            let waited = self.shared.changed.wait_timeout(state, ATTEND_EVERY);
-            let (freed, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
-            state = freed;
-            if timeout.timed_out() {
+            if self.shared.changed.wait_for(&mut state, ATTEND_EVERY).timed_out() {
                 drop(state);
                 attend()?;
                 state = self.shared.lock();
@@ -357,6 +355,6 @@ fn next(shared: &Shared, number: usize, told: u32) -> Work {
         if state.ended > told {
             return Work::End(state.ended);
         }
-        state = shared.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+        shared.changed.wait(&mut state);
     }
 }
