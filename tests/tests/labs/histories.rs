@@ -92,7 +92,10 @@ impl Run<'_> {
     fn check_full_disk(&self, seed: u64) {
         let said = self.text("said");
         let told = |what| said.lines().find_map(|line| line.strip_prefix(what)?.split_once(' '));
-        let (Some((accepted, error)), Some((kept, end))) = (told("accepted "), told("kept ")) else {
+        // A guest that is moved after such a loss is ended before it can tell.
+        let was_ended = said.contains("a write that home could not make").then_some(("more", "ENOSPC"));
+        let (Some((accepted, error)), Some((kept, end))) = (told("accepted ").or(was_ended), told("kept "))
+        else {
             panic!("seed {seed}: {said}");
         };
         assert_eq!(
