@@ -131,6 +131,34 @@ fn a_guest_that_gets_a_lock_reads_what_the_last_holder_has_written() {
     assert_eq!(lab.sh("node1", "cat /srv/jobs/counter").ok().trim(), "600");
 }
 
+/// Ends a lock by a close, and then lets a process at home know by the end of a flock(2).
+const RELAY: &str = r#"
+import fcntl
+is_away = len(sys.argv) == 1
+if is_away: wait("0")
+for turn in range(20):
+    data, baton = open("data", "a"), open(f"baton{turn}", "a")
+    if is_away:
+        fcntl.lockf(data, fcntl.LOCK_EX); fcntl.flock(baton, fcntl.LOCK_EX); wait(f"held{turn}")
+        open("data").close()
+        fcntl.flock(baton, fcntl.LOCK_UN) if turn % 2 else baton.close()
+        while not os.path.exists(f"taken{turn}"): time.sleep(0.01)
+    else:
+        while not os.path.exists(f"held{turn}"): time.sleep(0.01)
+        open(f"held{turn}.on", "w").close(); fcntl.flock(baton, fcntl.LOCK_EX)
+        fcntl.lockf(data, fcntl.LOCK_EX | fcntl.LOCK_NB); data.close(); open(f"taken{turn}", "w").close()
+"#;
+
+#[test]
+fn a_lock_ends_before_a_flock_that_ends_later() {
+    require_labs!();
+    let lab = lab();
+    let away = start(&lab, RELAY);
+    tour(&lab, &["node2"]);
+    lab.start_as(&lab.user(), "node1", "cd /srv/jobs; /usr/bin/python3 job.py here").end().ok();
+    away.end().ok();
+}
+
 /// Counts in a database until it is told to end, and prints how often. With an argument, it counts once.
 const DATABASE: &str = r#"
 import sqlite3

@@ -33,48 +33,9 @@ pub fn told_ms(jobs: &[Job], hardware: &Hardware, left_ms: impl Fn(f64) -> f64) 
     now_ms
 }
 
-/// A lower bound of the expected makespan of every rule that does not know how long jobs run, ms. All jobs start at
-/// once.
-///
-/// Take the R jobs that run for longer than `c`. Suppose that the rule even knows which jobs these are, and how long
-/// all others run. Before one of the R jobs has had `c`, nothing tells them apart. That moment t is at least c ÷
-/// (fastest speed). By then, the R jobs have had at most t × (power of R CPUs) together. The k longest of them could be
-/// any k, so on average over all orders of the jobs they have had k ÷ R of that. The k fastest CPUs still have to do
-/// the rest of those k jobs. The largest such bound counts, over all c and k.
-pub fn unknowing_ms(jobs: &[Job], hardware: &Hardware) -> f64 {
-    let speeds = speeds(hardware);
-    let power = |count: usize| speeds.iter().take(count).sum::<f64>();
-    let mut lengths: Vec<f64> = jobs.iter().map(|job| job.cpu_ms as f64).collect();
-    lengths.sort_by(|a, b| b.total_cmp(a));
-    let mut bound_ms = crate::optimum::makespan_ms(jobs, hardware);
-    for (index, c) in lengths.iter().enumerate() {
-        let (many, first_ms) = (index + 1, c / speeds[0]);
-        let mut work = 0.0;
-        for (index, length) in lengths[..many.min(speeds.len())].iter().enumerate() {
-            work += length;
-            let k = index + 1;
-            let had = first_ms * power(many) * k as f64 / many as f64;
-            bound_ms = bound_ms.max(first_ms + (work - had) / power(k));
-        }
-    }
-    bound_ms
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn nobody_can_tell_the_long_one() {
-        // Eight jobs on four CPUs, one of them twice as long. A rule that knows the long one needs two minutes. Any
-        // other rule gives each job half a CPU for the first minute, on average.
-        let mut jobs = vec![Job { cpu_ms: 60_000, ..Job::default() }; 8];
-        jobs[3].cpu_ms = 120_000;
-        let four = Hardware::alike(4, 1.0);
-        assert_eq!(unknowing_ms(&jobs, &four), 150_000.0);
-        jobs.truncate(4);
-        assert_eq!(unknowing_ms(&jobs, &four), 120_000.0, "each has its own CPU");
-    }
 
     #[test]
     fn who_is_told_how_lengths_are_distributed() {

@@ -55,6 +55,11 @@ pub trait HostHooks: Send + Sync {
         false
     }
 
+    /// The same for the locks of guests that go on.
+    fn has_untold_unlocks(&self) -> bool {
+        false
+    }
+
     /// Has home give these up, and waits for that, but not for long.
     fn tell_closes(&self) {}
 

@@ -130,8 +130,13 @@ pub fn await_turn(call: &Call<'_>) {
             view.await_pages(BESIDE_OTHERS);
         }
     }
-    // A close may be that of a killed guest, whose locks have to stay if it starts again from a checkpoint.
-    if is_word && !is_close && view.hooks.has_untold_closes() {
+    // A close may end a flock(2) for which others wait. It may also be that of a killed guest, whose locks have to stay if it starts
+    // again from a checkpoint.
+    let has_untold = match header.opcode {
+        op::RELEASE => call.may_wait && view.hooks.has_untold_unlocks(),
+        _ => is_word && view.hooks.has_untold_closes(),
+    };
+    if has_untold {
         view.hooks.tell_closes();
     }
 }

@@ -295,6 +295,10 @@ impl HostHooks for Wiring {
             && (self.own_locks.have_ended() || self.own_addresses.may_be_closed())
     }
 
+    fn has_untold_unlocks(&self) -> bool {
+        self.may_remember() && !self.is_freezing() && self.own_locks.were_given_up()
+    }
+
     fn tell_closes(&self) {
         self.itself.upgrade().inspect(super::serve::tell_closes);
     }

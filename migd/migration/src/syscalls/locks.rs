@@ -85,9 +85,7 @@ fn is_of_a_memfd(call: &Call) -> bool {
 /// Asks home once. `Ok(None)`: the call waits no more.
 fn ask(shared: &Shared, call: &Call, handle: u64, request: &LockRequest) -> std::io::Result<Option<Reply>> {
     let hooks = &shared.hooks;
-    let Some(locks) = hooks.own_locks().filter(|_| !matches!(request, LockRequest::Whole(_))) else {
-        return hooks.lock(handle, request).map(Some);
-    };
+    let Some(locks) = hooks.own_locks() else { return hooks.lock(handle, request).map(Some) };
     let (pid, later) = (process_of(call.tid), Ok(Some(Reply::refused(Errno::EINTR))));
     let Some(turn) = locks.turn(call.tid, pid, &**hooks) else { return later };
     let &LockRequest::Own(owner, fd, command, _) = request else {

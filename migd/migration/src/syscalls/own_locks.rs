@@ -166,6 +166,11 @@ impl OwnLocks {
         !self.ended().is_empty() || !self.holders().dead.is_empty()
     }
 
+    /// Whether a process that goes on has ended such a lock.
+    pub fn were_given_up(&self) -> bool {
+        self.ended().iter().any(|holder| checkpoint::tracee::goes_on(holder.pid))
+    }
+
     /// Waits until such locks have ended at home, or the time has come.
     pub fn await_ends(self: &Arc<Self>, hooks: &dyn SupervisorHooks, until: Instant) {
         self.turn(0, 0, hooks);
