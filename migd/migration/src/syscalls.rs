@@ -414,12 +414,15 @@ impl Shared {
                 self.settle(call, Outcome::NATIVE)
             }
             What::FileSystem if file_system::names_nothing(&call) => self.settle(call, Outcome::NATIVE),
+            What::FileSystem => match file_system::describe_again(&call, &*self.hooks) {
+                Some(outcome) => self.settle(call, outcome),
+                None => self.ask(call, rule.what),
+            },
             What::Map
             | What::CopyBytes
             | What::Splice
             | What::Position
             | What::NewWatcher
-            | What::FileSystem
             | What::ProtectionKey
             | What::Uname
             | What::ParentPid

@@ -125,6 +125,7 @@ impl<'a> Call<'a> {
         if let Err(errno) = self.view.home.ask(request, hints, true) {
             self.waiter.fail(errno);
         }
+        self.view.readers.seat.free();
         self.view.order.pass(self.header.unique);
     }
 
@@ -169,6 +170,7 @@ impl<'a> Call<'a> {
         if dentries.is_settled(ticket) || !self.may_wait || self.view.tree.is_renewed_by(self.tid()) {
             return answer();
         }
+        self.view.readers.seat.free();
         if !may_hold_folder(self.header.opcode) {
             dentries.settle(ticket);
             return answer();

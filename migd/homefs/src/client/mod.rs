@@ -5,7 +5,7 @@
 //!
 //! | part | what |
 //! |---|---|
-//! | `device`, `readers`, `init` | `/dev/fuse`, and the threads that read it |
+//! | `device`, `readers`, `seat`, `init` | `/dev/fuse`, and the threads that read it |
 //! | `requests`, `call`, `ops/` | a request from its arrival to its reply, and the operations |
 //! | `pending`, `replies` | who waits for home, and what home says |
 //! | `cache/` | all that is kept under leases, here and in the kernel |
@@ -40,6 +40,7 @@ mod readers;
 mod replies;
 mod requests;
 mod same_file;
+mod seat;
 pub(crate) mod threads;
 mod tree;
 mod write_behind;
@@ -148,8 +149,14 @@ impl HostView {
 
     /// Notes that home has said something on another way. To be called in the order of home's words.
     pub fn hear(&self) {
+        self.home.count_message();
         self.cache.hear();
         self.streams.readiness.may_have_changed();
+    }
+
+    /// The number of messages about files, and of home's other ones. While it stays, no guest changes a file or hears of a change.
+    pub fn messages(&self) -> u64 {
+        self.home.messages()
     }
 
     /// Waits until the kernel has dropped the names whose leases have ended. To be called before a guest gets to know of a word of

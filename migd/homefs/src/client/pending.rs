@@ -7,7 +7,7 @@ use foldhash::HashMap;
 use nix::errno::Errno;
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 use zerocopy::IntoBytes;
@@ -106,6 +106,7 @@ impl Waiter {
 
 /// Home, as a host sees it.
 pub struct Home {
+    messages: AtomicU64,
     wire: Arc<dyn Wire>,
     waiters: Mutex<HashMap<u64, Arc<Waiter>>>,
     is_given_up: AtomicBool,
@@ -113,7 +114,7 @@ pub struct Home {
 
 impl Home {
     pub fn new(wire: Arc<dyn Wire>) -> Home {
-        Home { wire, waiters: Mutex::default(), is_given_up: false.into() }
+        Home { messages: 0.into(), wire, waiters: Mutex::default(), is_given_up: false.into() }
     }
 
     /// Notes that the calling thread serves a request, until [`Home::end`].
@@ -179,7 +180,17 @@ impl Home {
         handles.chunks(MOST_ITEMS).for_each(|some| self.mention(&ToHome::Close(some.to_vec())));
     }
 
+    /// Counts a message from or to home.
+    pub fn count_message(&self) {
+        self.messages.fetch_add(1, SeqCst);
+    }
+
+    pub fn messages(&self) -> u64 {
+        self.messages.load(SeqCst)
+    }
+
     fn send(&self, frame: Vec<u8>, is_awaited: bool) -> Answer<()> {
+        self.count_message();
         if self.is_given_up() {
             return Err(Errno::ENOTCONN);
         }

@@ -1,5 +1,6 @@
 //! The threads that read `/dev/fuse`. Each serves the request that it has read, so there is always a further one that is free.
 
+use super::seat::Seat;
 use super::{HostView, requests};
 use crate::proto::fuse::{MAX_REQUEST, Request, errno_of};
 use linux::thread_kick;
@@ -23,6 +24,7 @@ pub struct Readers {
     free: AtomicUsize,
     requests: AtomicU64,
     is_stopping: AtomicBool,
+    pub seat: Arc<Seat>,
 }
 
 impl Readers {
@@ -37,6 +39,7 @@ impl Readers {
     /// Has all readers end, and waits for that, but not for long.
     pub fn stop(&self) {
         self.is_stopping.store(true, Ordering::SeqCst);
+        self.seat.free();
         let begun = Instant::now();
         while !self.threads.lock().is_empty() && begun.elapsed() < STOP_WITHIN {
             self.threads.lock().iter().for_each(|tid| _ = thread_kick::kick(*tid));
@@ -68,14 +71,22 @@ fn run(view: &Arc<HostView>) {
         readers.count();
         let has_other = readers.free.fetch_sub(1, Ordering::SeqCst) > 1 || add(view).is_ok();
         match Request::parse(&buffer[..length]) {
-            Some(request) => requests::serve(view, request, has_other),
+            Some(request) => {
+                // While guests are built, their shepherd works on their CPU.
+                if request.header.pid != 0 && view.hooks.may_remember() {
+                    readers.seat.asked(request.header.tid());
+                }
+                requests::serve(view, request, has_other)
+            }
             None => tracing::error!(length, "a request of the kernel's has a bad length"),
         }
         let one_more = |free| (free < MOST_FREE).then_some(free + 1);
         if readers.free.fetch_update(Ordering::SeqCst, Ordering::SeqCst, one_more).is_err() {
             break;
         }
+        readers.seat.await_turn(tid);
     }
+    readers.seat.free();
     readers.threads.lock().retain(|other| *other != tid);
 }
 

@@ -12,6 +12,7 @@ use zerocopy::IntoBytes;
 impl HostView {
     /// Takes home's next frame. One that is no message is refused with `InvalidData`.
     pub fn deliver(&self, frame: Vec<u8>) -> io::Result<()> {
+        self.home.count_message();
         let (message, payload) = proto::decode(&frame)?;
         let payload_at = frame.len() - payload.len();
         match message {

@@ -252,6 +252,28 @@ fn dev_of(st: &Statx) -> u64 {
 }
 
 impl super::HomeView {
+    /// Whether statfs(2) tells process `pid` the same of all folders on this folder's device. Mounts have flags of their own, and the
+    /// folders of a project with a quota have its size.
+    pub fn is_uniform(&self, folder: BorrowedFd<'_>, pid: i32) -> bool {
+        let is_plain = |found: Found| {
+            found.kind() == libc::S_IFDIR && found.device.is_plain_disk() && !found.device.is_zfs
+        };
+        let has_one_kind_of_mount = || {
+            let mount = statx::statx(folder, c"", libc::AT_EMPTY_PATH, libc::STATX_MNT_ID).ok()?.stx_mnt_id;
+            let mounts = String::from_utf8_lossy(&linux::proc::read(pid, "mountinfo").ok()?).into_owned();
+            // The fields of proc_pid_mountinfo(5): the mount, its device, its flags.
+            let mounts = || {
+                mounts.lines().filter_map(|line| {
+                    let mut fields = line.split(' ');
+                    Some((fields.next()?, fields.nth(1)?, fields.nth(2)?))
+                })
+            };
+            let own = mounts().find(|other| other.0.parse() == Ok(mount))?;
+            Some(mounts().all(|other| other.1 != own.1 || other.2 == own.2))
+        };
+        self.shared.devices.find(folder).is_ok_and(is_plain) && has_one_kind_of_mount() == Some(true)
+    }
+
     /// Whether a call for this file may wait for a server.
     pub fn has_server(&self, file: BorrowedFd<'_>) -> bool {
         let st = statx::statx(

@@ -74,7 +74,10 @@ impl Home {
             Question::Terminal { handle, request, value, bytes, caller } => {
                 terminal::answer(file(handle)?.as_fd(), (pid, caller), request, value, &bytes)
             }
-            Question::FileSystem(place) => flush::describe(file(place)?)?,
+            Question::FileSystem(place) => {
+                let file = file(place)?;
+                Reply { result: view.is_uniform(file.as_fd(), pid).into(), ..flush::describe(file)? }
+            }
             Question::Watch { request, person } => {
                 watches::answer(&view, &request, &self.users.rights(person)?)?
             }

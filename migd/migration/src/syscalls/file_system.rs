@@ -5,7 +5,23 @@ use super::{Outcome, SupervisorHooks, descriptors, errno_of, program};
 use crate::messages::session::Question;
 use linux::path_call::path_at;
 use linux::seccomp::Call;
+use parking_lot::Mutex;
 use std::os::fd::BorrowedFd;
+use std::time::{Duration, Instant};
+
+/// How long an answer counts. A program that watches the free room needs no message to learn of a change.
+const LASTS: Duration = Duration::from_millis(10);
+
+/// Home's last answer, if it holds for all folders of a file system. No lease covers the free room, so the next message ends it.
+struct Described {
+    file_system: u64,
+    bytes: Vec<u8>,
+    /// See [`homefs::HostView::messages`].
+    messages: u64,
+    asked: Instant,
+}
+
+static LAST: Mutex<Option<Described>> = Mutex::new(None);
 
 /// Has home answer for a file of its own. The kernel here answers for all others, and gives the errors.
 ///
@@ -14,11 +30,35 @@ use std::os::fd::BorrowedFd;
 pub fn describe(call: &Call, hooks: &dyn SupervisorHooks) -> Outcome {
     let native = Outcome::NATIVE;
     let Some(place) = place_of(call) else { return native };
+    let (messages, asked) = (hooks.view().map(|view| view.messages()), Instant::now());
     let Ok(reply) = hooks.ask(Question::FileSystem(place)) else { return Outcome::Again };
     if reply.result < 0 {
         return native;
     }
+    if let (1, Some(before), Some(file_system)) = (reply.result, messages, file_system_of(call)) {
+        // The reply is a message too.
+        *LAST.lock() =
+            Some(Described { file_system, bytes: reply.bytes.clone(), messages: before + 1, asked });
+    }
     Outcome::Filled { address: call.args[1], bytes: reply.bytes, value: 0 }
+}
+
+/// Answers an fstatfs(2) as home has just done.
+pub fn describe_again(call: &Call, hooks: &dyn SupervisorHooks) -> Option<Outcome> {
+    let (file_system, last) = (file_system_of(call)?, LAST.lock());
+    let last =
+        last.as_ref().filter(|last| last.file_system == file_system && last.asked.elapsed() < LASTS)?;
+    (hooks.view()?.messages() == last.messages).then(|| Outcome::Filled {
+        address: call.args[1],
+        bytes: last.bytes.clone(),
+        value: 0,
+    })
+}
+
+/// The number of the file system of home's that an fstatfs(2) names.
+fn file_system_of(call: &Call) -> Option<u64> {
+    (call.nr == libc::SYS_fstatfs && descriptors::concerns_home(call)).then_some(())?;
+    Some(descriptors::inode_of(call.tid, call.args[0] as i32)? >> homefs::INODE_BITS)
 }
 
 /// Whether a call is sure to fail. `sed`, `ls`, `cp` and many more look for the file system of SELinux twice at their start.
