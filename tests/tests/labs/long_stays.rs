@@ -43,8 +43,9 @@ fn a_guest_touches_more_files_than_home_has_room_for() {
     let prepare = "prlimit --nofile=2048:2048 --pid $(pgrep -ox migd) && cd /srv/jobs && mkdir disk \
         && mount -t ramfs disk disk && cd disk && seq 5000 | xargs touch";
     lab.sh("node1", prepare).ok();
-    let walker =
-        "wait('0'); print(len({os.stat('disk/' + name).st_ino for name in os.listdir('disk')}), os.getcwd())";
+    let walker = "wait('0')
+for name in os.listdir('disk'): open('disk/' + name).read()
+print(len({os.stat('disk/' + name).st_ino for name in os.listdir('disk')}), os.getcwd())";
     let job = start(&lab, walker);
     tour(&lab, &["node2"]);
     assert_eq!(job.end().ok(), "5000 /srv/jobs\n");

@@ -38,6 +38,7 @@ impl HostView {
             }
             ToHost::Changed(nodes) => self.cache.note_changed(nodes),
             ToHost::Crowded => {
+                self.cache.close_all();
                 self.cache.forget_unused();
                 self.tree.soon(|tree| tree.drop_unused_names());
             }

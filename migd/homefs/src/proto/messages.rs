@@ -100,7 +100,7 @@ pub enum ToHost {
     Look(Vec<u8>),
     /// These open files have changed since the host opened them for a move.
     Changed(Vec<u64>),
-    /// Home has too many nodes, and the host is to forget those that no guest uses.
+    /// Home has too many nodes or open files, and the host is to give up those that no guest uses.
     Crowded,
     /// This file will not change as long as the host is connected.
     Lent {

@@ -121,7 +121,8 @@ impl Keeper {
 
     /// The number of further descriptors for nodes, if they run out as few can be closed.
     pub fn last_few(&self) -> Option<usize> {
-        (self.open() > 5 * self.eighth).then_some(self.eighth)
+        let (nodes, handles) = (self.open(), self.handles.load(Ordering::Relaxed));
+        (nodes > 5 * self.eighth || nodes + handles > 7 * self.eighth).then_some(self.eighth)
     }
 
     /// Closes those descriptors of `all` that are unused for longest, as far as their files can be found again: an

@@ -266,10 +266,13 @@ impl Nodes {
     fn keep_few(&self, table: &Table) {
         if self.keeper.is_full() {
             self.keeper.close_some(self.keeper.nodes().iter().filter_map(|id| {
-                match &table.nodes.get(id)?.node.body {
-                    Body::File(kept) => Some(kept),
-                    _ => None,
+                let node = &table.nodes.get(id)?.node;
+                let Body::File(kept) = &node.body else { return None };
+                // Files are found again through a folder, and all folders may be in use.
+                if node.kind == libc::S_IFDIR && node.device.is_some_and(|device| device.local) {
+                    kept.anchor_mount();
                 }
+                Some(kept)
             }));
         }
     }

@@ -146,6 +146,12 @@ impl Cache {
         self.change(|state| nodes.for_each(|(node, count)| state.forget(node, count)));
     }
 
+    /// Has home close the files that are kept for the next open.
+    pub fn close_all(&self) {
+        let closed = self.take_closed(Duration::ZERO);
+        self.apply(Effects { closed, ..Effects::default() });
+    }
+
     /// Gives back the nodes that came ahead, and that the kernel has never got.
     pub fn forget_unused(&self) {
         self.change(State::forget_unused);
