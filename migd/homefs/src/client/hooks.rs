@@ -1,4 +1,4 @@
-//! What a view leaves to the owner of its guests.
+//! The decisions that a view leaves to the owner of its guests.
 
 use super::HostView;
 use super::pending::Waiter;
@@ -55,7 +55,7 @@ pub trait HostHooks: Send + Sync {
         false
     }
 
-    /// The same for the locks of guests that go on.
+    /// Whether home may still hold a POSIX lock that a running guest has given up by a close.
     fn has_untold_unlocks(&self) -> bool {
         false
     }

@@ -1,6 +1,6 @@
 //! Has the kernel drop the names that it remembers, and the pages of open files, when their leases have ended.
 //!
-//! It can do that only while nobody holds the folder, and a guest that holds one may be waiting for home. So a thread of its own tells
+//! The kernel can do that only while nobody holds the folder, and a guest that holds one may be waiting for home. So a thread of its own tells
 //! the kernel. Whoever is about to give a guest news takes a *ticket*, and waits until all names before it are dropped.
 
 use super::board::{Boards, Closure};

@@ -1,6 +1,6 @@
 //! The facts of home's last word that have no lease, as on NFS.
 //!
-//! They let a thread walk the rest of its path, and end its stat(2), without a further question. Each serves once, and only if home has
+//! These facts let a thread walk the rest of its path, and end its stat(2), without a further question. Each serves once, and only if home has
 //! said nothing else since the question: no guest can have learned of a later change then.
 
 use crate::proto::Stat;

@@ -38,7 +38,7 @@ struct Name {
     is_in_kernel: bool,
 }
 
-/// What is kept under one lease.
+/// The facts that are kept under one lease.
 #[derive(Default)]
 pub struct Facts {
     names: HashMap<Vec<u8>, Name>,
@@ -70,14 +70,14 @@ pub struct Node {
     pub misses: Misses,
 }
 
-/// What has to be done after a change of the state.
+/// The work that follows a change of the state.
 #[derive(Default)]
 pub struct Effects {
     /// Names that the kernel has to drop, with their folders.
     pub expired: Vec<(u64, Vec<u8>)>,
     /// Open files that have changed, and of which the kernel has pages.
     pub stale: Vec<u64>,
-    /// Those that are mapped. An access behind the length that the kernel knows gets `SIGBUS`, without a request.
+    /// Changed files that are mapped. An access behind the length that the kernel knows gets `SIGBUS`, without a request.
     pub mapped: Vec<u64>,
     /// Handles that home is to close.
     pub closed: Vec<u64>,

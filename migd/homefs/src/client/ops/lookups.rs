@@ -81,7 +81,7 @@ fn ask(call: &Call<'_>, hints: Hints) -> Answer<Outcome> {
     }
 }
 
-/// What is to come with a name that is not known here: the rest of the program's path, and what the folder's misses ask for.
+/// The hints for the look-up of an unknown name: the rest of the program's path, and the folder's read-ahead.
 fn ahead(call: &Call<'_>, name: &[u8]) -> Hints {
     if let Some(walks) = call.view.libraries.take_walks().filter(|walks| !walks.is_empty()) {
         return Hints { walks, ..Hints::default() };
