@@ -245,8 +245,14 @@ static void change_mapped(void) {
     result(close(fd));
 }
 
-// Nobody writes this file through memory: see the known exceptions in docs/guarantees.md.
-static void cut_mapped(void) { result(truncate("mapped0", noted(1 + below(MAPPED_PAGES)) * PAGE)); }
+// In one round, a file that is written through memory only shrinks or only grows: see the known exceptions in docs/guarantees.md.
+static void cut_mapped(void) {
+    const char *name = mapped_name();
+    struct stat found;
+    long length = noted(1 + below(MAPPED_PAGES)) * PAGE;
+    MUST(stat(name, &found));
+    if (strcmp(name, "mapped1") || (length > found.st_size) == round_now % 2) result(truncate(name, length));
+}
 
 // Replaces a file on a disk that has room for some of them. It does not matter whether write(2) or close(2) tells the error.
 static void save(void) {

@@ -142,6 +142,38 @@ fn mapped_files_that_are_renamed_removed_and_cut_at_home() {
     assert_eq!(running.end().ok(), format!("{as_written}{as_written}b'begin' b'\\x00\\x00\\x00'\n0\n"));
 }
 
+/// Stores behind the first end of its file as soon as a pipe tells it to. Its earlier stores are written back meanwhile.
+const GROWS: &str = "
+memory = mapped('data', 8 * 4096)
+os.truncate('data', 4096)
+orders = open('orders', 'r+b', 0)
+say('ready')
+for page in range(1, 8):
+    orders.read(1)
+    memory[page * 4096] = page
+    say(f'stored{page}')
+";
+
+#[test]
+fn a_mapping_grows_with_a_file_that_a_stranger_lengthens_by_name() {
+    require_labs!();
+    let lab = lab(3, &[]);
+    at_home(&lab, "mkfifo orders");
+    let running = start(&lab, "grows", &format!("{MAPPING}{GROWS}"));
+    for page in 1..8 {
+        match page {
+            1 | 5 => drop(lab.migrate("grows", &format!("node{}", 2 + page / 5))),
+            3 => std::thread::sleep(Duration::from_millis(1500)),
+            _ => {}
+        }
+        at_home(&lab, &format!("perl -e 'truncate q(data), {}; print q(x)' >orders", (page + 1) * 4096));
+        wait_for("its store", || exists(&lab, &format!("stored{page}")).then_some(()));
+    }
+    assert_eq!(running.end().ok(), "0\n");
+    let firsts: Vec<u8> = contents(&lab, "data").into_iter().step_by(4096).collect();
+    assert_eq!(firsts, [0, 1, 2, 3, 4, 5, 6, 7]);
+}
+
 #[test]
 fn who_else_uses_a_mapped_file_is_named() {
     require_labs!();

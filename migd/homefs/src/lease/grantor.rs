@@ -10,6 +10,8 @@ pub enum Change<'a> {
     Name(&'a [u8]),
     /// The file's contents or times have changed, or may do so unseen from now on.
     Contents,
+    /// The file has another length.
+    Length,
     /// Anything may have changed, the right to look into a folder too.
     Everything,
 }
@@ -52,6 +54,7 @@ impl Grantor {
     pub fn changed(&mut self, node: u64, change: Change<'_>) -> Vec<Object> {
         let mut ended = match change {
             Change::Contents => vec![Object::attributes(node), Object::contents(node)],
+            Change::Length => vec![Object::length(node)],
             Change::Name(name) if name.is_ascii() => vec![Object::attributes(node), Object::name(node, name)],
             Change::Name(_) | Change::Everything => {
                 self.generations.range(Object::all_of(node)).map(|(object, _)| *object).collect()

@@ -38,6 +38,8 @@ pub enum Part {
     Attributes,
     /// The contents of a regular file that nobody has open for writing.
     Contents,
+    /// The length of a file that a guest writes through memory, whose own stores end the other leases.
+    Length,
     /// The names in a folder that have this hash.
     Name(u64),
 }
@@ -57,6 +59,10 @@ impl Object {
 
     pub fn contents(node: u64) -> Object {
         Object { node, part: Part::Contents }
+    }
+
+    pub fn length(node: u64) -> Object {
+        Object { node, part: Part::Length }
     }
 
     /// The object under which a name is leased. Some folders ignore case, so all spellings of a name share one. Outside of ASCII

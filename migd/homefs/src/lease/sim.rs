@@ -84,7 +84,7 @@ impl World {
             Change::Name(changed) => {
                 String::from_utf8_lossy(changed).to_lowercase() == NAMES[*name].to_lowercase()
             }
-            Change::Contents => false,
+            Change::Contents | Change::Length => false,
             Change::Everything => true,
         };
         let names = (0..NAMES.len()).filter(|_| node == FOLDER).filter(is_hit).map(Thing::Name);

@@ -183,6 +183,10 @@ impl Handle {
         self.flags().bits() & libc::O_ACCMODE
     }
 
+    pub fn length(&self) -> Option<i64> {
+        nix::sys::stat::fstat(&self.file).ok().map(|found| found.st_size)
+    }
+
     /// Whether the next writes to a regular file may be answered before they are made: its disk has to be far from full.
     pub fn room(&self) -> Room {
         // At home too, a full disk of an NFS server shows only in a later call.

@@ -32,15 +32,10 @@ impl Shared {
         found.device.cached
     }
 
-    /// Whether guests write the file through memory.
-    pub(super) fn is_mapped(&self, file: BorrowedFd<'_>) -> bool {
-        if self.mapped.lock().is_empty() {
-            return false;
-        }
-        let Ok(found) = self.devices.find(file) else { return false };
-        let mapped = self.mapped.lock();
-        let mut handles = mapped.get(&found.shown_inode()).into_iter().flatten();
-        handles.any(|handle| handle.strong_count() > 0)
+    /// A handle by which guests write the file through memory.
+    pub(super) fn mapping_of(&self, file: BorrowedFd<'_>) -> Option<Arc<Handle>> {
+        let found = (!self.mapped.lock().is_empty()).then(|| self.devices.find(file))?.ok()?;
+        self.mapped.lock().get(&found.shown_inode())?.iter().find_map(Weak::upgrade)
     }
 }
 

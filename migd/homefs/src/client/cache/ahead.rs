@@ -1,7 +1,8 @@
-//! The one rule for reading ahead: who has missed several times in a folder gets the rest of it.
+//! The one rule for reading ahead: who keeps missing in a folder gets the rest of it.
 //!
-//! After a few misses the list comes, which tells what is missing. When the misses amount to a quarter of the folder, each further one
-//! brings the next entries along. If they were misses of opens, the files come open, with their contents if these are small.
+//! After a few misses the list comes, which tells what is missing. Each miss earns some credit, and so does each use of an entry that has
+//! come ahead. When the credit pays for the folder's next entries, a miss brings them along. So a walk soon waits once for a folder,
+//! and what comes in vain is a small multiple of what is used. After misses of opens the files come open, with their contents if small.
 
 use super::state::State;
 use crate::proto::fuse::Dirent;
@@ -9,15 +10,39 @@ use crate::proto::{MOST_WALKS, OpenAhead, Walk};
 
 /// The misses after which the list comes. They double each time that it is recalled, as in a folder that is being filled.
 const FOR_LIST: usize = 2;
-/// The misses after which entries come in any case.
-const FOR_ENTRIES: usize = 64;
+/// The entries that a miss pays for, and those that a use pays for.
+const FOR_MISS: usize = 4;
+const FOR_USE: usize = 2;
+/// Most credit, which is what comes in vain after a walk.
+const MOST_CREDIT: usize = 512;
 /// Most files that are opened ahead at once. Their contents have to fit into the reply.
 const MOST_OPENS: usize = 64;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    LookUp,
+    Open,
+}
+
+/// The number of entries that may come ahead, for each [`Kind`].
+#[derive(Default)]
+pub struct Credit([usize; 2]);
+
+impl Credit {
+    pub fn note_use(&mut self, kind: Kind) {
+        self.add(kind, FOR_USE);
+    }
+
+    fn add(&mut self, kind: Kind, entries: usize) -> usize {
+        self.0[kind as usize] = (self.0[kind as usize] + entries).min(MOST_CREDIT);
+        self.0[kind as usize]
+    }
+}
 
 /// The misses in a folder.
 #[derive(Default)]
 pub struct Misses {
-    /// For look-ups and for opens: their number, and the bytes of the list that have been read ahead.
+    /// For each [`Kind`]: their number, and the bytes of the list that have been read ahead.
     kinds: [(usize, usize); 2],
     lost_lists: u32,
 }
@@ -29,16 +54,18 @@ impl Misses {
 }
 
 /// Notes a miss. Returns whether the list is to come with it, and the walks.
-pub fn miss(state: &mut State, folder: u64, opens: bool) -> (bool, Vec<Walk>) {
+pub fn miss(state: &mut State, folder: u64, kind: Kind) -> (bool, Vec<Walk>) {
+    let (opens, credit) = (kind == Kind::Open, state.credit.add(kind, FOR_MISS));
     let list = state.list(folder).cloned();
     let Some(misses) = state.node_mut(folder).map(|node| &mut node.misses) else { return Default::default() };
-    misses.kinds[usize::from(opens)].0 += 1;
-    let (count, mut done) = misses.kinds[usize::from(opens)];
+    misses.kinds[kind as usize].0 += 1;
+    let (count, mut done) = misses.kinds[kind as usize];
     // A list may be too long, or its folder not leased. So it is asked for ever more seldom.
     let Some(list) = list else {
         return (count >= FOR_LIST << misses.lost_lists && count.is_power_of_two(), Vec::new());
     };
-    if count < (list.count() / 4).clamp(FOR_LIST, FOR_ENTRIES) {
+    let most = if opens { MOST_OPENS } else { MOST_WALKS - 1 };
+    if count < FOR_LIST || credit < list.count().min(most) {
         return Default::default();
     }
     let is_wanted = |entry: &Dirent<'_>| match state.name(folder, entry.name).flatten() {
@@ -55,8 +82,8 @@ pub fn miss(state: &mut State, folder: u64, opens: bool) -> (bool, Vec<Walk>) {
         path: entry.name.to_vec(),
         open: opens.then_some(OpenAhead::Contents),
     };
-    let walks =
-        entries.filter(is_wanted).take(if opens { MOST_OPENS } else { MOST_WALKS - 1 }).map(walk).collect();
-    state.change_node(folder, |node| node.misses.kinds[usize::from(opens)].1 = done);
+    let walks: Vec<Walk> = entries.filter(is_wanted).take(most.min(credit)).map(walk).collect();
+    state.credit.0[kind as usize] -= walks.len();
+    state.change_node(folder, |node| node.misses.kinds[kind as usize].1 = done);
     (false, walks)
 }

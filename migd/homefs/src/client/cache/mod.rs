@@ -22,6 +22,7 @@ pub use self::closed::{KEPT_FOR, opener_of};
 pub use self::dentries::Dentries;
 pub use self::list::List;
 
+use self::ahead::Kind;
 use self::state::{Effects, Question, State};
 use super::chores::Chores;
 use super::device::Device;
@@ -106,9 +107,14 @@ impl Cache {
         own.retain(|(folder, name)| state.take_from_kernel(*folder, name) || is_rename);
 
         let repeatable = state.accept(reply, &waiter.header);
-        self.apply(state.take_effects());
+        let mut effects = state.take_effects();
+        // The kernel takes no length of a file before the reply to a call that changes it.
+        let resizes = matches!(waiter.header.opcode, op::WRITE | op::SETATTR | op::FALLOCATE);
+        let resized =
+            effects.mapped.extract_if(.., |node| resizes && *node == waiter.header.nodeid).collect();
+        self.apply(effects);
         let ticket = self.dentries.ticket();
-        self.dentries.expire(own, Vec::new(), Vec::new());
+        self.dentries.expire(own, Vec::new(), resized);
         (ticket, repeatable)
     }
 
@@ -204,7 +210,8 @@ impl Cache {
     /// Notes that a look-up in a folder goes home. Returns what is to come with it: the list, and these walks.
     pub fn miss_name(&self, lookup: &InHeader, opens: bool) -> (bool, Vec<Walk>) {
         self.change(|state| {
-            let (wants_list, walks) = ahead::miss(state, lookup.nodeid, opens);
+            let (wants_list, walks) =
+                ahead::miss(state, lookup.nodeid, if opens { Kind::Open } else { Kind::LookUp });
             // Home finds these one after the other, and a guest may use them in any order.
             if !wants_list && walks.is_empty() {
                 state.expect_recent(lookup.pid);
@@ -217,7 +224,7 @@ impl Cache {
     pub fn miss_open(&self, node: u64) -> Vec<Walk> {
         let mut state = self.state.lock();
         let folder = state.node(node).and_then(|node| Some(node.names.first()?.0));
-        folder.map(|folder| ahead::miss(&mut state, folder, true).1).unwrap_or_default()
+        folder.map(|folder| ahead::miss(&mut state, folder, Kind::Open).1).unwrap_or_default()
     }
 
     /// Whether a file's contents are known to have this version.
@@ -294,8 +301,7 @@ impl Cache {
 
     /// Takes a file that was kept for this opener.
     pub fn reopen(&self, node: u64, opener: Opener) -> Option<Opened> {
-        let mut state = self.state.lock();
-        (!state.holder.is_written(node)).then(|| state.closed.take(node, opener))?
+        self.state.lock().reopen(node, opener)
     }
 
     /// Takes the handles that have been kept for so long.

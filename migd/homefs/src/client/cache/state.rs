@@ -3,7 +3,7 @@
 //! Home counts a look-up of a node each time that it names the node. The host gives all of them back at once, when neither the kernel
 //! nor a name here has the node. Home then ends the node's leases without a recall, so its facts go too.
 
-use super::ahead::Misses;
+use super::ahead::{Credit, Kind, Misses};
 use super::board::Boards;
 use super::closed::{Closed, opener_of};
 use super::list::List;
@@ -90,6 +90,7 @@ pub struct State {
     nodes: HashMap<u64, Node>,
     pub closed: Closed,
     recent: Option<Recent>,
+    pub credit: Credit,
     /// The files that have changed since a move opened them.
     pub changed: BTreeSet<u64>,
     boards: Arc<Boards>,
@@ -102,8 +103,8 @@ impl State {
     pub fn new(boards: Arc<Boards>) -> State {
         let nodes =
             HashMap::from_iter([(ROOT_ID, Node { uses: u64::MAX / 2, is_folder: true, ..Node::default() })]);
-        let (holder, closed, recent, changed, released, effects) = Default::default();
-        State { holder, nodes, closed, recent, changed, boards, released, effects }
+        let (holder, closed, recent, credit, changed, released, effects) = Default::default();
+        State { holder, nodes, closed, recent, credit, changed, boards, released, effects }
     }
 
     pub fn node(&self, node: u64) -> Option<&Node> {
@@ -147,6 +148,9 @@ impl State {
             self.name(folder, name).or_else(|| self.recent.as_mut()?.take_name(thread, folder, name))?;
         let Some(node) = found else { return Some(None) };
         let stat = self.stat(node).or_else(|| self.recent.as_ref()?.stat(thread, node))?;
+        if self.node(node).is_some_and(|node| node.uses == 0) {
+            self.credit.note_use(Kind::LookUp);
+        }
         self.count(node);
         Some(Some(Entry { node, stat }))
     }
@@ -211,6 +215,15 @@ impl State {
         let is_leased =
             file.lease.is_some_and(|lease| self.holder.holds(lease)) && file.version == self.version(node);
         is_leased && self.closed.keep(node, opener, file)
+    }
+
+    /// Takes a file that was kept for this opener.
+    pub fn reopen(&mut self, node: u64, opener: Opener) -> Option<Opened> {
+        let file = (!self.holder.is_written(node)).then(|| self.closed.take(node, opener))??;
+        if self.node(node).is_some_and(|node| !node.is_folder && node.pages.is_none()) {
+            self.credit.note_use(Kind::Open);
+        }
+        Some(file)
     }
 
     pub fn show(&self, node: u64) -> bool {
@@ -330,9 +343,14 @@ impl State {
 
     fn recall(&mut self, object: Object) {
         let node = object.node;
-        match self.node(node).filter(|node| object.part == Part::Attributes && node.readers > 0) {
-            Some(known) if known.is_mapped && !self.holder.is_written(node) => self.effects.mapped.push(node),
-            Some(known) if known.has_pages || known.is_mapped => self.effects.stale.push(node),
+        let is_length = object.part == Part::Length;
+        match self.node(node).filter(|node| is_length || object.part == Part::Attributes && node.readers > 0)
+        {
+            Some(known) if is_length || known.is_mapped => match self.holder.is_written(node) {
+                true => self.effects.stale.push(node),
+                false => self.effects.mapped.push(node),
+            },
+            Some(known) if known.has_pages => self.effects.stale.push(node),
             _ => {}
         }
         let Some(facts) = self.holder.recall(object) else { return };

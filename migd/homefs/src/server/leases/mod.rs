@@ -63,6 +63,9 @@ impl State {
                 if let Some(change) = event.change().filter(|_| !(event.is_open() && is_quiet())) {
                     self.changed(node, change);
                 }
+                if self.watches.has_other_length(node) {
+                    self.changed(node, Change::Length);
+                }
             }
         }
     }
@@ -130,6 +133,15 @@ impl Leases {
         state.watch(node)?;
         state.watches.hear_opens(node, reader)?;
         Some(state.grantor.begin(Object::contents(node.id)))
+    }
+
+    /// Leases the length of a file that is mapped by this handle. truncate(2) changes it without an open, which would wait.
+    pub fn begin_length(&self, node: &Node, mapped: &Arc<Handle>) -> Option<Lease> {
+        let mut state = node.is_leasable().then(|| self.0.lock())?;
+        if !state.grantor.is_leased(Object::length(node.id)) {
+            state.watch(node)?.length = Some((mapped.length()?, Arc::downgrade(mapped)));
+        }
+        Some(state.grantor.begin(Object::length(node.id)))
     }
 
     /// Sends a reply behind the recalls of all that has changed, and with the leases that still hold.

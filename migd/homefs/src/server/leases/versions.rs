@@ -91,7 +91,9 @@ impl Stamp {
 /// kernel asks nobody before an access to a mapping. A file that guests write through memory changes by their own doing.
 pub fn tell_changed_files(shared: &Shared, connection: &Connection) {
     let has_changed = |it: &Arc<Handle>| {
-        it.stamp.renew(it.file.as_fd()) && it.access() != libc::O_WRONLY && !shared.is_mapped(it.file.as_fd())
+        it.stamp.renew(it.file.as_fd())
+            && it.access() != libc::O_WRONLY
+            && shared.mapping_of(it.file.as_fd()).is_none()
     };
     let node_of = |handle: Arc<Handle>| {
         let found = shared.devices.find(handle.file.as_fd()).ok()?;

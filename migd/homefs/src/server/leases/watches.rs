@@ -49,6 +49,8 @@ pub struct Watch {
     is_public: Option<bool>,
     /// The open files through which the file is looked at for writers.
     readers: Vec<Weak<Handle>>,
+    /// The leased length, and the open file by which a guest has mapped the file.
+    pub length: Option<(i64, Weak<Handle>)>,
     /// The file as it was at first, if it may change without an event.
     stamp: Option<Stamp>,
 }
@@ -173,7 +175,10 @@ impl Watches {
             )?;
             let stamp = node.device?.hides_some_changes().then(|| stamp(node));
             self.by_descriptor.entry(descriptor).or_default().push(node.id);
-            self.by_node.put(node.id, Watch { descriptor, is_public: None, readers: Vec::new(), stamp });
+            self.by_node.put(
+                node.id,
+                Watch { descriptor, is_public: None, readers: Vec::new(), length: None, stamp },
+            );
         }
         self.by_node.get_mut(&node.id)
     }
@@ -193,6 +198,12 @@ impl Watches {
     pub fn may_have_writer(&self, node: u64) -> bool {
         let reader = self.by_node.peek(&node).and_then(|watch| watch.readers.iter().find_map(Weak::upgrade));
         reader.is_none_or(|reader| !nobody_writes(reader.file.as_fd()))
+    }
+
+    /// Whether a file's length is leased, and is another one now.
+    pub fn has_other_length(&self, node: u64) -> bool {
+        let leased = self.by_node.peek(&node).and_then(|watch| watch.length.as_ref());
+        leased.is_some_and(|(length, mapped)| mapped.upgrade().and_then(|it| it.length()) != Some(*length))
     }
 
     pub fn remove(&mut self, node: u64) {

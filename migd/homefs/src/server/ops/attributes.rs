@@ -29,6 +29,9 @@ pub fn getattr(call: &mut Call<'_>, handle: Option<u64>) -> Answer<Outcome> {
     let lease = shared.leases.begin(&node, Object::attributes(node.id));
     let version =
         handle.and_then(|handle| versions::of_contents(call, &node, &shared.handles.get(handle).ok()?));
+    if let Some(mapped) = node.fd().ok().and_then(|file| shared.mapping_of(file.as_fd())) {
+        shared.leases.begin_length(&node, &mapped);
+    }
     let stat = stat(call, &node)?;
     call.add_leased(lease, Fact::Stat { node: node.id, stat });
     Ok(Outcome::Stat { stat, version })

@@ -45,6 +45,7 @@ pub fn open(call: &mut Call<'_>, open: OpenIn) -> Answer<Done> {
         return Ok(Done::Now(Outcome::Opened(match intent.is_some_and(|intent| intent.maps) {
             true => {
                 shared.note_mapped(&handle);
+                shared.leases.begin_length(&node, &handle);
                 handle.opened_for_mapping()
             }
             false => with_version(call, &node, &handle),
@@ -140,7 +141,7 @@ fn with_version(call: &mut Call<'_>, node: &Node, handle: &Arc<Handle>) -> Opene
 
 /// How a host is to open a handle that is not for a mapping.
 fn opened(shared: &Shared, handle: &Handle) -> Opened {
-    let direct = if shared.is_mapped(handle.file.as_fd()) { fopen::DIRECT_IO } else { 0 };
+    let direct = if shared.mapping_of(handle.file.as_fd()).is_some() { fopen::DIRECT_IO } else { 0 };
     Opened { flags: handle.open_flags | direct, ..handle.opened() }
 }
 

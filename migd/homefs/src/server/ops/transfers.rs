@@ -113,7 +113,7 @@ pub fn write(call: &mut Call<'_>, request: Request<'_>) -> Answer<Done> {
 /// Writes pages of a shared mapping at their own offset, whatever descriptor the kernel has guessed. If somebody has made the file
 /// shorter, the bytes behind its end are dropped, as home's kernel would have dropped them.
 fn write_pages(shared: &Shared, handle: &Handle, bytes: &[u8], mut offset: i64) -> Answer<()> {
-    let room = nix::sys::stat::fstat(&handle.file)?.st_size.saturating_sub(offset).max(0) as usize;
+    let room = handle.length().ok_or(Errno::EIO)?.saturating_sub(offset).max(0) as usize;
     let mut rest = &bytes[..bytes.len().min(room)];
     // With O_APPEND a pwrite(2) appends ("BUGS"), and with O_DIRECT it takes only whole blocks.
     let is_unfit = handle.flags().intersects(OFlag::O_APPEND | OFlag::O_DIRECT);
