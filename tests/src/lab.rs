@@ -145,6 +145,14 @@ impl Lab {
         lab
     }
 
+    /// Starts a lab in which only the test moves jobs. Its nodes have all CPUs, and node 1 has the folder `/srv/jobs` for everybody.
+    #[track_caller]
+    pub fn still(nodes: u32, options: &[&str]) -> Lab {
+        let lab = Lab::up_with(nodes, &[&["--cpus-per-node", "0"], options].concat());
+        lab.sh("node1", "mosctl policy set balance=off && mkdir -m 777 /srv/jobs").ok();
+        lab
+    }
+
     /// A lab that a script under test will start. It is taken down like one of [`Lab::up`].
     pub fn to_come(name: &str) -> Lab {
         Lab { name: name.to_string(), keeper: Some(Keeper::of(name)) }
@@ -217,6 +225,12 @@ impl Lab {
     /// Path of a file or folder in a node's `/srv`, seen from outside.
     pub fn srv(&self, node: &str, name: &str) -> PathBuf {
         PathBuf::from(format!("/var/lib/moslab/{}/{node}/srv/{name}", self.name))
+    }
+
+    /// Writes a file in node 1's `/srv`.
+    #[track_caller]
+    pub fn put(&self, name: &str, contents: impl AsRef<[u8]>) {
+        std::fs::write(self.srv("node1", name), contents).expect("written");
     }
 
     /// The processes that a node's daemon knows.

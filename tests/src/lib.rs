@@ -40,6 +40,24 @@ macro_rules! require_labs {
     }};
 }
 
+/// [`require_labs`], and then a lab with so many nodes and these options of `moslab up`.
+#[macro_export]
+macro_rules! lab {
+    ($nodes:expr $(, $option:expr)* $(,)?) => {{
+        $crate::require_labs!();
+        $crate::lab::Lab::up_with($nodes, &[$($option),*])
+    }};
+}
+
+/// [`lab!`] for [`Lab::still`](lab::Lab::still).
+#[macro_export]
+macro_rules! still_lab {
+    ($nodes:expr $(, $option:expr)* $(,)?) => {{
+        $crate::require_labs!();
+        $crate::lab::Lab::still($nodes, &[$($option),*])
+    }};
+}
+
 /// Ends the test as skipped on a kernel before Linux 6.`minor`. `needed` names what the test needs of it.
 #[macro_export]
 macro_rules! require_linux {

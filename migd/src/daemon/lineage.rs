@@ -9,7 +9,7 @@ use super::processes::Stat;
 use super::state::State;
 use api::JobSpec;
 use linux::task_events::TaskEvents;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
 
 /// The kernel's notes of forks, as the module describes them.
@@ -133,20 +133,16 @@ impl Tree {
 }
 
 impl Lineage {
-    fn lock(&self) -> MutexGuard<'_, Tree> {
-        self.0.lock()
-    }
-
     /// Prepares the kernel's notes. That takes a moment, and no job should wait for it.
     pub fn prepare(&self) {
-        let mut tree = self.lock();
+        let mut tree = self.0.lock();
         tree.events.wake();
         tree.events.rest();
     }
 
     /// The reason why the kernel does not note forks, if it does not.
     pub fn missing(&self) -> Option<String> {
-        match &self.lock().events {
+        match &self.0.lock().events {
             Source::None(why) => Some(why.clone()),
             _ => None,
         }
@@ -156,7 +152,7 @@ impl Lineage {
 impl Daemon {
     /// Makes a process the first of a new job, and follows what it starts from here on.
     pub(super) fn register(&self, state: &mut State, stat: &Stat, uid: u32, spec: JobSpec) -> u64 {
-        let mut tree = self.lineage.lock();
+        let mut tree = self.lineage.0.lock();
         tree.events.wake();
         tree.grow();
         // The process is a job's first one, whichever job its parent belongs to.
@@ -168,7 +164,7 @@ impl Daemon {
 
     /// New processes that no look at `/proc` has shown yet, each with its nearest ancestor that is a job's.
     pub(super) fn newborns(&self, state: &State) -> Vec<(i32, i32)> {
-        let mut tree = self.lineage.lock();
+        let mut tree = self.lineage.0.lock();
         tree.grow();
         let ancestor =
             |pid: &i32| Some((*pid, tree.ancestor(*pid, |pid| state.jobs.processes.contains_key(&pid))?));
@@ -178,7 +174,7 @@ impl Daemon {
     /// What only the kernel's notes show of jobs. To be called after a look at `/proc`, with the processes that it has
     /// shown.
     pub(super) fn news_of_jobs(&self, state: &State, shown: &BTreeMap<i32, Stat>) -> News {
-        let mut tree = self.lineage.lock();
+        let mut tree = self.lineage.0.lock();
         if state.jobs.is_empty() {
             tree.events.rest();
             tree.born.clear();

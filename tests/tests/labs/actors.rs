@@ -1,8 +1,7 @@
 //! Tests families that make calls of many kinds at random (`actors.py` and its like). Each result must be that of a run that is never moved.
 
-use crate::steps::lab;
 use std::fs;
-use systest::require_labs;
+use systest::lab::Lab;
 
 const STEPS: u64 = 800;
 
@@ -24,8 +23,8 @@ fn number(name: &str, default: u64) -> u64 {
 fn random_calls_of_a_family_have_the_results_that_they_have_at_home() {
     require_labs!();
     let (first, runs) = (number("ACTORS_SEED", 1), number("ACTORS_RUNS", 2));
-    let lab = lab();
-    fs::write(lab.srv("node1", "jobs/actors.py"), include_str!("../../programs/actors.py")).expect("written");
+    let lab = Lab::still(3, &[]);
+    lab.put("jobs/actors.py", include_str!("../../programs/actors.py"));
     let user = lab.user();
     let mut moves = 0;
     for seed in first..first + runs {
@@ -48,8 +47,8 @@ fn random_calls_of_a_family_have_the_results_that_they_have_at_home() {
 /// Runs a program with a seed and a length, first by itself and then as a job that moves its workers to these nodes.
 fn compare_apart(program: &str, length: u64, nodes: &str) {
     let (first, runs) = (number("ACTORS_SEED", 1), number("ACTORS_RUNS", 1));
-    let lab = lab();
-    fs::write(lab.srv("node1", "jobs/job.py"), program).expect("written");
+    let lab = Lab::still(3, &[]);
+    lab.put("jobs/job.py", program);
     for seed in first..first + runs {
         let user = if seed % 2 == 1 { lab.user() } else { "root".into() };
         let run = |how: &str, nodes: &str| {

@@ -1,7 +1,6 @@
 //! Tests jobs whose servers are behind with accepting their clients.
 
-use crate::steps::{await_step, expect_at, go_on, lab, start, tour};
-use systest::require_labs;
+use crate::steps::{await_step, expect_at, go_on, start, tour};
 
 /// Clients in every state at listeners of every kind. `check` accepts them.
 const CLIENTS: &str = r#"
@@ -67,8 +66,7 @@ silent.send(b"now"); assert deferring.accept()[0].recv(9) == b"now"
 
 #[test]
 fn a_busy_server_comes_home_with_the_clients_that_it_has_not_accepted() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, &format!("{CLIENTS}{BUSY}"));
     tour(&lab, &["node2"]);
     let is_refused = || lab.sh("node1", "migrate job:away node3").stderr.contains("accepted");
@@ -96,8 +94,7 @@ for one, sent in all: assert read(one, 1 << 30) == sent and len(sent) > 1 << 20
 
 #[test]
 fn a_client_takes_along_the_long_answer_of_a_server_that_has_closed() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, &format!("{CLIENTS}{CLOSED}"));
     tour(&lab, &["node2", "node3", "node1"]);
     running.end().ok();

@@ -6,7 +6,6 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 use systest::lab::{Lab, Ran, wait_for};
-use systest::require_labs;
 
 /// CPUs of the nodes, as 1 : 1 : 2.
 const SPEEDS: [f64; 3] = [0.4, 0.4, 0.8];
@@ -78,7 +77,7 @@ fn twelve_jobs_on_three_unequal_nodes() {
     require_labs!();
     let shares = SPEEDS.map(|cpus| cpus.to_string()).join(",");
     let lab = Lab::up_with(3, &["--cpus-per-node", &shares]);
-    fs::write(lab.srv("node1", "job"), JOB).expect("written");
+    lab.put("job", JOB);
     let per_second = rounds_per_second(&lab);
     let is_long = std::env::var_os("BALANCE_LONG").is_some();
     let planned = LENGTHS.map(|seconds| if is_long { seconds } else { seconds / 8.0 });
@@ -126,14 +125,13 @@ const FOR_EVER: [(&str, &str); 4] = [
 
 #[test]
 fn who_needs_its_home_stays_on_a_busy_one_and_who_computes_leaves() {
-    require_labs!();
-    let lab = Lab::up(3);
+    let lab = lab!(3);
     fs::create_dir(lab.srv("node1", "tree")).expect("made");
-    (0..500).for_each(|n| fs::write(lab.srv("node1", &format!("tree/{n}")), "a\n").expect("written"));
+    (0..500).for_each(|n| lab.put(&format!("tree/{n}"), "a\n"));
     // These loops are no jobs, so they keep the home busy whatever the balancer does.
     let _busy = [(); 4].map(|()| lab.start("node1", "exec perl -e '1 while 1'"));
     let _jobs = FOR_EVER.map(|(name, work)| {
-        fs::write(lab.srv("node1", name), work).expect("written");
+        lab.put(name, work);
         lab.start("node1", &format!("exec mosrun -J {name} sh /srv/{name}"))
     });
     wait_for("the job that computes to leave", || {
@@ -162,9 +160,8 @@ if __name__ == '__main__': multiprocessing.Pool(2).map(work, range(2))";
 
 #[test]
 fn a_pool_with_common_memory_moves_as_a_whole_and_does_not_come_home_to_part() {
-    require_labs!();
-    let lab = Lab::up_with(3, &["--cpus-per-node", "0.3,0.5,0.5"]);
-    fs::write(lab.srv("node1", "pool.py"), POOL).expect("written");
+    let lab = lab!(3, "--cpus-per-node", "0.3,0.5,0.5");
+    lab.put("pool.py", POOL);
     let _busy = [(); 2].map(|()| lab.start("node1", "exec perl -e '1 while 1'"));
     lab.sh("node1", "mosrun python3 /srv/pool.py").ok();
     let history = lab.sh("node1", "mosctl history; mosctl history --decisions").ok();
@@ -174,8 +171,7 @@ fn a_pool_with_common_memory_moves_as_a_whole_and_does_not_come_home_to_part() {
 
 #[test]
 fn the_workers_of_a_pool_get_a_node_each() {
-    require_labs!();
-    let lab = Lab::up_with(3, &["--cpus-per-node", "0.3"]);
+    let lab = lab!(3, "--cpus-per-node", "0.3");
     let pool = "import multiprocessing; multiprocessing.Pool(3).map(sum, [range(9_000_000)] * 9999, 1)";
     let _pool = lab.start("node1", &format!("sleep 2; exec mosrun python3 -c '{pool}'"));
     wait_for("workers on both other nodes", || {
@@ -192,9 +188,8 @@ const BESIDE: &str = "for n in 1 2; do perl -e '$x = ($x * 31 + 7) % 65521 while
 
 #[test]
 fn a_build_leaves_a_busy_home_as_a_whole() {
-    require_labs!();
-    let lab = Lab::up(3);
-    fs::write(lab.srv("node1", "build"), BUILD).expect("written");
+    let lab = lab!(3);
+    lab.put("build", BUILD);
     let _busy = [(); 2].map(|()| lab.start("node1", "exec perl -e '1 while 1'"));
     let _build = lab.start("node1", "exec mosrun -J build sh /srv/build");
     wait_for("the build to be away", || {
@@ -206,9 +201,8 @@ fn a_build_leaves_a_busy_home_as_a_whole() {
 
 #[test]
 fn programs_that_run_for_long_get_nodes_of_their_own() {
-    require_labs!();
-    let lab = Lab::up(3);
-    fs::write(lab.srv("node1", "beside"), BESIDE).expect("written");
+    let lab = lab!(3);
+    lab.put("beside", BESIDE);
     let _busy = [(); 2].map(|()| lab.start("node1", "exec perl -e '1 while 1'"));
     let _beside = lab.start("node1", "exec mosrun -J beside sh /srv/beside");
     wait_for("both programs to be on nodes of their own", || {
@@ -239,8 +233,7 @@ fn await_script_on(lab: &Lab, node: &str) {
 
 #[test]
 fn a_script_leaves_a_rival_and_comes_home_while_it_works_on_files() {
-    require_labs!();
-    let lab = Lab::up_with(2, &["--cpus-per-node", "0.3"]);
+    let lab = lab!(2, "--cpus-per-node", "0.3");
     let files = "perl -e 'mkdir q(/srv/d) and rmdir q(/srv/d) while -e q(/srv/files)'";
     fs::write(lab.srv("node1", "script"), format!("while :; do {SCRIPT}; {files}; done")).expect("written");
     let _script = lab.start("node1", "exec mosrun -J script sh /srv/script");
@@ -248,16 +241,15 @@ fn a_script_leaves_a_rival_and_comes_home_while_it_works_on_files() {
     thread::sleep(Duration::from_secs(4));
     let _rival = lab.start("node1", &SCRIPT.replace("files", "never"));
     await_script_on(&lab, "node2");
-    fs::write(lab.srv("node1", "files"), "").expect("written");
+    lab.put("files", "");
     await_script_on(&lab, "node1");
 }
 
 #[test]
 fn a_pipeline_leaves_as_a_whole_after_its_script_has_copied_files() {
-    require_labs!();
-    let lab = Lab::up_with(2, &["--cpus-per-node", "0.2,0.5"]);
+    let lab = lab!(2, "--cpus-per-node", "0.2,0.5");
     let script = "cp -a /usr/include/linux /srv; seq inf | sed s/1/2/ | awk '{ print $1 + 1 }' | md5sum";
-    fs::write(lab.srv("node1", "script"), script).expect("written");
+    lab.put("script", script);
     let _script = lab.start("node1", "exec mosrun -J script sh /srv/script");
     wait_for("the shell and its four programs to be away", || {
         (lab.processes("node1").iter().filter(|one| one["node"] == "node2").count() == 5).then_some(())
@@ -270,16 +262,15 @@ const GROWS: &str = "$x = ''; for (1..25) { $x .= 'x' x 10485760; select undef, 
 
 #[test]
 fn who_fills_its_node_leaves_before_it_is_full() {
-    require_labs!();
-    let lab = Lab::up_with(2, &["--mem-per-node", "300M,2G"]);
-    fs::write(lab.srv("node1", "grows.pl"), GROWS).expect("written");
+    let lab = lab!(2, "--mem-per-node", "300M,2G");
+    lab.put("grows.pl", GROWS);
     // A process that runs out of memory is lost, so it must leave even with the balancer off.
     lab.sh("node1", "mosctl policy set balance=off").ok();
     let running = lab.start("node1", "mosrun -J grows perl /srv/grows.pl");
     wait_for("the job to leave", || (lab.job("node1", "grows")?["node"] == "node2").then_some(()));
     let decided = lab.sh("node1", "mosctl history --decisions").ok();
     assert!(decided.contains("short of memory"), "{decided}");
-    fs::write(lab.srv("node1", "go"), b"").expect("written");
+    lab.put("go", b"");
     assert_eq!(running.end().ok(), "262144000\n");
     // A recorded decision can be made again.
     let same = lab.sh("node1", "mosctl policy simulate --set keep_memory_ms=1 --json").ok();
@@ -290,8 +281,7 @@ fn who_fills_its_node_leaves_before_it_is_full() {
 
 #[test]
 fn a_process_is_not_its_own_rival_for_the_best_node() {
-    require_labs!();
-    let lab = Lab::up_with(2, &["--cpus-per-node", "0.4,0.22"]);
+    let lab = lab!(2, "--cpus-per-node", "0.4,0.22");
     lab.sh("node1", "mosctl policy set balance=off").ok();
     let _job = lab.start("node1", "exec mosrun -J loop perl -e '1 while 1'");
     lab.await_job("node1", "loop");

@@ -2,12 +2,10 @@
 //! moves.
 
 use systest::lab::{Lab, wait_for};
-use systest::require_labs;
 
 /// A lab without a balancer, with a program in `/srv` of its first node.
 fn lab_with(program: &str) -> Lab {
-    let lab = Lab::up_with(2, &["--cpus-per-node", "0"]);
-    lab.sh("node1", "mosctl policy set balance=off").ok();
+    let lab = Lab::still(2, &[]);
     std::fs::write(lab.srv("node1", "job.py"), program).expect("node's /srv is writable");
     lab
 }

@@ -6,7 +6,6 @@ use serde_json::Value;
 use std::fs;
 use std::process::Stdio;
 use systest::lab::{Ran, moslab, unique_name, wait_for};
-use systest::require_labs;
 
 const MEASURES: [&str; 20] = [
     "freeze", "total", "heaps", "revisit", "slowdown", "cpu", "memory", "start", "families", "large", "cc",

@@ -1,9 +1,8 @@
 //! Kills single processes of a job during its moves. The job must notice no more than their ends.
 
-use crate::steps::{await_step, expect_at, go_on, lab, start};
+use crate::steps::{await_step, expect_at, go_on, start};
 use std::fs;
-use systest::lab::wait_for;
-use systest::require_labs;
+use systest::lab::{Lab, wait_for};
 
 const NODES: [&str; 3] = ["node1", "node2", "node3"];
 
@@ -17,8 +16,8 @@ done";
 fn a_parent_hears_of_each_kill_and_of_nothing_else() {
     require_labs!();
     let moves = std::env::var("CASUALTY_MOVES").map_or(24, |text| text.parse().expect("a number"));
-    let lab = lab();
-    fs::write(lab.srv("node1", "parent.c"), include_str!("../../programs/casualties.c")).expect("written");
+    let lab = Lab::still(3, &[]);
+    lab.put("parent.c", include_str!("../../programs/casualties.c"));
     lab.sh("node1", "cd /srv && cc -pthread parent.c -o parent && cp /bin/sleep casualty").ok();
     let mut job = lab.start("node1", "cd /srv; mosrun -J parent ./parent >said 2>&1");
     let said = || fs::read_to_string(lab.srv("node1", "said")).expect("its output");
@@ -33,7 +32,7 @@ fn a_parent_hears_of_each_kill_and_of_nothing_else() {
         fs::write(lab.srv(node, "peace"), "").expect("written");
         killer.end();
     }
-    fs::write(lab.srv("node1", "end"), "").expect("written");
+    lab.put("end", "");
     wait_for("its end", || (!job.runs()).then_some(()));
     assert!(job.end().status == 0 && said().trim().parse().is_ok_and(|ends: u32| ends > 0), "{}", said());
     for node in NODES {
@@ -56,8 +55,7 @@ print(child.wait(), zlib.crc32(memory) == before)
 
 #[test]
 fn late_pages_that_die_with_a_process_end_only_that_one() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     for (from, to) in [("node1", "node2"), ("node2", "node3"), ("node2", "node1")] {
         lab.sh("node1", "rm -f /srv/jobs/*; mosctl policy set migration_bandwidth=0").ok();
         let running = start(&lab, TWO);
@@ -83,8 +81,7 @@ fn late_pages_that_die_with_a_process_end_only_that_one() {
 
 #[test]
 fn a_deputy_keeps_its_command_line_when_a_way_home_is_given_up() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, r#"wait("0"); memory = os.urandom(20 << 20); wait("1")"#);
     crate::steps::tour(&lab, &["node2"]);
     expect_at(&lab, "1", "node2");

@@ -1,10 +1,9 @@
 //! Checkpoints of jobs, and what a job finds when it starts again. `fault_matrix` has the faults.
 
 use serde_json::Value;
-use std::fs;
 use systest::lab::{Lab, Running, wait_for};
 use systest::memory::Limit;
-use systest::{require_labs, skip, worker};
+use systest::{skip, worker};
 
 /// A lab whose user has a folder `/srv/w`.
 fn lab(nodes: u32) -> Lab {
@@ -15,7 +14,7 @@ fn lab(nodes: u32) -> Lab {
 
 /// Starts a script of the user in that folder.
 fn start(lab: &Lab, script: &str) -> Running {
-    fs::write(lab.srv("node1", "script"), format!("cd /srv/w\n{script}")).expect("written");
+    lab.put("script", format!("cd /srv/w\n{script}"));
     lab.start_as(&lab.user(), "node1", "exec bash /srv/script")
 }
 
@@ -78,7 +77,7 @@ for turn in range(7):
 fn memory_that_is_rewritten_all_the_time_is_right_in_each_checkpoint() {
     require_labs!();
     let lab = lab(2);
-    fs::write(lab.srv("node1", "rewrites"), REWRITES).expect("written");
+    lab.put("rewrites", REWRITES);
     for node in ["node1", "node2"] {
         let job = start(&lab, "mosrun -J r -A 1h -N 7 -C c python3 /srv/rewrites &>/dev/null </dev/null");
         await_file(&lab, "w/ready0");
@@ -106,7 +105,7 @@ const PIPELINE: &str = "n=0; until [ -e end ]; do n=$(expr $n + 1); echo $n; sle
 fn a_job_that_has_gone_on_from_a_checkpoint_gets_further_ones() {
     require_labs!();
     let lab = lab(2);
-    fs::write(lab.srv("node1", "pipeline"), PIPELINE).expect("written");
+    lab.put("pipeline", PIPELINE);
     let script = r#"cd /srv/w; n=0; what='bash /srv/pipeline'
         for to in a b c; do
             mosrun -J $to -A 200ms -N 99 -C $to $what >>out 2>>err </dev/null &
@@ -116,7 +115,7 @@ fn a_job_that_has_gone_on_from_a_checkpoint_gets_further_ones() {
             what="-R $to"
         done
         mosrun -I c | grep -c migckpt; touch end; mosrun -R c && seq $(wc -l <out) | cmp - out"#;
-    fs::write(lab.srv("node1", "generations"), script).expect("written");
+    lab.put("generations", script);
     assert_eq!(lab.sh_as(&lab.user(), "node1", "bash /srv/generations").ok(), "2\n0\n");
     assert_eq!(lab.sh("node1", "rm -r /srv/w/*; bash /srv/generations").ok(), "2\n0\n");
 }
@@ -133,7 +132,7 @@ fn a_shepherd_does_not_take_a_restored_process_for_its_own() {
         kill -9 $job; wait; cp -a a b; migckpt restore $(dirname b/*/000001.json) >out 2>&1 </dev/null &
         until [ "$(cat /proc/$job/comm)" = sleep ]; do sleep 0.05; done
         pkill -CONT -f "$shepherd"; while pgrep -f "$shepherd" >/dev/null; do sleep 0.05; done; kill $job"#;
-    fs::write(lab.srv("node1", "script"), script).expect("written");
+    lab.put("script", script);
     lab.sh("node1", "timeout 120 bash /srv/script").ok();
 }
 
@@ -193,7 +192,7 @@ fn a_script_that_has_moved_its_streams_goes_on_with_those_of_the_restore() {
     let lab = lab(2);
     // The shell keeps its input and output at 10 and 11, and its child has the standard error at 1.
     let script = "{ bash -c 'until [ -e end ]; do sleep 0.05; done; echo child' >&2; } >file </dev/null; cat";
-    fs::write(lab.srv("node1", "moved"), script).expect("written");
+    lab.put("moved", script);
     let job = start(&lab, "sleep 1000 | mosrun -J s -A 1h -C c sh /srv/moved | cat");
     lab.await_job("node1", "s");
     wait_for("the child", || (lab.sh("node1", "pgrep -f '[e]cho child'").status == 0).then_some(()));
@@ -228,7 +227,7 @@ open("changed", "w").close(); until("exit")
 fn files_without_a_name_that_a_job_has_made_away_are_in_its_checkpoint() {
     require_labs!();
     let lab = lab(2);
-    fs::write(lab.srv("node1", "nameless.py"), NAMELESS).expect("written");
+    lab.put("nameless.py", NAMELESS);
     let job = start(&lab, "mosrun -J n -A 1h -C c python3 /srv/nameless.py </dev/null");
     lab.await_job("node1", "n");
     lab.migrate("n", "node2");
@@ -259,7 +258,7 @@ print(file.read(4))
 fn a_job_that_has_put_a_file_into_an_epoll_away_goes_on_by_hand() {
     require_labs!();
     let lab = lab(2);
-    fs::write(lab.srv("node1", "polls.py"), POLLS_A_FILE).expect("written");
+    lab.put("polls.py", POLLS_A_FILE);
     let job = start(&lab, "mosrun -J p -A 1h -C c python3 /srv/polls.py </dev/null");
     lab.await_job("node1", "p");
     lab.migrate("p", "node2");
@@ -299,7 +298,7 @@ print(*db.execute("select count(*), sum(n) from t").fetchone(), *db.execute("pra
 
 /// Takes a checkpoint of that program on a node, lets it fail later, and goes on by hand. Returns the result of that.
 fn count_again(lab: &Lab, arguments: &str, node: &str) -> systest::lab::Ran {
-    fs::write(lab.srv("node1", "counts.py"), COUNTS).expect("written");
+    lab.put("counts.py", COUNTS);
     lab.sh("node1", "rm -rf /srv/w/* /srv/ready; chmod 777 /srv").ok();
     let job = start(
         lab,
@@ -398,14 +397,14 @@ print(len(signals))
 #[test]
 fn files_locks_and_signals_are_those_of_the_checkpoint_when_the_host_dies() {
     require_labs!();
-    systest::require_linux!(6, 7, "reads of a mapped file away");
+    require_linux!(6, 7, "reads of a mapped file away");
     change_files_until(|lab| drop(lab.verb("kill", &["node3"]).ok()));
 }
 
 #[test]
 fn files_locks_and_signals_are_those_of_the_checkpoint_when_the_home_shepherd_dies() {
     require_labs!();
-    systest::require_linux!(6, 7, "reads of a mapped file away");
+    require_linux!(6, 7, "reads of a mapped file away");
     change_files_until(|lab| drop(lab.sh("node1", "pkill -9 -f '[s]hepherd home'").ok()));
 }
 
@@ -428,7 +427,7 @@ echo >one; ln one two; rm one two
 fn a_build_starts_again_whatever_it_has_removed_linked_and_locked_since() {
     require_labs!();
     let lab = lab(2);
-    fs::write(lab.srv("node1", "build"), BUILD).expect("written");
+    lab.put("build", BUILD);
     let job = start(&lab, "mosrun -J b -A 1h -C c bash ../build >out");
     await_file(&lab, "w/at-away");
     lab.migrate("b", "node2");
@@ -466,7 +465,7 @@ fn a_job_that_has_left_home_in_a_removed_folder_starts_again() {
 
 fn change_files_until(fault: fn(&Lab)) {
     let lab = lab(3);
-    fs::write(lab.srv("node1", "changes.py"), CHANGES).expect("written");
+    lab.put("changes.py", CHANGES);
     let job = start(
         &lab,
         "echo old > common; { echo first; mosrun -J c -A 1h -C c python3 ../changes.py; echo $?; } >out",

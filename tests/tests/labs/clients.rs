@@ -1,16 +1,15 @@
 //! Tests jobs that are clients of other machines, and of programs at home.
 
-use crate::steps::{await_step, children, expect_at, go_on, lab, start, tour};
+use crate::steps::{await_step, children, expect_at, go_on, start, tour};
 use std::fs;
 use systest::lab::{Lab, Running, wait_for};
-use systest::require_labs;
 
 /// Starts the servers of `servers.py` on a node, and makes node1 ask them for names. Returns the address by which node1 reaches them.
 fn serve(lab: &Lab, node: &str) -> (Running, String) {
     let address = lab.sh("node1", &format!("getent hosts {node} | cut -d' ' -f1")).ok();
     let address = if node == "node1" { "127.0.0.1" } else { address.trim() };
     fs::write(lab.srv(node, "servers.py"), include_str!("../../programs/servers.py")).expect("written");
-    fs::write(lab.srv("node1", "jobs/client.py"), include_str!("../../programs/client.py")).expect("written");
+    lab.put("jobs/client.py", include_str!("../../programs/client.py"));
     let servers = lab.start(node, &format!("exec python3 /srv/servers.py {address}"));
     let names =
         format!("cd /srv; umask 22; echo nameserver {address} >names; mount --bind names /etc/resolv.conf");
@@ -41,7 +40,7 @@ print([pair for pair in zip(wanted[0], got[0]) if pair[0] != pair[1]], got == wa
 fn a_client_sees_the_same_away_as_at_home() {
     require_labs!();
     for node in ["node3", "node1"] {
-        let lab = lab();
+        let lab = Lab::still(3, &[]);
         let (_servers, address) = serve(&lab, node);
         let running = start_client(&lab, &address, COMPARES);
         tour(&lab, &["node2"]);
@@ -98,8 +97,7 @@ fn hear_talks(lab: &Lab, mut running: Running) -> Running {
 /// `STORM_MOVES=N` makes N moves.
 #[test]
 fn no_move_loses_a_byte_or_repeats_a_connection() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let (_servers, address) = serve(&lab, "node3");
     let mut running = start_client(&lab, &address, TALKS);
     go_on(&lab, "0");
@@ -115,8 +113,7 @@ fn no_move_loses_a_byte_or_repeats_a_connection() {
 
 #[test]
 fn connections_outlast_a_cut_and_end_with_a_lost_host() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let (_servers, address) = serve(&lab, "node3");
     let running = start_client(&lab, &address, TALKS);
     tour(&lab, &["node2"]);
@@ -151,8 +148,7 @@ wait("end")
 
 #[test]
 fn a_socket_with_other_uses_is_connected_at_home() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let (_servers, address) = serve(&lab, "node3");
     let running = start_client(&lab, &address, ENTANGLED);
     for step in ["0", "1"] {
@@ -185,8 +181,7 @@ wait("end")
 
 #[test]
 fn a_socket_that_is_bound_is_connected_away_and_keeps_its_port() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let (_servers, address) = serve(&lab, "node3");
     let running = start_client(&lab, &address, BINDS);
     tour(&lab, &["node2"]);
@@ -205,8 +200,7 @@ tries(socket.socket()); bound = socket.socket(); bound.bind(("", 0)); tries(boun
 
 #[test]
 fn a_firewall_knows_the_user_of_each_socket() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let (_servers, address) = serve(&lab, "node3");
     let rule = format!("meta skuid {} tcp dport 7001 reject with tcp reset", lab.user());
     let rules = format!(
@@ -226,8 +220,7 @@ fn a_firewall_knows_the_user_of_each_socket() {
 
 #[test]
 fn a_connection_is_its_users_is_in_no_checkpoint_and_ends_with_its_job() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let (_servers, address) = serve(&lab, "node3");
     let program = "wait('0'); all = [socket.create_connection(client.ECHO) for _ in 'ab']; wait('1'); all.pop().close(); wait('2')";
     let running = start_client(&lab, &address, program);
@@ -253,8 +246,7 @@ signal.setitimer(signal.ITIMER_REAL, 0); wait("end")
 
 #[test]
 fn no_signal_ends_a_question_about_a_socket() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let (_servers, address) = serve(&lab, "node3");
     let running = start_client(&lab, &address, SIGNALLED);
     tour(&lab, &["node2"]);
@@ -276,8 +268,7 @@ late = socket.create_connection((client.HOST, 7100)); select.select([early], [],
 
 #[test]
 fn a_job_moves_while_it_waits_for_a_connection() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let (_servers, address) = serve(&lab, "node3");
     let _server = lab.start("node3", &format!("exec python3 -c \"{LATE_SERVER}\""));
     wait_for("a full queue", || lab.srv("node3", "full").exists().then_some(()));
@@ -326,9 +317,8 @@ print(connect("/srv/closed/server"))
 
 #[test]
 fn a_server_at_home_takes_a_client_of_its_unix_socket_for_what_it_is() {
-    require_labs!();
-    let lab = lab();
-    fs::write(lab.srv("node1", "servers.py"), UNIX_SERVERS).expect("written");
+    let lab = still_lab!(3);
+    lab.put("servers.py", UNIX_SERVERS);
     let _servers = lab.start("node1", "exec python3 /srv/servers.py");
     wait_for("the servers", || lab.srv("node1", "serves").exists().then_some(()));
     let running = start(&lab, UNIX_CLIENT);
@@ -347,8 +337,7 @@ fn a_server_at_home_takes_a_client_of_its_unix_socket_for_what_it_is() {
 
 #[test]
 fn a_client_that_starts_a_job_comes_home_for_that() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let (_servers, address) = serve(&lab, "node3");
     let inner = "echo $$ >pids; until [ -e end.on ]; do sleep 0.1; done";
     let running =
@@ -374,8 +363,7 @@ print(got == wanted, {len(one) for one in got})
 
 #[test]
 fn real_clients_stay_away() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let (_servers, address) = serve(&lab, "node3");
     let _web = lab.start(
         "node3",
@@ -393,8 +381,7 @@ fn real_clients_stay_away() {
 
 #[test]
 fn the_balancer_moves_clients_unless_they_talk_all_the_time() {
-    require_labs!();
-    let lab = Lab::up_with(2, &["--cpus-per-node", "0.2"]);
+    let lab = lab!(2, "--cpus-per-node", "0.2");
     lab.sh("node1", "mkdir -m 777 /srv/jobs").ok();
     let (_servers, address) = serve(&lab, "node2");
     let _busy = lab.start("node1", "while :; do :; done");

@@ -1,9 +1,7 @@
 //! Tests that the CPU time of a job goes on after moves: `times`, `getrusage`, a shell's `time`, `ulimit -t`.
 
-use crate::steps::{WAIT, expect_at, go_on, lab, start, tour};
-use std::fs;
+use crate::steps::{WAIT, expect_at, go_on, start, tour};
 use systest::lab::wait_for;
-use systest::require_labs;
 
 /// Computes for 0.2 s of CPU time before each of five steps. Its own times must never go back.
 const COMPUTES: &str = r#"
@@ -31,9 +29,8 @@ print(sum(last[:4]))
 
 #[test]
 fn a_shells_time_and_the_daemon_have_the_time_of_all_nodes() {
-    require_labs!();
-    let lab = lab();
-    fs::write(lab.srv("node1", "jobs/job.py"), format!("{WAIT}{COMPUTES}")).expect("written");
+    let lab = still_lab!(3);
+    lab.put("jobs/job.py", format!("{WAIT}{COMPUTES}"));
     // The first program's time is the shell's when `time` begins, and must not be missing at its end.
     let script = "TIMEFORMAT=\"%U %S\"; python3 -c \"import time\nwhile time.process_time() < 0.3: pass\"; time python3 job.py";
     let running = lab.start("node1", &format!("cd /srv/jobs && mosrun -J away bash -c '{script}' 2>&1"));
@@ -64,8 +61,7 @@ wait("warned"); compute(2.05); time.sleep(1000)
 
 #[test]
 fn ulimit_counts_the_time_of_all_nodes_away_and_at_home() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, LIMITED);
     tour(&lab, &["node2"]);
     expect_at(&lab, "warned", "node2");

@@ -8,7 +8,6 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use std::time::{Duration, Instant};
 use systest::lab::{Lab, wait_for};
-use systest::require_labs;
 
 const NODES: [&str; 3] = ["node1", "node2", "node3"];
 const DAEMON: &str = "-f '^[^ ]*migd --name'";

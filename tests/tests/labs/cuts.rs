@@ -7,7 +7,6 @@ use std::fs;
 use std::io::Write;
 use std::time::{Duration, Instant};
 use systest::lab::{Lab, wait_for};
-use systest::require_labs;
 
 /// A job that writes a line a step into a file at home, reads another file there, changes its memory by a rule, and
 /// counts queued signals. Its output at the end shows if a second copy ran, if a page was lost, or if a call was made
@@ -54,11 +53,10 @@ fn number(name: &str, usual: u64) -> u64 {
 
 #[test]
 fn short_cuts_at_any_moment_do_no_harm() {
-    require_labs!();
-    let lab = Lab::up_with(3, &["--bandwidth", "200mbit", "--cpus-per-node", "0"]);
+    let lab = lab!(3, "--bandwidth", "200mbit", "--cpus-per-node", "0");
     lab.sh("node1", "mosctl policy set balance=off").ok();
-    fs::write(lab.srv("node1", "steady.py"), STEADY).expect("written");
-    fs::write(lab.srv("node1", "answer"), "42").expect("written");
+    lab.put("steady.py", STEADY);
+    lab.put("answer", "42");
     let job = lab.start("node1", "cd /srv && exec mosrun -J s python3 steady.py");
     let pid = lab.await_job("node1", "s");
     wait_for("the job to be at work", || lab.srv("node1", "ready").exists().then_some(()));
@@ -90,7 +88,7 @@ fn short_cuts_at_any_moment_do_no_harm() {
         }
         assert!(lab.job("node1", "s").is_some(), "the job goes on");
     }
-    fs::write(lab.srv("node1", "go"), "").expect("written");
+    lab.put("go", "");
     let ran = job.end();
     assert_eq!((ran.status, ran.stdout), (0, format!("True True 0 {signals}\n")), "{}", ran.stderr);
 }
@@ -121,10 +119,9 @@ os.kill(child, 9)
 
 #[test]
 fn a_cut_is_a_pause_that_no_program_notices() {
-    require_labs!();
-    let lab = Lab::up(2);
+    let lab = lab!(2);
     lab.sh("node1", "mosctl policy set balance=off; mkfifo /srv/in").ok();
-    fs::write(lab.srv("node1", "family.py"), FAMILY).expect("written");
+    lab.put("family.py", FAMILY);
     let job = lab.start("node1", "exec mosrun -J f python3 /srv/family.py </srv/in");
     let mut input = fs::File::create(lab.srv("node1", "in")).expect("opens");
     let count = || lab.processes("node1").iter().filter(|process| process["job"] == "f").count();
@@ -161,8 +158,7 @@ fn a_cut_is_a_pause_that_no_program_notices() {
 
 #[test]
 fn a_job_that_ends_in_a_cut_keeps_its_status_and_its_last_bytes() {
-    require_labs!();
-    let lab = Lab::up(2);
+    let lab = lab!(2);
     let script = "$| = 1; open LOG, q(>/srv/log); $SIG{USR1} = sub { sleep 1; syswrite LOG, q(last); POSIX::_exit(7) }; \
                   syswrite LOG, q(.) and select undef, undef, undef, 0.1 for 1..9999";
     let job =
@@ -179,8 +175,7 @@ fn a_job_that_ends_in_a_cut_keeps_its_status_and_its_last_bytes() {
 
 #[test]
 fn a_cut_beyond_the_patience_ends_a_guest_and_the_user_learns_why() {
-    require_labs!();
-    let lab = Lab::up(2);
+    let lab = lab!(2);
     let job = lab.start("node1", "mosrun -J l --patience 4s sleep 1000; echo $?");
     lab.await_job("node1", "l");
     lab.migrate("l", "node2");
@@ -207,13 +202,12 @@ fn a_guest_that_forks_comes_home_without_daemons() {
     require_labs!();
     const FORKS: &str = "while [ ! -e /srv/go ]; do :; done; /bin/echo child; echo $?";
     for node in ["node1", "node2"] {
-        let lab = Lab::up_with(2, &["--cpus-per-node", "0"]);
-        lab.sh("node1", "mosctl policy set balance=off").ok();
+        let lab = Lab::still(2, &[]);
         let job = lab.start("node1", &format!("mosrun -J f sh -c '{FORKS}'"));
         lab.await_job("node1", "f");
         lab.migrate("f", "node2");
         lab.sh(node, KILL_DAEMON).ok();
-        fs::write(lab.srv("node1", "go"), "").expect("written");
+        lab.put("go", "");
         assert_eq!(job.end().ok(), "child\n0\n", "without the daemon of {node}");
         lab.verb("restart", &["--daemon", node]).ok();
     }
@@ -247,8 +241,7 @@ fn a_move_is_called_off() {
 
 #[test]
 fn who_is_away_cannot_be_saved_and_is_not_taken_for_debugged() {
-    require_labs!();
-    let lab = Lab::up(2);
+    let lab = lab!(2);
     let _job = lab.start("node1", "mosrun -J a sleep 1000");
     let pid = lab.await_job("node1", "a");
     lab.migrate("a", "node2");
@@ -266,12 +259,10 @@ fn who_is_away_cannot_be_saved_and_is_not_taken_for_debugged() {
 /// waits for that shepherd. If it is killed then, neither must wait for ever.
 #[test]
 fn a_guest_that_holds_a_folder_ends_with_its_shepherd() {
-    require_labs!();
-    let lab = Lab::up_with(2, &["--cpus-per-node", "0"]);
-    lab.sh("node1", "mosctl policy set balance=off").ok();
+    let lab = still_lab!(2);
     lab.sh("node1", "mkdir /srv/names; touch /srv/names/there").ok();
     let looks = "import os, time\nn = 0\nwhile True:\n    n += 1\n    if n < 1000: time.sleep(0.01)\n    os.path.exists('/srv/names/there')\n    os.path.exists(f'/srv/names/{n}')\n";
-    fs::write(lab.srv("node1", "looks.py"), looks).expect("written");
+    lab.put("looks.py", looks);
     let _job = lab.start("node1", "mosrun -J looks python3 /srv/looks.py");
     lab.await_job("node1", "looks");
     lab.migrate("looks", "node2");
@@ -288,8 +279,7 @@ fn a_guest_that_holds_a_folder_ends_with_its_shepherd() {
 
 #[test]
 fn a_node_that_was_cut_off_does_not_take_others_down() {
-    require_labs!();
-    let lab = Lab::up(4);
+    let lab = lab!(4);
     let downs = |node| -> Vec<String> {
         lab.verb("logs", &[node])
             .ok()

@@ -2,13 +2,11 @@
 //! daemon was restarted.
 
 use serde_json::Value;
-use systest::lab::{Lab, wait_for};
-use systest::require_labs;
+use systest::lab::wait_for;
 
 #[test]
 fn a_program_in_the_background_is_the_jobs_and_a_drained_node_stays_drained() {
-    require_labs!();
-    let lab = Lab::up(2);
+    let lab = lab!(2);
     // The script ends before the daemon's next look.
     lab.sh("node1", "mosrun -J solver sh -c 'sleep 600 >/dev/null 2>&1 </dev/null &'").ok();
     let pid = lab.await_job("node1", "solver");

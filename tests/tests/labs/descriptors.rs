@@ -2,7 +2,6 @@
 //! each move, both must see the same.
 
 use systest::lab::{Lab, wait_for};
-use systest::require_labs;
 
 /// A program whose descriptors follow from a seed. While it waits for the next step, it closes, copies, opens and moves
 /// its descriptors all the time, and puts them back, so that each move finds it in the middle of that.
@@ -106,8 +105,7 @@ fn descriptors_are_what_they_would_be_without_a_move() {
         .and_then(|text| text.parse().ok())
         .unwrap_or_else(rand::random::<u32>);
     println!("DESCRIPTORS_SEED={seed}");
-    let lab = Lab::up_with(2, &["--cpus-per-node", "0"]);
-    lab.sh("node1", "mosctl policy set balance=off").ok();
+    let lab = Lab::still(2, &[]);
     std::fs::write(lab.srv("node1", "job.py"), OPENS_AND_CLOSES).expect("node's /srv is writable");
     let moves = ["node2", "home", "node2", "home"];
     let start = |name: &str, with: &str| {
@@ -155,8 +153,7 @@ signal.setitimer(signal.ITIMER_REAL, 0)
 
 #[test]
 fn the_wait_for_the_other_end_of_a_fifo_outlasts_moves_and_signals() {
-    require_labs!();
-    let lab = crate::steps::lab();
+    let lab = still_lab!(3);
     let job = crate::steps::start(&lab, OPENS_A_FIFO);
     crate::steps::tour(&lab, &["node2"]);
     for to in ["node3", "home", "node2"] {

@@ -1,7 +1,6 @@
 //! Tests the targets of epolls in moves.
 
-use crate::steps::{lab, start, tour};
-use systest::require_labs;
+use crate::steps::{start, tour};
 
 /// One target lives on under another number, and two in a child that also has one of the epolls. The FIFO stays at home.
 const CLOSED: &str = r#"
@@ -32,8 +31,7 @@ os.close(to_b); os.wait()
 
 #[test]
 fn targets_that_were_closed_under_their_numbers_go_along() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let job = start(&lab, CLOSED);
     tour(&lab, &["node2", "node3", "node1", "node2"]);
     job.end().ok();
@@ -59,8 +57,7 @@ for step in range(3):
 
 #[test]
 fn a_one_shot_target_tells_no_second_event_after_a_move() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let job = start(&lab, ONE_SHOT);
     tour(&lab, &["node2", "node3", "node1"]);
     job.end().ok();
@@ -79,8 +76,7 @@ assert select.select([file], [], [])[0] == [file]
 
 #[test]
 fn a_regular_file_is_refused_as_at_home() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let job = start(&lab, REGULAR);
     tour(&lab, &["node2"]);
     job.end().ok();

@@ -8,7 +8,6 @@ use std::time::Duration;
 use systest::build::program;
 use systest::lab::{Lab, wait_for};
 use systest::memory::Limit;
-use systest::require_labs;
 
 /// Prints or appends lines that carry their checksums. It takes its time until there is a file `go`, as all jobs here do.
 const LINES: &str = r#"
@@ -206,7 +205,7 @@ fn meet(fault: Fault, round: u64) {
     .ok();
     let (others, names) = if fault == Fault::HomeKilled { WHOLE } else { PIPED };
     for (name, text) in [("lines", LINES), ("Makefile", MAKEFILE), ("jobs", &format!("{RUN}{others}"))] {
-        fs::write(lab.srv("node1", &format!("w/{name}")), text).expect("written");
+        lab.put(&format!("w/{name}"), text);
     }
     let jobs = lab.start_as(&user, "node1", &format!("PATIENCE={} bash /srv/w/jobs", fault.patience()));
     for name in names {

@@ -3,9 +3,8 @@
 
 use crate::steps;
 use serde_json::Value;
-use std::fs;
 use systest::lab::{Lab, Ran, wait_for};
-use systest::{require_labs, skip, worker};
+use systest::{skip, worker};
 
 const MIB: u32 = 192;
 const STEPS: u32 = 1200;
@@ -112,8 +111,7 @@ fn homes_shepherd_is_killed_in_the_middle_of_a_move() {
 
 #[test]
 fn homes_shepherd_is_killed_while_the_job_is_away() {
-    require_labs!();
-    let lab = Lab::up(2);
+    let lab = lab!(2);
     // A child and an orphan are born away. Their deputies hold the job's output open.
     let script = "until [ -e /srv/go ]; do sleep 0.02; done; (sleep 1000 &); sleep 1000; true";
     let job = lab.start("node1", &format!("mosrun -J away sh -c '{script}'; echo $?"));
@@ -166,14 +164,14 @@ open('/srv/asks', 'w').close()
             "there is no bindfs here",
         );
     }
-    fs::write(lab.srv("node1", "asks.py"), PROGRAM).expect("written");
+    lab.put("asks.py", PROGRAM);
     // On this file system every close(2) of a descriptor's copy is a question to home.
     let _served = lab.start("node1", "cd /srv && mkdir plain bound && exec bindfs -f plain bound");
     wait_for("the mount", || (lab.sh("node1", "grep /srv/bound /proc/mounts").status == 0).then_some(()));
     let job = lab.start("node1", "mosrun -J j python3 /srv/asks.py; echo $?");
     lab.await_job("node1", "j");
     wait_for("the move", || (lab.sh("node1", "migrate job:j node2").status == 0).then_some(()));
-    fs::write(lab.srv("node1", "go"), b"").expect("written");
+    lab.put("go", b"");
     wait_for("its calls", || lab.srv("node1", "asks").exists().then_some(()));
     lab.sh("node1", "kill -STOP $(pgrep -f '[s]hepherd home'); sleep 0.5").ok();
     // The guard goes first, so that it has no time to act.
@@ -266,14 +264,14 @@ for _ in range(2):
 print(os.waitpid(child, 0)[1], hashlib.sha256(data).digest() == known)
 ";
     let lab = slow_lab();
-    fs::write(lab.srv("node1", "forks.py"), PROGRAM).expect("written");
+    lab.put("forks.py", PROGRAM);
     let job = lab.start("node1", "mosrun -J f python3 /srv/forks.py");
     let pid = lab.await_job("node1", "f");
     wait_for("its memory", || lab.srv("node1", "ready").exists().then_some(()));
     lab.migrate("f", "node2");
     let moving = lab.start("node1", "migrate --post-copy --json job:f home");
     wait_for("it to run at home", || job_runs(&lab, pid).then_some(()));
-    fs::write(lab.srv("node1", "go"), b"").expect("written");
+    lab.put("go", b"");
     assert_eq!(job.end().ok(), "0 True\n");
     let said: Value = serde_json::from_str(&moving.end().ok()).expect("JSON");
     let report = said.get(0).or_else(|| said["reports"].get(0)).unwrap_or(&said);
@@ -282,8 +280,7 @@ print(os.waitpid(child, 0)[1], hashlib.sha256(data).digest() == known)
 
 #[test]
 fn a_way_home_is_given_up_while_pages_are_missing() {
-    require_labs!();
-    let lab = steps::lab();
+    let lab = still_lab!(3);
     let program = r#"
 memory, turn = bytearray(16 << 20), 0
 wait("0")

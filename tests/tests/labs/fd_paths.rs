@@ -1,7 +1,6 @@
 //! Tests calls that name an open file by a path such as `/proc/self/fd/3`.
 
-use crate::steps::{expect_at, go_on, lab, start, tour};
-use systest::require_labs;
+use crate::steps::{expect_at, go_on, start, tour};
 
 const PROGRAM: &str = r#"
 import ctypes, select
@@ -24,8 +23,7 @@ name(early, "early")
 
 #[test]
 fn open_files_are_watched_and_get_names() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, PROGRAM);
     tour(&lab, &["node2"]);
     expect_at(&lab, "stayed", "node2");

@@ -1,7 +1,6 @@
 //! Tests the copies of home's files that a host keeps on its disk.
 
 use systest::lab::{Lab, wait_for};
-use systest::require_labs;
 
 const LENGTH: u64 = 16 << 20;
 
@@ -26,8 +25,7 @@ fn read_away(lab: &Lab, file: &str) -> u64 {
 
 #[test]
 fn a_file_crosses_the_link_once_and_is_always_homes() {
-    require_labs!();
-    let lab = Lab::up_with(2, &["--cpus-per-node", "0"]);
+    let lab = lab!(2, "--cpus-per-node", "0");
     let make = format!("head -c {LENGTH} /dev/urandom >/srv/open && install -m 600 /srv/open /srv/secret");
     let make = format!("{make} && mkdir -m 700 /srv/closed && cp /srv/open /srv/closed");
     lab.sh("node1", &format!("mosctl policy set balance=off && mkfifo /srv/go && {make}")).ok();

@@ -3,7 +3,6 @@
 use std::fs;
 use std::time::{Duration, UNIX_EPOCH};
 use systest::lab::{Lab, Running, wait_for};
-use systest::require_labs;
 
 /// Appends numbered records of many lengths to `log` until a write fails. After every 50th, it syncs the file and prints its
 /// length. At the end it prints the error, and the bytes that all writes have reported.
@@ -27,7 +26,7 @@ except OSError as error:
 
 /// Starts the writer in `/srv/disk`, and lets it begin on node 2.
 fn writer(lab: &Lab) -> Running {
-    fs::write(lab.srv("node1", "writer.py"), WRITER).expect("written");
+    lab.put("writer.py", WRITER);
     let job = lab.start("node1", "cd /srv/disk && mosrun -J writer python3 /srv/writer.py >/srv/said");
     lab.await_job("node1", "writer");
     lab.migrate("writer", "node2");
@@ -92,7 +91,7 @@ for pair in times:
 fn a_guest_is_never_further_ahead_of_home_than_the_write_lag() {
     require_labs!();
     let lab = lab();
-    fs::write(lab.srv("node1", "logger.py"), LOGGER).expect("written");
+    lab.put("logger.py", LOGGER);
     lab.sh("node1", "mosctl policy set write_lag=0").ok();
     let job = lab.start("node1", "mosrun -J logger python3 /srv/logger.py");
     lab.await_job("node1", "logger");
@@ -154,7 +153,7 @@ for run in range(300):
 fn small_writes_keep_their_places_and_stay_whole_beside_another_writer() {
     require_labs!();
     let lab = lab();
-    fs::write(lab.srv("node1", "lines.py"), LINES).expect("written");
+    lab.put("lines.py", LINES);
     let run = |start: &str| {
         let both = format!("({start} & for n in $(seq 9999); do echo other; done; wait)");
         lab.start("node1", &format!("cd /srv/disk && {both} | grep -vx other >out && cksum * && rm *"))
@@ -175,7 +174,7 @@ fn three_nodes_that_take_turns_under_a_lock_lose_no_update() {
     require_labs!();
     let turns: u32 = std::env::var("FILES_TURNS").map_or(20, |turns| turns.parse().expect("a number"));
     let lab = Lab::up_with(3, &["--cpus-per-node", "0"]);
-    fs::write(lab.srv("node1", "turns.py"), include_str!("../../programs/turns.py")).expect("written");
+    lab.put("turns.py", include_str!("../../programs/turns.py"));
     lab.sh("node1", "mosctl policy set balance=off").ok();
     for way in ["in_place", "at_the_end", "appended", "cut", "anew", "replaced", "by_name"] {
         let program = format!("/usr/bin/python3 -S turns.py {way}");
@@ -213,7 +212,7 @@ time.sleep(1000)
 fn a_restart_takes_back_files_that_were_made_and_renamed_ahead() {
     require_labs!();
     let lab = lab();
-    fs::write(lab.srv("node1", "undone.py"), UNDONE).expect("written");
+    lab.put("undone.py", UNDONE);
     let job = lab.start(
         "node1",
         "cd /srv/disk && mosrun -J undone -A 1h -C /srv/saved /usr/bin/python3 /srv/undone.py",
@@ -268,8 +267,7 @@ fn a_restart_brings_back_folders_that_were_removed_ahead() {
 
 #[test]
 fn a_time_of_last_access_that_is_set_alone_shows_at_once() {
-    require_labs!();
-    let lab = crate::steps::lab();
+    let lab = still_lab!(3);
     let program = r#"
 os.system("mkdir -p rest/folder; touch rest/file; ln -s file rest/link"); wait("0")
 os.system("""for name in rest/file rest/folder rest/link new; do

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use systest::build::binaries;
 use systest::lab::{Lab, Running};
-use systest::{require_labs, skip};
+use systest::skip;
 
 const PJDFSTEST: &str = r#"
 [features]
@@ -74,7 +74,7 @@ fn house_on(lab: &Lab, node: &str) -> (Running, &'static str) {
 fn every_call_and_error_is_as_at_home() {
     require_labs!();
     let Some(lab) = lab_with(2, "pjdfstest") else { return };
-    fs::write(lab.srv("node1", "pjdfstest.toml"), PJDFSTEST).expect("written");
+    lab.put("pjdfstest.toml", PJDFSTEST);
     // The cases about long paths fail in folders whose names have some other lengths.
     let suite = "/srv/pjdfstest -c /srv/pjdfstest.toml -p /srv/t";
     let passed = |said: String| -> Vec<String> {
@@ -97,7 +97,7 @@ fn every_call_and_error_is_as_at_home() {
 fn a_file_has_what_was_written_wherever_its_writer_goes() {
     require_labs!();
     let Some(lab) = lab_with(3, "fsx") else { return };
-    fs::write(lab.srv("node1", "fsx.toml"), FSX).expect("written");
+    lab.put("fsx.toml", FSX);
     let (end, mut moves) = (end(), 0);
     let mut ways = ["node2", "node3", "home", "node3", "node2", "home"].into_iter().cycle();
     for seed in 1.. {

@@ -1,11 +1,9 @@
 //! Tests signals from home to the process group of a job whose children were just born away, and have no deputies.
 
-use crate::steps::{await_step, expect_at, go_on, lab, start, tour};
+use crate::steps::{await_step, expect_at, go_on, start, tour};
 use crate::terminal::login;
-use std::fs;
 use systest::lab::{Lab, wait_for};
 use systest::pty::SUSPEND;
-use systest::require_labs;
 
 /// Counts real-time signals, which the kernel does not merge, in the parent, an old child and a new one. Signal 41 ends
 /// a count. The old child has a deputy, as it has come from home.
@@ -33,8 +31,7 @@ fn await_witness(lab: &Lab, group: i64) -> String {
 
 #[test]
 fn a_signal_to_the_group_reaches_each_process_once_and_others_reach_one() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, COUNTERS);
     tour(&lab, &["node2"]);
     expect_at(&lab, "away", "node2");
@@ -72,10 +69,9 @@ const READY: &str = "cd /srv/jobs; touch ready; until [ -e ready.on ]; do :; don
 
 #[test]
 fn timeout_and_kill_end_programs_that_have_just_begun() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let rules = "all: a b c d\na b c d:\n\t@sleep 1000; true\n";
-    fs::write(lab.srv("node1", "jobs/Makefile"), rules).expect("written");
+    lab.put("jobs/Makefile", rules);
     // timeout(1) stays at home. A subshell of another group keeps the host from ending all with the job.
     let script = format!("{READY}; setsid tail -f /dev/null >/dev/null 2>&1 & make -j4; true");
     for signal in ["TERM", "KILL"] {
@@ -95,8 +91,7 @@ fn timeout_and_kill_end_programs_that_have_just_begun() {
 
 #[test]
 fn ctrl_z_fg_and_kill_reach_programs_that_have_just_begun() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let mut terminal = login(&lab);
     terminal.press(&format!("mosrun -J away bash -c '{READY}; sleep 1000 | sleep 1000; true'\r"));
     start_sleepers(&lab, 2);

@@ -3,7 +3,6 @@
 use crate::steps;
 use std::fs;
 use systest::lab::{Lab, Running, wait_for};
-use systest::require_labs;
 
 /// Looks at files in many ways until `/srv/end` is there, and prints each difference.
 const STATS: &str = r#"
@@ -38,7 +37,7 @@ print("rounds" if rounds > 9 else "too few rounds")
 "#;
 
 fn start(lab: &Lab, job: &str, script: &str) -> Running {
-    fs::write(lab.srv("node1", &format!("{job}.py")), script).expect("written");
+    lab.put(&format!("{job}.py"), script);
     let running = lab.start(
         "node1",
         &format!("mkfifo /srv/{job}.in; mosrun -J {job} python3 /srv/{job}.py <>/srv/{job}.in"),
@@ -59,13 +58,12 @@ fn to_and_fro(lab: &Lab, job: &str) {
 
 #[test]
 fn a_file_is_the_same_file_wherever_one_looks() {
-    require_labs!();
-    let lab = Lab::up(3);
+    let lab = lab!(3);
     let running = start(&lab, "stats", STATS);
     wait_for("its files", || lab.srv("node1", "files/fifo").symlink_metadata().ok());
     to_and_fro(&lab, "stats");
     lab.migrate("stats", "node2");
-    fs::write(lab.srv("node1", "end"), b"").expect("written");
+    lab.put("end", b"");
     assert_eq!(running.end().ok(), "rounds\n");
 }
 
@@ -79,12 +77,11 @@ while not os.path.exists("/srv/end"): assert look() == first
 /// A host keeps files open for a second after their close, and home closes them all when the job comes home.
 #[test]
 fn files_open_again_after_a_quick_return_to_the_same_host() {
-    require_labs!();
-    let lab = crate::steps::lab();
+    let lab = still_lab!(3);
     let running = start(&lab, "opens", OPENS);
     let to_and_fro = "migrate job:opens node2; sleep 0.1; migrate job:opens home";
     let moved = lab.sh("node1", &format!("set -e; for i in $(seq 10); do {to_and_fro}; done"));
-    fs::write(lab.srv("node1", "end"), b"").expect("written");
+    lab.put("end", b"");
     running.end().ok();
     moved.ok();
 }
@@ -112,8 +109,7 @@ work() {
 /// These programs remember a file by its device and inode number, and look again after a move.
 #[test]
 fn programs_know_their_files_again() {
-    require_labs!();
-    let lab = Lab::up(2);
+    let lab = lab!(2);
     let sh = |script: &str| lab.sh("node1", &format!("{MOVE_AT_WORK}{script}")).ok();
     sh(
         "head -c 3000000 /dev/urandom | base64 >f; cp f kept; mkdir d; for i in $(seq 1500); do echo $i >d/$i; done; ln d/1 d/hard",
@@ -158,9 +154,8 @@ print(os.waitpid(child, 0)[1] >> 8, "rounds" if rounds > 99 else "too few rounds
 
 #[test]
 fn who_it_is_cannot_be_interrupted() {
-    require_labs!();
-    let lab = Lab::up(3);
-    fs::write(lab.srv("node1", "who.py"), IDENTITY).expect("written");
+    let lab = lab!(3);
+    lab.put("who.py", IDENTITY);
     // The job's parent is a shell, its process group is another process', and its session is that of the first shell.
     let script = "setsid sh -c 'sleep 0.1 | mosrun -J who python3 /srv/who.py; echo $? >/srv/status; true'";
     let running = lab.start("node1", script);
@@ -168,14 +163,13 @@ fn who_it_is_cannot_be_interrupted() {
     to_and_fro(&lab, "who");
     lab.migrate("who", "node2");
     std::thread::sleep(std::time::Duration::from_secs(1));
-    fs::write(lab.srv("node1", "end"), b"").expect("written");
+    lab.put("end", b"");
     assert_eq!(running.end().ok(), "7 rounds\n");
 }
 
 #[test]
 fn a_new_parent_and_a_new_name_of_home_are_seen() {
-    require_labs!();
-    let lab = Lab::up(2);
+    let lab = lab!(2);
     let job = r#"
 import os, time
 while not os.path.exists("/srv/end"):
@@ -183,7 +177,7 @@ while not os.path.exists("/srv/end"):
     os.rename("/srv/new", "/srv/seen")
     time.sleep(0.05)
 "#;
-    fs::write(lab.srv("node1", "job.py"), job).expect("written");
+    lab.put("job.py", job);
     let running = lab
         .start("node1", "sh -c 'mosrun -J job python3 /srv/job.py & echo $$ >/srv/parent; exec sleep 600'");
     let pid = lab.await_job("node1", "job");
@@ -197,7 +191,7 @@ while not os.path.exists("/srv/end"):
     lab.sh("node1", &format!("hostname renamed; kill -9 {}", parent.trim())).ok();
     let status = || lab.sh("node1", &format!("awk '/^PPid/ {{ print $2 }}' /proc/{pid}/status")).stdout;
     wait_for("the new parent and name", || (seen() == format!("{} renamed", status().trim())).then_some(()));
-    fs::write(lab.srv("node1", "end"), b"").expect("written");
+    lab.put("end", b"");
     drop(running);
 }
 
@@ -226,13 +220,12 @@ print(time.process_time_ns() >= last[0] > 1000000000, abs(time.monotonic_ns() - 
 
 #[test]
 fn cpu_time_never_goes_back() {
-    require_labs!();
-    let lab = Lab::up(3);
+    let lab = lab!(3);
     let running = start(&lab, "cpu", CPU_TIME);
     std::thread::sleep(std::time::Duration::from_secs(3));
     to_and_fro(&lab, "cpu");
     std::thread::sleep(std::time::Duration::from_secs(1));
-    fs::write(lab.srv("node1", "end"), b"").expect("written");
+    lab.put("end", b"");
     assert_eq!(running.end().ok(), "True\nTrue True\n");
 }
 
@@ -265,10 +258,9 @@ for turn in range(3):
 
 #[test]
 fn open_files_have_their_names_and_devices_can_be_made() {
-    require_labs!();
-    let lab = Lab::up(3);
+    let lab = lab!(3);
     lab.sh("node1", "mkdir /srv/asks").ok();
-    fs::write(lab.srv("node1", "asks.py"), ASKS_OF_FILES).expect("written");
+    lab.put("asks.py", ASKS_OF_FILES);
     // The job gets a terminal of its own.
     let running = lab.start(
         "node1",
@@ -300,8 +292,7 @@ assert os.fstatvfs(folder).f_bfree < free
 
 #[test]
 fn a_walker_is_told_of_each_folders_own_file_system() {
-    require_labs!();
-    let lab = steps::lab();
+    let lab = still_lab!(3);
     let mounts = "cd /srv/jobs; mkdir plain bound; mount -t tmpfs -o size=8m a plain; mount -t tmpfs -o size=9m b bound; \
         for n in $(seq 9); do mkdir -m 777 plain/$n bound/$n; done; mount -t tmpfs c plain/7; mount --bind -o ro bound/7 bound/7";
     lab.sh("node1", mounts).ok();

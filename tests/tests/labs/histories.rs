@@ -7,7 +7,6 @@ use std::fs;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 use systest::lab::{Lab, Running};
-use systest::require_labs;
 
 const SOURCES: [(&str, &str); 3] = [
     ("players.c", include_str!("../../programs/histories/players.c")),
@@ -117,10 +116,9 @@ fn step_of(line: &str) -> Option<usize> {
 
 #[test]
 fn random_calls_on_three_nodes_have_the_results_of_one_machine() {
-    require_labs!();
-    let lab = crate::steps::lab();
+    let lab = still_lab!(3);
     for (name, source) in SOURCES {
-        fs::write(lab.srv("node1", name), source).expect("written");
+        lab.put(name, source);
     }
     lab.sh("node1", "cd /srv && cc players.c -o players").ok();
     let end = Instant::now() + Duration::from_secs(number("HISTORY_SECONDS", 10));

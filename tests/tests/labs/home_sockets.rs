@@ -1,9 +1,8 @@
 //! Tests jobs with sockets that stay at home: streams to other processes, and clients of a system log.
 
-use crate::steps::{WAIT, await_step, children, expect_at, go_on, lab, node_of, start, tour};
+use crate::steps::{WAIT, await_step, children, expect_at, go_on, node_of, start, tour};
 use std::fs;
 use systest::lab::{Lab, Running, wait_for};
-use systest::require_labs;
 
 /// Starts a job as a service manager does, and prints what comes from it. All must come from the job's user.
 const MANAGER: &str = r#"
@@ -24,8 +23,8 @@ socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM).sendto(b"", "log"); reader.join
 "#;
 
 fn start_service(lab: &Lab, options: &str, program: &str) -> Running {
-    fs::write(lab.srv("node1", "jobs/job.py"), format!("{WAIT}{program}")).expect("written");
-    fs::write(lab.srv("node1", "jobs/manager.py"), MANAGER).expect("written");
+    lab.put("jobs/job.py", format!("{WAIT}{program}"));
+    lab.put("jobs/manager.py", MANAGER);
     lab.start("node1", &format!("cd /srv/jobs && python3 manager.py {} {options}", lab.user()))
 }
 
@@ -49,8 +48,7 @@ except BrokenPipeError: wait("end")
 
 #[test]
 fn a_service_whose_standard_streams_are_sockets_moves() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start_service(&lab, "", SERVICE);
     tour(&lab, &["node2", "node3"]);
     expect_at(&lab, "peeks", "node3");
@@ -75,8 +73,7 @@ print(*range(1, count + 1))
 
 #[test]
 fn a_client_of_the_system_log_moves_and_sends_each_message_once() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start_service(&lab, "", LOGS);
     tour(&lab, &["node2"]);
     expect_at(&lab, "logs", "node2");
@@ -91,8 +88,7 @@ fn a_client_of_the_system_log_moves_and_sends_each_message_once() {
 
 #[test]
 fn a_service_with_checkpoints_stays_at_home() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start_service(&lab, "-A 1s -C /srv/jobs/c", "os.read(0, 99); wait('0')");
     await_step(&lab, "0");
     let refused = lab.sh("node1", "migrate job:away node2");
@@ -126,8 +122,7 @@ socket.send_fds(ours, [b"!"], [1]); sys.exit(os.wait()[1] != 0)
 
 #[test]
 fn a_worker_leaves_its_parent_and_gets_each_message_once() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, WORKER);
     let worker = children(&lab, 1)[0];
     for node in ["node2", "node3", "node1", "node3"].repeat(2) {
@@ -140,7 +135,7 @@ fn a_worker_leaves_its_parent_and_gets_each_message_once() {
 
 /// Moves the worker of `echoes.py`. `STORM_MOVES=N` makes N moves.
 fn moves_an_echo(kind: &str) {
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     let running =
         start(&lab, &format!("sys.argv.append('{kind}')\n{}", include_str!("../../programs/echoes.py")));
     let worker = children(&lab, 1)[0];
@@ -181,8 +176,7 @@ os.wait()
 
 #[test]
 fn the_balancer_parts_workers_with_tcp_unless_they_talk_all_the_time() {
-    require_labs!();
-    let lab = Lab::up_with(2, &["--cpus-per-node", "0.2"]);
+    let lab = lab!(2, "--cpus-per-node", "0.2");
     lab.sh("node1", "mkdir -m 777 /srv/jobs").ok();
     let away = || lab.processes("node1").iter().filter(|one| one["node"] == "node2").count();
     let is_refused = || lab.verb("logs", &["node1"]).stdout.contains("by TCP all the time");

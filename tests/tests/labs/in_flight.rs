@@ -1,7 +1,6 @@
 //! Tests the way home of jobs that have descriptors in flight in their sockets.
 
-use crate::steps::{expect_at, go_on, lab, start, tour};
-use systest::require_labs;
+use crate::steps::{expect_at, go_on, start, tour};
 
 /// The receiver needs home before it reads. Most of the files are in no table by then.
 const EACH_KIND: &str = r#"
@@ -39,8 +38,7 @@ wait("closed")
 
 #[test]
 fn descriptors_in_flight_come_home() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let job = start(&lab, EACH_KIND);
     let is_locked = || lab.sh("node1", "flock -n /srv/jobs/locked true").status != 0;
     tour(&lab, &["node2"]);

@@ -1,7 +1,6 @@
 //! Tests the installed files that guests read from their host's disk.
 
 use systest::lab::{Lab, Running, wait_for};
-use systest::require_labs;
 
 /// Has the file open and mapped, runs each line of `/srv/go`, and then tells the first byte as both show it.
 const READER: &str = "import mmap, os
@@ -31,7 +30,7 @@ fn lab() -> Option<Lab> {
         return None;
     }
     lab.sh("node1", "mosctl policy set balance=off && mkfifo /srv/go /srv/said").ok();
-    std::fs::write(lab.srv("node1", "reader.py"), READER).expect("written");
+    lab.put("reader.py", READER);
     for node in ["node1", "node2"] {
         lab.sh(node, "mkdir /srv/opt && mount --bind /srv/opt /opt").ok();
     }

@@ -2,13 +2,11 @@
 
 use std::fs;
 use systest::lab::wait_for;
-use systest::require_labs;
 
 #[test]
 fn only_calls_that_sleep_fail_with_eintr() {
-    require_labs!();
-    let lab = crate::steps::lab();
-    fs::write(lab.srv("node1", "job.c"), include_str!("../../programs/interrupted.c")).expect("written");
+    let lab = still_lab!(3);
+    lab.put("job.c", include_str!("../../programs/interrupted.c"));
     lab.sh("node1", "cd /srv && cc -pthread job.c -o job").ok();
     let mut job = lab.start("node1", "cd /srv && mosrun -J timers ./job </dev/null");
     lab.await_job("node1", "timers");
@@ -19,6 +17,6 @@ fn only_calls_that_sleep_fail_with_eintr() {
         wait_for("further turns", || (turns() > before + more || !job.runs()).then_some(()));
     }
     assert_eq!(lab.job("node1", "timers").expect("it runs")["node"], "node2");
-    fs::write(lab.srv("node1", "end"), "").expect("written");
+    lab.put("end", "");
     assert_eq!(job.end().ok(), "");
 }

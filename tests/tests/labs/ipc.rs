@@ -1,8 +1,7 @@
 //! Tests semaphores and message queues of System V in jobs that are away, and signals to calls that wait for home.
 
-use crate::steps::{expect_at, go_on, lab, start, tour};
+use crate::steps::{expect_at, go_on, start, tour};
 use systest::lab::{Lab, Running, wait_for};
-use systest::require_labs;
 
 const CALLS: &str = r#"
 import ctypes, errno, signal, struct, threading
@@ -42,8 +41,7 @@ wait("1")
 
 #[test]
 fn semaphores_and_queues_answer_as_at_home() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start_with_calls(&lab, EACH_CALL);
     tour(&lab, &["node2", "node1"]);
     running.end().ok();
@@ -69,8 +67,7 @@ libc.semctl(set, 0, 0); libc.msgctl(queue, 0, 0)
 
 #[test]
 fn no_message_is_lost_or_doubled_and_nothing_is_undone_in_a_move() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start_with_calls(&lab, TALK);
     tour(&lab, &["node2"]);
     expect_at(&lab, "talks", "node2");
@@ -96,7 +93,7 @@ fn fakeroot_begins_away_and_goes_along() {
     if !std::path::Path::new("/usr/bin/fakeroot-sysv").exists() {
         return skips::skip_this("needs fakeroot");
     }
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     let running = start(&lab, FAKEROOT);
     tour(&lab, &["node2", "node3", "node1"]);
     assert_eq!(running.end().ok(), "0/0\n7/0\n0/0\n");
@@ -116,8 +113,7 @@ libc.semctl(set, 0, 0); libc.msgctl(queue, 0, 0); wait("end")
 
 #[test]
 fn a_signal_ends_the_wait_for_a_lock_a_semaphore_or_a_message() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start_with_calls(&lab, INTERRUPTED);
     tour(&lab, &["node2"]);
     let signal = format!(
@@ -139,8 +135,7 @@ print(change(set, -1), libc.semctl(set, 0, 0), libc.msgctl(queue, 0, 0))
 
 #[test]
 fn a_guest_hears_programs_at_home_and_joins_their_queue_at_a_semaphore() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start_with_calls(&lab, WITH_OTHERS);
     let perl =
         |code: &str| format!("perl -e '($set, $queue) = @ARGV; {code} or die $!' $(cat /srv/jobs/ids)");
@@ -163,8 +158,7 @@ libc.semctl(set, 0, 0)
 
 #[test]
 fn a_job_that_does_little_but_use_a_semaphore_goes_home() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start_with_calls(&lab, BUSY);
     tour(&lab, &["node2"]);
     wait_for("the way home", || lab.verb("logs", &["node1"]).stdout.contains("many calls").then_some(()));

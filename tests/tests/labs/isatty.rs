@@ -1,13 +1,12 @@
 //! Tests the requests by which programs ask whether a file is a terminal (`migd/homefs/src/streams/terminal_tests.rs`).
 
-use crate::steps::{WAIT, lab, tour};
-use std::fs;
-use systest::require_labs;
+use crate::steps::{WAIT, tour};
+use systest::lab::Lab;
 
 /// Runs a program whose standard input is a terminal, and moves it to these nodes at its steps.
 fn run_in_terminal(program: &str, nodes: &[&str]) {
-    let lab = lab();
-    fs::write(lab.srv("node1", "jobs/job.py"), format!("{WAIT}{program}")).expect("written");
+    let lab = Lab::still(3, &[]);
+    lab.put("jobs/job.py", format!("{WAIT}{program}"));
     let job = "stty rows 31 cols 97; true | mosrun -J away /usr/bin/python3 job.py 3<&0 </dev/tty";
     let running = lab.start("node1", &format!("cd /srv/jobs; script -qec '{job}' /dev/null </dev/null"));
     lab.await_job("node1", "away");

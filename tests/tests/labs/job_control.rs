@@ -1,10 +1,9 @@
 //! Tests job control, and calls for processes outside of the job, by a job that stays away.
 
-use crate::steps::{await_step, expect_at, go_on, lab, start, tour};
+use crate::steps::{await_step, expect_at, go_on, start, tour};
 use crate::terminal::login;
 use systest::lab::{Lab, wait_for};
 use systest::pty::{END, INTERRUPT, SUSPEND};
-use systest::require_labs;
 
 /// Waits until `ps` at home shows `cat` in such a state: stopped or not, in the foreground or not.
 fn await_cat(lab: &Lab, is_stopped: bool, has_terminal: bool) {
@@ -27,8 +26,7 @@ fn await_cat(lab: &Lab, is_stopped: bool, has_terminal: bool) {
 
 #[test]
 fn a_shell_controls_its_jobs_away() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let mut terminal = login(&lab);
     for shell in ["bash --norc", "dash"] {
         terminal.press(&format!("PS1='aw''ay> ' mosrun -J away {shell} -i\r"));
@@ -114,8 +112,7 @@ print(os.sched_getscheduler(0) == os.SCHED_BATCH, os.getpgrp() == os.getpid())
 
 #[test]
 fn processes_outside_are_signalled_and_reniced_from_away() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let user = lab.user();
     let as_user = format!("setpriv --reuid {user} --regid $(id -g {user}) --clear-groups");
     let outsider = lab.start("node1", &format!("cd /srv/jobs && {as_user} /usr/bin/python3 -c '{OUTSIDER}'"));

@@ -3,12 +3,11 @@
 use std::io::Write;
 use std::time::{Duration, Instant};
 use systest::lab::{Lab, wait_for};
-use systest::{require_labs, worker};
+use systest::worker;
 
 #[test]
 fn a_job_that_has_not_moved_is_a_plain_process() {
-    require_labs!();
-    let lab = Lab::up(2);
+    let lab = lab!(2);
     let status = lab.sh("node1", "mosrun grep -E '^(TracerPid|Seccomp|PPid):' /proc/self/status").ok();
     assert!(status.contains("TracerPid:\t0\n"), "{status}");
     assert!(status.contains("Seccomp:\t0\n"), "{status}");
@@ -19,8 +18,7 @@ fn a_job_that_has_not_moved_is_a_plain_process() {
 
 #[test]
 fn who_is_asked_about_stays_in_its_job() {
-    require_labs!();
-    let lab = Lab::up(1);
+    let lab = lab!(1);
     let _job = lab.start("node1", "mosrun -J asked sh -c 'sleep 600 & mosctl why $! && wait'");
     wait_for("the child in its parent's job", || {
         let all = lab.processes("node1");
@@ -31,8 +29,7 @@ fn who_is_asked_about_stays_in_its_job() {
 
 #[test]
 fn what_starting_with_mosrun_costs_can_be_measured() {
-    require_labs!();
-    let lab = Lab::up(1);
+    let lab = lab!(1);
     let median = |command: &str| -> f64 {
         let ran = lab.sh("node1", &format!("moslab __start-time {command}")).ok();
         ran.trim().parse().expect("milliseconds")
@@ -45,8 +42,7 @@ fn what_starting_with_mosrun_costs_can_be_measured() {
 
 #[test]
 fn ends_are_reported_as_they_are() {
-    require_labs!();
-    let lab = Lab::up(1);
+    let lab = lab!(1);
     assert_eq!(lab.sh("node1", "mosrun sh -c 'kill -TERM $$'; echo $?").ok(), "143\n");
     assert_eq!(lab.sh("node1", "mosrun sh -c 'exit 9'; echo $?").ok(), "9\n");
     assert_eq!(lab.sh("node1", "mosrun sleep 0.5 & wait $!; echo $?").ok(), "0\n");
@@ -85,9 +81,8 @@ print(known())
 
 #[test]
 fn a_handler_on_an_alternate_stack_goes_out_and_home() {
-    require_labs!();
-    let lab = Lab::up(2);
-    std::fs::write(lab.srv("node1", "script"), ON_AN_ALTERNATE_STACK).expect("written");
+    let lab = lab!(2);
+    lab.put("script", ON_AN_ALTERNATE_STACK);
     let running = lab.start("node1", "cd /srv && mosrun -J stack python3 script");
     wait_for("the handler", || lab.srv("node1", "inside").exists().then_some(()));
     for _ in 0..2 {
@@ -95,21 +90,20 @@ fn a_handler_on_an_alternate_stack_goes_out_and_home() {
         lab.migrate("stack", "home");
     }
     lab.migrate("stack", "node2");
-    std::fs::write(lab.srv("node1", "go"), b"").expect("written");
+    lab.put("go", b"");
     assert_eq!(running.end().ok(), "(True, 1048576, 1)\n(True, 1048576, 0)\n");
 }
 
 #[test]
 fn ends_are_reported_as_they_are_after_a_move() {
-    require_labs!();
-    let lab = Lab::up(2);
+    let lab = lab!(2);
     // Each job waits until it has been moved, and then ends in its own way.
     let end = |job: &str, last: &str| {
         let perl = format!("select undef, undef, undef, 0.05 until -e '/srv/go-{job}'; {last}");
         let running = lab.start("node1", &format!("mosrun -J {job} perl -e \"{perl}\" & wait $!; echo $?"));
         lab.await_job("node1", job);
         lab.migrate(job, "node2");
-        std::fs::write(lab.srv("node1", &format!("go-{job}")), b"").expect("written");
+        lab.put(&format!("go-{job}"), b"");
         running.end().ok()
     };
     assert_eq!(end("exit", "exit 9"), "9\n");
@@ -119,8 +113,7 @@ fn ends_are_reported_as_they_are_after_a_move() {
 
 #[test]
 fn sleep_and_pipes_go_on_after_a_move() {
-    require_labs!();
-    let lab = Lab::up(2);
+    let lab = lab!(2);
     let mut longer = lab.start("node1", "sleep 30");
     let sleeper = lab.start("node1", "mosrun -J sleep5 sleep 5 & wait $!; echo $?");
     let started = Instant::now();
@@ -136,7 +129,7 @@ fn sleep_and_pipes_go_on_after_a_move() {
     );
     lab.await_job("node1", "cat");
     lab.migrate("cat", "node2");
-    std::fs::write(lab.srv("node1", "go"), b"").expect("written");
+    lab.put("go", b"");
     assert_eq!(cat.end().ok(), "before\nafter\n");
 }
 
@@ -144,8 +137,7 @@ fn sleep_and_pipes_go_on_after_a_move() {
 /// can see.
 #[test]
 fn output_that_is_shared_with_one_outside_stays_whole() {
-    require_labs!();
-    let lab = Lab::up(3);
+    let lab = lab!(3);
     let path = lab.srv("node1", "out");
     let mut ours = std::fs::File::create(&path).expect("made");
     let script = "exec mosrun -J talker sh -c 'i=0; until [ -e /srv/stop ]; do i=$((i+1)); echo job $i; sleep 0.05; done'";
@@ -159,7 +151,7 @@ fn output_that_is_shared_with_one_outside_stays_whole() {
         lab.migrate("talker", to);
         ours.write_all(format!("test {number} after\n").as_bytes()).expect("written");
     }
-    std::fs::write(lab.srv("node1", "stop"), b"").expect("written");
+    lab.put("stop", b"");
     assert!(job.wait().expect("it is ours").success());
     let lines = std::fs::read_to_string(&path).expect("text");
     let of = |who: &str| -> Vec<&str> { lines.lines().filter(|line| line.starts_with(who)).collect() };
@@ -171,8 +163,7 @@ fn output_that_is_shared_with_one_outside_stays_whole() {
 
 #[test]
 fn signals_sent_at_home_reach_the_job_away() {
-    require_labs!();
-    let lab = Lab::up(2);
+    let lab = lab!(2);
     let perl = r#"perl -e '$| = 1; $SIG{USR1} = sub { print "usr1\n" }; $SIG{TERM} = sub { print "term\n"; exit 4 }; print "ready\n"; sleep 1 while 1'"#;
     let running = lab.start("node1", &format!("mosrun -J sig {perl} > /srv/out; echo $?"));
     let out = lab.srv("node1", "out");
@@ -220,9 +211,8 @@ thread.join()
 
 #[test]
 fn a_signal_to_a_single_thread_reaches_it_away() {
-    require_labs!();
-    let lab = Lab::up(2);
-    std::fs::write(lab.srv("node1", "waits.py"), THREAD_WAITS).expect("written");
+    let lab = lab!(2);
+    lab.put("waits.py", THREAD_WAITS);
     let running = lab.start("node1", "mosrun -J one python3 /srv/waits.py");
     let pid = lab.await_job("node1", "one");
     wait_for("its second thread", || {
@@ -242,8 +232,7 @@ fn a_signal_to_a_single_thread_reaches_it_away() {
 
 #[test]
 fn a_gibibyte_goes_out_and_comes_back() {
-    require_labs!();
-    let lab = Lab::up_with(2, &["--cpus-per-node", "0"]);
+    let lab = lab!(2, "--cpus-per-node", "0");
     worker::install(&lab, "node1");
     let expected = worker::expected(&lab, "node1", 1024, 400);
     let command = worker::command(1024, 400, 0.05);

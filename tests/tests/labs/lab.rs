@@ -7,7 +7,6 @@ use std::fs;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use systest::lab::{Lab, moslab, unique_name, wait_for};
-use systest::require_labs;
 
 /// Everything that a lab of this name has on the machine at present, in words.
 fn traces(name: &str) -> Vec<String> {
@@ -76,8 +75,7 @@ fn down_leaves_nothing() {
 
 #[test]
 fn a_node_has_its_own_things() {
-    require_labs!();
-    let lab = Lab::up(2);
+    let lab = lab!(2);
     let own = |folder: &str| format!("{folder}/of-node1-{}", std::process::id());
     for path in ["/tmp", "/home", "/srv", "/run", "/dev/shm"].map(own) {
         lab.sh("node1", &format!("touch {path}")).ok();
@@ -94,8 +92,7 @@ fn a_node_has_its_own_things() {
 
 #[test]
 fn exec_is_like_a_login() {
-    require_labs!();
-    let lab = Lab::up(1);
+    let lab = lab!(1);
     assert_eq!(lab.sh("node1", "exit 7").status, 7);
     assert_eq!(lab.sh("node1", "kill -TERM $$").status, 143);
     let missing = moslab().args(["exec", "--name", lab.name(), "node1", "--", "/none"]).output();
@@ -117,11 +114,10 @@ fn exec_is_like_a_login() {
 
 #[test]
 fn signals_to_exec_reach_the_command() {
-    require_labs!();
-    let lab = Lab::up(1);
+    let lab = lab!(1);
     let script = "echo $$ > /srv/pid; trap 'echo usr1' USR1; trap 'echo term; exit 3' TERM; echo ready\n\
                   while :; do sleep 0.1; done\n";
-    fs::write(lab.srv("node1", "script"), script).expect("written");
+    lab.put("script", script);
     let running = lab.start("node1", "sh /srv/script > /srv/out 2>&1; echo $?");
     let said = |what: &str| {
         let path = lab.srv("node1", "out");
@@ -137,8 +133,7 @@ fn signals_to_exec_reach_the_command() {
 
 #[test]
 fn a_share_of_the_cpu_is_held() {
-    require_labs!();
-    let lab = Lab::up_with(1, &["--cpus-per-node", "0.25"]);
+    let lab = lab!(1, "--cpus-per-node", "0.25");
     let notes = lab.verb("status", &["--json"]).ok();
     if notes.contains("not enforced") {
         systest::skip("a_share_of_the_cpu_is_held", "no control group with the cpu controller");
@@ -153,8 +148,7 @@ fn a_share_of_the_cpu_is_held() {
 
 #[test]
 fn guests_are_held_to_the_share_and_daemons_are_not() {
-    require_labs!();
-    let lab = Lab::up_with(2, &["--cpus-per-node", "0.5"]);
+    let lab = lab!(2, "--cpus-per-node", "0.5");
     if lab.verb("status", &["--json"]).ok().contains("not enforced") {
         systest::skip(
             "guests_are_held_to_the_share_and_daemons_are_not",
@@ -175,14 +169,13 @@ fn guests_are_held_to_the_share_and_daemons_are_not() {
     wait_for("the guest to be in its group", || in_work().then_some(()));
     let daemons = groups_of("[b]in/migd");
     assert!(daemons.contains("/node2/daemon") && !daemons.contains("/work"), "{daemons}");
-    fs::write(lab.srv("node1", "go"), b"").expect("written");
+    lab.put("go", b"");
     running.end().ok();
 }
 
 #[test]
 fn nodes_die_and_come_back_with_their_files() {
-    require_labs!();
-    let lab = Lab::up(3);
+    let lab = lab!(3);
     lab.sh("node2", "echo kept > /srv/file").ok();
     lab.verb("kill", &["node2"]).ok();
     assert_eq!(lab.sh("node2", "true").status, 1);
@@ -196,8 +189,7 @@ fn nodes_die_and_come_back_with_their_files() {
 
 #[test]
 fn a_partition_cuts_and_heals() {
-    require_labs!();
-    let lab = Lab::up(3);
+    let lab = lab!(3);
     let reaches = |from: &str, to: &str| {
         let probe =
             format!("timeout 2 python3 -c \"import socket; socket.create_connection(('{to}', 7700), 1)\"");
@@ -232,8 +224,7 @@ fn labs_run_side_by_side() {
 
 #[test]
 fn whatever_dies_the_lab_can_be_cleared() {
-    require_labs!();
-    let lab = Lab::up(2);
+    let lab = lab!(2);
     let state: serde_json::Value = serde_json::from_str(&lab.verb("status", &["--json"]).ok()).expect("JSON");
     let keeper = state["keeper"]["pid"].as_i64().expect("a PID") as i32;
     kill(Pid::from_raw(keeper), Signal::SIGKILL).expect("it runs");
@@ -342,8 +333,7 @@ fn nodes_with_own_cpus_share_none() {
 /// A daemon that waits for its turn behind a job makes each move milliseconds longer.
 #[test]
 fn a_daemon_leads_its_session_as_a_service_does() {
-    require_labs!();
-    let lab = Lab::up(1);
+    let lab = lab!(1);
     lab.sh("node1", "pid=$(pgrep -ox migd); [ $(ps -o sid= $pid) = $pid ]").ok();
     lab.sh("node1", "file=/proc/$(pgrep -ox migd)/autogroup; [ ! -e $file ] || grep 'nice -10' $file").ok();
 }

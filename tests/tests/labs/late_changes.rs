@@ -1,8 +1,6 @@
 //! Tests changes that a job makes while its memory is being copied, and that its image does not show.
 
-use std::fs;
 use systest::lab::Lab;
-use systest::require_labs;
 
 /// Runs its first argument, and its second one when a part of its memory has been sent. `outside` starts a process that is no
 /// descendant.
@@ -33,10 +31,9 @@ while [ $(sent) -lt $((before + 500000)) ] && kill -0 $!; do sleep 0.02; done
 touch go; wait $!; touch end; wait $job"#;
 
 fn lab(nodes: u32) -> Lab {
-    let lab = Lab::up_with(nodes, &["--cpus-per-node", "0", "--bandwidth", "20mbit"]);
-    lab.sh("node1", "mosctl policy set balance=off").ok();
-    fs::write(lab.srv("node1", "job.py"), JOB).expect("written");
-    fs::write(lab.srv("node1", "move"), MOVE).expect("written");
+    let lab = Lab::still(nodes, &["--bandwidth", "20mbit"]);
+    lab.put("job.py", JOB);
+    lab.put("move", MOVE);
     lab
 }
 
@@ -153,8 +150,7 @@ fn a_file_that_a_job_closes_during_its_move_is_closed() {
 /// The moves follow each other without a pause, so the ends of jobs and of shepherds fall into every step of a move.
 #[test]
 fn jobs_that_end_between_quick_moves_are_never_taken_for_lost() {
-    require_labs!();
-    let lab = Lab::up_with(3, &["--cpus-per-node", "0"]);
+    let lab = lab!(3, "--cpus-per-node", "0");
     let script = "mosctl policy set balance=off >/dev/null
         for via in node1 node3; do for n in $(seq 10 21); do
             mosrun --on node2 sh -c \"sleep 0.3; sleep 0.$n\" & job=$!; sleep 0.15
@@ -191,10 +187,8 @@ fn a_job_is_stopped_and_continued_by_signals_that_come_in_its_freeze() {
 /// The signals fall into every step of a move, and into the calls that a deputy makes for its guest's locks.
 #[test]
 fn no_stop_and_no_close_is_lost_between_quick_moves() {
-    require_labs!();
-    let lab = Lab::up_with(3, &["--cpus-per-node", "0"]);
-    lab.sh("node1", "mosctl policy set balance=off").ok();
-    std::fs::write(lab.srv("node1", "stops.py"), include_str!("../../programs/stops.py")).expect("written");
+    let lab = still_lab!(3);
+    lab.put("stops.py", include_str!("../../programs/stops.py"));
     let rounds = std::env::var("STOP_ROUNDS").unwrap_or("10".into());
     for kind in ["process", "group"] {
         lab.sh("node1", &format!("python3 /srv/stops.py {kind} {rounds}")).ok();

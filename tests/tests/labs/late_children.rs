@@ -1,8 +1,7 @@
 //! Tests children that are forked while their parent's memory is on its way.
 
-use crate::steps::{await_step, go_on, lab, start, tour};
+use crate::steps::{await_step, go_on, start, tour};
 use std::fs;
-use systest::require_labs;
 
 /// Always has a young child. After each fork, both change and drop other pages. The child checks all of its memory, and
 /// tells if it has moved and still has the pages in common.
@@ -33,8 +32,7 @@ while not os.path.exists("end.on"):
 
 #[test]
 fn they_keep_their_parents_pages_in_common_and_have_their_own() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     lab.sh("node1", "mosctl policy set migration_bandwidth=60000000 && mosctl policy set keep_memory_ms=0")
         .ok();
     let running = start(&lab, FORKER);
@@ -73,8 +71,7 @@ while not os.path.exists("/srv/jobs/end.on"):
 
 #[test]
 fn a_child_that_gets_its_deputy_during_a_move_keeps_its_working_directory() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, IN_A_FOLDER);
     tour(&lab, &["node2"]);
     await_step(&lab, "pid");
@@ -107,8 +104,7 @@ fn a_child_without_a_deputy_moves_in_a_folder_that_its_path_does_not_lead_to() {
 
 /// Moves a program in all directions, each time just after it has begun another turn.
 fn move_between_turns(program: &str) {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, program);
     tour(&lab, &["node2"]);
     for to in ["node3", "node2", "home", "node3", "home --stop", "node2", "node3 --stop"] {

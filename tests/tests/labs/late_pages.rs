@@ -1,7 +1,7 @@
 //! Tests that nothing takes the place of pages that come late (post-copy).
 
-use crate::steps::{expect_at, go_on, lab, start, tour};
-use systest::require_labs;
+use crate::steps::{expect_at, go_on, start, tour};
+use systest::lab::Lab;
 
 /// Writes every other page on each node, so that the memory which the last node has retained gets holes.
 const WRITER: &str = r#"
@@ -24,8 +24,7 @@ END"#;
 
 #[test]
 fn huge_pages_do_not_fill_their_places_with_zeros() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, WRITER);
     expect_at(&lab, "0a", "node1");
     let collapser = lab.start("node1", COLLAPSER);
@@ -57,9 +56,8 @@ int main(void) {
 
 #[test]
 fn a_stack_that_grows_during_the_move_arrives_whole() {
-    require_labs!();
-    let lab = crate::steps::lab();
-    std::fs::write(lab.srv("node1", "growing.c"), GROWING).expect("written");
+    let lab = still_lab!(3);
+    lab.put("growing.c", GROWING);
     let script = "set -e; cd /srv; cc -o growing growing.c; ulimit -s 200000
         for turn in $(seq 10); do
             mosrun ./growing & until grep -q growing /proc/$!/comm; do sleep 0.02; done
@@ -84,7 +82,7 @@ late.madvise(18)
 if os.fork(): os.wait()
 print([memory[::4096].count(b"x") for memory in (early, late, plain)])
 "#;
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     let running = start(&lab, FORKER);
     tour(&lab, &["node2"]);
     expect_at(&lab, "filled", "node2");
@@ -108,7 +106,7 @@ if os.fork(): os.wait()
 else: print(resident() < whole - 1024)
 print(zlib.crc32(memory) == before)
 "#;
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     let running = start(&lab, FORKER);
     expect_at(&lab, "filled", "node1");
     lab.sh("node1", "mosctl policy set migration_bandwidth=1000000 && migrate --post-copy job:away node2")

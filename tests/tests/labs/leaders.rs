@@ -1,12 +1,11 @@
 //! Tests groups and sessions whose leaders end, as those of daemons, of `timeout`, and of pipelines in a shell.
 
-use crate::steps::{await_step, go_on, lab, start, tour};
-use std::fs;
-use systest::require_labs;
+use crate::steps::{await_step, go_on, start, tour};
+use systest::lab::Lab;
 
 /// Moves the job of `leaders.py` to each node, and has it take the steps there. `first` is done at home.
 fn leaders(first: &str, stops: &[(&str, &str)]) {
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     let (nodes, steps): (Vec<&str>, Vec<&str>) = stops.iter().copied().unzip();
     let steps = [&steps[..], &["end"]].concat();
     let program = format!("{first}\nSTEPS = {steps:?}\n{}", include_str!("../../programs/leaders.py"));
@@ -36,23 +35,20 @@ fn groups_and_sessions_go_on_to_another_host_without_their_leaders() {
 /// The job's shell has executed another program away. It leads a group in which a process at home is too.
 #[test]
 fn a_program_that_was_started_away_reaches_its_whole_group() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let script = "cd /srv/jobs; set -m
         mosrun -J away sh -c 'until [ -e away ]; do sleep 0.02; done
             exec perl -e \"\\$SIG{USR1} = q(IGNORE); kill q(USR1), 0\"' |
         perl -e '$SIG{USR1} = sub { print q(reached); exit };
             sleep 1 while system q(migrate job:away node2 >/dev/null 2>&1); mkdir q(away); sleep 20'";
-    fs::write(lab.srv("node1", "jobs/script"), script).expect("written");
+    lab.put("jobs/script", script);
     assert_eq!(lab.sh("node1", "bash /srv/jobs/script").ok(), "reached");
 }
 
 #[test]
 fn processes_stay_in_their_groups_and_sessions_between_quick_moves() {
-    require_labs!();
-    let lab = lab();
-    fs::write(lab.srv("node1", "jobs/relatives.py"), include_str!("../../programs/relatives.py"))
-        .expect("written");
+    let lab = still_lab!(3);
+    lab.put("jobs/relatives.py", include_str!("../../programs/relatives.py"));
     let moves = std::env::var("RELATIVES_MOVES").unwrap_or("30".into());
     // A move may fail because an orphan has ended. The pipe stays open until all have.
     let script = format!(
@@ -77,8 +73,7 @@ sys.exit(os.waitpid(leader, 0)[1] != 0)
 
 #[test]
 fn a_child_stays_out_of_the_session_that_its_parent_begins() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, OLDER_CHILD);
     tour(&lab, &["node2"]);
     await_step(&lab, "leader");
@@ -102,8 +97,7 @@ first.kill()
 
 #[test]
 fn an_ended_child_is_waited_for_by_its_group() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, PIPELINE);
     tour(&lab, &["node2", "node3", "node1"]);
     running.end().ok();

@@ -1,8 +1,7 @@
 //! Tests leases (`F_SETLEASE`) of jobs that are away.
 
-use crate::steps::{expect_at, go_on, lab, start, tour};
+use crate::steps::{expect_at, go_on, start, tour};
 use systest::lab::{Lab, wait_for};
-use systest::require_labs;
 
 const CALLS: &str = r#"
 import fcntl, signal
@@ -42,8 +41,7 @@ fn leases_at_home(lab: &Lab) -> usize {
 
 #[test]
 fn a_read_lease_lasts_through_moves_and_holds_writers_up() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let job = start(&lab, &format!("{CALLS}{HOLDER}"));
     tour(&lab, &["node2", "node3", "node1", "node2"]);
     expect_at(&lab, "held", "node2");
@@ -66,8 +64,7 @@ second = leased("second", F_WRLCK); wait("write")
 
 #[test]
 fn a_lease_ends_with_its_file_and_a_write_lease_needs_home() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let job = start(&lab, &format!("{CALLS}{CLOSES}"));
     tour(&lab, &["node2"]);
     for (step, node, leases) in [("taken", "node2", 1), ("closed", "node2", 0), ("write", "node1", 1)] {

@@ -2,7 +2,6 @@
 
 use std::fs;
 use systest::lab::{Lab, wait_for};
-use systest::require_labs;
 
 /// Waits while there is a file `wait`. Appends numbered lines to its output until there is a file `enough`. Then it leaves their number in a file of its name.
 const LOGGER: &str = r#"my ($name, $n) = (shift, 0);
@@ -31,9 +30,8 @@ fn check_log(lab: &Lab, names: &[&str]) {
 }
 
 fn lab_with_logger() -> Lab {
-    let lab = Lab::up_with(3, &["--cpus-per-node", "0"]);
-    lab.sh("node1", "mosctl policy set balance=off").ok();
-    fs::write(lab.srv("node1", "logger.pl"), LOGGER).expect("written");
+    let lab = Lab::still(3, &[]);
+    lab.put("logger.pl", LOGGER);
     lab
 }
 

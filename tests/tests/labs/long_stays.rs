@@ -1,8 +1,7 @@
 //! Tests that the files which a guest has touched do not use up home's disk or descriptors.
 
-use crate::steps::{await_step, expect_at, go_on, lab, start, tour};
+use crate::steps::{await_step, expect_at, go_on, start, tour};
 use systest::lab::wait_for;
-use systest::require_labs;
 
 const WRITER: &str = r#"
 def make(name):
@@ -19,8 +18,7 @@ print(len(kept.read()), os.fstat(kept.fileno()).st_nlink)
 
 #[test]
 fn a_removed_file_frees_its_room_unless_a_guest_has_it_open() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let disk = "cd /srv/jobs && mkdir disk && mount -t tmpfs -o size=8M disk disk";
     lab.sh("node1", disk).ok();
     let job = start(&lab, WRITER);
@@ -38,8 +36,7 @@ fn a_removed_file_frees_its_room_unless_a_guest_has_it_open() {
 /// Home cannot find a file of a ramfs again, so it needs a descriptor for each one that the host's kernel remembers.
 #[test]
 fn a_guest_touches_more_files_than_home_has_room_for() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let prepare = "prlimit --nofile=2048:2048 --pid $(pgrep -ox migd) && cd /srv/jobs && mkdir disk \
         && mount -t ramfs disk disk && cd disk && seq 5000 | xargs touch";
     lab.sh("node1", prepare).ok();

@@ -1,11 +1,9 @@
 //! Tests guests that look at files again and again, most of them by the board of their host. They must see what a program at
 //! home sees.
 
-use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdout, Stdio};
 use systest::lab::{Lab, wait_for};
-use systest::require_labs;
 
 /// Prints the value of each line of its input. `look` gives all that stat(2) tells but the time of the last access.
 const LOOKER: &str = r#"
@@ -97,7 +95,7 @@ impl Drop for Looker {
 /// A lab, a looker at home, and one on node 2.
 pub fn lookers(options: &str) -> (Lab, Looker, Looker) {
     let lab = Lab::up_with(3, &["--cpus-per-node", "0"]);
-    fs::write(lab.srv("node1", "looker.py"), LOOKER).expect("written");
+    lab.put("looker.py", LOOKER);
     lab.sh("node1", &format!("mosctl policy set balance=off && {FILES}")).ok();
     let (home, away) = (Looker::start(&lab, ""), Looker::start(&lab, &format!("mosrun -J looker {options}")));
     lab.migrate("looker", "node2");
@@ -107,7 +105,7 @@ pub fn lookers(options: &str) -> (Lab, Looker, Looker) {
 #[test]
 fn the_board_tells_what_home_would_and_each_change_at_once() {
     require_labs!();
-    systest::require_linux!(6, 6, "times of birth in FUSE");
+    require_linux!(6, 6, "times of birth in FUSE");
     let (lab, mut home, mut away) = lookers("");
     away.await_board("rest/other/5");
     for _ in 0..3 {
@@ -162,7 +160,7 @@ fn the_board_tells_what_home_would_and_each_change_at_once() {
 #[test]
 fn a_guest_leaves_the_board_behind_and_gets_the_next_one() {
     require_labs!();
-    systest::require_linux!(6, 2, "paths without a request");
+    require_linux!(6, 2, "paths without a request");
     let (lab, mut home, mut away) = lookers("");
     let way = ["node2", "home", "node2", "node3", "node2", "home", "node3"];
     for (number, (from, to)) in way.into_iter().zip(&way[1..]).enumerate() {
@@ -189,7 +187,7 @@ fn a_guest_leaves_the_board_behind_and_gets_the_next_one() {
 #[test]
 fn a_child_has_its_parents_board_and_goes_home_without_it() {
     require_labs!();
-    systest::require_linux!(6, 2, "paths without a request");
+    require_linux!(6, 2, "paths without a request");
     let (lab, _, mut away) = lookers("");
     away.await_board("w0/d/f");
     let child = "(has_board(), open('go').read(), has_board(), look('w0/d/f')[0][6])";
@@ -253,7 +251,7 @@ fn a_mapping_for_reading_reaches_what_another_program_appends() {
 #[test]
 fn a_checkpoint_has_no_board() {
     require_labs!();
-    systest::require_linux!(6, 2, "paths without a request");
+    require_linux!(6, 2, "paths without a request");
     let (lab, mut home, mut away) = lookers("-A 1h -C /srv/c");
     for _ in 0..2 {
         away.await_board("w0/d/f");

@@ -1,11 +1,9 @@
 //! Tests jobs whose processes talk to each other through the loopback device, watch files and each other, and change their
 //! own settings.
 
-use crate::steps::{self, WAIT, await_step, expect_at, go_on, lab};
-use std::fs;
+use crate::steps::{self, WAIT, await_step, expect_at, go_on};
 use std::time::Duration;
-use systest::lab::wait_for;
-use systest::require_labs;
+use systest::lab::{Lab, wait_for};
 
 /// A server and its clients: made at home and on a host, over IPv4 and IPv6, with connections that are open all the while,
 /// and with datagrams that wait.
@@ -64,9 +62,8 @@ for pid in servers: os.kill(pid, 9); os.waitpid(pid, 0)
 
 #[test]
 fn servers_and_clients_of_a_job_go_along() {
-    require_labs!();
-    let lab = lab();
-    fs::write(lab.srv("node1", "jobs/servers.py"), format!("{WAIT}{SERVERS}")).expect("written");
+    let lab = still_lab!(3);
+    lab.put("jobs/servers.py", format!("{WAIT}{SERVERS}"));
     let running = lab.start("node1", "cd /srv/jobs && mosrun -J away python3 servers.py; echo status $?");
     lab.await_job("node1", "away");
     let steps = [
@@ -104,9 +101,8 @@ fn servers_and_clients_of_a_job_go_along() {
 /// and of a file that is there only later.
 #[test]
 fn watched_files_are_watched_from_away() {
-    require_labs!();
-    let lab = lab();
-    fs::write(lab.srv("node1", "jobs/log"), b"zero\n").expect("written");
+    let lab = still_lab!(3);
+    lab.put("jobs/log", b"zero\n");
     let tail = lab.start("node1", "cd /srv/jobs; mosrun -J tail tail -n +1 -F log other 2>err");
     let pid = lab.await_job("node1", "tail");
     // tail makes its inotify after it has looked at the files.
@@ -132,11 +128,10 @@ fn watched_files_are_watched_from_away() {
 /// Limits and priorities that a process sets for itself hold away, and at home afterwards.
 #[test]
 fn settings_made_away_come_home() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let script = "import resource\nfirst = os.nice(0); wait('first')\nos.nice(5); resource.setrlimit(resource.RLIMIT_CORE, (0, 0))\n\
                   wait('second')\nprint(os.nice(0) - first, resource.getrlimit(resource.RLIMIT_CORE))\n";
-    fs::write(lab.srv("node1", "jobs/settings.py"), format!("{WAIT}{script}")).expect("written");
+    lab.put("jobs/settings.py", format!("{WAIT}{script}"));
     let running = lab.start("node1", "cd /srv/jobs && mosrun -J away python3 settings.py; echo status $?");
     lab.await_job("node1", "away");
     await_step(&lab, "first");
@@ -172,9 +167,8 @@ except ProcessLookupError: print("gone")
 
 #[test]
 fn pidfds_are_made_and_go_along() {
-    require_labs!();
-    let lab = lab();
-    fs::write(lab.srv("node1", "jobs/pidfds.py"), format!("{WAIT}{PIDFDS}")).expect("written");
+    let lab = still_lab!(3);
+    lab.put("jobs/pidfds.py", format!("{WAIT}{PIDFDS}"));
     let running = lab.start("node1", "cd /srv/jobs && mosrun -J away python3 pidfds.py; echo status $?");
     lab.await_job("node1", "away");
     for (name, at, to) in
@@ -191,13 +185,12 @@ fn pidfds_are_made_and_go_along() {
 /// A client has sent something before its server has accepted it. Nobody can look at that, so the way home waits.
 #[test]
 fn the_way_home_waits_for_a_server() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let script = "listener = socket.create_server(('127.0.0.1', 0)); wait('first')\nif os.fork() == 0:\n\
                   \x20   client = socket.create_connection(listener.getsockname()); client.sendall(b'early')\n\
                   \x20   open('/srv/jobs/sent', 'w').close(); print(client.recv(100), flush=True); os._exit(0)\n\
                   time.sleep(3); one, _ = listener.accept(); one.sendall(one.recv(100).upper()); os.wait(); time.sleep(3)\n";
-    fs::write(lab.srv("node1", "jobs/early.py"), format!("{WAIT}{script}")).expect("written");
+    lab.put("jobs/early.py", format!("{WAIT}{script}"));
     let running = lab.start("node1", "cd /srv/jobs && mosrun -J away python3 early.py; echo status $?");
     lab.await_job("node1", "away");
     await_step(&lab, "first");
@@ -225,8 +218,7 @@ socket.create_connection(kept.getsockname())
 
 #[test]
 fn the_address_of_a_closed_socket_is_free_for_the_job_and_for_others() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = steps::start(&lab, FREE_PORTS);
     steps::tour(&lab, &["node2"]);
     expect_at(&lab, "closed", "node2");
@@ -252,8 +244,7 @@ while not os.path.exists("end"):
 
 #[test]
 fn a_freeze_lets_no_bind_fail() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = steps::start(&lab, BINDS);
     steps::tour(&lab, &["node2"]);
     // Each signal from home freezes the guest for a moment.
@@ -289,8 +280,7 @@ for step in range(4):
 
 #[test]
 fn an_epoll_that_a_child_has_inherited_stays_one() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = steps::start(&lab, SHARED_EPOLL);
     steps::tour(&lab, &["node2", "node3", "node1", "node2"]);
     running.end().ok();
@@ -308,8 +298,7 @@ asyncio.run(main())
 
 #[test]
 fn an_event_loop_moves_with_the_workers_that_it_has_forked_away() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = steps::start(&lab, POOL);
     steps::tour(&lab, &["node2", "node1", "node3"]);
     running.end().ok();
@@ -334,7 +323,7 @@ fn a_listener_of_multipath_tcp_begins_away() {
     if linux::socket::make(libc::AF_INET, libc::SOCK_STREAM, libc::IPPROTO_MPTCP).is_err() {
         return systest::skip("a_listener_of_multipath_tcp_begins_away", "this kernel has no multipath TCP");
     }
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     let running = steps::start(&lab, MULTIPATH);
     steps::tour(&lab, &["node2", "node3", "node1", "node2"]);
     assert_eq!(running.end().ok(), "123 23 3\n");
@@ -360,8 +349,7 @@ for step, (parent, r) in enumerate([line() for _ in range(4)], 1):
 
 #[test]
 fn a_signal_at_the_end_of_a_parent_is_asked_for_away_and_comes_once() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = steps::start(&lab, DEATH_SIGNALS);
     let mut at = "node1";
     for (step, to) in ["node2", "node3", "node1", "node2"].into_iter().enumerate() {
@@ -389,8 +377,7 @@ print(near.recv(9), near.recv(9), text, list(memoryview(sender).cast("i"))[1:] =
 
 #[test]
 fn an_ended_connection_and_a_message_with_its_sender_come_home_twice() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = steps::start(&lab, LAST_WORDS);
     steps::tour(&lab, &["node2", "node1", "node3", "node1"]);
     assert_eq!(running.end().ok(), "b'bye' b'' b'signed' True\n");

@@ -1,9 +1,8 @@
 //! Tests what guests find in `/proc` and `/dev`, and of the network's devices: the answers of home, whichever program
 //! asks.
 
-use crate::steps::{expect_at, go_on, lab, start, tour};
+use crate::steps::{expect_at, go_on, start, tour};
 use systest::lab::{Lab, wait_for};
-use systest::require_labs;
 
 /// Questions of a script, each with the node on which it is answered. `$OTHER` is a process outside of the job.
 const QUESTIONS: [(&str, &str); 23] = [
@@ -39,8 +38,7 @@ fn outsider(lab: &Lab) -> String {
 
 #[test]
 fn a_script_gets_the_answers_of_home() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let _outsider = lab.start("node1", "exec sleep 4321");
     lab.sh("node1", "mkdir /srv/bin; ln -s ../../proc/self/mounts /srv/bin").ok();
     let steps: String = QUESTIONS
@@ -49,7 +47,7 @@ fn a_script_gets_the_answers_of_home() {
         .map(|(step, (question, _))| format!("step {step}; {question}\n"))
         .collect();
     let script = format!("cd /srv/jobs; OTHER={}{steps}step {}", outsider(&lab), QUESTIONS.len());
-    std::fs::write(lab.srv("node1", "asks"), script).expect("written");
+    lab.put("asks", script);
     let wanted = lab.sh("node1", "step() { :; }; . /srv/asks").ok();
     // The children of dash hold their parent up, and those of bash do not.
     for shell in ["dash", "bash"] {
@@ -88,8 +86,7 @@ print(first[:4] + memory.read(5), first[4:] + mounts.read() == open("/proc/mount
 
 #[test]
 fn other_open_files_of_proc_go_home_and_nowhere_else() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let job = start(&lab, WATCHES_ITSELF);
     tour(&lab, &["node2"]);
     expect_at(&lab, "open", "node2");
@@ -128,7 +125,7 @@ fn files_of_proc_that_runtimes_keep_open_go_along() {
     if linux::process_vm::only_tracers_force() {
         return skips::skip_this("this kernel lets no program write its code through /proc");
     }
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     let job = start(&lab, RUNTIME);
     let ways = ["node1", "node2", "node1", "node2", "node3", "node1"];
     for (step, way) in ways.windows(2).enumerate() {
@@ -156,8 +153,7 @@ for step in range(4):
 
 #[test]
 fn signals_do_not_disturb_the_way_to_proc() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let job = start(&lab, DISTURBED);
     for step in ["0", "1", "2", "3"] {
         expect_at(&lab, step, "node1");

@@ -6,6 +6,9 @@
 //! cargo test --release -p systest owners:: -- --nocapture        # those of a module
 //! ```
 
+#[macro_use]
+extern crate systest;
+
 mod actors;
 mod backlogs;
 mod balance;

@@ -4,18 +4,10 @@
 use std::fs;
 use std::time::Duration;
 use systest::lab::{Lab, Running, wait_for};
-use systest::require_labs;
-
-/// A lab whose balancer leaves the processes alone.
-fn lab(nodes: u32, options: &[&str]) -> Lab {
-    let lab = Lab::up_with(nodes, &[&["--cpus-per-node", "0"], options].concat());
-    lab.sh("node1", "mosctl policy set balance=off && mkdir -m 777 /srv/jobs").ok();
-    lab
-}
 
 /// Starts a script in `/srv/jobs` of node 1 as a job, and waits until it is ready.
 fn start(lab: &Lab, job: &str, text: &str) -> Running {
-    fs::write(lab.srv("node1", "jobs/script"), text).expect("written");
+    lab.put("jobs/script", text);
     let command = format!("cd /srv/jobs && mosrun -J {job} python3 script; echo $?");
     let running = lab.start("node1", &command);
     wait_for("the script", || exists(lab, "ready").then_some(()));
@@ -37,8 +29,8 @@ fn contents(lab: &Lab, name: &str) -> Vec<u8> {
 
 /// Moves two processes that wait for each other's writes, and compares the result with an unmoved run.
 fn written_in_turns(as_user: bool) {
-    let lab = lab(3, &[]);
-    fs::write(lab.srv("node1", "jobs/script"), include_str!("../../programs/mapped.py")).expect("written");
+    let lab = Lab::still(3, &[]);
+    lab.put("jobs/script", include_str!("../../programs/mapped.py"));
     let job = |command: &str| match as_user {
         true => format!("exec runuser -u {} -- sh -c 'cd /srv/jobs && {command}'", lab.user()),
         false => format!("cd /srv/jobs && {command}"),
@@ -113,8 +105,7 @@ print(bytes(cut[:5]), bytes(private[:3]), flush=True)
 
 #[test]
 fn mapped_files_that_are_renamed_removed_and_cut_at_home() {
-    require_labs!();
-    let lab = lab(3, &[]);
+    let lab = still_lab!(3);
     let running = start(&lab, "names", &format!("{MAPPING}{NAMES}"));
     lab.migrate("names", "node2");
     say(&lab, "away");
@@ -156,8 +147,7 @@ for page in range(1, 8):
 
 #[test]
 fn a_mapping_grows_with_a_file_that_a_stranger_lengthens_by_name() {
-    require_labs!();
-    let lab = lab(3, &[]);
+    let lab = still_lab!(3);
     at_home(&lab, "mkfifo orders");
     let running = start(&lab, "grows", &format!("{MAPPING}{GROWS}"));
     for page in 1..8 {
@@ -176,12 +166,11 @@ fn a_mapping_grows_with_a_file_that_a_stranger_lengthens_by_name() {
 
 #[test]
 fn who_else_uses_a_mapped_file_is_named() {
-    require_labs!();
-    let lab = lab(2, &[]);
+    let lab = still_lab!(2);
     let ends = "memory = mapped('data', 4096)\nsay('ready')\nwait_for('stop')\nprint(bytes(memory[:3]))\n";
     let running = start(&lab, "own", &format!("{MAPPING}{ends}"));
     let mapping = format!("{MAPPING}m = mapped('data', 4096)\nsay('other')\ntime.sleep(1000)\n");
-    fs::write(lab.srv("node1", "jobs/mapping"), mapping).expect("written");
+    lab.put("jobs/mapping", mapping);
     let others = [
         ("exec python3 mapping", "maps as well"),
         ("exec 3>>data; > other; exec sleep 1000", "has open to be written"),
@@ -232,8 +221,7 @@ os._exit(0)
 
 #[test]
 fn the_end_of_a_guest_that_has_moved_on_is_not_seen() {
-    require_labs!();
-    let lab = lab(3, &[]);
+    let lab = still_lab!(3);
     let running = start(&lab, "robust", &format!("{MAPPING}{ROBUST}"));
     for to in ["node2", "home", "node3", "node2", "home", "node2", "home"] {
         lab.migrate("robust", to);
@@ -247,7 +235,7 @@ fn the_end_of_a_guest_that_has_moved_on_is_not_seen() {
 
 /// Starts `mapper.c` as the job `mapper`, beside a file `data` that begins with `a`.
 fn start_mapper(lab: &Lab) -> Running {
-    fs::write(lab.srv("node1", "jobs/mapper.c"), include_str!("../../programs/mapper.c")).expect("written");
+    lab.put("jobs/mapper.c", include_str!("../../programs/mapper.c"));
     at_home(lab, "cc mapper.c -o mapper && mkfifo orders answers && echo a >data");
     let running = lab.start("node1", "cd /srv/jobs && mosrun -J mapper ./mapper; echo $?");
     lab.await_job("node1", "mapper");
@@ -271,8 +259,7 @@ fn place(lab: &Lab) -> String {
 
 #[test]
 fn a_mapping_for_reading_stays_away_until_somebody_writes() {
-    require_labs!();
-    let lab = lab(3, &[]);
+    let lab = still_lab!(3);
     let running = start_mapper(&lab);
     at_home(&lab, "ask map data r");
     lab.migrate("mapper", "node2");
@@ -297,8 +284,7 @@ fn a_mapping_for_reading_stays_away_until_somebody_writes() {
 
 #[test]
 fn an_installed_file_that_is_mapped_is_not_written_unseen() {
-    require_labs!();
-    let lab = lab(2, &[]);
+    let lab = still_lab!(2);
     let running = start_mapper(&lab);
     at_home(&lab, "mount -t tmpfs opt /opt && cp data /opt");
     lab.migrate("mapper", "node2");
@@ -310,8 +296,7 @@ fn an_installed_file_that_is_mapped_is_not_written_unseen() {
 
 #[test]
 fn readers_see_each_store_and_only_one_that_stays_brings_the_job_home() {
-    require_labs!();
-    let lab = lab(3, &[]);
+    let lab = still_lab!(3);
     let running = start_mapper(&lab);
     for how in ["w", "p"] {
         lab.migrate("mapper", "node2");
@@ -364,8 +349,7 @@ fn check_counts(now: &[u8], before: &[u8]) {
 
 #[test]
 fn the_host_is_lost_with_a_mapped_file() {
-    require_labs!();
-    let lab = lab(3, &["--bandwidth", "400mbit"]);
+    let lab = still_lab!(3, "--bandwidth", "400mbit");
     // Without retained memory, all of the job's memory moves each way.
     lab.sh("node1", "mosctl policy set keep_memory_ms=0").ok();
     let running = start(&lab, "counts", &format!("{MAPPING}{COUNTING}"));
@@ -389,8 +373,7 @@ fn the_host_is_lost_with_a_mapped_file() {
 
 #[test]
 fn the_link_is_cut_from_a_mapped_file() {
-    require_labs!();
-    let lab = lab(2, &["--bandwidth", "400mbit"]);
+    let lab = still_lab!(2, "--bandwidth", "400mbit");
     lab.sh("node1", "mosctl policy set keep_memory_ms=0").ok();
     lab.sh("node1", "mosctl policy set patience=4s").ok();
     let running = start(&lab, "counts", &format!("{MAPPING}{COUNTING}"));
@@ -412,8 +395,7 @@ fn the_link_is_cut_from_a_mapped_file() {
 
 #[test]
 fn a_store_that_finds_no_room_ends_the_job_as_at_home() {
-    require_labs!();
-    let lab = lab(2, &[]);
+    let lab = still_lab!(2);
     let running = start_mapper(&lab);
     at_home(&lab, "mkdir small && mount -t tmpfs -o size=128k small small && truncate -s 1M small/file");
     let refused = at_home(&lab, "ask map small/file w; ! migrate job:mapper node2 2>&1 && ask unmap");
@@ -448,9 +430,8 @@ print(os.getpid(), file=open("done", "w"), flush=True); time.sleep(60)
 
 #[test]
 fn the_last_writes_are_home_when_the_parent_hears_of_any_end() {
-    require_labs!();
-    let lab = lab(2, &[]);
-    fs::write(lab.srv("node1", "jobs/script"), ENDS).expect("written");
+    let lab = still_lab!(2);
+    lab.put("jobs/script", ENDS);
     // Older kernels send a guest home for such a mapping.
     let places = if linux::kernel::version() < (6, 7) { 2 } else { 4 };
     for place in ["home", "child", "away", "mprotect"].into_iter().take(places) {

@@ -1,9 +1,8 @@
 //! Tests memfds and deleted files that are mapped shared.
 
-use crate::steps::{await_step, go_on, lab, start, tour};
+use crate::steps::{await_step, go_on, start, tour};
 use serde_json::Value;
-use systest::lab::wait_for;
-use systest::require_labs;
+use systest::lab::{Lab, wait_for};
 
 /// Changes three files in all ways, and knows what each must hold. The second is sealed, and the third is as those of
 /// Python's `multiprocessing.Array`.
@@ -37,8 +36,7 @@ wait("closed")
 
 #[test]
 fn they_go_ahead_and_arrive_with_all_changes() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, WRITER);
     for (step, to) in ["node2", "node3", "home", "node2"].into_iter().enumerate() {
         await_step(&lab, &step.to_string());
@@ -64,7 +62,7 @@ fn they_go_ahead_and_arrive_with_all_changes() {
 #[test]
 fn one_that_is_locked_or_may_get_a_name_stays_the_same_file() {
     require_labs!();
-    systest::require_linux!(6, 7, "reads of a mapped file away");
+    require_linux!(6, 7, "reads of a mapped file away");
     const KEEPER: &str = r#"
 import fcntl, mmap
 fds = [os.open(folder, os.O_TMPFILE | os.O_RDWR) for folder in (".", "/dev/shm")] + [os.open("gone", os.O_RDWR | os.O_CREAT)]
@@ -81,7 +79,7 @@ for step in range(6):
 os.link(f"/proc/self/fd/{fds[0]}", "named", src_dir_fd=0, follow_symlinks=True)
 assert open("named", "rb").read() == maps[0][:]
 "#;
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     let running = start(&lab, KEEPER);
     tour(&lab, &["node2", "node1", "node2", "node3", "node1", "node2"]);
     running.end().ok();

@@ -3,24 +3,16 @@
 use std::fs;
 use std::time::Duration;
 use systest::lab::{Lab, Running, wait_for};
-use systest::require_labs;
-
-/// A lab without a balancer, with a folder for the job.
-fn lab() -> Lab {
-    let lab = Lab::up_with(3, &["--cpus-per-node", "0"]);
-    lab.sh("node1", "mosctl policy set balance=off && mkdir -m 777 /srv/jobs").ok();
-    lab
-}
 
 /// Starts a script as a job, which goes to node 2 before it does anything.
 fn start_away(lab: &Lab, shell: &str, text: &str) -> Running {
     let script = format!("while [ ! -e /srv/jobs/go ]; do :; done\n{text}");
-    fs::write(lab.srv("node1", "jobs/script"), script).expect("written");
+    lab.put("jobs/script", script);
     let running =
         lab.start("node1", &format!("cd /srv/jobs && mosrun -J away {shell} script; echo status $?"));
     lab.await_job("node1", "away");
     lab.migrate("away", "node2");
-    fs::write(lab.srv("node1", "jobs/go"), b"").expect("written");
+    lab.put("jobs/go", b"");
     running
 }
 
@@ -30,8 +22,7 @@ fn is_away(lab: &Lab) -> bool {
 
 #[test]
 fn children_programs_and_pipes_stay_away() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let text = "
 i=0
 while [ $i -lt 40 ]; do
@@ -56,11 +47,10 @@ touch made; until [ -e seen ]; do sleep 0.05; done
 /// Programs that were started by the ones that came from home, before and while they move on.
 #[test]
 fn a_process_from_home_runs_another_program_where_it_is() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let second = "echo second $1; trap 'echo asked; : >/srv/jobs/end' USR1; echo $$ > /srv/jobs/pid; until [ -e /srv/jobs/end ]; do sleep 0.02; done\n\
                   exec 3<&-; exec grep -c . /srv/jobs/second";
-    fs::write(lab.srv("node1", "jobs/second"), second).expect("written");
+    lab.put("jobs/second", second);
     let running =
         start_away(&lab, "sh", "exec 3<script; cd /; umask 027; exec bash /srv/jobs/second $$; exit 9");
     let pid = wait_for("the second program", || {
@@ -116,9 +106,8 @@ print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 
 #[test]
 fn pairs_of_sockets_go_along() {
-    require_labs!();
-    let lab = lab();
-    fs::write(lab.srv("node1", "jobs/pairs.py"), PAIRS).expect("written");
+    let lab = still_lab!(3);
+    lab.put("jobs/pairs.py", PAIRS);
     let running = lab.start("node1", "cd /srv/jobs && mosrun -J away python3 pairs.py; echo status $?");
     lab.await_job("node1", "away");
     for (name, to) in [("first", "node2"), ("second", "home"), ("third", "node2"), ("fourth", "node3")] {
@@ -127,7 +116,7 @@ fn pairs_of_sockets_go_along() {
             assert!(is_away(&lab), "it came home: {:?}", lab.job("node1", "away"));
         }
         lab.migrate("away", to);
-        fs::write(lab.srv("node1", &format!("jobs/{name}.on")), b"").expect("written");
+        lab.put(&format!("jobs/{name}.on"), b"");
     }
     let wanted =
         "A\nSECOND\nTHIRD\nFOURTH\nb'from home' b'one' b'two' b'last words' b''\nwould wait\n7\nstatus 0\n";
@@ -172,10 +161,9 @@ for lock, file in locks: lock(file, fcntl.LOCK_EX); print("mine", flush=True)
 
 #[test]
 fn files_are_locked_at_home() {
-    require_labs!();
-    let lab = lab();
-    fs::write(lab.srv("node1", "jobs/locks.py"), LOCKS).expect("written");
-    fs::write(lab.srv("node1", "jobs/count"), "0").expect("written");
+    let lab = still_lab!(3);
+    lab.put("jobs/locks.py", LOCKS);
+    lab.put("jobs/count", "0");
     let running = start_away(&lab, "sh", "python3 locks.py hold & python3 locks.py && wait");
     // The same at home, at the same time.
     lab.sh("node1", "cd /srv/jobs && exec python3 locks.py").ok();
@@ -193,7 +181,7 @@ fn files_are_locked_at_home() {
     lab.migrate("away", "node3");
     taken(1);
     // The others wait on another node, until both locks are free.
-    fs::write(lab.srv("node1", "jobs/waits.py"), WAITS).expect("written");
+    lab.put("jobs/waits.py", WAITS);
     let waits = lab.start("node1", "cd /srv/jobs && exec mosrun -J waits python3 waits.py");
     lab.await_job("node1", "waits");
     lab.migrate("waits", "node2");
@@ -201,7 +189,7 @@ fn files_are_locked_at_home() {
     taken(1);
     std::thread::sleep(Duration::from_secs(3));
     assert_eq!(lab.job("node1", "waits").expect("it waits")["node"], "node2");
-    fs::write(lab.srv("node1", "jobs/end"), b"").expect("written");
+    lab.put("jobs/end", b"");
     assert_eq!(waits.end().ok(), "late\nlate\nmine\nmine\n");
     assert_eq!(running.end().ok(), "status 0\n");
     taken(0);
@@ -209,8 +197,7 @@ fn files_are_locked_at_home() {
 
 #[test]
 fn a_child_that_stays_is_seen_and_reached_at_home() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start_away(&lab, "sh", "sleep 1000 & echo $! > child; wait $!; echo ended $?");
     let child = wait_for("the child's number", || {
         fs::read_to_string(lab.srv("node1", "jobs/child")).ok()?.trim().parse::<i32>().ok()
@@ -227,8 +214,7 @@ fn a_child_that_stays_is_seen_and_reached_at_home() {
 /// Each deputy costs home some milliseconds, and its end could be the reason for further ones.
 #[test]
 fn the_end_of_a_child_gives_no_deputies_to_short_programs() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let text = "for n in 1 2 3; do while [ ! -e stop ]; do sleep 0.1; done & done
         sleep 1000 & echo $! > child; wait $!; : > ended; wait";
     let running = start_away(&lab, "sh", text);
@@ -239,14 +225,13 @@ fn the_end_of_a_child_gives_no_deputies_to_short_programs() {
     // The three loops have deputies. So has a program that takes a second on a busy machine.
     let with_more = seen.lines().filter(|count| *count != "3").count();
     assert!(with_more < 15 && is_away(&lab), "children at home: {seen:?}");
-    fs::write(lab.srv("node1", "jobs/stop"), b"").expect("written");
+    lab.put("jobs/stop", b"");
     assert_eq!(running.end().ok(), "status 0\n");
 }
 
 #[test]
 fn a_child_outlives_a_job_that_is_away() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let text = "(sleep 2; grep PPid: /proc/self/status > orphan.new; mv orphan.new orphan) & exit 3";
     let running = start_away(&lab, "sh", text);
     assert_eq!(running.end().ok(), "status 3\n");
@@ -261,8 +246,7 @@ fn a_child_outlives_a_job_that_is_away() {
 /// Only home may give a program its owner's rights.
 #[test]
 fn a_program_with_its_owners_rights_is_started_at_home() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     lab.sh("node1", "cp /usr/bin/id /srv/jobs/whoever && chmod 4755 /srv/jobs/whoever").ok();
     // dash makes the child by vfork(2).
     let text = "./whoever -u; echo $?; (./whoever -u); python3 -c 'import subprocess; subprocess.run([\"./whoever\", \"-u\"])'";
@@ -282,7 +266,7 @@ for n in range(20):
     assert libc.inotify_add_watch(watches, b"d%d/../d%d" % (n, n), 2) > 0
 wait("1"); os.mkdir("new"); subprocess.run(["new/../whoever", "-u"])
 "#;
-    let lab = crate::steps::lab();
+    let lab = Lab::still(3, &[]);
     lab.sh("node1", "install -m 4755 /usr/bin/id /srv/jobs/whoever").ok();
     let running = crate::steps::start(&lab, CLIMBS);
     let _renames = lab.start("node3", "cd /tmp; : >a; perl -e 'rename a, b and rename b, a while 1'");
@@ -292,8 +276,7 @@ wait("1"); os.mkdir("new"); subprocess.run(["new/../whoever", "-u"])
 
 #[test]
 fn limits_and_groups_of_a_child_come_home() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let text = "
 import os, resource, subprocess, sys, time
 child = subprocess.Popen([sys.executable, '-c', '''
@@ -309,24 +292,23 @@ print(resource.getrlimit(resource.RLIMIT_CORE), os.getpgrp() == os.getpid(), os.
 sys.exit(child.wait())
 ";
     let start = "import os\nwhile not os.path.exists('/srv/jobs/go'): pass\n";
-    fs::write(lab.srv("node1", "jobs/script"), format!("{start}{text}")).expect("written");
+    lab.put("jobs/script", format!("{start}{text}"));
     let running = lab.start("node1", "cd /srv/jobs && mosrun -J away python3 script");
     lab.await_job("node1", "away");
     lab.migrate("away", "node2");
-    fs::write(lab.srv("node1", "jobs/go"), b"").expect("written");
+    lab.put("jobs/go", b"");
     wait_for("the child", || lab.srv("node1", "jobs/stands").exists().then_some(()));
     std::thread::sleep(Duration::from_millis(100));
     for to in ["node3", "home", "node2", "home"] {
         lab.migrate("away", to);
     }
-    fs::write(lab.srv("node1", "jobs/moved"), b"").expect("written");
+    lab.put("jobs/moved", b"");
     assert_eq!(running.end().ok(), "(1234, 5678) True True b'in the pipe' True\n");
 }
 
 #[test]
 fn a_program_from_home_can_be_overwritten_as_soon_as_it_has_ended() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let job = "for n in 1 2 3 4 5 6; do
         cp /bin/sh p$n; (./p$n -c \": >ready$n; until [ -e go ]; do sleep 0.1; done\"; : >p$n) &
     done; wait; cat p? | wc -c";
@@ -335,22 +317,21 @@ fn a_program_from_home_can_be_overwritten_as_soon_as_it_has_ended() {
         (1..=6).all(|n| lab.srv("node1", &format!("jobs/ready{n}")).exists()).then_some(())
     });
     lab.migrate("away", "node2");
-    fs::write(lab.srv("node1", "jobs/go"), b"").expect("written");
+    lab.put("jobs/go", b"");
     assert_eq!(running.end().ok(), "0\n");
 }
 
 #[test]
 fn a_process_that_left_with_threads_comes_home_with_another_program() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let job = "import os, threading, time
 threading.Thread(target=time.sleep, args=[1000]).start(); open('ready', 'w').close()
 while not os.path.exists('go'): time.sleep(0.02)
 os.execvp('unshare', ['unshare', '--uts', 'echo', 'at home'])";
-    fs::write(lab.srv("node1", "jobs/script"), job).expect("written");
+    lab.put("jobs/script", job);
     let running = lab.start("node1", "cd /srv/jobs && mosrun -J away /usr/bin/python3 script");
     wait_for("the thread", || lab.srv("node1", "jobs/ready").exists().then_some(()));
     lab.migrate("away", "node2");
-    fs::write(lab.srv("node1", "jobs/go"), b"").expect("written");
+    lab.put("jobs/go", b"");
     assert_eq!(running.end().ok(), "at home\n");
 }

@@ -1,13 +1,12 @@
 //! Tests jobs that ask about the network's devices: they get home's answers.
 
-use crate::steps::{await_step, expect_at, go_on, lab, start, tour};
+use crate::steps::{await_step, expect_at, go_on, start, tour};
 use std::fs;
 use systest::lab::{Lab, wait_for};
-use systest::require_labs;
 
 /// More addresses than one part of a list has room for.
 fn crowded_lab() -> Lab {
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     lab.sh(
         "node1",
         "for n in $(seq 90); do echo address add 192.0.2.$n/25 dev lo label lo:$n; done | ip -batch -",
@@ -134,7 +133,7 @@ int main(void) {
 fn a_program_with_musl_lists_the_devices_of_home() {
     require_labs!();
     let lab = crowded_lab();
-    fs::write(lab.srv("node1", "lists.c"), PRINTS_DEVICES).expect("written");
+    lab.put("lists.c", PRINTS_DEVICES);
     if lab.sh("node1", "musl-gcc -static -o /srv/lists /srv/lists.c").status != 0 {
         return skips::skip_this("needs musl-gcc");
     }

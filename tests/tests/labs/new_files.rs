@@ -1,8 +1,7 @@
 //! Tests guests that make many files, on several file systems and through moves.
 
-use crate::steps::{await_step, go_on, lab, start};
-
-use systest::require_labs;
+use crate::steps::{await_step, go_on, start};
+use systest::lab::Lab;
 
 /// Fills new folders until it is told to end, and keeps some files open, locked or mapped. Each file has to stay the one of which fstat(2)
 /// has told.
@@ -34,7 +33,7 @@ assert sum(len(os.listdir(folder)) for folder in os.listdir()) == len(told)
 "#;
 
 fn make_files_on(disk: &str) {
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     let made = lab.sh("node1", &format!("cd /srv/jobs && mkdir disk && {disk} && chmod 777 disk"));
     if made.status != 0 {
         return skips::skip_this(&format!("no such disk: {}", made.stderr.trim()));

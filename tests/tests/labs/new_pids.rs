@@ -1,9 +1,8 @@
 //! Tests that threads and processes that an ordinary user's guest makes get their numbers at a busy home.
 
-use crate::steps::{await_step, expect_at, go_on, lab, start, tour};
+use crate::steps::{await_step, expect_at, go_on, start, tour};
 use std::process::Command;
-use systest::lab::wait_for;
-use systest::require_labs;
+use systest::lab::{Lab, wait_for};
 
 const MAKER: &str = r#"
 import subprocess, threading
@@ -40,7 +39,7 @@ fn new_tasks_at_home_take_no_number_of_a_job_that_comes_home() {
 }
 
 fn comes_home() -> bool {
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     let running = start(&lab, MAKER);
     tour(&lab, &["node2"]);
     let stranger = lab.start("node1", STRANGER);
@@ -71,8 +70,7 @@ done; : >taken; wait"#;
 
 #[test]
 fn the_user_learns_that_a_guest_waits_for_a_number() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, NEEDS_HOME);
     tour(&lab, &["node2"]);
     await_step(&lab, "made");

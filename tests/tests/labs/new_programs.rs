@@ -1,11 +1,9 @@
 //! Tests programs that are started away, or whose files are replaced: their memory moves while they run, and they keep their files.
 
 use crate::seen_at_home::eventually;
-use crate::steps::{WAIT, await_step, expect_at, go_on, lab, start, tour};
+use crate::steps::{WAIT, await_step, expect_at, go_on, start, tour};
 use serde_json::Value;
-use std::fs;
 use systest::lab::{Lab, Running};
-use systest::require_labs;
 
 /// Has 40 MiB. At the step `end`, it tells whether they are unchanged, and its program.
 const LARGE: &str = r#"
@@ -18,7 +16,7 @@ print(zlib.crc32(memory) == before, os.readlink("/proc/self/exe"))
 
 /// Has a job run a script on node2, which finds a copy of Python in `./own`.
 fn started_away(lab: &Lab, script: &str, large: &str) -> Running {
-    fs::write(lab.srv("node1", "jobs/large.py"), format!("{WAIT}{large}")).expect("written");
+    lab.put("jobs/large.py", format!("{WAIT}{large}"));
     lab.sh_as(&lab.user(), "node1", "cp /usr/bin/python3 /srv/jobs/own").ok();
     let running = start(lab, &format!("wait('0'); os.execv('/bin/sh', ['sh', '-c', '{script}'])"));
     tour(lab, &["node2"]);
@@ -38,8 +36,7 @@ pub fn moves_ahead(lab: &Lab, to: &str) {
 
 #[test]
 fn their_memory_moves_before_the_freeze() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let orphan = "(./own large.py &) | cat";
     for (script, ways) in [
         ("./own large.py; :", &["node3", "home"][..]),
@@ -56,8 +53,7 @@ fn their_memory_moves_before_the_freeze() {
 
 #[test]
 fn their_files_can_be_replaced_but_not_overwritten() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = started_away(&lab, "./own large.py; :", LARGE);
     eventually(&lab, "test $(readlink /proc/$(pgrep -xf './own large.py')/exe) = /srv/jobs/own");
     let refused = lab.sh("node1", "cp /bin/true /srv/jobs/own");
@@ -74,8 +70,7 @@ fn their_files_can_be_replaced_but_not_overwritten() {
 
 #[test]
 fn one_that_begins_during_the_way_home_is_the_program_there() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let next = "os.execvp('perl', ['perl', '-e', 'select $_, $_, $_, 0.01 until -e q(home); print readlink q(/proc/self/exe)'])";
     let running = started_away(
         &lab,
@@ -96,8 +91,7 @@ fn one_that_begins_during_the_way_home_is_the_program_there() {
 /// A limit of the deputy's stands for a home with less memory than the host: execve(2) fails when the old program is gone.
 #[test]
 fn one_that_home_has_no_room_for_goes_on_away() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let source =
         "char array[1 << 30]; int main() { while (access(\"end\", 0)) usleep(10000); return array[7]; }";
     lab.sh("node1", &format!("echo '{source}' | cc -include unistd.h -xc -o /srv/jobs/wide -")).ok();
@@ -114,8 +108,7 @@ setrlimit(RLIMIT_AS, (-1, -1)); os.execv('./wide', ['wide'])";
 
 #[test]
 fn a_program_that_is_removed_or_replaced_moves_and_stays_itself() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let program = r#"
 size = os.path.getsize("own")
 for step in range(6):
@@ -126,7 +119,7 @@ for step in range(6):
     assert len(open("/proc/self/exe", "rb").read()) == size, step
 "#;
     for step in [0, 1] {
-        fs::write(lab.srv("node1", "jobs/own.py"), format!("{WAIT}{program}")).expect("written");
+        lab.put("jobs/own.py", format!("{WAIT}{program}"));
         let running = start(
             &lab,
             &format!("os.system('cp /usr/bin/python3 own'); os.execv('own', ['./own', 'own.py', '{step}'])"),
@@ -139,8 +132,7 @@ for step in range(6):
 
 #[test]
 fn one_that_is_removed_at_its_start_is_the_program_at_home() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let program = "size = os.stat('own').st_size; os.unlink('own'); wait('end'); assert os.stat('/proc/self/exe').st_size == size";
     for way in [&["home"][..], &["home --stop"], &["node3", "home"]] {
         let running = started_away(&lab, "echo >>own; ./own large.py; exit", program);
@@ -153,8 +145,7 @@ fn one_that_is_removed_at_its_start_is_the_program_at_home() {
 
 #[test]
 fn one_that_its_script_has_left_in_the_background_moves_on() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     started_away(&lab, "./own large.py >said 2>&1 &", LARGE).end().ok();
     eventually(&lab, "mosps | grep 'node2.*large.py'");
     ["node3", "node2", "home"].iter().for_each(|to| moves_ahead(&lab, to));

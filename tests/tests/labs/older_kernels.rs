@@ -1,7 +1,6 @@
 //! Runs some tests again with the ways that daemons have for the oldest kernel in wide use (`tests/older`).
 
 use std::process::Command;
-use systest::require_labs;
 
 const TESTS: [&str; 6] = [
     "strangers::the_next_read_has_each_change",

@@ -1,7 +1,6 @@
 //! Files and pipes that a job keeps open for long: no answer about them is out of date.
 
 use crate::strangers::run;
-use systest::require_labs;
 
 #[test]
 fn scratch_files_are_read_back_with_each_change() {

@@ -1,15 +1,12 @@
 //! Tests that no word of a process overtakes what the process has done before, whichever nodes it and its hearer are on.
 
-use crate::steps::{await_step, children, go_on, lab, start, tour};
-use std::fs;
-use systest::lab::wait_for;
-use systest::require_labs;
+use crate::steps::{await_step, children, go_on, start, tour};
+use systest::lab::{Lab, wait_for};
 
 #[test]
 fn a_close_has_its_effect_when_another_process_hears_of_it() {
-    require_labs!();
-    let lab = lab();
-    fs::write(lab.srv("node1", "jobs/deeds.py"), include_str!("../../programs/deeds.py")).expect("written");
+    let lab = still_lab!(3);
+    lab.put("jobs/deeds.py", include_str!("../../programs/deeds.py"));
     for (word, nodes) in [("", "node2 -"), ("", "- node2"), ("", "node2 node3"), ("BY_SIGNAL=1", "node2 -")] {
         let command = format!(
             "cd $(mktemp -d -p /srv/jobs) && {word} mosrun /usr/bin/python3 -S ../deeds.py 10 {nodes}"
@@ -34,17 +31,15 @@ for number in 3 * [signal.SIGTERM, signal.SIGTERM, signal.SIGKILL]:
 
 #[test]
 fn the_end_of_a_pipe_does_not_overtake_the_signal_that_has_caused_it() {
-    require_labs!();
-    let lab = lab();
-    fs::write(lab.srv("node1", "jobs/job.py"), ENDS_PIPELINES).expect("written");
+    let lab = still_lab!(3);
+    lab.put("jobs/job.py", ENDS_PIPELINES);
     lab.sh("node1", "cd /srv/jobs && /usr/bin/python3 job.py").ok();
 }
 
 #[test]
 fn a_child_that_has_been_waited_for_holds_nothing_and_writes_no_more() {
-    require_labs!();
-    let lab = lab();
-    fs::write(lab.srv("node1", "jobs/heirs.py"), include_str!("../../programs/heirs.py")).expect("written");
+    let lab = still_lab!(3);
+    lab.put("jobs/heirs.py", include_str!("../../programs/heirs.py"));
     assert_eq!(lab.sh("node1", "cd /srv/jobs && mosrun /usr/bin/python3 -S heirs.py 1 node2").ok(), "");
 }
 
@@ -72,15 +67,14 @@ for command in [writer + "; read x"] if sys.argv[1:] else 3 * ["exec " + writer,
 
 #[test]
 fn a_killed_guest_keeps_its_locks_until_it_writes_no_more() {
-    require_labs!();
-    let lab = lab();
-    fs::write(lab.srv("node1", "jobs/job.py"), TAKES_OVER).expect("written");
+    let lab = still_lab!(3);
+    lab.put("jobs/job.py", TAKES_OVER);
     lab.sh("node1", "cd /srv/jobs && /usr/bin/python3 job.py && rm away").ok();
 
     let job = lab.start("node1", "cd /srv/jobs && /usr/bin/python3 job.py cut");
     wait_for("the writer to be away", || lab.srv("node1", "jobs/away").exists().then_some(()));
     lab.verb("partition", &["node2"]).ok();
-    fs::write(lab.srv("node1", "jobs/cut"), "").expect("written");
+    lab.put("jobs/cut", "");
     wait_for("home to give up waiting", || {
         lab.verb("logs", &["node1"]).stdout.contains("a killed guest has not ended").then_some(())
     });
@@ -102,7 +96,7 @@ for step in "012":
         try: os.open("fifo", os.O_WRONLY | os.O_NONBLOCK); sys.exit(f"a reader in turn {turn}")
         except OSError as error: assert error.errno == errno.ENXIO
 "#;
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     let running = start(&lab, REOPENS);
     tour(&lab, &["node2", "node3", "node1"]);
     running.end().ok();
@@ -124,8 +118,7 @@ assert [os.wait()[1] for _ in range(6)] == [0] * 6
 
 #[test]
 fn a_call_that_is_to_be_repeated_does_not_hold_its_folder_up_in_a_freeze() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, MAKERS);
     tour(&lab, &["node2"]);
     await_step(&lab, "working");
@@ -154,8 +147,7 @@ os.close(asked[1]); assert not os.wait()[1]
 /// `STORM_MOVES=N` makes N moves.
 #[test]
 fn a_folder_that_has_been_moved_is_found_by_a_call_that_meets_a_freeze() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let mut running = start(&lab, RENAMER);
     let child = children(&lab, 1)[0];
     let moves = std::env::var("STORM_MOVES").ok().and_then(|it| it.parse().ok()).unwrap_or(12);

@@ -1,15 +1,14 @@
 //! Tests jobs that work on an overlay, as in a container. Its writes are treated like those on NFS, and its layers like a rollback of ZFS.
 
-use crate::steps::{await_step, go_on, lab, start, tour};
+use crate::steps::{await_step, go_on, start, tour};
 use crate::strangers::run_in;
 use systest::lab::Lab;
-use systest::require_labs;
 
 /// A lab with the overlay `over`, whose layers are on the tmpfs `disk`.
 fn with_overlay() -> Option<Lab> {
     const MOUNTS: &str = "set -e; cd /srv/jobs; umask 0; mkdir disk over; mount -t tmpfs -o size=2G none disk; cd disk; mkdir low up work
 mount -t overlay -o lowerdir=low,upperdir=up,workdir=work none ../over";
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     if lab.sh("node1", MOUNTS).status != 0 {
         skips::skip_this("no overlay can be mounted here");
         return None;

@@ -3,9 +3,7 @@
 
 use serde_json::Value;
 use std::collections::BTreeSet;
-use std::fs;
 use systest::lab::{Lab, wait_for};
-use systest::require_labs;
 
 /// A job that waits for a sign, and prints its nice value before and after.
 const JOB: &str = "print getpriority(0, 0); select undef, undef, undef, 0.05 until -e \"/srv/go\"; \
@@ -13,7 +11,7 @@ const JOB: &str = "print getpriority(0, 0); select undef, undef, undef, 0.05 unt
 
 fn start(lab: &Lab, job: &str, options: &str) -> systest::lab::Running {
     // Each job has its own script, as an earlier job may not have read its script yet.
-    fs::write(lab.srv("node1", &format!("{job}.pl")), JOB).expect("written");
+    lab.put(&format!("{job}.pl"), JOB);
     let running = lab.start("node1", &format!("mosrun -J {job} {options} perl /srv/{job}.pl"));
     lab.await_job("node1", job);
     running
@@ -25,8 +23,7 @@ fn node_of(lab: &Lab, job: &str) -> String {
 
 #[test]
 fn a_node_is_emptied_and_filled_again() {
-    require_labs!();
-    let lab = Lab::up(3);
+    let lab = lab!(3);
     let running: Vec<_> = ["a", "b", "c"].map(|job| start(&lab, job, "")).into();
     for job in ["a", "b", "c"] {
         lab.migrate(job, "node2");
@@ -52,7 +49,7 @@ fn a_node_is_emptied_and_filled_again() {
     // Guests that are expelled can only go home.
     lab.sh("node2", "mosctl expel").ok();
     assert_eq!(node_of(&lab, "a"), "node1");
-    fs::write(lab.srv("node1", "go"), b"").expect("written");
+    lab.put("go", b"");
     for job in running {
         assert_eq!(job.end().ok(), "00\n");
     }
@@ -60,8 +57,7 @@ fn a_node_is_emptied_and_filled_again() {
 
 #[test]
 fn guests_are_few_and_run_behind_the_others() {
-    require_labs!();
-    let lab = Lab::up(3);
+    let lab = lab!(3);
     for setting in ["max_guests=1", "classes=fast,big", "guests_yield=on"] {
         lab.sh("node2", &format!("mosctl policy set {setting}")).ok();
     }
@@ -85,7 +81,7 @@ fn guests_are_few_and_run_behind_the_others() {
         let names: BTreeSet<&str> = names.collect();
         (names.contains("node2") && !names.contains("node3")).then_some(())
     });
-    fs::write(lab.srv("node1", "go"), b"").expect("written");
+    lab.put("go", b"");
     assert_eq!(first.end().ok(), "00\n");
     assert_eq!(second.end().ok(), "00\n");
 }

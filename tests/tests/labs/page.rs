@@ -12,7 +12,6 @@ use large::{Large, MARKUP};
 use serde_json::{Value, json};
 use std::time::Duration;
 use systest::lab::{Lab, wait_for};
-use systest::require_labs;
 
 const ADDRESS: &str = "127.0.0.1:7780";
 

@@ -1,9 +1,7 @@
 //! Tests where jobs run that are larger than one node, or that say what they need (`-b`, `-j`, `-m`).
 
 use serde_json::Value;
-use std::fs;
 use systest::lab::{Lab, wait_for};
-use systest::require_labs;
 
 const ALL: [&str; 3] = ["node1", "node2", "node3"];
 /// Ends before its CPU time alone shows a long run.
@@ -28,11 +26,10 @@ fn await_nodes(lab: &Lab, command: &str, wanted: &[&str]) {
 
 #[test]
 fn a_pool_between_shells_spreads_soon_after_an_earlier_step() {
-    require_labs!();
-    let lab = Lab::up_with(3, &["--cpus-per-node", "0.25"]);
-    fs::write(lab.srv("node1", "work.pl"), WORKER).expect("written");
+    let lab = lab!(3, "--cpus-per-node", "0.25");
+    lab.put("work.pl", WORKER);
     let script = "perl -e '$x += $_ for 1..5_000_000; sleep 2'\nfor n in 1 2 3 4 5 6; do timeout 900 perl work.pl & done; wait";
-    fs::write(lab.srv("node1", "pool.sh"), script).expect("written");
+    lab.put("pool.sh", script);
     let job = lab.start("node1", "cd /srv && mosrun sh -c 'sh pool.sh; echo done'");
     // The first workers may end before the last ones leave. Each goes with its `timeout`.
     wait_for("single workers on both hosts", || {
@@ -48,10 +45,9 @@ fn a_pool_between_shells_spreads_soon_after_an_earlier_step() {
 
 #[test]
 fn a_family_that_fits_on_no_node_is_parted() {
-    require_labs!();
-    let lab = Lab::up_with(3, &["--cpus-per-node", "0", "--mem-per-node", "300M"]);
+    let lab = lab!(3, "--cpus-per-node", "0", "--mem-per-node", "300M");
     let large = "$x .= 'x' x 1048576 for 1..130; sleep 1 until -e '/srv/enough'; print length($x), qq(\\n)";
-    fs::write(lab.srv("node1", "large.pl"), large).expect("written");
+    lab.put("large.pl", large);
     let job = lab.start("node1", "cd /srv && mosrun sh -c 'for n in 1 2 3; do perl large.pl & done; wait'");
     await_nodes(&lab, "perl", &ALL);
     // The copies that home retains count as free, and each guest counts once.
@@ -69,16 +65,14 @@ fn a_family_that_fits_on_no_node_is_parted() {
 
 #[test]
 fn declared_memory_counts_before_it_is_used() {
-    require_labs!();
-    let lab = Lab::up_with(3, &["--cpus-per-node", "0", "--mem-per-node", "1G"]);
+    let lab = lab!(3, "--cpus-per-node", "0", "--mem-per-node", "1G");
     let _jobs = lab.start("node1", "for n in 1 2 3; do mosrun -m 600M sleep 900 & done; wait");
     await_nodes(&lab, "sleep", &ALL);
 }
 
 #[test]
 fn all_jobs_of_a_burst_get_a_node_of_their_list() {
-    require_labs!();
-    let lab = Lab::up_with(3, &["--cpus-per-node", "1,0.1,0.1", "--round-trip", "10ms"]);
+    let lab = lab!(3, "--cpus-per-node", "1,0.1,0.1", "--round-trip", "10ms");
     lab.sh("node1", "mosctl policy set balance=off").ok();
     let _jobs = lab.start(
         "node1",
@@ -91,10 +85,8 @@ fn all_jobs_of_a_burst_get_a_node_of_their_list() {
 
 #[test]
 fn a_job_keeps_to_the_nodes_of_its_list() {
-    require_labs!();
-    let lab = Lab::up_with(3, &["--cpus-per-node", "0.3,0.15,0.15"]);
-    fs::write(lab.srv("node1", "loop.pl"), "until (-e $ARGV[0]) { $x += $_ for 1..200_000 }")
-        .expect("written");
+    let lab = lab!(3, "--cpus-per-node", "0.3,0.15,0.15");
+    lab.put("loop.pl", "until (-e $ARGV[0]) { $x += $_ for 1..200_000 }");
     let spread = lab.start(
         "node1",
         "cd /srv && mosrun --spread -j 2-3 sh -c 'perl loop.pl one & perl loop.pl one; wait'",
@@ -110,8 +102,7 @@ fn a_job_keeps_to_the_nodes_of_its_list() {
 
 #[test]
 fn a_pin_of_a_job_holds_for_its_next_programs_and_a_refused_one_for_none() {
-    require_labs!();
-    let lab = Lab::up(2);
+    let lab = lab!(2);
     lab.sh("node2", "mosctl block").ok();
     wait_for("the news", || lab.sh("node1", "mosctl nodes").ok().contains("block").then_some(()));
     let warned = lab.sh("node1", "mosrun -r 2 true 2>&1").ok();
@@ -132,8 +123,7 @@ fn a_pin_of_a_job_holds_for_its_next_programs_and_a_refused_one_for_none() {
 
 #[test]
 fn a_node_on_which_moves_fail_is_avoided() {
-    require_labs!();
-    let lab = Lab::up_with(3, &["--cpus-per-node", "0.1,2,0.3"]);
+    let lab = lab!(3, "--cpus-per-node", "0.1,2,0.3");
     // The daemon goes on, but its shepherds lack descriptors for a house.
     lab.sh("node2", "prlimit --pid $(pgrep -ox migd) --nofile=28:28").ok();
     wait_for("a job on the second best node", || {

@@ -1,8 +1,7 @@
 //! Tests workers that were forked from a large parent: their memory must stay in common, wherever they move.
 
-use crate::steps::{await_step, go_on, lab, start, tour};
+use crate::steps::{await_step, go_on, start, tour};
 use systest::lab::{Lab, wait_for};
-use systest::require_labs;
 
 /// All processes change and drop other pages all the time. `ask` has a worker check its memory and whatever `own` has given
 /// it, and returns whether most of that memory is in common.
@@ -47,7 +46,7 @@ signal.signal(signal.SIGCHLD, lambda *_: ends.append(1))
 "#;
 
 fn forgetful_lab() -> Lab {
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     lab.sh("node1", "mosctl policy set keep_memory_ms=0").ok();
     lab
 }

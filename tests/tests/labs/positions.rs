@@ -1,15 +1,12 @@
 //! Tests files whose position a job shares with processes at home, or with its other processes elsewhere.
 
-use crate::steps::{await_step, lab, start};
-use std::fs;
-use systest::lab::wait_for;
-use systest::require_labs;
+use crate::steps::{await_step, start};
+use systest::lab::{Lab, wait_for};
 
 #[test]
 fn seeks_copies_and_named_offsets_act_as_at_home() {
-    require_labs!();
-    let lab = lab();
-    fs::write(lab.srv("node1", "jobs/script"), include_str!("../../programs/positions.sh")).expect("written");
+    let lab = still_lab!(3);
+    lab.put("jobs/script", include_str!("../../programs/positions.sh"));
     let run = |nodes: &str| lab.sh("node1", &format!("cd /srv/jobs && bash script {nodes} 2>&1")).ok();
     let at_home = run("");
     assert!(!at_home.contains("failed"), "{at_home}");
@@ -21,8 +18,8 @@ fn seeks_copies_and_named_offsets_act_as_at_home() {
 fn writers_of_one_log_lose_no_line_through_their_moves() {
     require_labs!();
     const WRITER: &str = r#"$| = 1; until (-e "enough") { print "$ARGV[0] ", ++$n, "\n"; select undef, undef, undef, 0.001 } warn "$n\n""#;
-    let lab = lab();
-    fs::write(lab.srv("node1", "jobs/w.pl"), WRITER).expect("written");
+    let lab = Lab::still(3, &[]);
+    lab.put("jobs/w.pl", WRITER);
     let writers = "perl w.pl home & mosrun -J one perl w.pl one & mosrun -J two sh -c 'perl w.pl a & perl w.pl b; wait'";
     let running = lab.start("node1", &format!("cd /srv/jobs && {{ {writers}; wait; }} 2>&1 >log"));
     wait_for("the writers", || (lab.processes("node1").len() == 4).then_some(()));
@@ -62,7 +59,7 @@ for _ in range(3): assert os.wait()[1] == 0
 
 /// Runs a program with three workers, each on a node of its own.
 fn run_apart(program: &str) {
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     let running = start(&lab, program);
     (0..3).for_each(|worker| await_step(&lab, &format!("apart{worker}")));
     wait_for("the workers", || (lab.processes("node1").len() == 4).then_some(()));
@@ -98,9 +95,8 @@ assert [os.path.getsize(f"cut{worker}") for worker in range(3)] == [4096] * 3
 
 #[test]
 fn each_way_to_read_sees_each_way_to_write() {
-    require_labs!();
-    let lab = lab();
-    fs::write(lab.srv("node1", "rereads.c"), include_str!("../../programs/rereads.c")).expect("written");
+    let lab = still_lab!(3);
+    lab.put("rereads.c", include_str!("../../programs/rereads.c"));
     lab.sh("node1", "cd /srv && cc -w rereads.c -o rereads && mkfifo -m 666 orders answers && chmod 777 .")
         .ok();
     let script = "cd /srv; ./rereads home & exec 3<>file; mosrun -J away ./rereads; wait";

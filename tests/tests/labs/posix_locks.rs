@@ -1,8 +1,7 @@
 //! Tests that the POSIX locks of a job that is away end just when they would at home.
 
-use crate::steps::{await_step, expect_at, go_on, lab, start, tour};
+use crate::steps::{await_step, expect_at, go_on, start, tour};
 use systest::lab::{Lab, wait_for};
-use systest::require_labs;
 
 /// Each file has the name of what happens to its lock. A child keeps copies of all descriptors.
 const LOCKER: &str = r#"
@@ -55,8 +54,7 @@ fn await_free(lab: &Lab, wanted: &str) {
 
 #[test]
 fn a_lock_ends_with_any_descriptor_of_its_process_and_with_no_other() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, LOCKER);
     tour(&lab, &["node2"]);
     let closed = "brought closed read copied replaced part";
@@ -95,7 +93,7 @@ for name in range(40):
     os.write(asked[1], b"x")
 print(refused, os.wait()[1])
 "#;
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     let running = start(&lab, CLOSER);
     await_step(&lab, "apart");
     wait_for("the child", || (lab.processes("node1").len() == 2).then_some(()));
@@ -120,8 +118,7 @@ for turn in range(300):
 
 #[test]
 fn a_guest_that_gets_a_lock_reads_what_the_last_holder_has_written() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let away = start(&lab, COUNTER);
     tour(&lab, &["node2"]);
     let at_home = lab.start_as(&lab.user(), "node1", "cd /srv/jobs; /usr/bin/python3 job.py here");
@@ -151,8 +148,7 @@ for turn in range(20):
 
 #[test]
 fn a_lock_ends_before_a_flock_that_ends_later() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let away = start(&lab, RELAY);
     tour(&lab, &["node2"]);
     lab.start_as(&lab.user(), "node1", "cd /srv/jobs; /usr/bin/python3 job.py here").end().ok();
@@ -174,8 +170,7 @@ print(base.execute("select n from t").fetchall()[0][0] - count)
 
 #[test]
 fn no_update_is_lost_of_a_database_that_others_visit() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     for mode in ["delete", "wal"] {
         lab.sh("node1", "rm -f /srv/jobs/*").ok();
         let running = start(&lab, &DATABASE.replace("MODE", mode));
@@ -202,8 +197,7 @@ while not os.path.exists("end"):
 
 #[test]
 fn a_question_about_a_lock_is_answered_once_in_a_move() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, ASKER);
     let moves = "for n in $(seq 10); do migrate job:away node2 && migrate job:away node3 || break; done";
     lab.sh("node1", &format!("{moves}; touch /srv/jobs/end")).ok();

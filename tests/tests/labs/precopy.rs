@@ -16,7 +16,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 use systest::build::binaries;
 use systest::lab::{Lab, Running, wait_for};
-use systest::require_labs;
 
 /// The victims, by what they do all the time (`checkpoint/examples/victim/busy.rs`).
 const CASES: [&str; 14] = [
@@ -45,8 +44,7 @@ impl Random {
 
 /// A lab without a balancer, with the victims' program in node 1.
 fn lab() -> (Lab, PathBuf) {
-    let lab = Lab::up_with(3, &["--cpus-per-node", "0"]);
-    lab.sh("node1", "mosctl policy set balance=off").ok();
+    let lab = Lab::still(3, &[]);
     let program = lab.srv("node1", "victim");
     fs::copy(binaries().join("examples/victim"), &program).expect("copied");
     (lab, program)
@@ -131,7 +129,7 @@ fn what_changes_all_the_time_arrives_whole() {
                 }
             }
         }
-        fs::write(lab.srv("node1", &format!("{case}/go")), b"").expect("written");
+        lab.put(&format!("{case}/go"), b"");
         let ran = running.end();
         assert_eq!(ran.status, 0, "{case} after {moved} moves: {}{}", ran.stdout, ran.stderr);
         println!(
@@ -151,7 +149,7 @@ fn what_changes_all_the_time_arrives_whole() {
 fn mappings_of_all_kinds_that_change_at_random_arrive_whole() {
     require_labs!();
     let (lab, _) = lab();
-    fs::write(lab.srv("node1", "mappings.c"), include_str!("../../programs/mappings.c")).expect("written");
+    lab.put("mappings.c", include_str!("../../programs/mappings.c"));
     lab.sh("node1", "cd /srv && cc -o mappings mappings.c").ok();
     let mut random = Random(setting("LIVE_SEED").unwrap_or(7) | 1);
     for steps_of_children in [0, 200] {
@@ -167,7 +165,7 @@ fn mappings_of_all_kinds_that_change_at_random_arrive_whole() {
             .take(moves)
             .filter_map(|to| migrate(&lab, &job, to, random.below(6) as usize).err())
             .collect();
-        fs::write(lab.srv("node1", "end"), b"").expect("written");
+        lab.put("end", b"");
         running.end().ok();
         // A child may end during the look at it.
         assert!(refused.len() <= moves / 4, "{refused:#?}");
@@ -197,7 +195,7 @@ print(sum(m[page << 12:(page << 12) + 8] != said(page) for page in range(len(cou
 fn huge_pages_stay_huge() {
     require_labs!();
     let (lab, _) = lab();
-    fs::write(lab.srv("node1", "huge.py"), HUGE).expect("written");
+    lab.put("huge.py", HUGE);
     let huge_mib = |node: &str| {
         let sum = "awk '/^AnonHugePages/ { sum += $2 } END { print int(sum / 1024) }' /proc/[0-9]*/smaps";
         lab.sh(node, &format!("{sum} 2>/dev/null")).stdout.trim().parse::<u64>().expect("a number")
@@ -216,6 +214,6 @@ fn huge_pages_stay_huge() {
     for to in ["node3", "home", "--post-copy node2", "home", "--stop node3", "node2"] {
         lab.sh("node1", &format!("migrate job:huge {to}")).ok();
     }
-    fs::write(lab.srv("node1", "go"), b"").expect("written");
+    lab.put("go", b"");
     assert_eq!(running.end().ok(), "0 wrong\n");
 }

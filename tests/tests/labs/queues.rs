@@ -1,7 +1,6 @@
 //! Tests POSIX message queues in jobs that are away.
 
-use crate::steps::{expect_at, go_on, lab, start, tour};
-use systest::require_labs;
+use crate::steps::{expect_at, go_on, start, tour};
 
 const CALLS: &str = r#"
 import ctypes, errno, os, select, signal, struct, time
@@ -44,8 +43,7 @@ fn python(program: &str) -> String {
 
 #[test]
 fn posix_queues_answer_as_at_home() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     lab.sh("node1", &python("os.umask(0o077); queue(b'/closed', NEW)")).ok();
     let running = start(&lab, &format!("{CALLS}{EACH_CALL}"));
     tour(&lab, &["node2", "node1"]);
@@ -68,8 +66,7 @@ print(send(there, b""), os.wait()[1], libc.mq_unlink(b"/etc"))
 
 #[test]
 fn no_message_is_lost_or_doubled_in_moves() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, &format!("{CALLS}{ECHO}"));
     tour(&lab, &["node2", "node3", "node1", "node3", "node1"]);
     assert_eq!(running.end().ok(), "0 0 0\n");
@@ -83,8 +80,7 @@ wait("0"); select.select([news], [], []); print(signal.sigwaitinfo([signal.SIGUS
 
 #[test]
 fn a_guest_is_told_of_a_message_from_home() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, &format!("{CALLS}{NOTIFIED}"));
     tour(&lab, &["node2"]);
     lab.sh("node1", &python("assert send(queue(b'/news', os.O_WRONLY), b'hello', 4) == 0")).ok();

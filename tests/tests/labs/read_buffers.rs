@@ -1,14 +1,11 @@
 //! A read of home's pipe takes hold of its buffer's pages when it begins, and may fill them much later.
 
-use crate::steps::{expect_at, go_on, lab, start};
-use std::fs;
-use systest::require_labs;
+use crate::steps::{expect_at, go_on, start};
 
 /// A kernel before Linux 6.9 leaves the reader's pages to the child.
 #[test]
 fn a_fork_takes_no_bytes_from_a_waiting_read() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let program = r#"
 import ctypes, threading
 os.mkfifo("fifo")
@@ -33,7 +30,7 @@ for step, read in enumerate(reads):
     go_on(&lab, "home");
     for step in ["0", "1"] {
         expect_at(&lab, step, "node2");
-        fs::write(lab.srv("node1", "jobs/fifo"), "abcdef").expect("written");
+        lab.put("jobs/fifo", "abcdef");
         go_on(&lab, step);
     }
     assert_eq!(running.end().ok(), "6 abcdef- ----\n6 def---- abc-\n");

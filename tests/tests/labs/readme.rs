@@ -5,7 +5,6 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use systest::build::program;
 use systest::lab::{Lab, Ran, unique_name};
-use systest::require_labs;
 
 /// The shell commands of a section, without those that build the programs, which are built already.
 fn session(readme: &str, title: &str) -> String {
@@ -83,8 +82,7 @@ fn documents_name_files_that_exist() {
 /// A login shell must have the node's commands, although the machine's `/etc/profile` sets PATH anew.
 #[test]
 fn a_login_shell_has_the_commands() {
-    require_labs!();
-    let lab = Lab::up(1);
+    let lab = lab!(1);
     let found = lab.sh("node1", "bash -lc 'command -v mosrun migrate mosps'").ok();
     assert_eq!(found, "/run/mos/bin/mosrun\n/run/mos/bin/migrate\n/run/mos/bin/mosps\n");
 }

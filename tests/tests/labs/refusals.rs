@@ -1,7 +1,6 @@
 //! Tests that everything impossible is refused with the right exit code and a reason, and changes nothing.
 
-use systest::lab::{Lab, Ran, wait_for};
-use systest::require_labs;
+use systest::lab::{Ran, wait_for};
 
 /// A worker that has a TCP connection whose close waits, which home does not do for a guest.
 const CONNECTED: &str = r#"
@@ -15,9 +14,8 @@ while not os.path.exists("/srv/stop"):
 
 #[test]
 fn a_connection_that_lingers_is_refused_by_name_and_nothing_stops() {
-    require_labs!();
-    let lab = Lab::up_with(2, &["--cpus-per-node", "0"]);
-    std::fs::write(lab.srv("node1", "connected.py"), CONNECTED).expect("written");
+    let lab = lab!(2, "--cpus-per-node", "0");
+    lab.put("connected.py", CONNECTED);
     let server = "import socket; one, _ = socket.create_server(('127.0.0.1', 4711)).accept(); one.recv(1)";
     let server = lab.start("node1", &format!("python3 -c \"{server}\""));
     let listens =
@@ -38,7 +36,7 @@ fn a_connection_that_lingers_is_refused_by_name_and_nothing_stops() {
     let said = format!("{}{}", explained.stdout, explained.stderr);
     assert!(said.contains("fd ") && said.contains("TCP"), "{said}");
     assert_eq!(watching.end().ok(), "TracerPid:\t0\n", "nobody traced it");
-    std::fs::write(lab.srv("node1", "stop"), b"").expect("written");
+    lab.put("stop", b"");
     let ran = job.end();
     assert_eq!(ran.status, 0);
     server.end().ok();
@@ -55,8 +53,7 @@ fn refused(ran: &Ran, code: i32, reason: &str) {
 
 #[test]
 fn bad_input_has_its_exit_code() {
-    require_labs!();
-    let lab = Lab::up(2);
+    let lab = lab!(2);
     let user = lab.user();
     let job = lab.start("node1", "mosrun -J mine sleep 1000");
     let pid = lab.await_job("node1", "mine");
@@ -81,8 +78,7 @@ fn bad_input_has_its_exit_code() {
 
 #[test]
 fn a_node_that_is_down_is_refused() {
-    require_labs!();
-    let lab = Lab::up(2);
+    let lab = lab!(2);
     let _job = lab.start("node1", "mosrun -J mine sleep 1000");
     let pid = lab.await_job("node1", "mine");
     lab.verb("kill", &["node2"]).ok();
@@ -93,8 +89,7 @@ fn a_node_that_is_down_is_refused() {
 
 #[test]
 fn a_stranger_with_another_key_gets_nothing() {
-    require_labs!();
-    let lab = Lab::up(2);
+    let lab = lab!(2);
     // The daemon restarts with a new key of its own, like a node of another cluster.
     let dir = format!("/var/lib/moslab/{}/node2/etc", lab.name());
     std::fs::remove_file(format!("{dir}/cluster.key")).expect("removed");

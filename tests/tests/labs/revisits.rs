@@ -3,7 +3,7 @@
 use crate::steps;
 use std::time::Duration;
 use systest::lab::{Lab, Running, wait_for};
-use systest::{require_labs, worker};
+use systest::worker;
 
 const NO_TRACKING: &str = "memory is retained from Linux 6.7 on";
 const MIB: u32 = 64;
@@ -12,8 +12,7 @@ const ALL: u64 = (MIB as u64) << 20;
 
 /// A lab without a balancer, with the worker's source on node 1.
 fn lab() -> Lab {
-    let lab = Lab::up_with(2, &["--cpus-per-node", "0"]);
-    lab.sh("node1", "mosctl policy set balance=off").ok();
+    let lab = Lab::still(2, &[]);
     worker::install(&lab, "node1");
     lab
 }
@@ -115,8 +114,7 @@ fn what_nobody_comes_back_for_is_forgotten() {
 
 #[test]
 fn a_host_keeps_nothing_of_a_program_that_has_executed_another() {
-    require_labs!();
-    let lab = steps::lab();
+    let lab = still_lab!(3);
     let program = r#"
 memory = os.urandom(64 << 20); wait("0")
 os.execlp("sh", "sh", "-c", "touch 1; until [ -e 1.on ]; do sleep 0.05; done")"#;

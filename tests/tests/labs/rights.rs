@@ -2,17 +2,10 @@
 
 use std::fs;
 use systest::lab::{Lab, wait_for};
-use systest::require_labs;
 
 const USER: &str = "setpriv --reuid 1234 --regid 1234 --groups 77";
 /// Shell functions by which a job and its test take turns.
 const TURNS: &str = "after() { until [ -e $1 ]; do sleep 0.05; done; }; export -f after";
-
-fn lab() -> Lab {
-    let lab = Lab::up_with(2, &["--cpus-per-node", "0"]);
-    lab.sh("node1", "mosctl policy set balance=off && mkdir -m 777 /srv/jobs").ok();
-    lab
-}
 
 fn bash(lab: &Lab, script: &str) -> String {
     fs::write(lab.srv("node1", "script"), format!("cd /srv/jobs; {TURNS}\n{script}")).expect("written");
@@ -30,9 +23,8 @@ touch marked; /usr/bin/python3 -c 'import os; os.setxattr("marked", "trusted.mar
 
 #[test]
 fn home_allows_a_guest_what_it_would_allow_the_process() {
-    require_labs!();
-    let lab = lab();
-    fs::write(lab.srv("node1", "rights.py"), include_str!("../../programs/rights.py")).expect("written");
+    let lab = still_lab!(2);
+    lab.put("rights.py", include_str!("../../programs/rights.py"));
     bash(&lab, LAYOUT);
     let owner = "setpriv --reuid 1235 --regid 1235 --clear-groups --inh-caps +fowner --ambient-caps +fowner";
     let (root, weak_root) = ("setpriv --groups 78", "setpriv --bounding-set -all --inh-caps -all");
@@ -65,8 +57,7 @@ const SETCAP: &str = r#"/usr/bin/python3 -c 'import os, struct; os.setxattr("p",
 
 #[test]
 fn a_program_that_was_started_away_gets_no_rights_from_its_file_at_home() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(2);
     for (who, change) in
         [(USER, "chmod u+s p"), (USER, "chmod g+s p"), (USER, SETCAP), ("", "chown 9 p; chmod u+s p")]
     {
@@ -83,8 +74,7 @@ fn a_program_that_was_started_away_gets_no_rights_from_its_file_at_home() {
 
 #[test]
 fn an_orphan_stays_its_users_in_a_job_of_root() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(2);
     let reaper = "/usr/bin/python3 -c 'import ctypes, os, sys; ctypes.CDLL(None).prctl(36, 1); os.execvp(sys.argv[1], sys.argv[1:])'";
     let has_deputy = "until pgrep -x p >&2; do sleep 0.1; done; ps -o uid=,gid= -p $(pgrep -nx p)";
     for (root, before) in [("", ""), ("", has_deputy), (reaper, ""), (reaper, has_deputy)] {
@@ -102,11 +92,10 @@ fn an_orphan_stays_its_users_in_a_job_of_root() {
 
 #[test]
 fn a_users_process_that_starts_again_from_a_checkpoint_stays_that_users() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(2);
     let child = format!("{USER} ./p -c 'touch ready; after go'");
     let job = format!("{TURNS}; cp /bin/bash p; {child}; after end");
-    fs::write(lab.srv("node1", "job"), job).expect("written");
+    lab.put("job", job);
     let running = lab.start("node1", "cd /srv/jobs && mosrun -J j -A 1h -C /srv/c bash ../job");
     let before = bash(&lab, &format!("after ready; {SHOW}"));
     lab.migrate("j", "node2");
@@ -119,8 +108,7 @@ fn a_users_process_that_starts_again_from_a_checkpoint_stays_that_users() {
 
 #[test]
 fn a_user_cannot_open_the_files_of_a_root_process_in_the_same_house() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(2);
     let script = format!(
         r#"echo secret >file; chmod 600 file
         echo 'touch ready; after go; own=$(readlink /proc/$$/fd/1); for n in $(seq 9); do [ ! -s ${{own%/*}}/$n ] || echo $n; done; echo ${{own%-*}}' >child
@@ -131,8 +119,7 @@ fn a_user_cannot_open_the_files_of_a_root_process_in_the_same_house() {
 
 #[test]
 fn rights_that_home_could_not_tell_apart_keep_a_job_there() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(2);
     for (who, words) in [
         ("setpriv --groups 77", "other groups or capabilities"),
         ("setpriv --egid 77 --keep-groups", "several ids"),
@@ -157,7 +144,7 @@ fn a_program_that_may_not_be_read_is_started_at_home() {
         "install -m 711 /bin/echo p; {USER} mosrun bash -c 'touch ready; after go; ./p runs; true' &
          after ready; migrate $! node2 >&2; touch go; wait"
     );
-    assert_eq!(bash(&lab(), &script), "runs\n");
+    assert_eq!(bash(&Lab::still(2, &[]), &script), "runs\n");
 }
 
 /// Gives a job a terminal of another devpts, which has the number of one of root's. Prints what has arrived at root's.
@@ -173,9 +160,8 @@ print(select.select([master], [], [], 0.2)[0] and os.read(master, 100))"#;
 
 #[test]
 fn a_strangers_terminal_with_the_same_number_is_not_the_jobs() {
-    require_labs!();
-    let lab = lab();
-    fs::write(lab.srv("node1", "twins.py"), TWINS).expect("written");
+    let lab = still_lab!(2);
+    lab.put("twins.py", TWINS);
     let script = format!(
         "mkdir pts; mount -t devpts none pts
          /usr/bin/python3 ../twins.py {USER} mosrun bash -c 'exec </dev/null; touch ready; after go; echo hello >/dev/tty'"
@@ -190,5 +176,5 @@ fn roots_rights_map_no_file_for_a_users_process() {
         "cp /bin/bash p; mosrun bash -c '{USER} ./p -c \"touch ready; after end\"; echo $?' &
          after ready; chmod 700 p; migrate $! node2 2>&1 | grep -o 'opening /srv/jobs/p'; touch end; wait"
     );
-    assert_eq!(bash(&lab(), &script), "opening /srv/jobs/p\n0\n");
+    assert_eq!(bash(&Lab::still(2, &[]), &script), "opening /srv/jobs/p\n0\n");
 }

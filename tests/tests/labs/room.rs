@@ -1,9 +1,8 @@
 //! Tests jobs that do not fit into the memory of their target: nobody may be killed for that.
 
-use crate::steps::{await_step, expect_at, go_on, lab, start};
+use crate::steps::{await_step, expect_at, go_on, start};
 use systest::lab::{Lab, wait_for};
 use systest::memory::Limit;
-use systest::require_labs;
 
 const NO_GROUPS: &str = "there is no control group for memory";
 
@@ -36,7 +35,7 @@ os.listdir("/proc")
 assert memory == piece * 96
 wait("home")
 "#;
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     let Some(limit) = Limit::of(lab.init("node1"), 80 << 20) else { return skips::skip_this(NO_GROUPS) };
     let running = start(&lab, GROWS);
     await_step(&lab, "small");
@@ -68,8 +67,7 @@ wait("home")
 
 #[test]
 fn a_job_gets_back_under_a_tight_limit_of_its_own() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     lab.sh("node1", "mosctl policy set keep_memory_ms=0").ok();
     let running =
         start(&lab, "wait('0'); a = os.urandom(36 << 20); wait('1'); b = os.urandom(36 << 20); wait('2')");
@@ -93,8 +91,7 @@ fn a_job_gets_back_under_a_tight_limit_of_its_own() {
 /// The daemon there knows nothing of the limit, and admits the job.
 #[test]
 fn a_host_that_runs_full_ends_the_move() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let Some(_limit) = Limit::of(lab.init("node3"), 80 << 20) else { return skips::skip_this(NO_GROUPS) };
     let running = start(
         &lab,
@@ -119,8 +116,7 @@ for _ in range(5):
         wait("common"); memory[::4096] = bytes(len(memory) >> 12); wait("apart"); os._exit(0)
 for _ in range(5): assert os.wait()[1] == 0
 "#;
-    let lab = Lab::up_with(3, &["--cpus-per-node", "0", "--mem-per-node", "2G,280M,280M"]);
-    lab.sh("node1", "mosctl policy set balance=off && mkdir -m 777 /srv/jobs").ok();
+    let lab = Lab::still(3, &["--mem-per-node", "2G,280M,280M"]);
     let running = start(&lab, POOL);
     let mib = || {
         let told = lab.sh("node1", "migrate --explain --json job:away node3").ok();
@@ -145,8 +141,7 @@ for _ in range(5): assert os.wait()[1] == 0
 
 #[test]
 fn retained_memory_gives_way_to_a_program_that_grows_quickly() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(
         &lab,
         "wait('0'); memory = b'x' * (200 << 20); wait('1'); assert memory.count(b'x') == 200 << 20",
@@ -169,8 +164,7 @@ fn retained_memory_gives_way_to_a_program_that_grows_quickly() {
 
 #[test]
 fn an_arrival_does_not_count_as_growth() {
-    require_labs!();
-    let lab = Lab::up_with(3, &["--cpus-per-node", "0", "--mem-per-node", "2G,580M,2G"]);
+    let lab = lab!(3, "--cpus-per-node", "0", "--mem-per-node", "2G,580M,2G");
     lab.sh("node1", "mosctl policy set min_residency_ms=0 && mkdir -m 777 /srv/jobs").ok();
     let running = start(&lab, "memory = b'x' * (200 << 20); wait('large')");
     await_step(&lab, "large");
@@ -186,8 +180,7 @@ fn an_arrival_does_not_count_as_growth() {
 
 #[test]
 fn a_guest_keeps_its_room_while_it_arrives() {
-    require_labs!();
-    let lab = Lab::up_with(3, &["--cpus-per-node", "0", "--mem-per-node", "2G,2G,200M"]);
+    let lab = lab!(3, "--cpus-per-node", "0", "--mem-per-node", "2G,2G,200M");
     let job = "mosctl policy set migration_bandwidth=1000000 && mosrun -J large python3 -c 'import os, time; memory = os.urandom(110 << 20); time.sleep(900)'";
     let _jobs = ["node1", "node2"].map(|home| lab.start(home, job));
     for home in ["node1", "node2"] {

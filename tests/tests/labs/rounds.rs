@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use systest::build::binaries;
 use systest::lab::{Lab, wait_for};
 use systest::memory::Limit;
-use systest::{require_labs, worker};
+use systest::worker;
 
 const MIB: u32 = 96;
 /// MiB that have come to node 2 in the first round, the second one and the freeze. The victim has 16 MiB and writes to
@@ -89,8 +89,7 @@ fn await_end(lab: &Lab, node: &str) {
 
 #[test]
 fn a_fault_in_any_round_leaves_the_job_at_its_source() {
-    require_labs!();
-    let lab = Lab::up_with(3, &["--bandwidth", "40mbit", "--cpus-per-node", "0"]);
+    let lab = lab!(3, "--bandwidth", "40mbit", "--cpus-per-node", "0");
     fs::copy(binaries().join("examples/victim"), lab.srv("node1", "victim")).expect("copied");
     let job = lab.start("node1", "exec mosrun -J w /srv/victim busy-writer /srv");
     let pid = lab.await_job("node1", "w");
@@ -104,7 +103,7 @@ fn a_fault_in_any_round_leaves_the_job_at_its_source() {
         }
     }
     lab.migrate("w", "node2");
-    fs::write(lab.srv("node1", "go"), b"").expect("written");
+    lab.put("go", b"");
     // The victim has compared everything that it ever wrote.
     let ran = job.end();
     assert_eq!(ran.status, 0, "{}{}", ran.stdout, ran.stderr);
@@ -113,8 +112,7 @@ fn a_fault_in_any_round_leaves_the_job_at_its_source() {
 /// On a slow link, a round takes minutes, in which only pages are sent.
 #[test]
 fn a_round_may_take_long() {
-    require_labs!();
-    let lab = Lab::up_with(2, &["--cpus-per-node", "0"]);
+    let lab = lab!(2, "--cpus-per-node", "0");
     lab.sh("node1", "mosctl policy set balance=off && mosctl policy set keep_memory_ms=0").ok();
     let job = lab.start("node1", "exec mosrun -J w moslab __victim 24 random --tick 2000 > /srv/out");
     lab.await_job("node1", "w");
@@ -150,10 +148,9 @@ print(there == wanted)
 
 #[test]
 fn of_what_is_sent_again_only_changes_go_over_the_link() {
-    require_labs!();
-    let lab = Lab::up_with(2, &["--bandwidth", "400mbit", "--cpus-per-node", "0"]);
+    let lab = lab!(2, "--bandwidth", "400mbit", "--cpus-per-node", "0");
     lab.sh("node1", "mosctl policy set balance=off").ok();
-    fs::write(lab.srv("node1", "scribbler.py"), SCRIBBLER).expect("written");
+    lab.put("scribbler.py", SCRIBBLER);
     let job = lab.start("node1", "cd /srv && exec mosrun -J w python3 scribbler.py");
     lab.await_job("node1", "w");
     wait_for("it to be at work", || lab.srv("node1", "ready").exists().then_some(()));
@@ -169,14 +166,13 @@ fn of_what_is_sent_again_only_changes_go_over_the_link() {
             assert!(all > 88 && sent < 64 + (all - 64) / 2, "{sent} of {all} MiB went over the link");
         }
     }
-    fs::write(lab.srv("node1", "go"), b"").expect("written");
+    lab.put("go", b"");
     assert_eq!(job.end().ok(), "True\n");
 }
 
 #[test]
 fn a_small_process_that_stands_for_its_move_is_compressed_on_a_slow_link() {
-    require_labs!();
-    let lab = Lab::up_with(2, &["--bandwidth", "10mbit", "--cpus-per-node", "0"]);
+    let lab = lab!(2, "--bandwidth", "10mbit", "--cpus-per-node", "0");
     let keeps = "$text .= qq(a line of a table, number $_\\n) for 1..200000; mkdir q(ready); select undef, undef, undef, 0.05 until -e q(go); print $text";
     let job = lab.start("node1", &format!("cd /srv && mosrun -J w perl -e '{keeps}' >out && cksum <out"));
     wait_for("its text", || lab.srv("node1", "ready").exists().then_some(()));
@@ -191,8 +187,7 @@ fn a_small_process_that_stands_for_its_move_is_compressed_on_a_slow_link() {
 
 #[test]
 fn a_target_without_memory_leaves_the_job_at_its_source() {
-    require_labs!();
-    let lab = Lab::up_with(2, &["--cpus-per-node", "0"]);
+    let lab = lab!(2, "--cpus-per-node", "0");
     worker::install(&lab, "node1");
     let job = lab.start("node1", &format!("mosrun -J w {}", worker::command(MIB, 3000, 0.003)));
     let pid = lab.await_job("node1", "w");

@@ -6,13 +6,12 @@ use std::collections::BTreeSet;
 use std::fs;
 use systest::lab::{Lab, Running, wait_for};
 use systest::memory::Limit;
-use systest::require_labs;
 
 const AS_4321: &str = "setpriv --reuid 4321 --regid 4321 --clear-groups";
 
 fn lab() -> Lab {
-    let lab = crate::steps::lab();
-    fs::write(lab.srv("node1", "machine.py"), include_str!("../../programs/machine.py")).expect("written");
+    let lab = Lab::still(3, &[]);
+    lab.put("machine.py", include_str!("../../programs/machine.py"));
     lab
 }
 

@@ -1,9 +1,9 @@
 //! Tests jobs that put themselves into a sandbox of landlock(7).
 
-use crate::steps::{self, expect_at, go_on, lab};
+use crate::steps::{self, expect_at, go_on};
 use std::fs;
-use systest::lab::wait_for;
-use systest::{require_labs, skip};
+use systest::lab::{Lab, wait_for};
+use systest::skip;
 
 /// Forbids all that the kernel can forbid, as `xz` does, but for reading one file. A step shows in the length of a file
 /// that is open already.
@@ -33,7 +33,7 @@ fn a_sandbox_holds_wherever_the_job_is() {
     if !linux::landlock::is_here() {
         return skip("a_sandbox_holds_wherever_the_job_is", "this kernel has no Landlock");
     }
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     let running = steps::start(&lab, CONFINED);
     let mut step = 0;
     let mut next = |at: &str, to: &str| {
@@ -58,7 +58,7 @@ fn no_new_privs_alone_is_no_sandbox() {
     if !linux::bpf::prepare() {
         return skip("no_new_privs_alone_is_no_sandbox", "only BPF tells the two apart");
     }
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     let running =
         steps::start(&lab, "import ctypes; ctypes.CDLL(None).prctl(38, 1, 0, 0, 0); wait('0'); wait('1')");
     steps::tour(&lab, &["node2"]);

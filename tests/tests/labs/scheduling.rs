@@ -1,7 +1,7 @@
 //! Tests guests that choose CPUs and priorities for their threads, as OpenMP, .NET and Bun do.
 
-use crate::steps::{expect_at, go_on, lab, start, tour};
-use systest::require_labs;
+use crate::steps::{expect_at, go_on, start, tour};
+use systest::lab::Lab;
 
 const CHOOSES: &str = r#"
 import threading
@@ -35,7 +35,7 @@ fn threads_get_their_cpus_and_priorities_away_and_bring_them_home() {
     if std::thread::available_parallelism().is_ok_and(|cpus| cpus.get() < 2) {
         return skips::skip_this("there is one CPU");
     }
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     let running = start(&lab, CHOOSES);
     for (step, (at, to)) in [(1, 2), (2, 3), (3, 1), (1, 2), (1, 2), (1, 3)].into_iter().enumerate() {
         let step = step.to_string();
@@ -60,8 +60,7 @@ for step in range(3):
 
 #[test]
 fn an_idle_process_keeps_its_nice_value() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, IDLE);
     tour(&lab, &["node2", "node3", "node1"]);
     assert_eq!(running.end().ok(), "True 4\nTrue 5\nTrue 6\n");
@@ -98,8 +97,7 @@ assert away == at_home and resource.prlimit(other, resource.RLIMIT_NOFILE) == (7
 
 #[test]
 fn limits_and_scheduling_of_processes_outside_answer_as_at_home() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let others = "for n in 1 2; do setsid sleep 600 >/dev/null 2>&1 & echo $!; done >/srv/jobs/others";
     lab.sh_as(&lab.user(), "node1", others).ok();
     let job = start(&lab, OF_ANOTHER);

@@ -1,8 +1,7 @@
 //! Tests what `ps`, `pkill`, `renice` and their like at home see and reach of processes that were born away.
 
-use crate::steps::{await_step, expect_at, go_on, lab, start, tour};
+use crate::steps::{await_step, expect_at, go_on, start, tour};
 use systest::lab::{Lab, wait_for};
-use systest::require_labs;
 
 /// Waits until a command at home succeeds, and returns its output.
 pub fn eventually(lab: &Lab, command: &str) -> String {
@@ -24,8 +23,7 @@ print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), unawaited.wait())
 
 #[test]
 fn processes_born_away_have_their_names_groups_and_settings_at_home() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, CHILDREN);
     tour(&lab, &["node2"]);
     let born: u32 = eventually(&lab, "pgrep -xf 'sleep 1234'").trim().parse().expect("a PID");
@@ -54,8 +52,7 @@ fn processes_born_away_have_their_names_groups_and_settings_at_home() {
 /// timeout(1) makes a group, and later signals all of it.
 #[test]
 fn a_group_that_a_new_program_makes_away_is_its_group_at_home() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(
         &lab,
         "wait('0'); os.execvp('timeout', ['timeout', '1000', 'sh', '-c', 'touch begun; sleep 1000'])",
@@ -74,8 +71,7 @@ fn a_group_that_a_new_program_makes_away_is_its_group_at_home() {
 /// The job is root's, so that the test does not depend on `CAP_SYS_RESOURCE`.
 #[test]
 fn a_limit_that_is_set_at_home_reaches_the_guest() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let script = "until [ $(ulimit -Sn):$(ulimit -Hn) = 77:99 ]; do sleep 0.05; done; touch /srv/jobs/limited; sleep 1000";
     let running = lab.start("node1", &format!("mosrun -J away sh -c '{script}'"));
     let pid = lab.await_job("node1", "away");
@@ -97,7 +93,7 @@ wait("alone"); print("the child")
 fn a_job_that_ends_just_before_the_freeze_and_leaves_a_child_has_its_status() {
     require_labs!();
     for to in ["home", "node3"] {
-        let lab = lab();
+        let lab = Lab::still(3, &[]);
         let running = start(&lab, OUTLIVED);
         tour(&lab, &["node2"]);
         // The house's PID 1 cannot report the end while it is stopped.
@@ -125,7 +121,7 @@ os.wait(); wait("end"); print("the parent")
 fn a_job_moves_although_an_orphan_of_it_ends_just_before_the_freeze() {
     require_labs!();
     for (to, node) in [("home", "node1"), ("node2", "node2")] {
-        let lab = lab();
+        let lab = Lab::still(3, &[]);
         let running = start(&lab, ORPHAN);
         tour(&lab, &["node2"]);
         go_on(&lab, "0");
@@ -147,8 +143,7 @@ fn a_job_moves_although_an_orphan_of_it_ends_just_before_the_freeze() {
 
 #[test]
 fn a_process_is_there_as_soon_as_its_pid_is_written() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let script = "step() { : > $1; until [ -e $1.on ]; do sleep 0.02; done; }; step 0
         for n in 1 2 3 4 5; do sleep 60 & echo $! >pid; wait $!; echo $?; done 2>/dev/null; step 1";
     let job = lab.start("node1", &format!("cd /srv/jobs; mkfifo pid; mosrun -J away sh -c '{script}'"));
@@ -167,8 +162,7 @@ fn a_process_is_there_as_soon_as_its_pid_is_written() {
 
 #[test]
 fn a_signal_reaches_a_guest_that_cannot_be_frozen() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let program = r#"
 import signal
 signal.signal(signal.SIGUSR1, lambda *_: print("signalled"))

@@ -1,8 +1,7 @@
 //! Tests System V shared memory in jobs that are away.
 
-use crate::steps::{expect_at, go_on, lab, start, tour};
+use crate::steps::{expect_at, go_on, start, tour};
 use systest::lab::{Lab, wait_for};
-use systest::require_labs;
 
 const CALLS: &str = r#"
 import ctypes, errno, struct
@@ -55,8 +54,7 @@ assert (users(kept), users(removed), libc.shmctl(kept, REMOVE, None)) == (1, Non
 
 #[test]
 fn private_segments_go_with_their_family() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let job = start(&lab, &format!("{CALLS}{FAMILY}"));
     tour(&lab, &["node2", "node3", "node1", "node3", "node2", "node1"]);
     job.end().ok();
@@ -95,8 +93,7 @@ wait("detached")
 
 #[test]
 fn a_segment_is_attached_again_and_detached_away() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let job = start(&lab, &format!("{CALLS}CALLS = '''{CALLS}'''{RUNS}"));
     tour(&lab, &["node2", "node3", "node2", "node1", "node3"]);
     expect_at(&lab, "detached", "node1");
@@ -116,8 +113,7 @@ put(kept, b"last"); os._exit(0)
 
 #[test]
 fn nobody_at_home_writes_to_a_segment_before_its_contents_are_there() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let job = start(&lab, &format!("{CALLS}{ENDS_AWAY}"));
     expect_at(&lab, "0", "node1");
     lab.sh("node1", "migrate --dry-run job:away node2").ok();
@@ -152,8 +148,7 @@ os.wait(); wait("4")
 
 #[test]
 fn a_segment_that_others_may_use_keeps_its_job_at_home() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     lab.sh("node1", &format!("python3 -c '{CALLS}libc.shmget(0, 4096, 0o666)'")).ok();
     let job = start(&lab, &format!("{CALLS}open('pid', 'w').write(str(os.getpid())){OF_OTHERS}"));
     for (step, why) in

@@ -1,20 +1,17 @@
 //! Processes that leave home without others with which they share POSIX semaphores.
 
-use crate::steps::{await_step, children, go_on, lab, node_of, start, tour};
-use std::fs;
+use crate::steps::{await_step, children, go_on, node_of, start, tour};
 use systest::lab::{Lab, Running, wait_for};
-use systest::require_labs;
 
 fn start_in_c(lab: &Lab, mode: &str) -> Running {
-    fs::write(lab.srv("node1", "jobs/job.c"), include_str!("../../programs/semaphores.c")).expect("written");
+    lab.put("jobs/job.c", include_str!("../../programs/semaphores.c"));
     lab.sh("node1", "cd /srv/jobs && cc -mno-red-zone -pthread job.c -o job").ok();
     start(lab, &format!("os.execl('job', 'job', '{mode}')"))
 }
 
 #[test]
 fn each_function_and_instruction_acts_as_at_home() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start_in_c(&lab, "calls");
     let child = children(&lab, 1)[0];
     lab.sh("node1", &format!("migrate {child} node2 && touch /srv/jobs/on")).ok();
@@ -30,8 +27,7 @@ fn each_function_and_instruction_acts_as_at_home() {
 
 #[test]
 fn a_semaphore_guards_a_file_for_three_nodes_through_moves_and_signals() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start_in_c(&lab, "count");
     let children = children(&lab, 3);
     let rounds = std::env::var("SEMAPHORE_ROUNDS").map_or(1, |rounds| rounds.parse().expect("a number"));
@@ -62,8 +58,7 @@ if __name__ == "__main__":
 
 #[test]
 fn workers_of_a_pool_part_and_meet_again_for_a_checkpoint() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     for method in ["fork", "spawn"] {
         let running = start(&lab, &POOL.replace("METHOD", &format!("{method:?}")));
         tour(&lab, &["node2"]);

@@ -1,8 +1,7 @@
 //! Tests jobs whose files a server has, as on NFS. bindfs stands for one here, and `tests/nfs` has a real one.
 
-use crate::steps::{lab, start, tour};
+use crate::steps::{start, tour};
 use systest::lab::{Lab, Running, wait_for};
-use systest::require_labs;
 
 /// Serves the folder `plain` as `served`. The file `server` has the server's PID.
 fn serve(lab: &Lab, options: &str) -> Option<Running> {
@@ -27,7 +26,7 @@ for turn in range(100):
     os.link(file, f"{file}2"); assert os.path.samefile(file, f"{file}2") and file.read_text() == str(turn)
     shutil.rmtree(f"served/{turn}" if turn % 2 else f"plain/{turn}")
 "#;
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     let Some(_server) = serve(&lab, "") else { return };
     let running = start(&lab, REMAKES);
     tour(&lab, &["node2"]);
@@ -47,7 +46,7 @@ for number, way in enumerate(ways):
     assert os.system(way) == 0 and mounts() == number + 1, way
 wait("1")
 "#;
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     let mounts = "mkdir /srv/jobs/in; cd /srv/jobs/in; for n in 0 1 2 3 4; do mkdir $n; mount -t debugfs none $n; done; test -d 0/tracing";
     if lab.sh("node1", mounts).status != 0 {
         return skips::skip_this("debugfs has no automount here");
@@ -75,7 +74,7 @@ assert patient.stdout.read() == b"text\n"
     std::thread::scope(|scope| {
         for seconds in [0, 999] {
             scope.spawn(move || {
-                let lab = lab();
+                let lab = Lab::still(3, &[]);
                 let Some(_server) =
                     serve(&lab, &format!("-o entry_timeout={seconds},attr_timeout={seconds}"))
                 else {
@@ -90,7 +89,7 @@ assert patient.stdout.read() == b"text\n"
 #[test]
 fn files_to_which_a_server_gives_one_inode_number_stay_two() {
     require_labs!();
-    systest::require_linux!(6, 7, "mapped files that stay away");
+    require_linux!(6, 7, "mapped files that stay away");
     const TWINS: &str = r#"
 import mmap
 at_home("for n in a b; do mkdir plain/$n; mount -t tmpfs none plain/$n; for f in read mapped; do printf $n.... >plain/$n/$f; done; done")
@@ -105,7 +104,7 @@ for step, name in zip((1, 2, 3, 4), "abba"):
 for memory in memories: memory.flush()
 assert at_home("cat plain/a/mapped plain/b/mapped") == "aaaaabbbbb"
 "#;
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     let Some(_server) = serve(&lab, "") else { return };
     crate::strangers::run_in(&lab, TWINS, &["node2", "node1", "node2", "node3", "node1"]);
 }
@@ -123,7 +122,7 @@ for step in 1, 2, 3:
     assert at_home("stat --printf %d:%i " + files[9]) == "{0.st_dev}:{0.st_ino}".format(os.stat(files[9]))
     wait(str(step))
 "#;
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     let Some(_server) = serve(&lab, "-o attr_timeout=60") else { return };
     crate::strangers::run_in(&lab, WALKS, &["node2", "node3", "node2", "node1"]);
 }

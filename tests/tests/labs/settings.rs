@@ -1,13 +1,9 @@
 //! Tests that a process keeps its settings on all ways, wherever it has made or undone them (`tests/programs/settings.py`).
 
-use std::fs;
-use systest::require_labs;
-
 #[test]
 fn settings_are_those_of_a_process_that_has_stayed() {
-    require_labs!();
-    let lab = crate::steps::lab();
-    fs::write(lab.srv("node1", "settings.py"), include_str!("../../programs/settings.py")).expect("written");
+    let lab = still_lab!(3);
+    lab.put("settings.py", include_str!("../../programs/settings.py"));
     let user = "setpriv --reuid 1234 --regid 1234 --clear-groups --securebits +noroot_locked";
     for (who, what) in [
         (user, "before itself"),

@@ -4,14 +4,6 @@
 use std::fs;
 use std::time::Duration;
 use systest::lab::{Lab, wait_for};
-use systest::require_labs;
-
-/// A lab whose balancer leaves the processes alone.
-fn lab(nodes: u32, options: &[&str]) -> Lab {
-    let lab = Lab::up_with(nodes, &[&["--cpus-per-node", "0"], options].concat());
-    lab.sh("node1", "mosctl policy set balance=off").ok();
-    lab
-}
 
 /// Writes the script to node 1, in a folder of its own. Returns the start of a command that changes to that folder.
 fn script(lab: &Lab, text: &str) -> &'static str {
@@ -34,7 +26,7 @@ const SHARERS: &str = include_str!("../../programs/sharers.py");
 
 /// Moves the sharers about. Before each move there is a dry run, after which everything must be as it was.
 fn moved(user: Option<&str>) {
-    let lab = lab(3, &[]);
+    let lab = Lab::still(3, &[]);
     let cd = script(&lab, SHARERS);
     lab.sh("node1", "chmod 777 /srv/jobs").ok();
     let command = format!("{cd} mosrun -J sharers python3 script");
@@ -52,7 +44,7 @@ fn moved(user: Option<&str>) {
     }
     lab.migrate("sharers", "home");
     lab.migrate("sharers", "node3");
-    fs::write(lab.srv("node1", "jobs/stop"), b"").expect("written");
+    lab.put("jobs/stop", b"");
     assert_eq!(running.end().ok(), "as it should be\n");
 }
 
@@ -132,8 +124,7 @@ const PAGES_AHEAD: u64 = 7 * (24 << 20) / 4096;
 
 #[test]
 fn what_a_family_writes_while_it_moves_arrives_whole() {
-    require_labs!();
-    let lab = lab(3, &[]);
+    let lab = still_lab!(3);
     let cd = script(&lab, WRITERS);
     let running = lab.start("node1", &format!("{cd} mosrun -J writers python3 script"));
     wait_for("the writers", || lab.srv("node1", "jobs/ready").exists().then_some(()));
@@ -152,7 +143,7 @@ fn what_a_family_writes_while_it_moves_arrives_whole() {
         assert!(turn > 0 || first >= PAGES_AHEAD, "memory is copied in the freeze: {said}");
         std::thread::sleep(Duration::from_millis(300));
     }
-    fs::write(lab.srv("node1", "jobs/stop"), b"").expect("written");
+    lab.put("jobs/stop", b"");
     assert_eq!(running.end().ok(), "all is there [0, 0, 0, 0, 0]\n");
 }
 
@@ -178,7 +169,7 @@ print(ok, os.waitpid(pid, 0)[1], os.fstat(memfd).st_blocks * 512 == size, flush=
 
 /// A lab with a link so slow that a move takes seconds, and the two processes on node 1.
 fn with_much() -> (Lab, systest::lab::Running) {
-    let lab = lab(3, &["--bandwidth", "400mbit"]);
+    let lab = Lab::still(3, &["--bandwidth", "400mbit"]);
     let cd = script(&lab, MUCH);
     let running = lab.start("node1", &format!("{cd} mosrun -J much python3 script 80; echo $?"));
     let ready = lab.srv("node1", "jobs/ready");
@@ -188,7 +179,7 @@ fn with_much() -> (Lab, systest::lab::Running) {
 }
 
 fn stop_well(lab: &Lab, running: systest::lab::Running) {
-    fs::write(lab.srv("node1", "jobs/stop"), b"").expect("written");
+    lab.put("jobs/stop", b"");
     assert_eq!(running.end().ok(), "True 0 True\n0\n");
 }
 
@@ -245,8 +236,7 @@ fn a_home_coming_of_shared_memory_takes_too_long() {
 /// Python's `mmap` makes such memory unless it is told otherwise.
 #[test]
 fn shared_memory_of_a_single_process_moves_before_the_freeze() {
-    require_labs!();
-    let lab = crate::steps::lab();
+    let lab = still_lab!(3);
     let program = "import mmap, zlib
 memory = mmap.mmap(-1, 40 << 20); memory.write(os.urandom(len(memory)))
 for step in range(5):

@@ -5,7 +5,6 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use systest::lab::{Lab, Ran, Running, wait_for};
-use systest::require_labs;
 
 /// Counts into a file until there is a file `end`. Each line names the node that has written it. An argument is a number of
 /// random words for its memory.

@@ -1,13 +1,12 @@
 //! Small reads of a pipe at home . Each byte must reach one reader, once and in its order.
 
-use crate::steps::{WAIT, await_step, go_on, lab, tour};
+use crate::steps::{WAIT, await_step, go_on, tour};
 use std::fs;
 use systest::lab::{Lab, Running, wait_for};
-use systest::require_labs;
 
 /// Starts a script in which `JOB` is this program, and `NUMBERS` writes lines of eight bytes.
 fn start(lab: &Lab, script: &str, program: &str) -> Running {
-    fs::write(lab.srv("node1", "jobs/job.py"), format!("{WAIT}{program}")).expect("written");
+    lab.put("jobs/job.py", format!("{WAIT}{program}"));
     let script = script.replace("JOB", "/usr/bin/python3 job.py").replace("NUMBERS", "seq 1000000 1004999");
     fs::write(lab.srv("node1", "script"), format!("cd /srv/jobs; {script}")).expect("written");
     let running = lab.start("node1", "bash /srv/script");
@@ -28,8 +27,7 @@ print(len(got) + left == len(wanted), got + sys.stdin.buffer.read() == wanted)
 
 #[test]
 fn small_reads_lose_nothing_in_moves() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, "NUMBERS | mosrun -J away JOB", PIECES);
     tour(&lab, &["node2", "node3", "node2", "node1"]);
     await_step(&lab, "4");
@@ -40,8 +38,7 @@ fn small_reads_lose_nothing_in_moves() {
 
 #[test]
 fn a_job_that_starts_again_gets_the_same_bytes() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, "NUMBERS | mosrun -J away -A 1h -C saved JOB", PIECES);
     tour(&lab, &["node2"]);
     await_step(&lab, "1");
@@ -67,7 +64,7 @@ copy(0, 500); open("begun", "w").close(); child = os.fork()
 copy(0 if child else os.open("/dev/stdin", os.O_RDONLY), 20000)
 if child: os.wait()
 "#;
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     for at_home in ["", "{ until [ -e begun ]; do sleep 0.01; done; dd bs=8 count=1000 status=none; } <&0 &"]
     {
         lab.sh("node1", "rm -f /srv/jobs/*").ok();

@@ -13,7 +13,6 @@ use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use systest::lab::{Lab, wait_for};
-use systest::require_labs;
 
 /// The programs, which all run at once on node 1. Each reads the files of [`inputs`], and prints one result. `JOB` stands
 /// where a command does not begin with the job.
@@ -87,7 +86,7 @@ fn inputs(lab: &Lab, random: &mut SmallRng) {
         text.push_str(&words.join(" "));
         text.push('\n');
     }
-    std::fs::write(lab.srv("node1", "text"), text).expect("written");
+    lab.put("text", text);
     for folder in ["tmp", "make", "web"] {
         std::fs::create_dir_all(lab.srv("node1", folder)).expect("made");
     }
@@ -104,7 +103,7 @@ fn inputs(lab: &Lab, random: &mut SmallRng) {
         ("web.py", include_str!("../../programs/web.py")),
         ("jobcontrol.sh", include_str!("../../programs/jobcontrol.sh")),
     ] {
-        std::fs::write(lab.srv("node1", name), text).expect("written");
+        lab.put(name, text);
     }
 }
 

@@ -4,7 +4,6 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs;
 use systest::lab::{Lab, Running, wait_for};
-use systest::require_labs;
 
 /// Each target computes for a moment, in a child of its shell.
 const MAKEFILE: &str = "all: $(addprefix out,1 2 3 4 5 6 7 8 9 10 11 12)\nout%:\n\
@@ -12,10 +11,9 @@ const MAKEFILE: &str = "all: $(addprefix out,1 2 3 4 5 6 7 8 9 10 11 12)\nout%:\
 
 #[test]
 fn a_build_runs_on_all_nodes() {
-    require_labs!();
-    let lab = Lab::up_with(3, &["--cpus-per-node", "0.5"]);
+    let lab = lab!(3, "--cpus-per-node", "0.5");
     lab.sh("node1", "mosctl policy set balance=off").ok();
-    fs::write(lab.srv("node1", "Makefile"), MAKEFILE).expect("written");
+    lab.put("Makefile", MAKEFILE);
     lab.sh("node1", "cd /srv && mosrun --spread -J build make -j6").ok();
     for target in 1..=12 {
         let result = (1..=4_000_000).fold(target, |x, step| (x * 31 + step) % 65521);
@@ -53,8 +51,7 @@ fn a_batch_of_scripts_with_tiny_programs_runs_on_all_nodes() {
 /// The script as a whole would come home for each `ps`, as it would for each `curl`.
 #[test]
 fn programs_of_a_script_that_needs_its_busy_home_are_placed_one_after_the_other() {
-    require_labs!();
-    let lab = Lab::up_with(2, &["--cpus-per-node", "0.5"]);
+    let lab = lab!(2, "--cpus-per-node", "0.5");
     let work = "perl -e 'until ((times)[0] > 0.6) { $x += $_ for 1..1_000_000 }'";
     fs::write(lab.srv("node1", "job"), format!("until [ -e enough ]; do {work} && ps -p $$ -o comm=; done"))
         .expect("written");
@@ -83,7 +80,7 @@ fn run_batch(seconds: f64, command: &str) {
     let run = format!(
         "until (-e 'enough' or (times)[0] > {seconds}) {{ $x += $_ for 1..1_000_000 }} print qq(@ARGV\\n)"
     );
-    fs::write(lab.srv("node1", "run.pl"), run).expect("written");
+    lab.put("run.pl", run);
     let job = lab.start(
         "node1",
         &format!("cd /srv && seq 200 >all && mosrun xargs -a all -P3 -n1 {command} | sort -n"),
@@ -98,8 +95,7 @@ fn run_batch(seconds: f64, command: &str) {
 /// Each job that goes to another node needs two new shepherds, which the fork servers of the nodes make.
 #[test]
 fn a_fork_server_and_its_daemon_may_die() {
-    require_labs!();
-    let lab = Lab::up(2);
+    let lab = lab!(2);
     lab.sh("node1", "mosctl policy set balance=off").ok();
     let count = |node: &str, words: &str| lab.sh(node, &format!("pgrep -c -f '{words}'")).stdout;
     let moves = |name: &str| {
@@ -130,7 +126,7 @@ fn a_fork_server_and_its_daemon_may_die() {
 /// A lab whose first node is so slow that each program leaves it, with `placed` and three versions of its library in `/srv`.
 fn slow_home() -> Lab {
     let lab = Lab::up_with(2, &["--cpus-per-node", "0"]);
-    fs::write(lab.srv("node1", "placed.c"), include_str!("../../programs/placed.c")).expect("written");
+    lab.put("placed.c", include_str!("../../programs/placed.c"));
     lab.sh("node1", "mosctl policy set balance=off && mosctl setspeed 100").ok();
     let build =
         "cd /srv && mkdir lib && for n in 1 2 3; do cc -shared -fPIC -DNUMBER=$n placed.c -o $n.so; done &&
@@ -140,7 +136,7 @@ fn slow_home() -> Lab {
 }
 
 fn spread(lab: &Lab, script: &str) -> Running {
-    fs::write(lab.srv("node1", "script"), script).expect("written");
+    lab.put("script", script);
     lab.start("node1", "cd /srv && AT_HOME=$(readlink /proc/self/ns/pid) mosrun --spread sh -e script")
 }
 
@@ -217,7 +213,7 @@ fn a_house_passes_on_no_rights_or_locks_and_may_be_lost_while_it_is_vacant() {
 fn a_program_may_change_while_it_is_placed() {
     require_labs!();
     let lab = slow_home();
-    fs::write(lab.srv("node1", "changing.c"), include_str!("../../programs/changing.c")).expect("written");
+    lab.put("changing.c", include_str!("../../programs/changing.c"));
     lab.sh("node1", "cd /srv && cc changing.c -o 0.out && cp 0.out 1.out && mkdir 0 1").ok();
     lab.sh("node1", "cd /srv && printf 0 >0/number && printf 1 >1/number").ok();
     // The group of a lab's commands has no number in the node.
@@ -264,10 +260,9 @@ print(*(os.wait()[1] >> 8 for _ in range(4)))";
 
 #[test]
 fn a_parent_that_was_placed_too_early_comes_home_and_its_children_are_spread() {
-    require_labs!();
-    let lab = Lab::up_with(2, &["--cpus-per-node", "1"]);
+    let lab = lab!(2, "--cpus-per-node", "1");
     lab.sh("node1", "mosctl policy set balance=off && mosctl setspeed 100").ok();
-    fs::write(lab.srv("node1", "parent.py"), LATE_PARENT).expect("written");
+    lab.put("parent.py", LATE_PARENT);
     assert_eq!(spread(&lab, "timeout 100 /usr/bin/python3 parent.py").end().ok(), "7 7 7 7\n");
 }
 

@@ -1,8 +1,7 @@
 //! Tests what scripts, builds and pools do on their host without coming home: files mapped shared, pipes, inotify.
 
-use crate::steps::{expect_at, go_on, lab, start, tour};
+use crate::steps::{expect_at, go_on, start, tour};
 use systest::lab::wait_for;
-use systest::require_labs;
 
 /// Semaphores and shared memory are files in `/dev/shm`, with and without a name. A manager has a Unix socket.
 const POOLS: &str = r#"
@@ -27,9 +26,8 @@ if __name__ == "__main__":
 
 #[test]
 fn pools_managers_and_databases_begin_away_and_go_along() {
-    require_labs!();
-    systest::require_linux!(6, 7, "new shared mappings away");
-    let lab = lab();
+    require_linux!(6, 7, "new shared mappings away");
+    let lab = still_lab!(3);
     let running = start(&lab, POOLS);
     tour(&lab, &["node2", "node3", "node1", "node2", "node1"]);
     assert_eq!(running.end().ok(), "True 60 15\n");
@@ -48,9 +46,8 @@ wait("again"); theirs = mapped("theirs"); wait("shares")
 
 #[test]
 fn a_second_writer_of_a_mapped_file_brings_the_job_home_first() {
-    require_labs!();
-    systest::require_linux!(6, 7, "new shared mappings away");
-    let lab = lab();
+    require_linux!(6, 7, "new shared mappings away");
+    let lab = still_lab!(3);
     let running = start(&lab, MAPS);
     tour(&lab, &["node2"]);
     let add = r#"import mmap; file = open("/srv/jobs/counter", "r+b"); mmap.mmap(file.fileno(), 1)[0] += 10"#;
@@ -102,9 +99,8 @@ master, slave = os.openpty(); os.write(slave, b"terminal"); print(os.read(master
 
 #[test]
 fn pipes_seals_watchers_and_terminals_are_made_away() {
-    require_labs!();
-    systest::require_linux!(6, 7, "new shared mappings away");
-    let lab = lab();
+    require_linux!(6, 7, "new shared mappings away");
+    let lab = still_lab!(3);
     let running = start(&lab, PIPES);
     tour(&lab, &["node2", "node3", "node1", "node2"]);
     assert_eq!(running.end().ok(), "[131072, 131072] b'spliced'\n7 4 away home False\nb'terminal'\n");
@@ -131,9 +127,8 @@ os.wait()
 
 #[test]
 fn posix_locks_are_not_let_go_for_a_moment_on_any_way() {
-    require_labs!();
-    systest::require_linux!(6, 7, "new shared mappings away");
-    let lab = lab();
+    require_linux!(6, 7, "new shared mappings away");
+    let lab = still_lab!(3);
     let running = start(&lab, LOCKED);
     tour(&lab, &["node2"]);
     expect_at(&lab, "locked", "node2");
@@ -172,8 +167,7 @@ os.wait(); wait("spawned")
 
 #[test]
 fn a_new_c_library_neither_brings_a_job_home_nor_costs_its_retained_memory() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, NEW_LIBRARY);
     tour(&lab, &["node2"]);
     expect_at(&lab, "spawned", "node2");
@@ -196,8 +190,7 @@ wait("copied")
 
 #[test]
 fn a_guest_splices_to_a_pipe_at_home_and_syncs_its_disk() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, SPLICES);
     tour(&lab, &["node2"]);
     let slowly = "head -c 99999; touch full; until [ -e full.on ]; do sleep 0.1; done; cat";
@@ -232,8 +225,7 @@ assert tried(os.sendfile, fifo, os.open("/proc/mounts", os.O_RDONLY), None, 9) !
 
 #[test]
 fn a_pipe_at_home_is_not_copied_like_an_empty_file() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, COPIES);
     tour(&lab, &["node2", "node3"]);
     running.end().ok();

@@ -3,13 +3,6 @@
 use std::fs;
 use systest::lab::{Lab, Running, wait_for};
 
-/// Three nodes without a balancer, and the folder `/srv/jobs`.
-pub fn lab() -> Lab {
-    let lab = Lab::up_with(3, &["--cpus-per-node", "0"]);
-    lab.sh("node1", "mosctl policy set balance=off && mkdir -m 777 /srv/jobs").ok();
-    lab
-}
-
 /// Has `wait(name)` in Python, which waits for [`go_on`].
 pub const WAIT: &str = r#"
 import os, socket, sys, time
@@ -23,12 +16,12 @@ pub fn await_step(lab: &Lab, name: &str) {
 }
 
 pub fn go_on(lab: &Lab, name: &str) {
-    fs::write(lab.srv("node1", &format!("jobs/{name}.on")), b"").expect("written");
+    lab.put(&format!("jobs/{name}.on"), b"");
 }
 
 /// Starts a program as the job `away` of an ordinary user.
 pub fn start(lab: &Lab, program: &str) -> Running {
-    fs::write(lab.srv("node1", "jobs/job.py"), format!("{WAIT}{program}")).expect("written");
+    lab.put("jobs/job.py", format!("{WAIT}{program}"));
     let user = lab.user();
     let as_user = format!("setpriv --reuid {user} --regid $(id -g {user}) --clear-groups");
     let running =
@@ -75,7 +68,7 @@ pub fn node_of(lab: &Lab, pid: i64) -> Option<String> {
 
 /// Runs a program, and saves and restores it at its step `0`. `prefix` stands before each command, and the script `meanwhile` runs in between.
 pub fn save_and_restore(lab: &Lab, prefix: &str, program: &str, meanwhile: &str) {
-    fs::write(lab.srv("node1", "jobs/job.py"), format!("{WAIT}{program}")).expect("written");
+    lab.put("jobs/job.py", format!("{WAIT}{program}"));
     let start =
         format!("cd /srv/jobs; {prefix} setsid /usr/bin/python3 job.py >/dev/null 2>&1 & echo $! >pid; wait");
     let running = lab.start("node1", &start);

@@ -1,17 +1,15 @@
 //! Moves programs that make calls of many kinds without a rest, while signals come all the time (`tests/programs/storm.c`). So freezes
 //! meet each call at each of its steps. `STORM_MOVES` sets the number of moves.
 
-use std::fs;
 use std::time::Duration;
-use systest::lab::wait_for;
-use systest::require_labs;
+use systest::lab::{Lab, wait_for};
 
 #[test]
 fn calls_signals_and_freezes_do_not_disturb_each_other() {
     require_labs!();
     let moves = std::env::var("STORM_MOVES").map_or(24, |text| text.parse().expect("a number"));
-    let lab = crate::steps::lab();
-    fs::write(lab.srv("node1", "storm.c"), include_str!("../../programs/storm.c")).expect("written");
+    let lab = Lab::still(3, &[]);
+    lab.put("storm.c", include_str!("../../programs/storm.c"));
     lab.sh("node1", "cd /srv && cc -pthread storm.c -o storm && mkfifo -m 666 echo && chmod 777 .").ok();
     let user = "setpriv --reuid 1234 --regid 1234 --clear-groups";
     let mut job = lab.start(
@@ -29,7 +27,7 @@ fn calls_signals_and_freezes_do_not_disturb_each_other() {
         );
         std::thread::sleep(Duration::from_millis(50));
     }
-    fs::write(lab.srv("node1", "end"), "").expect("written");
+    lab.put("end", "");
     assert_eq!(job.end().stderr, "0\n");
 }
 
@@ -49,7 +47,7 @@ for step in "012":
     signal.setitimer(signal.ITIMER_REAL, 0)
 os.kill(child, 9)
 "#;
-    let lab = crate::steps::lab();
+    let lab = Lab::still(3, &[]);
     let running = crate::steps::start(&lab, KILLER);
     crate::steps::tour(&lab, &["node2", "node3", "node1"]);
     assert_eq!(running.end().ok(), "Invalid argument\n".repeat(3));

@@ -1,9 +1,7 @@
 //! Tests files that a guest has open while a process at home changes them.
 
-use crate::steps::{WAIT, lab, tour};
-use std::fs;
+use crate::steps::{WAIT, tour};
 use systest::lab::Lab;
-use systest::require_labs;
 
 /// `warm` reads a file until the host has its pages. `at_home` has a shell there run a command.
 const READER: &str = r#"
@@ -22,12 +20,12 @@ wait("0")
 
 /// Runs a program behind [`READER`], and moves it to these nodes at its steps.
 pub fn run(program: &str, nodes: &[&str]) {
-    run_in(&lab(), program, nodes);
+    run_in(&Lab::still(3, &[]), program, nodes);
 }
 
 /// [`run`] in a lab that the caller has prepared.
 pub fn run_in(lab: &Lab, program: &str, nodes: &[&str]) {
-    fs::write(lab.srv("node1", "jobs/job.py"), format!("{WAIT}{READER}{program}")).expect("written");
+    lab.put("jobs/job.py", format!("{WAIT}{READER}{program}"));
     let job = "cd /srv/jobs; mkfifo back; { mosrun -J away /usr/bin/python3 job.py <back; echo $? >&2; } | sh >back";
     let running = lab.start("node1", job);
     lab.await_job("node1", "away");

@@ -1,10 +1,8 @@
 //! Tests jobs on disks whose numbers mislead. The subvolumes of btrfs have the same inode numbers, and `/proc` gives them all one device.
 
-use crate::steps::{WAIT, await_step, go_on, lab, save_and_restore, start, tour};
+use crate::steps::{WAIT, await_step, go_on, save_and_restore, start, tour};
 use crate::strangers::run_in;
-use std::fs;
 use systest::lab::Lab;
-use systest::{require_labs, require_linux};
 
 /// A lab with the subvolume `a` and its snapshot `b` in `/srv/jobs`. Each has a mount of its own, as `/` and `/home` have on Fedora.
 /// Their files `1` to `3` begin with the subvolume's name.
@@ -14,7 +12,7 @@ btrfs subvolume create top/a; chmod 777 top/a; mkdir top/a/folder; truncate -s 4
 btrfs subvolume snapshot top/a top/b
 for name in a b; do mkdir $name; mount --bind top/$name $name; for n in 1 2 3; do printf $name 1<>$name/$n; done; done
 umount top"#;
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     let disk = "cd /srv/jobs; mkdir top; truncate -s 4G disk && mkfs.btrfs -q disk && mount -o loop disk top";
     let made = lab.sh("node1", disk);
     if made.status != 0 {
@@ -65,7 +63,7 @@ common = mmap.mmap(os.open("b/2", os.O_RDWR), 0)
 assert "maps as well" in at_home("migrate job:away node2 2>&1 | tr -d '\\n'")
 "#;
     let Some(lab) = with_twins() else { return };
-    fs::write(lab.srv("node1", "stranger.py"), format!("{WAIT}{STRANGER}")).expect("written");
+    lab.put("stranger.py", format!("{WAIT}{STRANGER}"));
     let _stranger = lab.start("node1", "/usr/bin/python3 /srv/stranger.py");
     await_step(&lab, "stranger");
     run_in(&lab, MAPS, &["node2", "node1", "node2", "node1"]);
@@ -184,7 +182,7 @@ libc = ctypes.CDLL(None); events = libc.inotify_init(); libc.inotify_add_watch(e
 wait("0"); open("d/folder/new", "w")
 assert memory[:] == b"text" and struct.unpack_from("2i", os.read(events, 99)) == (1, 0x100)
 "#;
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     let disk = "cd /srv/jobs; mkdir d; mkfs.ext4 -q disk 8M && mount -o loop disk d && mkdir -m 777 d/folder";
     if lab.sh("node1", disk).status != 0 {
         return skips::skip_this("needs loop devices");

@@ -1,7 +1,6 @@
 //! Moves jobs whose directories and mapped files have given their names to others. A move may fail, but must not take the other.
 
-use crate::steps::{await_step, go_on, lab, start, tour};
-use systest::require_labs;
+use crate::steps::{await_step, go_on, start, tour};
 
 const JOB: &str = r#"
 import mmap
@@ -24,8 +23,7 @@ while not os.path.exists("../5.on"): ctypes.CDLL(None).renameat2(-100, b"a", -10
 
 #[test]
 fn a_job_keeps_what_is_unmounted_covered_made_anew_or_swapped() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     for (before, meanwhile, may_fail) in [
         ("umount -l /srv/jobs/disk", ":", false),
         (MOUNT, ":", true),
@@ -53,8 +51,7 @@ fn a_job_keeps_what_is_unmounted_covered_made_anew_or_swapped() {
 
 #[test]
 fn a_job_may_work_in_a_directory_of_which_each_node_has_its_own() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let job = start(&lab, "os.chdir('/dev'); wait('0'); print(os.getcwd())");
     tour(&lab, &["node2"]);
     assert_eq!(job.end().ok(), "/dev\n");
@@ -62,8 +59,7 @@ fn a_job_may_work_in_a_directory_of_which_each_node_has_its_own() {
 
 #[test]
 fn descriptors_that_change_back_and_forth_during_a_move_keep_their_files() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let mut job = start(&lab, include_str!("../../programs/flicker.py"));
     await_step(&lab, "ready");
     let moves = std::env::var("STORM_MOVES").map_or(40, |text| text.parse().expect("a number"));
@@ -93,8 +89,7 @@ print(len(os.listdir("done")))
 
 #[test]
 fn a_guest_finds_and_renames_folders_that_others_have_moved() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let job = start(&lab, SPOOL);
     tour(&lab, &["node2"]);
     await_step(&lab, "made");

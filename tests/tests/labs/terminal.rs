@@ -4,7 +4,6 @@ use std::process::Command;
 use systest::build::program;
 use systest::lab::{Lab, wait_for};
 use systest::pty::{INTERRUPT, SUSPEND, Terminal};
-use systest::require_labs;
 
 /// A user who has logged in on node 1.
 pub fn login(lab: &Lab) -> Terminal {

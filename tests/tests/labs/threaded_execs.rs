@@ -2,15 +2,14 @@
 //! `STORM_MOVES` sets the number of moves and dumps.
 
 use std::fs;
-use systest::lab::wait_for;
-use systest::require_labs;
+use systest::lab::{Lab, wait_for};
 
 #[test]
 fn an_exec_ends_threads_that_wait_for_home_or_for_a_tracer() {
     require_labs!();
     let moves = std::env::var("STORM_MOVES").map_or(24, |text| text.parse().expect("a number"));
-    let lab = crate::steps::lab();
-    fs::write(lab.srv("node1", "execs.c"), include_str!("../../programs/threaded_execs.c")).expect("written");
+    let lab = Lab::still(3, &[]);
+    lab.put("execs.c", include_str!("../../programs/threaded_execs.c"));
     lab.sh("node1", "cd /srv && cc -w -pthread execs.c -o execs && mkfifo empty full lonely").ok();
     let mut job = lab.start("node1", "cd /srv && mosrun -J execs ./execs 0 </dev/null");
     let pid = lab.await_job("node1", "execs");
@@ -26,7 +25,7 @@ fn an_exec_ends_threads_that_wait_for_home_or_for_a_tracer() {
         wait_for("further programs", || (turns() > before + 4 || !job.runs()).then_some(()));
         assert!(job.runs(), "after {order}: {:?} {failed:#?}", job.end());
     }
-    fs::write(lab.srv("node1", "end"), "").expect("written");
+    lab.put("end", "");
     assert_eq!(job.end().ok(), "");
     // An order may meet one new program after the other, and give up.
     assert!(failed.len() <= 1 + moves / 50, "{failed:#?}");

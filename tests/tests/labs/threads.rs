@@ -1,8 +1,7 @@
 //! Tests that a guest's further threads are served like its first one. Java and Go make most of their calls in them.
 
-use crate::steps::{await_step, expect_at, go_on, lab, start, tour};
+use crate::steps::{await_step, expect_at, go_on, start, tour};
 use systest::lab::Lab;
-use systest::require_labs;
 
 fn is_locked(lab: &Lab) -> bool {
     let take = r#"python3 -c 'import fcntl; fcntl.lockf(open("/srv/jobs/lock", "a"), fcntl.LOCK_EX | fcntl.LOCK_NB)'"#;
@@ -25,8 +24,7 @@ wait("made")
 
 #[test]
 fn a_further_thread_locks_and_signals_from_away() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, IN_A_THREAD);
     tour(&lab, &["node2"]);
     expect_at(&lab, "made", "node2");
@@ -58,9 +56,8 @@ ctypes.CDLL(None).pthread_exit(0)
 
 #[test]
 fn a_guest_whose_first_thread_has_ended_comes_home() {
-    require_labs!();
-    systest::require_linux!(6, 9, "pidfds of threads");
-    let lab = lab();
+    require_linux!(6, 9, "pidfds of threads");
+    let lab = still_lab!(3);
     let running = start(&lab, WITHOUT_THE_FIRST);
     tour(&lab, &["node2"]);
     expect_at(&lab, "alone", "node2");

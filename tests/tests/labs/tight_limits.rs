@@ -1,7 +1,6 @@
 //! Moves a user's job that has as much as its limits allow, or has raised them away.
 
-use crate::steps::{await_step, go_on, lab, start, tour};
-use systest::require_labs;
+use crate::steps::{await_step, go_on, start, tour};
 
 const JOB: &str = r#"
 import mmap
@@ -32,8 +31,7 @@ os.write(1022, b"*"); print(os.wait()[1] >> 8)
 
 #[test]
 fn a_job_at_its_limits_goes_out_and_comes_home() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     lab.sh("node3", "prlimit --nofile=1024:1024 --pid $(pgrep -ox migd)").ok();
     let job = start(&lab, JOB);
     tour(&lab, &["node2", "node1", "node2", "node1", "node3 --stop", "node1"]);
@@ -43,8 +41,7 @@ fn a_job_at_its_limits_goes_out_and_comes_home() {
 /// The `configure` of many GNU programs makes such directories, of which `/proc` shows no path.
 #[test]
 fn files_below_the_longest_path_stay_open() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let job = start(
         &lab,
         r#"
@@ -71,8 +68,7 @@ print(open("file").read(), len(os.read(watcher, 99)))
 
 #[test]
 fn a_family_may_have_more_descriptors_than_its_host_and_full_pipes() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     lab.sh("node2", "prlimit --nofile=1024:1024 --pid $(pgrep -ox migd)").ok();
     let job = start(
         &lab,

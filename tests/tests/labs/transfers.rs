@@ -1,16 +1,13 @@
 //! Large reads and writes that a freeze meets half way. The program must get all of their bytes from one call.
 
-use crate::steps::{WAIT, await_step, children, expect_at, go_on, lab, start, tour};
-use std::fs;
+use crate::steps::{WAIT, await_step, children, expect_at, go_on, start, tour};
 use systest::lab::wait_for;
-use systest::require_labs;
 
 const TRANSFERS: &str = include_str!("../../programs/transfers.py");
 
 #[test]
 fn no_move_shortens_a_transfer() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, TRANSFERS);
     let mut at = "node1";
     let manners = ["", "", "--stop", "--post-copy", "--stop", "--post-copy"];
@@ -25,9 +22,8 @@ fn no_move_shortens_a_transfer() {
 
 #[test]
 fn an_image_has_the_rest_of_a_transfer() {
-    require_labs!();
-    let lab = lab();
-    fs::write(lab.srv("node1", "jobs/job.py"), format!("{WAIT}{TRANSFERS}")).expect("written");
+    let lab = still_lab!(3);
+    lab.put("jobs/job.py", format!("{WAIT}{TRANSFERS}"));
     let mut running =
         lab.start("node1", "cd /srv/jobs; /usr/bin/python3 job.py >said 2>&1 & echo $! >pid; wait");
     for step in 0..6 {
@@ -46,14 +42,13 @@ fn an_image_has_the_rest_of_a_transfer() {
 /// `python3 -u` drops what a write has left.
 #[test]
 fn slow_readers_get_all_bytes_through_moves_and_a_cut() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let script = r#"cd /srv/jobs
         sip() { for n in 0 1 2 3; do head -c 300000; touch $1$n; until [ -e $n.on ]; do sleep 0.05; done; done; cat; }
         say() { /usr/bin/python3 -uc 'print("x" * 4999999)'; }
         if [ "$1" ]; then say | sip inside | wc -c >count & say; wait
         else mosrun -J away sh job.sh job | sip outside | wc -c; cat count; fi"#;
-    fs::write(lab.srv("node1", "jobs/job.sh"), script).expect("written");
+    lab.put("jobs/job.sh", script);
     let running = lab.start("node1", "sh /srv/jobs/job.sh");
     for (step, to) in [Some("node2"), None, Some("node3"), Some("node1")].into_iter().enumerate() {
         await_step(&lab, &format!("inside{step}"));
@@ -73,8 +68,7 @@ fn slow_readers_get_all_bytes_through_moves_and_a_cut() {
 /// To a host's kernel, the writer has the lock of a file.
 #[test]
 fn a_fifo_is_removed_while_its_writer_waits() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let program = r#"
 import select
 wait("0")
@@ -94,8 +88,7 @@ wait("1")
 /// Writers that append take turns at that lock, like all writers before Linux 6.2.
 #[test]
 fn writers_that_wait_for_each_other_move_and_get_signals() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let program = r#"
 import signal
 os.mkfifo("fifo")

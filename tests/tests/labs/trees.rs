@@ -4,14 +4,6 @@ use serde_json::Value;
 use std::fs;
 use std::time::Duration;
 use systest::lab::{Lab, wait_for};
-use systest::require_labs;
-
-/// A lab whose balancer leaves the children alone.
-fn lab(nodes: u32) -> Lab {
-    let lab = Lab::up_with(nodes, &["--cpus-per-node", "0"]);
-    lab.sh("node1", "mosctl policy set balance=off").ok();
-    lab
-}
 
 /// The processes of a job, as home's daemon has them.
 fn processes(lab: &Lab, job: &str) -> Vec<Value> {
@@ -60,7 +52,7 @@ while not os.path.exists('/srv/jobs/' + sys.argv[1]):
 for child in children: os.kill(child, 9)
 print('right')
 ";
-    let lab = lab(2);
+    let lab = Lab::still(2, &[]);
     let cd = script(&lab, "node1", PROGRAM);
     let second_attempts = || lab.verb("logs", &["node1"]).stdout.matches("just before the freeze").count();
     for kind in ["walks", "forks"] {
@@ -72,7 +64,7 @@ print('right')
             lab.migrate(kind, "home");
             (second_attempts() > before).then_some(())
         });
-        fs::write(lab.srv("node1", &format!("jobs/{kind}")), b"").expect("written");
+        lab.put(&format!("jobs/{kind}"), b"");
         assert_eq!(running.end().ok(), "right\n");
     }
 }
@@ -91,7 +83,7 @@ for place in itertools.cycle(['/srv', '/srv/jobs']):
 for child in children: os.kill(child, 9)
 print('right')
 ";
-    let lab = lab(2);
+    let lab = Lab::still(2, &[]);
     let cd = script(&lab, "node1", PROGRAM);
     let running = lab.start("node1", &format!("{cd} mosrun -J runs python3 script"));
     await_processes(&lab, "runs", 3);
@@ -104,8 +96,7 @@ print('right')
 
 #[test]
 fn children_that_compute_go_out_and_come_home() {
-    require_labs!();
-    let lab = lab(3);
+    let lab = still_lab!(3);
     let cd = script(&lab, "node1", COUNTING);
     let plain = lab.sh("node1", &format!("{cd} touch end && sh script && rm end")).ok();
     let running = lab.start("node1", &format!("{cd} mosrun -J tree sh script"));
@@ -130,8 +121,7 @@ const FAMILY: &str = include_str!("../../programs/family.py");
 
 #[test]
 fn a_family_with_one_of_everything() {
-    require_labs!();
-    let lab = lab(3);
+    let lab = still_lab!(3);
     let cd = script(&lab, "node1", FAMILY);
     let running = lab.start("node1", &format!("{cd} mosrun -J family python3 script"));
     wait_for("the family", || lab.srv("node1", "jobs/ready").exists().then_some(()));
@@ -140,14 +130,13 @@ fn a_family_with_one_of_everything() {
         lab.migrate("family", to);
     }
     // Away, the processes look at each other, end, and are waited for. For a `kill` they come home.
-    fs::write(lab.srv("node1", "jobs/restored"), b"").expect("written");
+    lab.put("jobs/restored", b"");
     assert_eq!(running.end().ok(), "as it was\n");
 }
 
 #[test]
 fn children_end_and_are_waited_for_away() {
-    require_labs!();
-    let lab = lab(2);
+    let lab = still_lab!(2);
     let text = "
 work() { until [ -e $1 ]; do :; done; return $2; }
 work away 3 & one=$!
@@ -171,8 +160,7 @@ wait $three; echo third $?
 
 #[test]
 fn a_new_daemon_knows_where_a_child_runs_that_was_born_away() {
-    require_labs!();
-    let lab = lab(2);
+    let lab = still_lab!(2);
     let cd = script(&lab, "node1", "until [ -e go ]; do sleep 0.05; done; sleep 1000; :");
     let running = lab.start("node1", &format!("{cd} mosrun -J born sh script"));
     await_processes(&lab, "born", 1);
@@ -192,8 +180,7 @@ fn a_new_daemon_knows_where_a_child_runs_that_was_born_away() {
 
 #[test]
 fn a_job_whose_children_outlive_it() {
-    require_labs!();
-    let lab = lab(2);
+    let lab = still_lab!(2);
     let text = "
 import os, sys, time
 if os.fork() == 0:
@@ -208,7 +195,7 @@ sys.exit(3)
     let running = lab.start("node1", &format!("{cd} mosrun -J orphan python3 script; echo $?"));
     await_processes(&lab, "orphan", 2);
     lab.migrate("orphan", "node2");
-    fs::write(lab.srv("node1", "jobs/go"), b"").expect("written");
+    lab.put("jobs/go", b"");
     assert_eq!(running.end().ok(), "3\n");
     wait_for("the orphan's work", || lab.srv("node1", "jobs/orphan").exists().then_some(()));
     wait_for("the shepherds' end", || {
@@ -247,8 +234,7 @@ fn as_unmoved(lab: &Lab, cd: &str, command: &str, moves_at_least: usize) {
 
 #[test]
 fn make_with_four_jobs() {
-    require_labs!();
-    let lab = lab(3);
+    let lab = still_lab!(3);
     let makefile = "all: o1 o2 o3 o4 o5 o6 o7 o8\n\t@cat $^ | sort\n\
         o%:\n\t@awk 'BEGIN { x = $*; for (i = 0; i < 800000; i++) x = (x * 48271) % 2147483647; print $*, x }' > $@\n";
     let cd = script(&lab, "node1", makefile);
@@ -257,8 +243,7 @@ fn make_with_four_jobs() {
 
 #[test]
 fn a_pipeline() {
-    require_labs!();
-    let lab = lab(3);
+    let lab = still_lab!(3);
     let input: String = (0..100_000u64).map(|n| format!("{} {}\n", n * 7919 % 20_011, n % 13)).collect();
     let cd = script(&lab, "node1", &input);
     let command = "sh -c 'cat $(for i in 1 2 3 4 5 6; do echo script; done) | sort -n | awk \"{ s += \\$1 * NR; n[\\$2]++ } \
@@ -268,8 +253,7 @@ fn a_pipeline() {
 
 #[test]
 fn a_shell_with_jobs() {
-    require_labs!();
-    let lab = lab(3);
+    let lab = still_lab!(3);
     let text = "
 work() { i=0; while [ $i -lt $1 ]; do i=$((i + 1)); x=$(((x * 31 + i) % 65521)); done; echo $1 $x; return $2; }
 work 25000 3 > a & one=$!; work 35000 0 > b & two=$!; work 100 5 > c & three=$!
@@ -305,8 +289,7 @@ fn pids(lab: &Lab, job: &str) -> Vec<i64> {
 
 #[test]
 fn a_child_moves_while_its_parent_waits_at_home() {
-    require_labs!();
-    let lab = lab(2);
+    let lab = still_lab!(2);
     let cd = script(&lab, "node1", WAITING);
     let running = lab.start("node1", &format!("{cd} mosrun -J middle python3 script 1"));
     await_processes(&lab, "middle", 4);
@@ -346,8 +329,7 @@ print('all is there')
 /// moves it together with its parent.
 #[test]
 fn a_child_that_was_away_alone_moves_with_its_parent() {
-    require_labs!();
-    let lab = lab(3);
+    let lab = still_lab!(3);
     let cd = script(&lab, "node1", KNOWS_ITS_MEMORY);
     let running = lab.start("node1", &format!("{cd} mosrun -J knows python3 script"));
     let at = |name: String| lab.srv("node1", &format!("jobs/{name}"));
@@ -397,8 +379,7 @@ print(hashlib.sha256(m).hexdigest() == sum, [os.waitpid(pid, 0)[1] for pid in ki
 
 #[test]
 fn memory_in_common_goes_over_the_link_once() {
-    require_labs!();
-    let lab = lab(3);
+    let lab = still_lab!(3);
     let cd = script(&lab, "node1", COMMON);
     let running = lab.start("node1", &format!("{cd} mosrun -J common python3 script"));
     wait_for("the family", || lab.srv("node1", "jobs/ready").exists().then_some(()));
@@ -416,14 +397,13 @@ fn memory_in_common_goes_over_the_link_once() {
     for to in ["node3", "home", "node2"] {
         sent(to);
     }
-    fs::write(lab.srv("node1", "jobs/stop"), b"").expect("written");
+    lab.put("jobs/stop", b"");
     assert_eq!(running.end().ok(), "True [0, 0, 0]\n");
 }
 
 #[test]
 fn homes_shepherd_is_killed_in_the_middle_of_a_move() {
-    require_labs!();
-    let lab = Lab::up_with(2, &["--bandwidth", "400mbit", "--cpus-per-node", "0"]);
+    let lab = lab!(2, "--bandwidth", "400mbit", "--cpus-per-node", "0");
     lab.sh("node1", "mosctl policy set balance=off").ok();
     let cd = script(&lab, "node1", WAITING);
     let running = lab.start("node1", &format!("{cd} mosrun -J mid python3 script 60"));
@@ -451,8 +431,7 @@ fn homes_shepherd_is_killed_in_the_middle_of_a_move() {
 
 #[test]
 fn the_host_is_lost_with_a_subtree() {
-    require_labs!();
-    let lab = lab(2);
+    let lab = still_lab!(2);
     let cd = script(&lab, "node1", WAITING);
     let running = lab.start("node1", &format!("{cd} mosrun -J lost python3 script 1; echo $?"));
     await_processes(&lab, "lost", 4);
@@ -491,15 +470,14 @@ print('ended', os.waitpid(pid, 0)[1] == signal.SIGUSR1, flush=True)
 
 #[test]
 fn they_signal_each_other_where_they_are() {
-    require_labs!();
-    let lab = lab(2);
+    let lab = still_lab!(2);
     let cd = script(&lab, "node1", SIGNALLING);
     let running = lab.start("node1", &format!("{cd} mosrun -J sig python3 script"));
     await_processes(&lab, "sig", 2);
     let child = pids(&lab, "sig")[1];
     std::thread::sleep(Duration::from_millis(500));
     lab.migrate("sig", "node2");
-    let say = |name: &str| fs::write(lab.srv("node1", &format!("jobs/{name}")), b"").expect("written");
+    let say = |name: &str| lab.put(&format!("jobs/{name}"), b"");
     say("away");
     let state = || lab.sh("node1", &format!("ps -o state= -p {child}")).stdout;
     wait_for("its deputy to stop too", || state().starts_with(['T', 't']).then_some(()));
@@ -519,8 +497,7 @@ fn they_signal_each_other_where_they_are() {
 
 /// Starts the job `many`, and waits until it has so many sleeping children.
 fn sleepers(lab: &Lab, count: usize) -> systest::lab::Running {
-    std::fs::write(lab.srv("node1", "jobs/job.pl"), include_str!("../../programs/sleepers.pl"))
-        .expect("written");
+    lab.put("jobs/job.pl", include_str!("../../programs/sleepers.pl"));
     let running = lab.start("node1", &format!("cd /srv/jobs && mosrun -J many perl job.pl {count}"));
     crate::steps::await_step(lab, "ready");
     running
@@ -530,7 +507,7 @@ fn sleepers(lab: &Lab, count: usize) -> systest::lab::Running {
 fn a_large_job_needs_few_descriptors_at_home() {
     require_labs!();
     const CHILDREN: usize = 250;
-    let lab = crate::steps::lab();
+    let lab = Lab::still(3, &[]);
     let running = sleepers(&lab, CHILDREN);
     lab.migrate("many", "node2 --stop");
     let open = lab.sh("node1", "ls /proc/$(pgrep -f '[s]hepherd home')/fd").ok().lines().count();
@@ -541,8 +518,7 @@ fn a_large_job_needs_few_descriptors_at_home() {
 
 #[test]
 fn a_job_of_too_many_processes_is_refused_before_it_is_frozen() {
-    require_labs!();
-    let lab = crate::steps::lab();
+    let lab = still_lab!(3);
     let running = sleepers(&lab, 4096);
     let switches = || lab.sh("node1", "grep ctxt /proc/$(pgrep -nx perl)/status").ok();
     let before = switches();

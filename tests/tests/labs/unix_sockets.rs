@@ -1,7 +1,6 @@
 //! Tests jobs whose processes talk to each other through Unix sockets with names.
 
-use crate::steps::{expect_at, go_on, lab, start, tour};
-use systest::require_labs;
+use crate::steps::{expect_at, go_on, start, tour};
 
 /// Makes sockets with every kind of name at each step, and checks all that it has after each move.
 const NAMES: &str = r#"
@@ -49,8 +48,7 @@ print(len(checks))
 
 #[test]
 fn sockets_with_names_are_made_and_go_along() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, NAMES);
     tour(&lab, &["node2", "node3", "node1", "node2", "node1", "node2"]);
     assert_eq!(running.end().ok(), "48\n");
@@ -71,8 +69,7 @@ client = socket.socket(socket.AF_UNIX); client.connect("theirs"); print(client.r
 
 #[test]
 fn calls_between_a_job_and_others_bring_it_home() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, CALLED);
     let python = |code: &str| {
         format!(

@@ -3,7 +3,7 @@
 
 use systest::build::program;
 use systest::lab::{Lab, wait_for};
-use systest::{require_labs, worker};
+use systest::worker;
 
 const NODES: [&str; 3] = ["node1", "node2", "node3"];
 
@@ -16,8 +16,7 @@ fn install(lab: &Lab, node: &str, change: &str) {
 
 #[test]
 fn jobs_at_home_and_away_outlive_an_upgrade_and_move_again() {
-    require_labs!();
-    let lab = Lab::up(3);
+    let lab = lab!(3);
     let before = std::env::var_os("UPGRADE_FROM").map_or_else(|| program("migd"), Into::into);
     for node in NODES {
         std::fs::copy(&before, lab.srv(node, "before")).expect("copied");

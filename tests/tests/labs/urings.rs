@@ -1,8 +1,8 @@
 //! Tests jobs with the io_urings of event loops.
 
-use crate::steps::{self, await_step, go_on, lab};
-use systest::lab::wait_for;
-use systest::{require_labs, skip};
+use crate::steps::{self, await_step, go_on};
+use systest::lab::{Lab, wait_for};
+use systest::skip;
 
 const RING: &str = include_str!("../../programs/uring.py");
 
@@ -25,7 +25,7 @@ fn event_loops_go_along_and_other_requests_go_home() {
     if linux::uring::Layout::here().is_err() {
         return skip("event_loops_go_along_and_other_requests_go_home", "io_uring is turned off");
     }
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     let running = steps::start(&lab, &format!("{RING}{LOOPS}"));
     steps::tour(&lab, &["node2", "node3", "node1", "node2", "node3"]);
     await_step(&lab, "read");
@@ -55,7 +55,7 @@ fn rings_with_a_thread_go_along_until_they_are_used() {
     if linux::uring::Layout::here().is_err() {
         return skips::skip_this("io_uring is turned off");
     }
-    let lab = lab();
+    let lab = Lab::still(3, &[]);
     let running = steps::start(&lab, &format!("{RING}{POLLED}"));
     steps::tour(&lab, &["node2", "node3", "node1", "node2", "node3"]);
     await_step(&lab, "used");

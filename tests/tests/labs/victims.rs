@@ -2,13 +2,13 @@
 //! restore: memory is placed ahead, and a deputy or a house may still have the process' earlier state.
 
 use systest::build::program;
-use systest::require_labs;
+use systest::lab::Lab;
 
 /// Out, home and out again with retained memory, on to another host, and home without such memory.
 const ALL_WAYS: &str = "node2 home node2 node3 home";
 
 fn survive(cases: &str) {
-    let lab = crate::steps::lab();
+    let lab = Lab::still(3, &[]);
     std::fs::copy(program("examples/victim"), lab.srv("node1", "victim")).expect("copied");
     for case in cases.split(' ') {
         // Home follows writes until it hears that the last host retains nothing. That shows in the flags of mappings.

@@ -1,19 +1,19 @@
 //! Moves programs that walk through directories by open descriptors and `..`, in the middle of their walk. They must
 //! see, and leave, the same as at home.
 
+use crate::steps;
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 use systest::lab::{Lab, Ran, Running, wait_for};
-use systest::{require_labs, skip};
+use systest::skip;
 
 /// Number of moves that each program has to go through.
 const MOVES: usize = 5;
 
 /// A lab without a balancer, and the folder in which the programs work, seen from outside.
 fn lab() -> (Lab, PathBuf) {
-    let lab = Lab::up_with(3, &["--cpus-per-node", "0"]);
-    lab.sh("node1", "mosctl policy set balance=off && mkdir -m 777 /srv/jobs").ok();
+    let lab = Lab::still(3, &[]);
     let folder = lab.srv("node1", "jobs");
     (lab, folder)
 }
@@ -154,11 +154,11 @@ fn keeps_device_numbers(lab: &Lab) -> bool {
 before = os.stat('/srv').st_dev; open('/srv/jobs/looked', 'w').close()
 while not os.path.exists('/srv/jobs/moved'): time.sleep(0.02)
 print(before == os.stat('/srv').st_dev)";
-    fs::write(lab.srv("node1", "jobs/script"), script).expect("written");
+    lab.put("jobs/script", script);
     let running = lab.start("node1", "mosrun -J number python3 /srv/jobs/script");
     wait_for("the script", || lab.srv("node1", "jobs/looked").exists().then_some(()));
     lab.migrate("number", "node2");
-    fs::write(lab.srv("node1", "jobs/moved"), b"").expect("written");
+    lab.put("jobs/moved", b"");
     let same = running.end().ok();
     lab.sh("node1", "cd /srv/jobs && rm script looked moved").ok();
     same == "True\n"
@@ -418,4 +418,34 @@ fn files_that_come_ahead_leave_descriptors_for_those_that_are_opened() {
     lab.migrate("few", "node2");
     lab.sh("node1", "touch /srv/go").ok();
     assert_eq!(running.end().ok(), "3000\n");
+}
+
+/// A walk asks for the file system of each folder, so the host repeats home's answer. It also serves dense requests at idle priority.
+#[test]
+fn dense_questions_leave_no_old_free_room_and_no_idle_reader() {
+    let lab = still_lab!(2);
+    const PROGRAM: &str = r#"
+folder = os.open("disk", os.O_RDONLY)
+asks, answers = open("asks", "r+b", 0), open("answers", "r+b", 0)
+wait("0")
+for turn in range(50):
+    free = [os.fstatvfs(folder).f_bfree for _ in range(5)][-1]
+    with open(f"disk/own{turn}", "wb") as file: file.write(b"x")
+    assert os.fstatvfs(folder).f_bfree == free - 1
+    asks.write(b"\n"); answers.read(1)
+    assert os.fstatvfs(folder).f_bfree == free - 2
+for _ in range(5000): os.listdir("disk")
+wait("1")
+"#;
+    let disk = "mkdir disk && mount -t tmpfs -o size=8m disk disk && mkfifo -m 666 asks answers";
+    lab.sh("node1", &format!("cd /srv/jobs && {disk}")).ok();
+    let stranger = "for turn in $(seq 50); do read _; echo >disk/$turn; echo; done <asks >answers";
+    let stranger = lab.start("node1", &format!("cd /srv/jobs; {stranger}"));
+    let running = steps::start(&lab, PROGRAM);
+    steps::tour(&lab, &["node2"]);
+    steps::expect_at(&lab, "1", "node2");
+    wait_for("no idle reader", || (!lab.sh("node2", "ps -eLo cls").ok().contains("IDL")).then_some(()));
+    steps::go_on(&lab, "1");
+    running.end().ok();
+    stranger.end().ok();
 }

@@ -2,7 +2,6 @@
 
 use serde_json::{Value, json};
 use systest::lab::{Lab, wait_for};
-use systest::require_labs;
 
 fn parsed(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
@@ -32,8 +31,7 @@ fn states(lab: &Lab, node: &str, command: &str) -> String {
 
 #[test]
 fn a_job_is_seen_and_signalled_from_a_third_node() {
-    require_labs!();
-    let lab = Lab::up(3);
+    let lab = lab!(3);
     let user = lab.user();
     lab.sh("node1", "mosctl lstay").ok();
     // Away, the script always has children that are too young for a deputy.
@@ -93,8 +91,7 @@ fn a_job_is_seen_and_signalled_from_a_third_node() {
 
 #[test]
 fn a_finished_job_has_its_status_and_its_cpu_time_of_all_nodes() {
-    require_labs!();
-    let lab = Lab::up(2);
+    let lab = lab!(2);
     lab.sh("node1", "mosctl lstay").ok();
     // The job computes for a second on each node, and then waits, so that the daemon's samples miss nothing.
     let program = "import os, sys, time
@@ -105,7 +102,7 @@ def stay(name):
     open(name + '.asked', 'w').close()
     while not os.path.exists(name): time.sleep(0.1)
 compute(); stay('/srv/moved'); compute(); stay('/srv/counted'); sys.exit(3)";
-    std::fs::write(lab.srv("node1", "job.py"), program).expect("written");
+    lab.put("job.py", program);
     let job = lab.start("node1", "cd /srv; mosrun -J sum python3 job.py >sum.out");
     let waits =
         |name: &str| wait_for(name, || lab.srv("node1", &format!("{name}.asked")).exists().then_some(()));

@@ -1,10 +1,9 @@
 //! Tests that what a guest has made away does not keep it from coming home. It would wait for ever in a call that needs
 //! home.
 
-use crate::steps::{await_step, expect_at, go_on, lab, start, tour};
+use crate::steps::{await_step, expect_at, go_on, start, tour};
 use nix::fcntl::{Flock, FlockArg};
 use systest::lab::wait_for;
-use systest::require_labs;
 
 /// Each socket is made twice. One tells at once what the other has to tell after the moves.
 const ERRORS: &str = r#"
@@ -33,8 +32,7 @@ assert got == wanted, (got, wanted)
 
 #[test]
 fn sockets_take_along_the_errors_that_they_have_yet_to_report() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, ERRORS);
     tour(&lab, &["node2", "node3", "node1"]);
     running.end().ok();
@@ -61,8 +59,7 @@ except ProcessLookupError: print("ended")
 
 #[test]
 fn signal_driven_sockets_locked_memory_and_files_of_ended_processes_do_not_hold_a_guest() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, MADE_AWAY);
     for step in ["0", "1", "2", "3", "4"] {
         await_step(&lab, step);
@@ -84,8 +81,7 @@ with receiver:
 
 #[test]
 fn the_user_learns_why_a_guest_waits_that_cannot_come_home() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, HELD);
     tour(&lab, &["node2"]);
     wait_for("the failure", || lab.verb("logs", &["node1"]).stdout.contains("not moved").then_some(()));
@@ -112,8 +108,7 @@ print(os.wait()[1] >> 8)
 /// A dry run fills the deputies and is then taken back, like a move that fails at its last step.
 #[test]
 fn a_move_home_that_is_taken_back_leaves_nothing_in_the_deputies() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, REHEARSED);
     tour(&lab, &["node2"]);
     await_step(&lab, "rehearsed");
@@ -136,8 +131,7 @@ os.mkdir("waits"); fcntl.flock(open("lock"), fcntl.LOCK_EX); os.open("/proc/self
 
 #[test]
 fn the_memory_of_a_guest_that_waits_for_home_is_copied_before_the_freeze() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let lock = std::fs::File::create(lab.srv("node1", "jobs/lock")).expect("made");
     let lock = Flock::lock(lock, FlockArg::LockExclusive).expect("locked");
     let running = start(&lab, WAITS);
@@ -177,8 +171,7 @@ for pid in wanted: os.kill(pid, signal.SIGKILL)
 
 #[test]
 fn a_parent_hears_of_each_stop_and_end_of_its_children_once_wherever_it_goes() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, REPORTS);
     tour(&lab, &["node2", "node3", "node1", "node2"]);
     assert_eq!(running.end().ok(), "");
@@ -202,8 +195,7 @@ for one, other, name in pairs:
 
 #[test]
 fn pairs_of_datagram_sockets_come_home_with_their_names() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, NAMED_PAIRS);
     tour(&lab, &["node2", "node1", "node3"]);
     running.end().ok();
@@ -220,8 +212,7 @@ for step in "01":
 
 #[test]
 fn a_stopped_timer_of_cpu_time_stays_stopped() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, STOPPED_TIMERS);
     tour(&lab, &["node2", "node1"]);
     running.end().ok();
@@ -240,8 +231,7 @@ for step in 0, 1, 2:
 
 #[test]
 fn a_server_listens_again_while_a_client_has_its_closed_connection() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, SERVER_RESTARTS);
     tour(&lab, &["node2", "node3", "node1"]);
     running.end().ok();
@@ -265,8 +255,7 @@ assert files[2].read() == b"" and files[2].seek(0) == 0 and libraries(files[2].r
 
 #[test]
 fn a_guest_comes_home_while_it_reads_its_mappings() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, READS_MAPPINGS);
     tour(&lab, &["node2"]);
     expect_at(&lab, "read", "node2");
@@ -303,8 +292,7 @@ assert memory[:] == b"bytes" and [libc.syscall(226, made) for made in timers] ==
 
 #[test]
 fn what_cannot_be_made_again_does_not_hold_a_guest() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, LEFT_OVER);
     tour(&lab, &["node2", "node1"]);
     running.end().ok();
@@ -324,8 +312,7 @@ wait("2")
 
 #[test]
 fn an_unreadable_program_runs_and_a_pipe_has_no_limit_of_size() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let running = start(&lab, ONLY_AT_HOME);
     for (step, answer) in [("0", "node2"), ("1", "node2"), ("2", "ulimit -f")] {
         await_step(&lab, step);
@@ -341,8 +328,7 @@ fn an_unreadable_program_runs_and_a_pipe_has_no_limit_of_size() {
 /// The task of such a process opens its files ahead, and once more when it has made the zombie.
 #[test]
 fn a_process_with_an_ended_child_keeps_its_pipes_and_many_files() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let program = "
 files = [open(f'log{n}', 'w', 1) for n in range(100)]
 os.fork() or os._exit(0)
@@ -361,8 +347,7 @@ assert all(open(file.name).read().split() == list('01234567') for file in files)
 /// The host holds a thread for a moment at the end of each stat(2). A limit of addresses keeps the board away.
 #[test]
 fn a_parent_hears_of_a_child_that_ends_in_a_stat() {
-    require_labs!();
-    let lab = lab();
+    let lab = still_lab!(3);
     let program = "
 import resource, threading
 resource.setrlimit(resource.RLIMIT_AS, (1 << 40, 1 << 40))

@@ -12,7 +12,7 @@ use crate::proto::semaphore;
 use linux::fuse_device::HANDLE_OF;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::statfs::statfs;
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 use std::collections::BTreeSet;
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -60,13 +60,9 @@ pub struct Order {
 }
 
 impl Order {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     /// Notes that no later request has to wait for this one.
     pub fn pass(&self, number: u64) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if number <= state.through {
             return;
         }
@@ -83,7 +79,7 @@ impl Order {
 
     /// Waits until all requests before this one have passed.
     fn await_earlier(&self, number: u64, limit: Duration) {
-        let (mut state, last) = (self.lock(), number.saturating_sub(STEP));
+        let (mut state, last) = (self.state.lock(), number.saturating_sub(STEP));
         if state.through < last && state.debt < MOST_GAPS * PRICE_OF_A_GAP {
             state.waiters += 1;
             self.changed.wait_while_for(&mut state, |state| state.through < last, limit);

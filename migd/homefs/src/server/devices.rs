@@ -282,9 +282,9 @@ impl super::HomeView {
             libc::AT_EMPTY_PATH | libc::AT_STATX_DONT_SYNC,
             MNT_ID_UNIQUE | statx::MASK,
         );
-        let device = st
-            .ok()
-            .and_then(|st| self.shared.devices.lock().mounts.get(&(st.stx_mnt_id, dev_of(&st))).copied());
+        let device = st.ok().and_then(|st| {
+            self.shared.devices.state.lock().mounts.get(&(st.stx_mnt_id, dev_of(&st))).copied()
+        });
         device.is_none_or(|device| device.has_server())
     }
 }
@@ -337,7 +337,7 @@ impl Devices {
     fn device(&self, st: &Statx, fd: BorrowedFd<'_>, only: Option<Person>) -> Answer<Device> {
         let dev = dev_of(st);
         let key = (st.stx_mnt_id, dev);
-        if let Some(known) = self.lock().mounts.get(&key) {
+        if let Some(known) = self.state.lock().mounts.get(&key) {
             return Ok(*known);
         }
         // Outside of the lock: a network file system may take its time to answer.
@@ -351,7 +351,7 @@ impl Devices {
         let has = |wanted: &[u8]| options.split(|byte| *byte == b',').any(|option| option == wanted);
         let autofs =
             (name == b"autofs").then_some(if has(b"indirect") { Autofs::Indirect } else { Autofs::Direct });
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.mounts.len() >= MAX_MOUNTS {
             state.mounts.clear();
         }
@@ -378,10 +378,6 @@ impl Devices {
         };
         state.mounts.insert(key, device);
         Ok(device)
-    }
-
-    fn lock(&self) -> parking_lot::MutexGuard<'_, State> {
-        self.state.lock()
     }
 }
 

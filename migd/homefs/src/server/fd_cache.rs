@@ -128,7 +128,7 @@ impl Keeper {
     /// Closes those descriptors of `all` that are unused for longest, as far as their files can be found again: an
     /// eighth of the limit, and all beyond the limit.
     pub fn close_some<'a>(&self, all: impl Iterator<Item = &'a Kept>) {
-        let mut all: Vec<&Kept> = all.filter(|k| k.lock().is_some()).collect();
+        let mut all: Vec<&Kept> = all.filter(|k| k.file.lock().is_some()).collect();
         let limit = self.limit();
         let many = (limit / 8 + self.open().saturating_sub(limit)).min(all.len());
         if many == 0 {
@@ -184,10 +184,6 @@ impl Kept {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Arc<OwnedFd>>> {
-        self.file.lock()
-    }
-
     pub fn is_brief(&self) -> bool {
         self.is_brief
     }
@@ -217,7 +213,7 @@ impl Kept {
     /// The descriptor, opened again if need be; `ESTALE` if the file has been removed.
     pub fn fd(&self) -> Answer<Arc<OwnedFd>> {
         self.used.store(self.keeper.clock.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
-        let mut file = self.lock();
+        let mut file = self.file.lock();
         if let Some(open) = &*file {
             return Ok(Arc::clone(open));
         }
@@ -238,7 +234,7 @@ impl Kept {
     /// Whether `other`, which has the same inode number on the same mount, is the same file. If it is, and this
     /// descriptor is closed, `other` takes its place. If it is another file, it comes back. `reuses`: the number may be given out again.
     pub fn is(&self, other: OwnedFd, reuses: bool) -> Result<(), OwnedFd> {
-        let mut file = self.lock();
+        let mut file = self.file.lock();
         if let Some(open) = &*file {
             // An open descriptor keeps the number from being used again, but not by a server, or after a rollback of ZFS.
             return if reuses && is_successor(&other, open) { Err(other) } else { Ok(()) };
@@ -255,12 +251,12 @@ impl Kept {
 
     /// The descriptor, unless it is closed. This does not count as a use.
     pub fn if_open(&self) -> Option<Arc<OwnedFd>> {
-        self.lock().clone()
+        self.file.lock().clone()
     }
 
     /// Closes the descriptor of a file that need not be found again.
     pub fn give_up(&self) {
-        let mut file = self.lock();
+        let mut file = self.file.lock();
         self.keeper.opened().remove(&self.node);
         let taken = file.take();
         // The removal of a large file takes its time.
@@ -270,7 +266,7 @@ impl Kept {
 
     /// Closes the descriptor if nobody uses it and it can be found again.
     pub fn close(&self) -> bool {
-        let mut file = self.lock();
+        let mut file = self.file.lock();
         let Some(open) = file.as_ref() else { return false };
         if Arc::strong_count(open) > 1 {
             // A brief one is tried again before its user's answer.
@@ -300,7 +296,7 @@ fn is_successor(new: &OwnedFd, old: &OwnedFd) -> bool {
 
 impl Drop for Kept {
     fn drop(&mut self) {
-        if self.lock().is_some() {
+        if self.file.lock().is_some() {
             self.keeper.opened().remove(&self.node);
         }
     }

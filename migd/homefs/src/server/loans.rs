@@ -10,7 +10,7 @@ use super::ops::lookups;
 use super::work::Call;
 use crate::digests::FileState;
 use crate::proto::{self, Described, ToHost};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
@@ -38,13 +38,9 @@ impl Loans {
         Loans(Mutex::new(Some(BTreeMap::new())))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<BTreeMap<u64, Loan>>> {
-        self.0.lock()
-    }
-
     /// Ends all loans, for good.
     pub fn end(&self) {
-        *self.lock() = None;
+        *self.0.lock() = None;
     }
 }
 
@@ -57,7 +53,7 @@ pub fn is_installed(path: &Path) -> bool {
 pub fn offer(call: &Call<'_>, node: u64, file: BorrowedFd<'_>, path: &Path) -> Option<()> {
     let Call { shared, connection, .. } = call;
     is_installed(path).then_some(())?;
-    let mut guard = connection.loans.lock();
+    let mut guard = connection.loans.0.lock();
     let most = MOST.min(shared.nodes.keeper.allowed() / 64);
     let all = guard.as_mut().filter(|all| all.len() < most && !all.contains_key(&node))?;
     let lease = ReadLease::take(shared.reopen(file, OFlag::O_RDONLY).ok()?).ok()?;
@@ -82,8 +78,10 @@ pub fn offer(call: &Call<'_>, node: u64, file: BorrowedFd<'_>, path: &Path) -> O
 /// Ends a loan that the host has declined; `None`: all of them.
 pub fn declined(shared: &Shared, connection: &Connection, node: Option<u64>) {
     let ended: BTreeMap<u64, Loan> = match node {
-        None => connection.loans.lock().take().unwrap_or_default(),
-        Some(node) => connection.loans.lock().iter_mut().filter_map(|all| all.remove_entry(&node)).collect(),
+        None => connection.loans.0.lock().take().unwrap_or_default(),
+        Some(node) => {
+            connection.loans.0.lock().iter_mut().filter_map(|all| all.remove_entry(&node)).collect()
+        }
     };
     for (node, loan) in ended {
         shared.close(connection, loan.handle);
@@ -95,7 +93,7 @@ pub fn declined(shared: &Shared, connection: &Connection, node: Option<u64>) {
 pub fn handles(shared: &Shared) -> Vec<u64> {
     let mut handles = Vec::new();
     for connection in shared.connections.all() {
-        handles.extend(connection.loans.lock().iter().flatten().map(|(_, loan)| loan.handle));
+        handles.extend(connection.loans.0.lock().iter().flatten().map(|(_, loan)| loan.handle));
     }
     handles
 }
@@ -105,6 +103,7 @@ pub fn attend(shared: &Shared) {
     for connection in shared.connections.all() {
         let wanted = connection
             .loans
+            .0
             .lock()
             .iter()
             .flatten()

@@ -11,7 +11,7 @@ use crate::transport::page_streams::{Pages, TlsStream, asking};
 use checkpoint::live::Contents;
 use checkpoint::page_set::PageSet;
 use checkpoint::tracee::{Memory, goes_on};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::{Shutdown, TcpStream};
@@ -121,7 +121,7 @@ impl Push {
 
     /// How many pages have been sent.
     pub fn pages(&self) -> u64 {
-        self.left.lock().pages
+        self.left.state.lock().pages
     }
 
     /// Whether a process has memory here that its guest misses.
@@ -142,10 +142,6 @@ impl Left {
         self.over.load(Ordering::Acquire)
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     fn is_killed(&self, pid: i32) -> bool {
         self.memory.get(&pid).is_some_and(|memory| !goes_on(memory.pid()))
     }
@@ -158,7 +154,7 @@ impl Left {
     /// Answers with a page that somebody waits for, whether it is on its way already or not, and with pages behind it.
     fn asked(&self, pid: i32, addr: u64, pages: &mut Pages) -> io::Result<()> {
         let end = {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             state.near = (pid, addr);
             let State { left, runs, .. } = &mut *state;
             let left = left.get_mut(&pid).ok_or(io::ErrorKind::InvalidInput)?;
@@ -180,7 +176,7 @@ impl Left {
 
     /// The next piece to send: behind the last one or the last request, or else the first that is left.
     fn next(&self) -> Option<(i32, u64, u64)> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let (pid, addr) = state.near;
         let behind = |left: &PageSet, from: u64| left.parts(from, u64::MAX).next();
         let near = state.left.get(&pid).and_then(|left| behind(left, addr)).map(|part| (pid, part));
@@ -204,7 +200,7 @@ impl Left {
             match self.read(pid, start, bytes) {
                 Ok(()) => lanes.data(pid, start, Contents::Part(bytes), &mut attend)?,
                 // The target learns of it when it asks for a page.
-                Err(_) if self.is_killed(pid) => _ = self.lock().left.remove(&pid),
+                Err(_) if self.is_killed(pid) => _ = self.state.lock().left.remove(&pid),
                 Err(error) => return Err(error),
             }
         }

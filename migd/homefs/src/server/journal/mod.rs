@@ -84,13 +84,9 @@ pub(super) struct Keeper {
 }
 
 impl Keeper {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     /// Begins a change. `None`: no journal is kept.
     fn enter(&self) -> Answer<Option<MutexGuard<'_, State>>> {
-        match self.is_kept.load(Ordering::Acquire).then(|| self.lock()) {
+        match self.is_kept.load(Ordering::Acquire).then(|| self.state.lock()) {
             Some(state) if state.is_closed => Err(Errno::EIO),
             state => Ok(state),
         }
@@ -157,13 +153,13 @@ impl Shared {
 impl HomeView {
     /// Has bytes pass through pipes by way of a recorder, so that none is missing if this process is killed.
     pub fn record_pipes(&self, recorder: Arc<Mutex<Recorder>>) {
-        self.shared.journal.lock().recorder = Some(recorder);
+        self.shared.journal.state.lock().recorder = Some(recorder);
     }
 
     /// Marks the present state of home's files: changes go to this new generation from now on. `held`: the files that the
     /// checkpoint holds.
     pub fn mark(&self, writer: Writer, held: HashSet<FileId>) {
-        let mut state = self.shared.journal.lock();
+        let mut state = self.shared.journal.state.lock();
         if state.generations.len() == MOST_GENERATIONS {
             state.give_up(&io::Error::other("too many checkpoints have failed since"));
         }
@@ -175,8 +171,14 @@ impl HomeView {
 
     /// Forgets how files were before this mark.
     pub fn forget_before(&self, mark: u64) {
-        let older: Vec<_> =
-            self.shared.journal.lock().generations.extract_if(.., |one| one.writer.mark() < mark).collect();
+        let older: Vec<_> = self
+            .shared
+            .journal
+            .state
+            .lock()
+            .generations
+            .extract_if(.., |one| one.writer.mark() < mark)
+            .collect();
         // Closing large files takes its time, in which guests need not wait.
         drop(older);
     }
@@ -189,7 +191,7 @@ impl HomeView {
 
     /// Reads what guests have changed since a mark. They can change nothing from here on.
     pub fn changes_since(&self, mark: u64) -> io::Result<Journal> {
-        let mut state = self.shared.journal.lock();
+        let mut state = self.shared.journal.state.lock();
         state.is_closed = true;
         let first = state.generations.iter().find(|one| one.writer.mark() == mark);
         let Some((first, last)) = first.zip(state.generations.last()) else {

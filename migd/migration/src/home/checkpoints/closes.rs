@@ -8,7 +8,7 @@ use crate::home::{Event, Home, Place};
 use crate::messages::session::ToHost;
 use homefs::HomeView;
 use linux::file_identity;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::sync::Arc;
@@ -22,13 +22,9 @@ const ASK_AGAIN: Duration = Duration::from_millis(200);
 pub struct Held(Arc<Mutex<BTreeMap<u64, OwnedFd>>>);
 
 impl Held {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, OwnedFd>> {
-        self.0.lock()
-    }
-
     /// Keeps the file of a handle open until its close is confirmed.
     pub fn add(&self, view: &HomeView, handle: u64) {
-        let mut held = self.lock();
+        let mut held = self.0.lock();
         // This makes the view report the close. A descriptor that is there stays, as the standby knows its number.
         if view.shared_with_deputy(handle) && !held.contains_key(&handle) {
             held.extend(view.handle_file(handle).map(|file| (handle, file)));
@@ -36,17 +32,17 @@ impl Held {
     }
 
     pub fn insert(&self, handle: u64, file: OwnedFd) {
-        self.lock().insert(handle, file);
+        self.0.lock().insert(handle, file);
     }
 
     /// The numbers of the descriptors.
     pub fn numbers(&self) -> BTreeMap<u64, RawFd> {
-        self.lock().iter().map(|(&handle, file)| (handle, file.as_raw_fd())).collect()
+        self.0.lock().iter().map(|(&handle, file)| (handle, file.as_raw_fd())).collect()
     }
 
     /// The description of a handle, whether or not the handle has ended.
     pub fn file(&self, view: &HomeView, handle: u64) -> Option<OwnedFd> {
-        view.handle_file(handle).or_else(|| self.lock().get(&handle)?.try_clone().ok())
+        view.handle_file(handle).or_else(|| self.0.lock().get(&handle)?.try_clone().ok())
     }
 }
 
@@ -62,7 +58,7 @@ impl Checkpoints {
     /// Lets go of all files: the job has ended, or has them itself.
     pub fn let_files_go(&mut self) {
         self.standby.iter().for_each(Standby::withdraw);
-        self.closes.held.lock().clear();
+        self.closes.held.0.lock().clear();
         self.closes.handles.clear();
     }
 }
@@ -127,11 +123,11 @@ impl Home {
             .copied()
             .filter(|handle| !waits(handle) && closes.handles.remove(handle))
             .collect();
-        if closed.iter().any(|handle| closes.held.lock().contains_key(handle)) {
+        if closed.iter().any(|handle| closes.held.0.lock().contains_key(handle)) {
             self.brief_standby(&closed);
         }
         for handle in closed {
-            self.checkpoints.closes.held.lock().remove(&handle);
+            self.checkpoints.closes.held.0.lock().remove(&handle);
             self.handle_closed(handle);
         }
     }

@@ -114,7 +114,7 @@ impl Outgoing {
     /// Has the link's own thread write on a new connection. The peer takes any frame for the end of the cut.
     pub fn speak_now(&self) {
         let alive = self.alive();
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.has_rest = true;
         if !state.is_closed {
             state.queue.push_back(alive);
@@ -122,19 +122,15 @@ impl Outgoing {
         self.changed.notify_all();
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     /// See [`super::Link::under_way`].
     pub fn under_way(&self) -> usize {
-        let queued: usize = self.lock().queue.iter().map(|(_, body)| body.len()).sum();
+        let queued: usize = self.state.lock().queue.iter().map(|(_, body)| body.len()).sum();
         queued + self.cable.under_way()
     }
 
     /// Holds a frame back. `false`: it has to be sent.
     pub fn hold(&self, channel: Channel, body: &[u8]) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if !state.may_hold(body) {
             return false;
         }
@@ -153,7 +149,7 @@ impl Outgoing {
     pub fn send(&self, channel: Channel, body: Vec<u8>) -> io::Result<()> {
         let full =
             |state: &mut State| state.queue.len() >= MOST_WAITING && !state.is_closed && !NEVER_WAITS.get();
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         self.changed.wait_while(&mut state, full);
         if state.is_closed {
             return Err(io::ErrorKind::NotConnected.into());
@@ -200,18 +196,18 @@ impl Outgoing {
 
     /// Closes the link after everything that waits has been sent.
     pub fn close(&self) {
-        self.lock().is_closed = true;
+        self.state.lock().is_closed = true;
         self.changed.notify_all();
     }
 
     /// Whether the link was closed at this end.
     pub fn is_closed(&self) -> bool {
-        self.lock().is_closed
+        self.state.lock().is_closed
     }
 
     /// Notes that nothing more comes from the peer.
     pub fn end(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         (state.is_closed, state.is_over) = (true, true);
         drop(state);
         self.changed.notify_all();
@@ -220,7 +216,7 @@ impl Outgoing {
 
     /// Waits until nothing more can come from the peer. Returns whether it is so.
     pub fn await_end(&self, limit: Duration) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         self.changed.wait_while_for(&mut state, |state| !state.is_over, limit);
         state.is_over
     }
@@ -235,7 +231,7 @@ impl Outgoing {
     /// Writes until the link is closed and nothing waits, or until it is over.
     fn write_on(&self) -> io::Result<()> {
         loop {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             let rest = state.rest_time();
             if !rest.is_zero() {
                 (state.sleeps_long, state.is_watched) = (rest > HELD_FOR, false);
@@ -266,7 +262,7 @@ impl Outgoing {
             if !self.encrypt(held, &frames)? && !self.cable.flush() {
                 return Ok(());
             }
-            self.lock().is_writing = false;
+            self.state.lock().is_writing = false;
             self.changed.notify_all();
         }
     }
@@ -279,7 +275,7 @@ impl Outgoing {
         self.cable.finish();
         while self.cable.flush() {
             let is_idle = |state: &mut State| !state.is_over && !std::mem::take(&mut state.has_rest);
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             self.changed.wait_while(&mut state, is_idle);
             if state.is_over {
                 break;

@@ -9,7 +9,7 @@ use crate::transport::shared_memory::Memory;
 use checkpoint::restore::RestoreError;
 use checkpoint::restore::missing::Missing;
 use checkpoint::restore::prefill::{self, Shared as Prefill};
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::{Shutdown, TcpStream};
@@ -190,15 +190,11 @@ impl Inbound {
         Arc::clone(&self.late_bytes)
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     /// Takes one more page stream, and places what comes by it.
     pub fn add(self: &Arc<Inbound>, lane: TlsStream) -> io::Result<()> {
         let socket = lane.socket()?;
         {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             if let Some(why) = &state.ended {
                 return Err(io::Error::new(io::ErrorKind::ConnectionAborted, why.clone()));
             }
@@ -216,18 +212,18 @@ impl Inbound {
 
     /// Lets the pages of a process come, as its mappings are those of this round.
     pub fn open(&self, pid: i32, round: u32, place: Place) {
-        self.lock().places.insert(pid, (round, place));
+        self.state.lock().places.insert(pid, (round, place));
         self.changed.notify_all();
     }
 
     /// Lets go of shared memory, whose pages have all come. It is freed when its processes are done with it.
     pub fn close_shared(&self) {
-        self.lock().places.retain(|_, (_, place)| !matches!(place, Place::Shared(_)));
+        self.state.lock().places.retain(|_, (_, place)| !matches!(place, Place::Shared(_)));
     }
 
     /// Whether so many page streams have placed all pages of a round.
     pub fn is_through(&self, round: u32, lanes: usize) -> io::Result<bool> {
-        let state = self.lock();
+        let state = self.state.lock();
         match &state.ended {
             _ if state.ends.get(&round).is_some_and(|&ends| ends >= lanes) => Ok(true),
             Some(why) => Err(io::Error::new(io::ErrorKind::ConnectionAborted, why.clone())),
@@ -242,7 +238,7 @@ impl Inbound {
             if Instant::now() >= deadline {
                 return Err(io::Error::new(io::ErrorKind::TimedOut, "the pages of a round do not come"));
             }
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             if state.ended.is_none() && state.ends.get(&round).is_none_or(|&ends| ends < lanes) {
                 self.changed.wait_for(&mut state, Duration::from_millis(20));
             }
@@ -252,7 +248,7 @@ impl Inbound {
 
     /// Ends the page streams: nothing is placed any more.
     pub fn end(&self, why: &str) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.ended.get_or_insert_with(|| why.to_string());
         state.places.clear();
         for socket in state.sockets.drain(..) {
@@ -286,7 +282,7 @@ impl Inbound {
                 reader.pages = early.pop_front().map(|came| came.pages).unwrap_or_default();
             }
             if let Frame::End(round) = frame {
-                *self.lock().ends.entry(round).or_default() += 1;
+                *self.state.lock().ends.entry(round).or_default() += 1;
                 self.changed.notify_all();
             }
         }
@@ -295,7 +291,7 @@ impl Inbound {
 
     /// Whether the first of these pages need not wait for its mapping.
     fn has_place(&self, pages: &Pages) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         let open = pages.ranges.first().and_then(|range| state.places.get(&range.pid));
         open.is_some_and(|(open, _)| *open >= pages.round)
     }
@@ -326,7 +322,7 @@ impl Inbound {
 
     /// Where the pages of a process go. Waits until the mappings of the process are those of the pages' round.
     fn place_of(&self, pid: i32, round: u32) -> io::Result<Place> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let is_late = |state: &mut State| {
             state.ended.is_none() && state.places.get(&pid).is_none_or(|(open, _)| *open < round)
         };

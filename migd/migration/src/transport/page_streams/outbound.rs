@@ -9,7 +9,7 @@ use super::delta::{Changed, Sent};
 use super::frame::{self, CONTENTS, PAGE, Pages};
 use crate::priority;
 use checkpoint::live::Contents;
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
 use std::io;
 use std::net::{Shutdown, TcpStream};
@@ -90,13 +90,9 @@ struct Shared {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     fn fail(&self, why: &io::Error) {
         HAS_FAILED.store(true, Relaxed);
-        self.lock().failed.get_or_insert_with(|| why.to_string());
+        self.state.lock().failed.get_or_insert_with(|| why.to_string());
         self.changed.notify_all();
     }
 }
@@ -234,7 +230,7 @@ impl Outbound {
             }
         }
         let round = self.round;
-        self.shared.lock().ended = round;
+        self.shared.state.lock().ended = round;
         self.shared.changed.notify_all();
         self.round += 1;
         self.pages.iter_mut().for_each(|pages| pages.round = self.round);
@@ -245,13 +241,13 @@ impl Outbound {
         attend()?;
         let since = Instant::now();
         self.pages[lane].close();
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         while state.queues[lane].len() >= WAITING {
             self.check(&state, since)?;
             if self.shared.changed.wait_for(&mut state, ATTEND_EVERY).timed_out() {
                 drop(state);
                 attend()?;
-                state = self.shared.lock();
+                state = self.shared.state.lock();
             }
         }
         self.check(&state, since)?;
@@ -279,7 +275,7 @@ impl Outbound {
 
     /// Fails if the page streams cannot go on.
     pub fn works(&self) -> io::Result<()> {
-        self.check(&self.shared.lock(), Instant::now())
+        self.check(&self.shared.state.lock(), Instant::now())
     }
 
     /// Lets the threads run beside the work of the node, not before it: nobody waits for what is sent from here on.
@@ -289,13 +285,13 @@ impl Outbound {
 
     /// Bytes that were written since the last call.
     pub fn take_wire_bytes(&self) -> u64 {
-        std::mem::take(&mut self.shared.lock().wire_bytes)
+        std::mem::take(&mut self.shared.state.lock().wire_bytes)
     }
 }
 
 impl Drop for Outbound {
     fn drop(&mut self) {
-        self.shared.lock().over = true;
+        self.shared.state.lock().over = true;
         self.shared.changed.notify_all();
         for socket in &self.sockets {
             // A thread that writes to the socket stops.
@@ -329,7 +325,7 @@ fn send(shared: &Shared, number: usize, mut lane: TlsStream) -> io::Result<()> {
                 squeeze.wrote(length as usize, held, [before, lane.unsent()?], lane.delivered_per_sec());
                 shared.slow.store(squeeze.link_per_sec().is_some_and(|rate| rate < SLOW), Relaxed);
                 pages.clear();
-                let mut state = shared.lock();
+                let mut state = shared.state.lock();
                 state.wire_bytes += length;
                 state.moved = Some(Instant::now());
                 if state.spare.len() < WAITING {
@@ -342,7 +338,7 @@ fn send(shared: &Shared, number: usize, mut lane: TlsStream) -> io::Result<()> {
 
 /// Waits for the next task of a page stream that has told the ends of the rounds up to `told`.
 fn next(shared: &Shared, number: usize, told: u32) -> Work {
-    let mut state = shared.lock();
+    let mut state = shared.state.lock();
     loop {
         if state.over || state.failed.is_some() {
             return Work::Stop;
