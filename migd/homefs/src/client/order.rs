@@ -197,12 +197,12 @@ mod tests {
         [2, 8, 6].into_iter().for_each(|number| order.pass(number));
         std::thread::scope(|scope| {
             scope.spawn(|| order.await_earlier(8, FOR_EVER));
-            while order.lock().waiters == 0 {
+            while order.state.lock().waiters == 0 {
                 std::thread::yield_now();
             }
             order.pass(4);
         });
-        let state = order.lock();
+        let state = order.state.lock();
         assert_eq!((state.through, state.ahead.len(), state.debt), (8, 0, 0));
     }
 
@@ -212,7 +212,7 @@ mod tests {
         for gap in 1..100 {
             order.pass(10 * gap);
             order.await_earlier(10 * gap, if gap <= MOST_GAPS.into() { Duration::ZERO } else { FOR_EVER });
-            assert_eq!(order.lock().through, 10 * gap);
+            assert_eq!(order.state.lock().through, 10 * gap);
         }
     }
 }

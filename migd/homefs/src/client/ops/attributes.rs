@@ -8,8 +8,8 @@ use crate::proto::{Hints, Outcome, Stat, ToHome, Version};
 use nix::errno::Errno;
 use zerocopy::IntoBytes;
 
-/// Calls that write or truncate a file.
-const WRITES: [libc::c_long; 13] = [
+/// Calls that write or truncate a file, or change its owner.
+const WRITES: [libc::c_long; 17] = [
     libc::SYS_open,
     libc::SYS_openat,
     libc::SYS_creat,
@@ -23,6 +23,10 @@ const WRITES: [libc::c_long; 13] = [
     libc::SYS_copy_file_range,
     libc::SYS_ftruncate,
     libc::SYS_fallocate,
+    libc::SYS_chown,
+    libc::SYS_lchown,
+    libc::SYS_fchown,
+    libc::SYS_fchownat,
 ];
 
 /// Answers a GETATTR or a STATX.
