@@ -56,7 +56,7 @@ pub use new_threads::NewThread;
 pub use offspring::Offspring;
 pub use one_thread::{Stopping, Turn, repeat_call, set_supervision};
 pub use pause::Pause;
-pub use seizing::{Seizing, Yielding};
+pub use seizing::{Reserved, Seizing, Yielding};
 pub use stops::is_continued;
 pub(crate) use tasks::is_overdue;
 pub use tasks::{cannot_be_woken, let_late_go, stop_soon};

@@ -5,6 +5,7 @@
 //!
 //! A freeze takes over the threads of a pause. It lets them go at its end, unless the pause is [firm](Pause::make_firm).
 
+use super::Reserved;
 use super::naps::Naps;
 use super::{STOP_LIMIT, restart, tasks, transfers};
 use linux::proc::status::Stat;
@@ -58,7 +59,9 @@ impl Pause {
         for &pid in pids {
             for tid in tasks::list(pid).unwrap_or_default() {
                 let _seizing = super::Seizing::begin();
-                match (!self.held.contains(&tid)).then(|| ptrace::try_seize(tid, ptrace::O_TRACESYSGOOD)) {
+                // A thread that is reserved waits for home anyway, and is found by a later look.
+                let seize = || Reserved::unless(tid, || ptrace::try_seize(tid, ptrace::O_TRACESYSGOOD)).ok();
+                match (!self.held.contains(&tid)).then(seize).flatten() {
                     Some(Ok(())) => {
                         let _ = ptrace::interrupt(tid);
                         interrupted(tid);
@@ -90,8 +93,10 @@ impl Pause {
         let mut is_whole = !self.held.iter().any(runs);
         for &pid in pids {
             for tid in tasks::list(pid).unwrap_or_default() {
-                let seizing = super::Seizing::begin();
-                if !self.held.contains(&tid)
+                let (seizing, is_free) = (super::Seizing::begin(), Reserved::unless(tid, || ()).is_ok());
+                is_whole &= is_free;
+                if is_free
+                    && !self.held.contains(&tid)
                     && let Ok(tasks::Seized::Yes) = tasks::seize(pid, tid, &seizing, &mut || Ok(()))
                 {
                     let _ = ptrace::interrupt(tid);

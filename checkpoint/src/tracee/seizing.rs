@@ -12,10 +12,13 @@ struct Tracers {
     seizing: Vec<(i32, Option<i32>)>,
     /// The tasks that are traced until somebody else wants them, with their tracers.
     yielding: Vec<(i32, Thread)>,
+    /// The tasks that are [`Reserved`], with the threads that have them.
+    reserved: Vec<(i32, i32)>,
 }
 
 fn tracers() -> MutexGuard<'static, Tracers> {
-    static TRACERS: Mutex<Tracers> = Mutex::new(Tracers { seizing: Vec::new(), yielding: Vec::new() });
+    static TRACERS: Mutex<Tracers> =
+        Mutex::new(Tracers { seizing: Vec::new(), yielding: Vec::new(), reserved: Vec::new() });
     TRACERS.lock()
 }
 
@@ -55,6 +58,34 @@ impl Seizing {
 impl Drop for Seizing {
     fn drop(&mut self) {
         tracers().seizing.retain(|&(tracer, _)| tracer != self.0);
+    }
+}
+
+/// Keeps freezes and pauses from seizing a task, until it is dropped. The calling thread may have to be its tracer at the end of its call.
+#[must_use]
+pub struct Reserved(i32);
+
+impl Reserved {
+    /// `None`: a tracer waits for the task, and comes first. The task may have a tracer already.
+    pub fn take(tid: i32) -> Option<Reserved> {
+        let (mut all, own) = (tracers(), nix::unistd::gettid().as_raw());
+        all.seizing
+            .iter()
+            .all(|&(_, awaited)| awaited != Some(tid))
+            .then(|| all.reserved.push((tid, own)))?;
+        Some(Reserved(own))
+    }
+
+    /// Calls `seize`, unless the task is reserved. The error is the thread that has it.
+    pub(super) fn unless<T>(tid: i32, seize: impl FnOnce() -> T) -> Result<T, i32> {
+        let all = tracers();
+        all.reserved.iter().find(|(task, _)| *task == tid).map_or_else(|| Ok(seize()), |&(_, by)| Err(by))
+    }
+}
+
+impl Drop for Reserved {
+    fn drop(&mut self) {
+        tracers().reserved.retain(|&(_, by)| by != self.0);
     }
 }
 

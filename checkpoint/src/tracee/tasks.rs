@@ -127,7 +127,8 @@ fn is_ours(tid: i32) -> bool {
 }
 
 fn seize_now(pid: i32, tid: i32) -> Result<Seized, TraceeError> {
-    let errno = match ptrace::try_seize(tid, ptrace::O_TRACESYSGOOD) {
+    let tried = super::Reserved::unless(tid, || ptrace::try_seize(tid, ptrace::O_TRACESYSGOOD));
+    let errno = match tried.map_err(|tracer| TraceeError::Traced { pid, tracer })? {
         Ok(()) => return Ok(Seized::Yes),
         Err(Errno::ESRCH) => return Ok(Seized::Gone),
         Err(Errno::EAGAIN) => return Err(TraceeError::kernel("PTRACE_SEIZE", tid, Errno::EAGAIN)),

@@ -108,3 +108,30 @@ fn each_way_to_read_sees_each_way_to_write() {
     assert_eq!(running.end().ok(), "done\n");
     assert!(!lab.sh("node1", "mosctl history").ok().contains("node2 -> node1"));
 }
+
+/// Appends records to a file beside another process, and finds each of them before its position.
+const APPENDER: &str = r#"
+import os, sys
+log, turn = os.open("/srv/jobs/log", os.O_RDWR | os.O_APPEND | os.O_CREAT), 0
+while not os.path.exists("/srv/jobs/end"):
+    turn += 1
+    record = b"%s %8d\n" % (sys.argv[1].encode(), turn)
+    os.write(log, record) if turn % 2 else os.writev(log, [record[:2], record[2:]])
+    assert os.pread(log, len(record), os.lseek(log, 0, os.SEEK_CUR) - len(record)) == record, turn
+"#;
+
+#[test]
+fn the_position_after_an_append_is_true_although_a_freeze_comes_meanwhile() {
+    let lab = still_lab!(3, "--round-trip", "2ms");
+    lab.put("appender.py", APPENDER);
+    let (stays, moves) = (
+        lab.start("node1", "python3 /srv/appender.py a"),
+        lab.start("node1", "mosrun -J b python3 /srv/appender.py b"),
+    );
+    lab.await_job("node1", "b");
+    let moved = lab.sh("node1", "for turn in $(seq 12); do migrate job:b node$((2 + turn % 2)) || break; sleep 0.1; done; touch /srv/jobs/end");
+    for appender in [moves, stays] {
+        appender.end().ok();
+    }
+    assert_eq!(moved.stderr, "");
+}

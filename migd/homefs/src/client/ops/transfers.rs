@@ -107,6 +107,8 @@ pub fn write(call: &Call<'_>) -> Answer<()> {
         call.answer_now(Ok(NumberOut::new(bytes.len()).as_bytes()));
         return Ok(());
     }
+    let _reserved =
+        if appends && !write.is_write_back() { appends::reserve(call, write.size)? } else { None };
     let outcome = if file.is_stream() { streams::client::write(call) } else { call.ask(hints) };
     let Outcome::Written(written) = outcome? else { return Err(Errno::EIO) };
     let answer = || _ = call.answer_now(Ok(NumberOut::new(written.size as usize).as_bytes()));
