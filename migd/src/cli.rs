@@ -3,7 +3,7 @@
 use api::advice;
 use clap::{Parser, Subcommand};
 use cluster_key::KeyError;
-use migration::{fork_server, home, host, relay, sandbox, watchdog};
+use migration::{fork_server, home, host, relay, sandbox, watchdog, watcher};
 use setup::config::{ConfigError, Settings};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -53,6 +53,8 @@ enum Shepherd {
     Guard(watchdog::GuardArgs),
     /// In a pipe of a job that has started again
     Relay(relay::RelayArgs),
+    /// Beside the jobs that have checkpoints
+    Watcher(watcher::WatcherArgs),
 }
 
 /// Entry point of `migd`.
@@ -78,6 +80,7 @@ pub fn main() -> ExitCode {
         Some(Role::Shepherd(Shepherd::ForkServer(_))) => ready().and_then(|()| fork_server::main()),
         Some(Role::Shepherd(Shepherd::GuestInit)) => take_name().and_then(|()| sandbox::main()),
         Some(Role::Shepherd(Shepherd::Guard(args))) => ready().and_then(|()| watchdog::main(&args)),
+        Some(Role::Shepherd(Shepherd::Watcher(args))) => ready().and_then(|()| watcher::main(&args)),
         Some(Role::Shepherd(Shepherd::Relay(args))) => relay::main(&args),
         Some(Role::Shepherd(Shepherd::Home(args))) => ready().and_then(|()| home::main(args)),
         Some(Role::Shepherd(Shepherd::Host(args))) => ready().and_then(|()| host::main(args)),

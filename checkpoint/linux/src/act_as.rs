@@ -67,7 +67,11 @@ pub fn act_many(
 }
 
 fn become_other(who: &As<'_>) -> Result<(), Errno> {
-    let Some((uid, gid, groups)) = who.ids else { return Ok(()) };
+    // An ordinary user's own ids need no change, and in that user's namespace setgroups(2) is forbidden.
+    let own = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
+    let Some((uid, gid, groups)) = who.ids.filter(|&(uid, gid, _)| uid == 0 || (uid, gid) != own) else {
+        return Ok(());
+    };
     /// `SECBIT_NO_SETUID_FIXUP` (linux/securebits.h): the capabilities stay when the user changes.
     const KEEP: libc::c_ulong = 1 << 2;
     // SAFETY: plain numbers, and a list that outlives the call with its length; the raw system calls

@@ -7,12 +7,12 @@
 
 use nix::errno::Errno;
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::ptr::{NonNull, read_volatile, write_volatile};
 use std::sync::atomic::{Ordering, fence};
 
-/// Length of one buffer's data in pages, a power of two. It has room for some 1000 forks.
-const DATA_PAGES: usize = 8;
+/// Length of one buffer's data in pages, a power of two. It has room for some 4,000 beginnings and ends of threads.
+const DATA_PAGES: usize = 32;
 const PAGE: usize = 4096;
 const DATA: usize = DATA_PAGES * PAGE;
 
@@ -125,6 +125,11 @@ impl TaskEvents {
             Errno::result(unsafe { libc::ioctl(buffer.event.as_raw_fd(), order, 0) })?;
         }
         Ok(())
+    }
+
+    /// The descriptors that poll(2) finds ready each time that half a buffer has been filled.
+    pub fn descriptors(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
+        self.buffers.iter().map(|buffer| buffer.event.as_fd())
     }
 
     /// All forks that happened before this call, and were not returned yet.

@@ -1,6 +1,6 @@
 //! `migckpt checkpoints`: lists, checks and removes the checkpoints of jobs ([`crate::series::store`]).
 
-use super::{FAILED, Failure, Location, bytes, inspect, json, line, place};
+use super::{FAILED, Failure, Location, bytes, files, inspect, json, line, place};
 use crate::series::store::{self, Checkpoint};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,6 +12,9 @@ pub struct CheckpointsArguments {
     verb: Verb,
     /// A checkpoint, the folder of a job's checkpoints, or a folder of such folders
     path: PathBuf,
+    /// The path is the usual one, which is made with the first checkpoint
+    #[arg(long, hide = true)]
+    may_be_missing: bool,
     /// Print the result as JSON
     #[arg(long)]
     json: bool,
@@ -21,7 +24,7 @@ pub struct CheckpointsArguments {
 enum Verb {
     /// Show them, oldest first
     List,
-    /// Read them to their ends
+    /// Read them to their ends, and tell whether the job's files can be as they were
     Verify,
     /// Remove them
     Rm,
@@ -47,7 +50,7 @@ struct Report {
 pub fn run(arguments: &CheckpointsArguments) -> Result<(), Failure> {
     let CheckpointsArguments { verb, path, .. } = arguments;
     let paths = match store::manifests(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound && *verb == Verb::List => Vec::new(),
+        Err(error) if error.kind() == io::ErrorKind::NotFound && arguments.may_be_missing => Vec::new(),
         found => found.map_err(|error| not_found(path, place::exit_of(&error), &error))?.concat(),
     };
     if paths.is_empty() && *verb != Verb::List {
@@ -69,6 +72,7 @@ pub fn run(arguments: &CheckpointsArguments) -> Result<(), Failure> {
     let (what, next) = match verb {
         _ if why.is_empty() => return Ok(()),
         Verb::Rm => ("were not removed", "be their owner"),
+
         _ => ("cannot be used", "take another one; `mosctl checkpoints rm PATH` removes one"),
     };
     let what = format!("{} of {} checkpoints {what}", why.len(), reports.len());
@@ -85,7 +89,16 @@ fn carry_out(verb: Verb, path: &Path) -> Report {
     let manifest = found.as_ref().map(|one| one.manifest.clone()).unwrap_or_default();
     let error = match verb {
         Verb::List => found.err().map(|error| error.to_string()),
-        Verb::Verify => inspect::read_whole(&Location::of(path)).err().map(|failure| failure.why.join("; ")),
+        Verb::Verify => {
+            let whole = inspect::read_whole(&Location::of(path));
+            let usable =
+                whole.and_then(|(images, _)| found.map_or(Ok(()), |one| files::verify(&one, images)));
+            let with_flag = |failure: Failure| match failure.next == files::GO_ON {
+                true => format!("{} (`mosrun -R` needs --changed-files)", failure.why.join("; ")),
+                false => failure.why.join("; "),
+            };
+            usable.err().map(with_flag)
+        }
         Verb::Rm => store::remove(path).err().map(|error| error.to_string()),
     };
     Report {

@@ -3,6 +3,7 @@
 //! The process is ended only when its image is complete and on the disk. After any earlier failure, it runs on as
 //! before.
 
+use super::caller::Caller;
 use super::interrupt::Interrupt;
 use super::own_pids;
 use super::place::{self, Sink};
@@ -20,17 +21,18 @@ use crate::restore::rehearsal;
 use crate::tracee::{Recovered, TraceeError, recover, stub};
 use linux::ptrace::{self, Stop};
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::unistd::{Pid, getegid, getgroups};
 use std::collections::BTreeSet;
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Clone, clap::Parser)]
 pub struct DumpArguments {
-    /// The process to save
+    /// The process to save. The PID of a `migckpt restore` stands for the process that it has restored
+
     #[arg(value_name = "PID", value_parser = clap::value_parser!(i32).range(1..))]
     pid: i32,
     /// Directory for the image, made if it is not there; - is the standard output
@@ -70,6 +72,9 @@ pub struct DumpArguments {
     /// Print what was done as JSON
     #[arg(long)]
     json: bool,
+    /// The standard output is the job's.
+    #[arg(skip)]
+    is_quiet: bool,
 }
 
 fn compression(text: &str) -> Result<Compress, String> {
@@ -123,10 +128,36 @@ struct Report {
 }
 
 pub fn run(arguments: &DumpArguments) -> Result<ExitCode, Failure> {
-    worker::run(arguments.pid, || dump(arguments).map(|()| ExitCode::SUCCESS))
+    let pid = own_pids::restored_by(arguments.pid);
+    let here = |pid: i32| {
+        let (arguments, caller) = (DumpArguments { pid, ..arguments.clone() }, Caller::below(pid));
+        worker::run(pid, || dump(&arguments, caller.as_ref()).map(|()| ExitCode::SUCCESS))
+    };
+    match own_pids::Namespaces::of(pid) {
+        Some(namespaces) => namespaces.enter(here).map(ExitCode::from),
+        None => here(pid),
+    }
 }
 
-fn dump(arguments: &DumpArguments) -> Result<(), Failure> {
+/// Saves and ends a child of this program, or what that has restored, with its descendants. This process does it
+/// itself: Yama lets only an ancestor trace (`kernel.yama.ptrace_scope`).
+pub fn whole_tree(child: i32, to: &Path) -> Result<(), Failure> {
+    let pid = own_pids::restored_by(child);
+    let here = |pid: i32| {
+        let words = ["dump", &pid.to_string(), "--tree", "--replace", "--to=."];
+        let arguments = DumpArguments { to: to.into(), is_quiet: true, ..clap::Parser::parse_from(words) };
+        dump(&arguments, None)
+    };
+    let Some(namespaces) = own_pids::Namespaces::of(pid) else { return here(pid) };
+    match namespaces.enter(|pid| here(pid).map(|()| ExitCode::SUCCESS))? {
+        0 => Ok(()),
+        exit => {
+            Err(Failure::new(exit, "the job was not saved; it runs on", "see above", "send the signal again"))
+        }
+    }
+}
+
+fn dump(arguments: &DumpArguments, caller: Option<&Caller>) -> Result<(), Failure> {
     let begun = Instant::now();
     let pid = arguments.pid;
     if pid == std::process::id() as i32 {
@@ -164,7 +195,7 @@ fn dump(arguments: &DumpArguments) -> Result<(), Failure> {
     let (mut frozen, mut tries) = (Instant::now(), 0);
     let (stats, processes, holder) = loop {
         let sink = Sink::create(&location, &interrupt, other.clone())?;
-        match save(arguments, &found, sink, &interrupt) {
+        match save((arguments, caller), &found, sink, &interrupt) {
             // The obstacle may pass, such as a connection that is not accepted yet, or a child just born. So the
             // process runs on, and is saved a little later.
             Err(Error::Blocked(_) | Error::Unrestorable(_)) if tries < 3 && !interrupt.came() => {
@@ -188,7 +219,16 @@ fn dump(arguments: &DumpArguments) -> Result<(), Failure> {
         total_ms: millis(begun.elapsed()),
         left: left(arguments),
     };
-    tell(arguments, &location, &report);
+    if !arguments.is_quiet {
+        tell(arguments, &location, &report);
+    }
+    if !own_pids::may_choose()
+        && getgroups().is_ok_and(|groups| groups.iter().any(|&group| group != getegid()))
+    {
+        let text =
+            "restored by an ordinary user, it has the rights of your further groups, but chgrp to them fails";
+        let _ = writeln!(std::io::stderr().lock(), "migckpt: {text}");
+    }
     if let Some(holder) = holder {
         let text = "its TCP connections are kept until it is restored, by process";
         let _ = writeln!(std::io::stderr().lock(), "migckpt: {text} {holder} (kill {holder} ends them)");
@@ -266,7 +306,7 @@ fn blockers_of(root: i32, found: &[(i32, Inventory)]) -> Vec<Blocker> {
 }
 
 fn save(
-    arguments: &DumpArguments,
+    (arguments, caller): (&DumpArguments, Option<&Caller>),
     found: &[(i32, Inventory)],
     sink: Sink,
     interrupt: &Interrupt,
@@ -301,7 +341,7 @@ fn save(
         let what = "it has just made a child process".to_string();
         return Err(Error::Blocked(vec![Blocker { kind: "tree", what }]));
     }
-    match write(&mut frozen, arguments, sink, interrupt) {
+    match write(&mut frozen, (arguments, caller), sink, interrupt) {
         Ok((stats, images, holder)) => {
             let processes = frozen.pids().len();
             let_go(frozen, arguments)?;
@@ -322,12 +362,13 @@ fn save(
 
 fn write(
     frozen: &mut FrozenTree,
-    arguments: &DumpArguments,
+    (arguments, caller): (&DumpArguments, Option<&Caller>),
     sink: Sink,
     interrupt: &Interrupt,
 ) -> Result<(StreamStats, Vec<ProcessImage>, Option<Holder>), Error> {
     let mut images = frozen.read()?;
     let mut blockers = tree::blockers(&images);
+    blockers.extend(caller.and_then(|caller| caller.end_in(&mut images).err()));
     blockers.extend(
         inspect::new_surroundings(frozen.pids(), Rules::Standalone).into_iter().map(|(_, blocker)| blocker),
     );

@@ -5,8 +5,10 @@
 //! not migratable.
 
 mod away;
+mod caller;
 mod checkpoints;
 mod dump;
+mod files;
 mod inspect;
 mod interrupt;
 mod own_pids;
@@ -14,6 +16,7 @@ mod place;
 mod programs;
 mod recover;
 mod restore;
+mod run;
 mod verify;
 mod view;
 mod worker;
@@ -39,6 +42,8 @@ enum Verb {
     Dump(dump::DumpArguments),
     /// Bring a saved process back and wait for it
     Restore(restore::RestoreArguments),
+    /// Run a long job in instalments: save it at a scheduler's signal, and go on at the next start
+    Run(run::RunArguments),
     /// Let a process go that stands still because a migckpt that was saving it was killed
     Recover(recover::RecoverArguments),
     /// Show what an image holds, or what a live process has and why it could not be saved
@@ -63,6 +68,7 @@ pub fn main() -> ExitCode {
     let result = match arguments.verb {
         Verb::Dump(arguments) => dump::run(&arguments),
         Verb::Restore(arguments) => restore::run(&arguments),
+        Verb::Run(arguments) => run::run(&arguments),
         Verb::Recover(arguments) => recover::run(&arguments).map(|()| ExitCode::SUCCESS),
         Verb::Inspect(arguments) => inspect::run(&arguments).map(|()| ExitCode::SUCCESS),
         Verb::Verify(arguments) => verify::run(&arguments).map(|()| ExitCode::SUCCESS),
@@ -72,13 +78,7 @@ pub fn main() -> ExitCode {
             Failure::new(FAILED, what, error, "migckpt dump --tcp-keep starts this program")
         }),
     };
-    match result {
-        Ok(status) => status,
-        Err(failure) => {
-            let _ = write!(std::io::stderr().lock(), "{failure}");
-            ExitCode::from(failure.exit)
-        }
-    }
+    result.unwrap_or_else(|failure| failure.tell())
 }
 
 /// A failure in the three parts a user needs.
@@ -104,6 +104,12 @@ const INTERRUPTED: u8 = 130;
 impl Failure {
     fn new(exit: u8, what: impl Into<String>, why: impl fmt::Display, next: impl Into<String>) -> Failure {
         Failure { exit, what: what.into(), why: vec![why.to_string()], next: next.into() }
+    }
+
+    /// Prints the failure. Returns the exit status.
+    fn tell(&self) -> ExitCode {
+        let _ = write!(std::io::stderr().lock(), "{self}");
+        ExitCode::from(self.exit)
     }
 }
 

@@ -7,17 +7,19 @@
 
 use super::interrupt::Held;
 use super::{FAILED, Failure, NOT_MIGRATABLE};
+use crate::image::ProcessImage;
 use crate::inspect::tree;
 use linux::fork::{Side, exit_now, fork};
 use linux::proc::status::Status;
 use linux::wait;
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
-use nix::sched::CloneFlags;
+use nix::sched::{CloneFlags, setns};
 use nix::unistd::{Pid, getegid, geteuid, getpgid, getpgrp, pipe2};
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
 use std::process::ExitCode;
 
 /// Messages of the first process: the restored process runs; its status.
@@ -30,6 +32,17 @@ pub fn may_choose() -> bool {
     const CHECKPOINT_RESTORE: u64 = 1 << 40;
     let own = Status::read(std::process::id() as i32).ok().and_then(|status| status.mask("CapEff"));
     own.is_some_and(|effective| effective & (SYS_ADMIN | CHECKPOINT_RESTORE) != 0)
+}
+
+/// Whether other programs have PIDs of these processes. A PID whose process runs the image's program may be the original.
+pub fn have_strangers(images: &[ProcessImage]) -> bool {
+    let is_original = |image: &ProcessImage| {
+        let name = linux::proc::read(image.pid, "comm").unwrap_or_default();
+        tree::lives(image.pid)
+            && image.threads.first().is_some_and(|first| first.comm == name.trim_ascii_end())
+    };
+    let mut ids = images.iter().flat_map(|image| &image.threads).map(|thread| thread.tid);
+    !images.first().is_some_and(is_original) && ids.any(tree::lives)
 }
 
 /// The reason why an ordinary user could not restore anything here. `None`: it works.
@@ -66,7 +79,7 @@ fn enter_as(ids: Option<(u32, u32)>) -> std::io::Result<()> {
         fs::write("/proc/self/gid_map", format!("{group} {group} 1"))?;
     }
     let none = None::<&str>;
-    mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
+    mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)?;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
     Ok(mount(Some("proc"), "/proc", Some("proc"), flags, none)?)
 }
@@ -91,6 +104,10 @@ impl Outside {
             let _ = nix::unistd::dup2_stderr(&null);
         }
         while wait::child(-1).is_ok() {}
+        // A dump that has entered the namespace is no child, and would be killed with this process.
+        while linux::proc::pids().into_iter().filter(|&pid| tree::lives(pid)).count() > 1 {
+            std::thread::sleep(std::time::Duration::from_millis(20));
+        }
         ExitCode::from(status)
     }
 }
@@ -120,6 +137,90 @@ pub fn run(restore: impl FnOnce(Outside) -> Result<ExitCode, Failure>) -> Result
         Side::Parent(first) => {
             drop(tell);
             attend(first, told.into())
+        }
+    }
+}
+
+fn is_restorer(pid: i32) -> bool {
+    let words = linux::proc::read(pid, "cmdline").unwrap_or_default();
+    let mut words = words.split(|&byte| byte == 0);
+    words.next().is_some_and(|name| name.ends_with(b"migckpt")) && words.next() == Some(b"restore")
+}
+
+/// A process and its first child, and so on.
+fn first_children(pid: i32) -> impl Iterator<Item = i32> {
+    std::iter::successors(Some(pid), |&pid| tree::children(pid).first().copied())
+}
+
+/// The processes of a `migckpt restore` with this PID, outermost first. Another program has none.
+pub fn restorers(pid: i32) -> impl Iterator<Item = i32> {
+    first_children(pid).take_while(|&pid| is_restorer(pid))
+}
+
+/// The process for which a `migckpt restore` with this PID waits. Any other PID stands for itself.
+pub fn restored_by(pid: i32) -> i32 {
+    first_children(pid).find(|&pid| !is_restorer(pid)).unwrap_or(pid)
+}
+
+/// Whether the process, or the one that it restores, is its own master.
+pub fn is_at_work(pid: i32) -> bool {
+    let root = restored_by(pid);
+    let tracer = Status::read(root).ok().and_then(|status| status.decimal("TracerPid"));
+    !is_restorer(root) && tracer.is_none_or(|tracer| !is_restorer(tracer as i32))
+}
+
+/// The namespaces that this user's restore has made for a process.
+pub struct Namespaces {
+    files: Vec<File>,
+    /// The process' PID there.
+    inner: i32,
+}
+
+impl Namespaces {
+    /// `None`: the process is in this program's PID namespace, or in one that something else has made.
+    pub fn of(pid: i32) -> Option<Namespaces> {
+        let path = |pid: &dyn std::fmt::Display, name: &str| format!("/proc/{pid}/ns/{name}");
+        let differs =
+            |name: &&str| fs::read_link(path(&pid, name)).ok() != fs::read_link(path(&"self", name)).ok();
+        differs(&"pid").then_some(())?;
+        let status = |pid: i32| Status::read(pid).ok().map(|status| (pid, status));
+        let mut line = std::iter::successors(status(pid), |(_, one)| status(one.decimal("PPid")? as i32));
+        let (first, _) = line.find(|(_, status)| status.inner_id() == Some(1))?;
+        // Whoever owns a user namespace decides what its mounts show, and may trace whoever enters it.
+        let is_own =
+            !differs(&"user") || fs::metadata(format!("/proc/{first}")).ok()?.uid() == geteuid().as_raw();
+        (is_restorer(first) && is_own).then_some(())?;
+        let names = ["user", "mnt", "pid"].into_iter().filter(differs);
+        let files = names.map(|name| File::open(path(&first, name)).ok()).collect::<Option<_>>()?;
+        Some(Namespaces { files, inner: status(pid)?.1.inner_id()? })
+    }
+
+    /// Does `work` in a process there, with the PID that the restored process has there. Returns the status of that.
+    pub fn enter(self, work: impl FnOnce(i32) -> Result<ExitCode, Failure>) -> Result<u8, Failure> {
+        let failed = |errno: Errno| {
+            let next = "save it from inside: nsenter -a -t PID";
+            Failure::new(FAILED, "cannot enter the namespaces of the restored process", errno, next)
+        };
+        let signals = Held::hold().map_err(failed)?;
+        // Only children get the new PID namespace, and the caller keeps its own namespaces: so it takes two forks.
+        let inside = || {
+            let here = nix::unistd::getcwd().map_err(failed)?;
+            self.files.iter().try_for_each(|file| setns(file, CloneFlags::empty())).map_err(failed)?;
+            nix::unistd::chdir(&here).map_err(failed)?;
+            in_child(&signals, || work(self.inner)).map(ExitCode::from)
+        };
+        in_child(&signals, inside)
+    }
+}
+
+/// Does `work` in a child, which gets this process' signals, and SIGTERM at its end.
+fn in_child(signals: &Held, work: impl FnOnce() -> Result<ExitCode, Failure>) -> Result<u8, Failure> {
+    match fork(0, None).map_err(|errno| Failure::new(FAILED, "cannot start a process", errno, "try again"))? {
+        Side::Parent(child) => super::restore::wait_for(child, signals),
+        Side::Child => {
+            let _ = nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGTERM);
+            let status = work().unwrap_or_else(|failure| failure.tell());
+            exit_now((0..=u8::MAX).find(|&number| ExitCode::from(number) == status).unwrap_or(FAILED).into())
         }
     }
 }

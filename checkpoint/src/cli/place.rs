@@ -44,6 +44,15 @@ pub fn unmark_restored(location: &Location) {
     }
 }
 
+/// Removes an image with the programs that were kept for it, and its directory if nothing else is there.
+pub fn remove(directory: &Path) {
+    for name in [FILE, RESTORED] {
+        let _ = fs::remove_file(directory.join(name));
+    }
+    super::programs::forget(directory);
+    let _ = fs::remove_dir(directory);
+}
+
 /// An image being written.
 pub enum Sink {
     Stream { out: io::Stdout, interrupt: Rc<Interrupt> },

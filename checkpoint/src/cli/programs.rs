@@ -22,10 +22,7 @@ const FOLDER: &str = "programs";
 pub fn keep(directory: &Path, images: &[ProcessImage]) {
     let Some(first) = images.first() else { return };
     let folder = directory.join(FOLDER);
-    if !has_other_images(directory) {
-        // These names belong to an image that the new one has replaced.
-        let _ = fs::remove_dir_all(&folder);
-    }
+    forget(directory);
     let wanted = mapped(images);
     let marks = first.supplement.marks.iter().filter(|mark| wanted.contains(mark.path.as_slice()));
     let names: Vec<(&FileMark, PathBuf)> = marks.map(|mark| (mark, name_of(&folder, mark))).collect();
@@ -47,6 +44,13 @@ pub fn keep(directory: &Path, images: &[ProcessImage]) {
     }
     // The folder is empty if no file was on the same file system.
     let _ = fs::remove_dir(&folder);
+}
+
+/// Removes the names that belong to an image which is gone.
+pub fn forget(directory: &Path) {
+    if !has_other_images(directory) {
+        let _ = fs::remove_dir_all(directory.join(FOLDER));
+    }
 }
 
 /// Finds the programs and libraries that have been replaced since the dump, and makes the images use the old files.

@@ -2,15 +2,17 @@
 
 use super::interrupt::Held;
 use super::own_pids::{self, Outside};
-use super::{FAILED, Failure, Location, NOT_MIGRATABLE, REFUSED, json, line, place, programs};
+use super::{FAILED, Failure, Location, NOT_MIGRATABLE, REFUSED, files, json, line, place, programs};
 use crate::dump::tree;
 use crate::image::ProcessImage;
 use crate::image::stream::{StreamError, StreamReader};
+use crate::image::streams::Input;
 use crate::restore::RestoreError;
 use crate::restore::clocks::Clocks;
+use crate::restore::foreground::Foreground;
 use crate::restore::standalone::{Standalone, rebuild};
 use crate::series::copies::Copies;
-use crate::series::journal;
+use crate::series::journal::{Review, Running, Writer};
 use crate::series::store::{self, Checkpoint};
 use crate::tracee::TraceeError;
 use linux::wait;
@@ -41,9 +43,12 @@ pub struct RestoreArguments {
     /// of SIGILL
     #[arg(long)]
     other_cpu: bool,
-    /// Let it go on although files that it reads have changed since it was saved
+    /// Let it go on with its files as they are, although they have changed since it was saved
     #[arg(long)]
     changed_files: bool,
+    /// Let it read on from this command's standard input, although it had begun to read a pipe. Give it only the rest
+    #[arg(long)]
+    new_input: bool,
     /// Set files that it writes, and that have grown since it was saved, back to the length that they had: what
     /// it wrote after a dump with --leave-running, or after an earlier restore, would come twice. Files of which a
     /// checkpoint has copies get their contents back, and changes in its journal are taken back
@@ -53,6 +58,9 @@ pub struct RestoreArguments {
     /// not choose PIDs elsewhere, always get one
     #[arg(long)]
     own_pids: bool,
+    /// As --own-pids, if other programs have its PIDs
+    #[arg(long)]
+    own_pids_if_taken: bool,
     /// Rebuild everything, then end it before it runs: whether the image can be restored here
     #[arg(long, conflicts_with = "detach")]
     dry_run: bool,
@@ -62,61 +70,96 @@ pub struct RestoreArguments {
 }
 
 pub fn run(arguments: &RestoreArguments) -> Result<ExitCode, Failure> {
+    let newest = place::newest(Location::of(&arguments.image));
+    // The restore says why an image cannot be used.
+    let fits = |image: &ProcessImage| arguments.other_cpu || crate::restore::cpu_refusal(image).is_none();
+    let images =
+        files::states(&newest).filter(|images| tree::blockers(images).is_empty() && images.iter().all(fits));
     // This comes before a user namespace, in which the user's groups have no numbers.
-    if arguments.truncate_outputs && !arguments.changed_files && !arguments.dry_run {
-        take_changes_back(&place::newest(Location::of(&arguments.image)), arguments.other_cpu)?;
+    let (mut before, mut journal) = (Before::default(), None);
+    if let Some(images) = &images {
+        (before, journal) = prepare(arguments, &newest, images)?;
     }
-    match arguments.own_pids || !own_pids::may_choose() {
-        true => own_pids::run(|outside| restore(arguments, Some(outside))),
-        false => restore(arguments, None),
+    let are_taken = || arguments.own_pids_if_taken && images.as_deref().is_some_and(own_pids::have_strangers);
+    let terminal = Foreground::of_this_program().filter(|_| !arguments.detach);
+    let (own, status) = (
+        std::process::id(),
+        match arguments.own_pids || !own_pids::may_choose() || are_taken() {
+            true => own_pids::run(|outside| restore(arguments, (&newest, &before), Some(outside))),
+            false => restore(arguments, (&newest, &before), None),
+        },
+    );
+    if let Some(terminal) = terminal.filter(|_| own == std::process::id()) {
+        terminal.take_back();
     }
+    if arguments.detach && status.is_ok() {
+        // Nobody tells when the job ends.
+        std::mem::forget(journal);
+    }
+    status
 }
 
-/// Takes back what a lost job has changed since its checkpoint, if the image is one that has a journal.
-fn take_changes_back(image: &Location, other_cpu: bool) -> Result<(), Failure> {
-    let Location::Directory(path) = image else { return Ok(()) };
-    let Some(Ok(checkpoint)) = store::number_of(path, "json").map(|_| Checkpoint::at(path)) else {
-        return Ok(());
+/// What is known of an image's files and input before its restore.
+#[derive(Default)]
+struct Before {
+    review: Review,
+    input: Input,
+}
+
+/// Makes the files as they were, or refuses. The writer has to live as long as the job.
+fn prepare(
+    arguments: &RestoreArguments,
+    image: &Location,
+    images: &[ProcessImage],
+) -> Result<(Before, Option<Writer>), Failure> {
+    let checkpoint = match image {
+        Location::Directory(path) => store::number_of(path, "json").and_then(|_| Checkpoint::at(path).ok()),
+        Location::Stream => None,
     };
-    // The restore says why a checkpoint cannot be used.
-    let is_usable = || {
-        let images =
-            place::open(image).ok().and_then(|(input, _)| StreamReader::new(input).ok()?.states().ok());
-        let fits = |image| other_cpu || crate::restore::cpu_refusal(image).is_none();
-        images.as_ref().is_some_and(|images| tree::blockers(images).is_empty() && images.iter().all(fits))
+    let input = match checkpoint.as_ref().map(|one| one.manifest.input).unwrap_or_default() {
+        Input::Untouched if images[0].supplement.has_unread_input => Input::Begun,
+        input => input,
     };
-    let undone = journal::put_back(&checkpoint, true, is_usable).map_err(|error| {
-        let next = match error.kind() {
-            std::io::ErrorKind::ResourceBusy => "end the job first: `mosps` at its home shows it",
-            _ => "`migckpt restore --truncate-outputs --changed-files` goes on with the files as they are",
-        };
-        Failure::new(
-            NOT_MIGRATABLE,
-            format!("cannot put files back as they were at {}", path.display()),
-            error,
-            next,
-        )
-    })?;
-    if let Some(undone) = undone {
-        if undone.changes > 0 {
-            eprintln!("migckpt: changes of files since the checkpoint were taken back");
-        }
-        undone.notes().iter().for_each(|note| eprintln!("migckpt: {}", super::printable(note)));
+    if input == Input::Begun && !arguments.new_input {
+        let why = "it was reading a pipe at its standard input, and no image holds the rest of that";
+        let next = "start it again; or give it the rest of its input, and let it read that: --new-input";
+        return Err(Failure::new(NOT_MIGRATABLE, format!("{} was not restored", image.name()), why, next));
     }
-    Ok(())
+    let (mut review, mut writer) = (Review::default(), None);
+    if let Some(checkpoint) = &checkpoint {
+        let is_bound = !arguments.changed_files && !arguments.dry_run;
+        review = files::review(checkpoint, images, if is_bound { Running::Refuse } else { Running::Ignore })?;
+        if !arguments.changed_files {
+            files::check(checkpoint, &review, arguments.truncate_outputs)?;
+        }
+        if is_bound {
+            writer = files::put_back(checkpoint, &mut review)?;
+        } else if !arguments.dry_run {
+            // A journal that stays names the files at the next restore.
+            writer = std::mem::take(&mut review).forgo(checkpoint).ok().flatten();
+        }
+    }
+    if !arguments.changed_files {
+        files::check_temporaries(image, images, &review, arguments.dry_run)?;
+    }
+    Ok((Before { review, input }, writer))
 }
 
 /// Restores a process. `outside` is given if this program is the first process of a PID namespace.
-fn restore(arguments: &RestoreArguments, mut outside: Option<Outside>) -> Result<ExitCode, Failure> {
+fn restore(
+    arguments: &RestoreArguments,
+    (newest, before): (&Location, &Before),
+    mut outside: Option<Outside>,
+) -> Result<ExitCode, Failure> {
     let location = Location::of(&arguments.image);
-    let newest = place::newest(Location::of(&arguments.image));
-    let (input, _) = place::open(&newest)?;
+    let (input, _) = place::open(newest)?;
     let unreadable = |error: StreamError| {
         let what = format!("cannot read the image {}", location.name());
         Failure::new(FAILED, what, error, "the image cannot be used; take another one")
     };
     let mut stream = StreamReader::new(input).map_err(unreadable)?;
     let mut images = stream.states().map_err(unreadable)?;
+    before.review.amend(&mut images, arguments.dry_run);
     let blockers = tree::blockers(&images);
     if !blockers.is_empty() {
         return Err(Failure {
@@ -131,7 +174,7 @@ fn restore(arguments: &RestoreArguments, mut outside: Option<Outside>) -> Result
     }
     let how = Standalone {
         detach: arguments.detach,
-        no_input: location == Location::Stream,
+        no_input: location == Location::Stream || before.input == Input::Ended && !arguments.new_input,
         other_files: arguments.other_files,
         other_cpu: arguments.other_cpu,
         changed_files: arguments.changed_files,
@@ -149,7 +192,7 @@ fn restore(arguments: &RestoreArguments, mut outside: Option<Outside>) -> Result
         true => Vec::new(),
         false => programs::find(directory, &mut images),
     };
-    let copies = match &newest {
+    let copies = match newest {
         Location::Directory(path) => store::number_of(path, "json").map(|_| Copies::of(path)),
         Location::Stream => None,
     };
@@ -178,6 +221,9 @@ fn restore(arguments: &RestoreArguments, mut outside: Option<Outside>) -> Result
     let clocks = restored.clocks();
     // The mark comes before the process runs: a user who sees it run may take the image away.
     place::mark_restored(&location);
+    if !arguments.detach {
+        restored.take_terminal(image);
+    }
     let pid = restored.release().map_err(|error| {
         if !how.again {
             place::unmark_restored(&location);
@@ -227,7 +273,7 @@ fn tell_stopped(image: &ProcessImage) {
 }
 
 /// Waits for the process' end, and passes signals on meanwhile.
-fn wait_for(pid: i32, signals: &Held) -> Result<u8, Failure> {
+pub fn wait_for(pid: i32, signals: &Held) -> Result<u8, Failure> {
     let lost = |errno: Errno| {
         Failure::new(FAILED, format!("cannot wait for process {pid}"), errno, "it runs on by itself")
     };

@@ -255,9 +255,10 @@ impl Deputy {
         Ok(())
     }
 
-    /// Ends a parked process that has lost its tracer, with this exit code.
-    pub fn end_forsaken(pid: i32, code: u8) -> Result<(), TraceeError> {
-        Deputy::park_prefilled(Tracee::freeze(pid)?, Vec::new())?.end(End::Exited(code))
+    /// Ends any frozen process with this exit code.
+    pub fn end_frozen(mut tracee: Tracee, code: u8) -> Result<(), TraceeError> {
+        tracee.install_stub(&[])?;
+        Deputy::park_prefilled(tracee, Vec::new())?.end(End::Exited(code))
     }
 
     /// Sends a signal to the deputy by kill(2).

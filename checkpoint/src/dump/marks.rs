@@ -1,16 +1,20 @@
 //! Records the state of the named files of frozen processes ([`crate::image::marks`]), for the restore to compare.
 
-use crate::image::marks::{FileMark, PlaceMark, SpareFile};
-use crate::image::{Backing, FileKind, FilesImage, LockKind, OpenFile, ProcessImage};
+use crate::image::ForegroundImage;
+use crate::image::marks::{FileMark, PlaceMark, SpareFile, Temporary};
+use crate::image::{Backing, FdImage, FileKind, FilesImage, LockKind, OpenFile, ProcessImage};
 use crate::inspect::marks;
+use linux::proc::status::Stat;
 use linux::{fd, file_identity};
 use nix::fcntl::readlinkat;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs;
+use std::os::fd::AsFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
+use std::time::{Duration, SystemTime};
 
 /// Limit on the bytes read from all files together, because their processes are frozen meanwhile.
 const BUDGET: u64 = 4 << 20;
@@ -26,10 +30,52 @@ pub fn add(pids: &[i32], images: &mut [ProcessImage]) {
         image.supplement.boot_id = linux::kernel::boot_id();
     }
     let (marks, spares, places) = (of_files(images), spares(images), places(pids, images));
+    let foreground = foreground(pids, images);
     if let Some(first) = images.first_mut() {
         (first.supplement.marks, first.supplement.spares) = (marks, spares);
-        first.supplement.places = places;
+        (first.supplement.places, first.supplement.foreground) = (places, foreground);
+        first.supplement.has_unread_input = has_unread_input(pids[0], &first.files);
+        first.supplement.temporaries = temporaries(pids[0], first.creds.uids[3]).unwrap_or_default();
     }
+}
+
+fn foreground(pids: &[i32], images: &[ProcessImage]) -> Option<ForegroundImage> {
+    // proc_pid_stat(5): tpgid.
+    let group = Stat::read(*pids.first()?).ok()?.number(8)? as i32;
+    let (image, &pid) = images.iter().zip(pids).find(|(image, _)| image.pgid == group)?;
+    let is_terminal = |fd: &&FdImage| image.files.files[fd.file as usize].kind == FileKind::Tty;
+    let terminal = fd::copy_of(pid, image.files.fds.iter().find(is_terminal)?.fd).ok()?;
+    Some(ForegroundImage { modes: linux::pty::termios(terminal.as_fd()).ok()?.to_vec(), group })
+}
+
+fn has_unread_input(pid: i32, files: &FilesImage) -> bool {
+    let input = files.fds.iter().find(|fd| fd.fd == 0).map(|fd| &files.files[fd.file as usize].kind);
+    input == Some(&FileKind::Pipe { internal: false })
+        && fd::copy_of(pid, 0).and_then(|pipe| linux::pipe::filled(pipe.as_fd())).is_ok_and(|bytes| bytes > 0)
+}
+
+/// The entries of a process' `$TMPDIR` that may be its own.
+fn temporaries(pid: i32, user: u32) -> Option<Vec<Temporary>> {
+    const MOST_ENTRIES: usize = 1024;
+    const TICKS_IN_A_SECOND: f64 = 100.0;
+    let environment = linux::proc::read(pid, "environ").unwrap_or_default();
+    let named = environment.split(|byte| *byte == 0).find_map(|word| word.strip_prefix(b"TMPDIR=/"));
+    let folder = Path::new("/").join(OsStr::from_bytes(named.unwrap_or(b"tmp")));
+    let started = Duration::from_secs_f64(Stat::read(pid).ok()?.number(22)? as f64 / TICKS_IN_A_SECOND);
+    let uptime = Duration::from(nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME).ok()?);
+    // Files get their times from a coarse clock.
+    let since = SystemTime::now() - uptime.saturating_sub(started) - Duration::from_millis(20);
+    let temporary = |entry: fs::DirEntry| {
+        let found = entry
+            .metadata()
+            .ok()
+            .filter(|found| found.uid() == user && (found.is_dir() || found.is_file()))?;
+        (found.created().or_else(|_| found.modified()).ok()? >= since).then_some(())?;
+        let is_empty = found.is_dir() && fs::read_dir(entry.path()).is_ok_and(|mut all| all.next().is_none());
+        let empty_folder = is_empty.then(|| (found.mode() & 0o7777, found.uid(), found.gid()));
+        Some(Temporary { path: entry.path().into_os_string().into_vec(), empty_folder })
+    };
+    Some(fs::read_dir(folder).ok()?.flatten().take(MOST_ENTRIES).filter_map(temporary).collect())
 }
 
 /// Whether a file that was opened with these flags can be changed in place and read again.

@@ -293,12 +293,18 @@ fn of_mapping(
         return Ok(None);
     }
     if let Backing::File(file) = &vma.backing
-        && (plain && vma.shared && file.deleted && which.deleted.is_none() && meta.nlink() > 0)
+        && (plain && vma.shared && file.deleted && which.deleted.is_none())
+        // A copy does not tell how many names the file has. sem_open(3) maps a file under a name that it then removes.
+        && (meta.nlink() > 0 || copied.is_some())
     {
         // The file under the other name gets the data that the process writes.
-        let lost = "it writes through memory to a deleted file whose other name was not found";
-        let path = nameless::other_name(&file.path, key).ok_or(TraceeError::Unfit { pid, what: lost })?;
-        return Ok(Some(Backing::File(MappedFile { path, deleted: false, ..file.clone() })));
+        if let Some(path) = nameless::other_name(&file.path, key) {
+            return Ok(Some(Backing::File(MappedFile { path, deleted: false, ..file.clone() })));
+        }
+        if copied.is_none() {
+            let what = "it writes through memory to a deleted file whose other name was not found";
+            return Err(TraceeError::Unfit { pid, what }.into());
+        }
     }
     if let (Some(_), Some(known)) = (copied, found.get_mut(&key)) {
         // The copy may have grown by the range that this mapping shows.

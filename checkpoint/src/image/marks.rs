@@ -68,3 +68,12 @@ pub struct SpareFile {
     #[serde(with = "serde_bytes")]
     pub contents: Vec<u8>,
 }
+
+/// An entry in the folder for temporary files. A batch system or a restart of the machine clears that.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Temporary {
+    /// Its path.
+    pub path: Vec<u8>,
+    /// Permission bits, user id and group id, if it is an empty folder.
+    pub empty_folder: Option<(u32, u32, u32)>,
+}

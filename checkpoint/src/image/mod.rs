@@ -32,7 +32,7 @@ pub use memory::{
     Backing, ContextImage, HUGE_PAGE_SHIFTS, MAX_VDSO, MappedFile, MmImage, PAGE_SHIFT, Vma, VmaFlags,
 };
 
-pub use supplement::{ConnectionsSupplement, CpuTimesImage, SupplementImage};
+pub use supplement::{ConnectionsSupplement, CpuTimesImage, ForegroundImage, SupplementImage};
 
 /// Bound on the processes of one image, and on the ended children of one of them.
 pub const MAX_PROCESSES: usize = 4096;

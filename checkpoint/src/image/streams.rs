@@ -13,6 +13,26 @@ const PREFIX: &[u8] = b"standard:[";
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Streams(pub [Option<(u64, u64)>; 3]);
 
+/// How far a job has read a pipe at its standard input, whose writer is in no image.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Input {
+    /// It has read nothing, or that is no pipe. The same input can be given again.
+    #[default]
+    Untouched,
+    /// It has read some, and more was to come.
+    Begun,
+    /// It has read all, and the writer has ended.
+    Ended,
+}
+
+impl Input {
+    #[allow(missing_docs)]
+    pub fn is_untouched(&self) -> bool {
+        *self == Input::Untouched
+    }
+}
+
 impl Streams {
     /// The streams that a process has at this moment.
     pub fn of_table(files: &FilesImage) -> Streams {

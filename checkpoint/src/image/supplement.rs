@@ -2,7 +2,7 @@
 //! neither names nor room. New fields go here, and travel in a frame of their own behind the state. An image of
 //! format 7 has the defaults.
 
-use super::marks::{FileMark, PlaceMark, SpareFile};
+use super::marks::{FileMark, PlaceMark, SpareFile, Temporary};
 use super::objects::ObjectKey;
 use serde::{Deserialize, Serialize};
 
@@ -53,6 +53,22 @@ pub struct SupplementImage {
     // The vDSO.
     /// A thread whose signal handler returns into the vDSO, and so cannot go on with another kernel's.
     pub above_vdso: Option<i32>,
+    // Surroundings. Only the first process' image has them.
+    /// Bytes were waiting in the pipe at its standard input.
+    pub has_unread_input: bool,
+    /// Files and folders that its user has made in its `$TMPDIR` since it began.
+    pub temporaries: Vec<Temporary>,
+    /// The terminal from which they were started, if they were in its foreground.
+    pub foreground: Option<ForegroundImage>,
+}
+
+/// The state of a terminal whose other side is not in the image.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForegroundImage {
+    /// `struct termios2`, as it is.
+    pub modes: Vec<u8>,
+    /// The process group in the foreground.
+    pub group: i32,
 }
 
 /// CPU time as the clocks of a process have shown it, ns. All 0: not recorded.

@@ -179,8 +179,10 @@ pub fn auxiliary(auxv: &[u8], wanted: u64) -> Option<u64> {
 }
 
 /// The auxiliary vector of this program. The kernel tells all programs the same of the CPU and of itself.
+/// A program that changes its user has to ask before that, as it may not read the vector afterwards.
 pub fn kernel_tells() -> Vec<u8> {
-    std::fs::read("/proc/self/auxv").unwrap_or_default()
+    static TOLD: std::sync::OnceLock<Vec<u8>> = std::sync::OnceLock::new();
+    TOLD.get_or_init(|| std::fs::read("/proc/self/auxv").unwrap_or_default()).clone()
 }
 
 #[cfg(test)]

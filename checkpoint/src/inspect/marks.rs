@@ -68,7 +68,7 @@ fn written(found: &Metadata) -> (i64, i64) {
 
 /// Opens a file for reading, and leaves its access time alone if possible. The open does not wait for a process that
 /// has a lease on the file.
-pub(crate) fn open_quietly(path: &[u8]) -> io::Result<File> {
+pub fn open_quietly(path: &[u8]) -> io::Result<File> {
     let open = |flags: i32| {
         let flags = flags | libc::O_NONBLOCK | libc::O_NOCTTY;
         OpenOptions::new().read(true).custom_flags(flags).open(OsStr::from_bytes(path))

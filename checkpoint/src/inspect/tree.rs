@@ -12,6 +12,7 @@ use linux::proc::status::{Stat, Status};
 use linux::time_namespace::Offsets;
 use std::collections::BTreeSet;
 use std::fs;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 /// With more threads than this, looking at every process is cheaper than looking at every thread.
@@ -92,6 +93,19 @@ pub fn children_of_threads(pid: i32) -> Vec<(i32, i32)> {
 
 /// The children of a process, like [`children_of_threads`]. `seen`: the threads, if the kernel has just described them.
 pub fn children_of(pid: i32, seen: Option<&[Thread]>) -> Vec<(i32, i32)> {
+    let mut all = all_children(pid, seen);
+    all.retain(|(_, child)| LEFT_OUT.get() != Some(child));
+    all
+}
+
+static LEFT_OUT: OnceLock<i32> = OnceLock::new();
+
+/// From now on this process is nobody's child. That is for the command by which a process saves itself.
+pub fn leave_out(pid: i32) {
+    LEFT_OUT.get_or_init(|| pid);
+}
+
+fn all_children(pid: i32, seen: Option<&[Thread]>) -> Vec<(i32, i32)> {
     let with_some = |all: &[Thread]| all.iter().filter(|one| one.has_children).map(|one| one.tid).collect();
     let tids: Vec<i32> = seen.map_or_else(|| proc::tids(pid).unwrap_or_default(), with_some);
     if tids.len() > MANY_THREADS {

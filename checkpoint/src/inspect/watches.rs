@@ -181,7 +181,7 @@ fn mounts_of(device: u64) -> Vec<File> {
 }
 
 /// Decodes a path of `mountinfo`, where a blank is `\040`.
-fn unescaped(text: &str) -> std::path::PathBuf {
+pub fn unescaped(text: &str) -> std::path::PathBuf {
     let bytes = text.as_bytes();
     let mut out = Vec::with_capacity(bytes.len());
     let mut at = 0;

@@ -61,7 +61,7 @@ impl Use {
 
 /// Changes that were found, and what follows from them.
 #[derive(Debug, Default)]
-pub(super) struct Changes {
+pub(crate) struct Changes {
     /// Notes for the user, a line each.
     pub notes: Vec<String>,
     /// Files to be set back to these lengths when the processes go on.
@@ -105,6 +105,12 @@ impl Changes {
         }
         changes.look_at_places(first);
         Ok(changes)
+    }
+
+    /// Fails as a restore with [`Standalone::truncate_outputs`] would for its files. This changes nothing.
+    pub fn check(images: &[ProcessImage], copies: &Copies) -> Result<(), RestoreError> {
+        Changes::find(images, Standalone { truncate_outputs: true, ..Standalone::default() }, Some(copies))
+            .map(drop)
     }
 
     /// Has a file set back from its copy, if it may have changed. `all`: the marks of all files.
@@ -197,7 +203,33 @@ impl Changes {
     ) -> Result<(), RestoreError> {
         let change = compare(mark);
         let name = String::from_utf8_lossy(&mark.path);
+        let is_output = used.writes || used.appends || used.shares;
+        // Such a file is to be exactly as at the checkpoint. An image of a process that has ended leaves its outputs to others.
+        let is_set_back = went_on && how.truncate_outputs && !how.changed_files;
+        let refuse = |what: &str| {
+            let does = if is_output { "writes" } else { "reads" };
+            Err(RestoreError::Changed {
+                why: format!("the file {name}, which it {does}, {what}"),
+                option: "--changed-files",
+            })
+        };
+        let is_updated = used.shares || used.writes && used.reads;
         let what = match change {
+            Change::Gone | Change::Shorter | Change::Other if is_set_back && is_output && !used.maps => {
+                return refuse("lacks what it had when the process was saved");
+            }
+            Change::Grown(_) | Change::Rewritten
+                if went_on && is_updated && !mark.is_known && !how.changed_files =>
+            {
+                return refuse(
+                    "has been written since the process was saved, and is too large to be compared",
+                );
+            }
+            Change::Rewritten if used.reads && !how.changed_files && !how.other_files => {
+                return refuse(
+                    "has been written since the process was saved, and is too large to be compared",
+                );
+            }
             // The file is an output of which nothing is read again.
             Change::Gone if used.is_only_added_to(mark) => {
                 self.gone.insert(mark.path.clone());
@@ -209,7 +241,7 @@ impl Changes {
             Change::None | Change::Gone => return Ok(()),
             // The process itself has written this since the dump, and writes it again.
             Change::Grown(more) if went_on => {
-                if used.writes || used.appends || used.shares {
+                if is_output {
                     self.grown(mark, more, used, how);
                 }
                 return Ok(());

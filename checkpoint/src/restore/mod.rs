@@ -6,7 +6,8 @@
 //! [`Tracee::release`] lets it run.
 
 mod aio;
-mod changes;
+mod allocation;
+pub(crate) mod changes;
 mod check;
 mod child_fds;
 pub mod clocks;
@@ -17,6 +18,7 @@ mod cross_process;
 mod error;
 pub mod family;
 mod files;
+pub mod foreground;
 mod groups;
 mod huge;
 mod layout;

@@ -239,7 +239,7 @@ fn enter_groups(pid: i32, wanted: &[u8]) {
 }
 
 /// The directory of a control group, from a line `N:controllers:path`.
-fn group(line: &[u8], mounts: &[u8]) -> Option<PathBuf> {
+pub(super) fn group(line: &[u8], mounts: &[u8]) -> Option<PathBuf> {
     let mut parts = line.splitn(3, |&byte| byte == b':');
     let (_, controllers, path) = (parts.next()?, parts.next()?, parts.next()?);
     let climbs = path.split(|&byte| byte == b'/').any(|name| name == b"..");

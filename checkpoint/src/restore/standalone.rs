@@ -7,11 +7,12 @@ use super::changes::{self, Changes};
 use super::clocks::{self, Clocks};
 use super::family::{self, Family, Surroundings};
 use super::files::{open_by_path, open_inside};
+use super::foreground::{self, Foreground};
 use super::objects::{Objects, Source};
 use super::one_cpu::OneCpu;
 use super::shell::{self, is_zombie, taken};
 use super::traces::{Trace, Traces};
-use super::{FileSource, RebuildOptions, RestoreError, child_fds, huge, process_settings, table};
+use super::{FileSource, RebuildOptions, RestoreError, allocation, child_fds, huge, process_settings, table};
 use crate::holder::Held;
 use crate::image::objects::ObjectKey;
 use crate::image::sockets::{Peer, SocketImage};
@@ -80,6 +81,7 @@ pub fn rebuild<R: Read>(
 ) -> Result<Restored, RestoreError> {
     check_family(images)?;
     crate::image::streams::Streams::of_table(&images[0].files).name_in(images);
+    allocation::fit(images);
     let mut changes = Changes::find(images, how, copies)?;
     changes.follow_ends(images);
     linux::rlimit::raise_files();
@@ -268,6 +270,13 @@ impl Restored {
         &self.changes.notes
     }
 
+    /// Gives this program's terminal to the processes, as they had theirs. `root` is the first image.
+    pub fn take_terminal(&self, root: &ProcessImage) {
+        if let Some(terminal) = Foreground::of_this_program() {
+            terminal.hand_to(root);
+        }
+    }
+
     /// Lets the processes run (or stand stopped, if they were). The root is a child of this process. Gives its PID.
     pub fn release(mut self) -> Result<i32, RestoreError> {
         // If this program is killed before this, none of the processes is left. If it is killed afterwards, all of them
@@ -408,7 +417,8 @@ fn join_group(image: &ProcessImage, how: Standalone) -> Result<(), RestoreError>
     let own_session = image.sid == image.pid && !has_terminal(image);
     let result = if how.detach || own_session {
         setsid().map(drop)
-    } else if image.pgid == image.pid && !std::io::stdin().is_terminal() {
+    } else if image.pgid == image.pid && (!std::io::stdin().is_terminal() || foreground::controls_jobs(image))
+    {
         setpgid(Pid::from_raw(0), Pid::from_raw(0))
     } else {
         // The root stays in this program's group: the keys of the terminal reach both.

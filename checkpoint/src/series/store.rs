@@ -13,6 +13,7 @@
 
 use super::copies::Copies;
 use super::{Chain, journal};
+use crate::image::streams::Input;
 use linux::file_lock;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use serde::{Deserialize, Serialize};
@@ -61,6 +62,15 @@ pub struct Manifest {
     /// The name of the journal that begins with it, if the processes were away.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub journal: String,
+    /// The name of the journal at home that begins with it.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub home_journal: String,
+    /// How far the job had read the pipe at its standard input.
+    #[serde(skip_serializing_if = "Input::is_untouched")]
+    pub input: Input,
+    /// It has come by way of a bucket, whose copy of the journal may be some seconds behind.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_copy: bool,
 }
 
 impl Manifest {
@@ -150,7 +160,11 @@ impl Chain {
 
 /// The name of the folder for the checkpoints of a process. Several homes may use one place, and PIDs come again.
 pub fn series_name(job: &str, home: &str, pid: i32, start_time: u64) -> String {
-    format!("{job}-{home}-{pid}-{start_time}")
+    // A name has at most 255 bytes.
+    let begin = |text: &str| {
+        String::from_iter(text.char_indices().take_while(|(at, _)| *at < 96).map(|(_, letter)| letter))
+    };
+    format!("{}-{}-{pid}-{start_time}", begin(job), begin(home))
 }
 
 /// The name of that folder in `place`, if it has a checkpoint.
@@ -217,13 +231,16 @@ pub fn remove(manifest: &Path) -> io::Result<()> {
             fs::remove_file(path)?;
         }
     }
-    let writer_of =
-        |manifest: &Manifest| journal::parse_name(&manifest.journal).map(|(writer, _)| writer.to_string());
-    let is_named =
-        |writer: &str| others.iter().any(|other| writer_of(&other.manifest).as_deref() == Some(writer));
-    let own = removed.as_ref().and_then(writer_of);
-    journal::remove(folder, |writer, _| {
-        others.is_empty() || own.as_deref() == Some(writer) && !is_named(writer)
+    // A generation ends before the manifest of the next checkpoint is written.
+    let oldest = others.first().map(|oldest| fs::metadata(oldest.path())?.modified()).transpose()?;
+    journal::remove(folder, |entry| {
+        let names = |other: &Checkpoint| {
+            [&other.manifest.journal, &other.manifest.home_journal]
+                .iter()
+                .any(|name| entry.file_name() == name.as_str())
+        };
+        let written = entry.metadata().and_then(|found| found.modified()).ok();
+        oldest.is_none() || written < oldest && !others.iter().any(names)
     });
     if others.is_empty() {
         // Other files stay, and their folder with them.

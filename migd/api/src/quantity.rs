@@ -1,35 +1,38 @@
 //! Sizes and times, as users write and read them.
 
+use crate::files::shortened;
 use std::time::Duration;
 
-/// The number and the unit in `text`.
-fn split<'a>(text: &'a str, what: &str) -> Result<(f64, &'a str), String> {
+/// Reads a time as systemd or Slurm write it: `500ms`, `1h30m`, `2 hours`, `1:30:00` or `2-12:00`. A bare number is seconds.
+pub fn duration(text: &str) -> Result<Duration, String> {
     let text = text.trim();
-    let at = text.find(|c: char| c.is_alphabetic()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(at);
-    match number.trim().parse::<f64>() {
-        Ok(number) if number.is_finite() && number >= 0.0 => Ok((number, unit)),
-        _ => Err(format!("`{text}` is not {what}")),
+    let read = match text.parse::<f64>() {
+        Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
+        Err(_) if text.contains([':', '-']) => of_slurm(text),
+        Err(_) => {
+            humantime::parse_duration(&format!("{}{text}", if text.starts_with('.') { "0" } else { "" })).ok()
+        }
+    };
+    match read {
+        // The limit of ten years keeps sums of times in range.
+        Some(time) if time.as_secs() > 315_360_000 => {
+            Err(format!("`{}` is too long a time", shortened(text)))
+        }
+        Some(time) => Ok(time),
+        None => Err(format!("`{}` is not a time (like 500ms, 10s, 1h30m, 1:30:00)", shortened(text))),
     }
 }
 
-/// Reads a time such as `10s`, `500ms`, `2m`, `1h` or `1d`. A bare number is seconds.
-pub fn duration(text: &str) -> Result<Duration, String> {
-    let (number, unit) = split(text, "a time (like 10s, 500ms, 2m, 1h)")?;
-    let seconds = match unit {
-        "" | "s" | "sec" => number,
-        "us" => number / 1e6,
-        "ms" => number / 1e3,
-        "m" | "min" => number * 60.0,
-        "h" => number * 3600.0,
-        "d" => number * 86_400.0,
-        _ => return Err(format!("`{unit}` is not a unit of time (ms, s, m, h, d)")),
-    };
-    // The limit of ten years keeps sums of times in range.
-    if seconds > 315_360_000.0 {
-        return Err(format!("`{text}` is too long a time"));
-    }
-    Duration::try_from_secs_f64(seconds).map_err(|_| format!("`{text}` is out of range"))
+/// Reads the forms of sbatch(1). Behind days, the first field is hours. Otherwise the last one is seconds.
+fn of_slurm(text: &str) -> Option<Duration> {
+    let (days, clock) = text.split_once('-').map_or((None, text), |(days, clock)| (Some(days), clock));
+    let fields: Vec<&str> = days.into_iter().chain(clock.split(':')).collect();
+    let units = [86_400, 3600, 60, 1]
+        .get(if days.is_some() { 0 } else { 4_usize.checked_sub(fields.len())?.max(1) }..)?;
+    (fields.len() <= units.len()).then_some(())?;
+    let seconds =
+        fields.iter().zip(units).map(|(field, unit)| Some(u64::from(field.parse::<u32>().ok()?) * unit));
+    seconds.sum::<Option<u64>>().map(Duration::from_secs)
 }
 
 /// Reads how long a job waits for a link that is cut.
@@ -39,11 +42,16 @@ pub fn patience(text: &str) -> Result<Duration, String> {
     if ALLOWED.contains(&time) { Ok(time) } else { Err(format!("`{text}` is not between 3s and 1d")) }
 }
 
-/// Reads a size such as `512M` or `2GiB`, in powers of 1024. A bare number is bytes.
+/// Reads a size such as `512M` or `2GiB`, in powers of 1024. A bare number is bytes, but a small one is refused: Slurm reads it as MiB.
 pub fn size(text: &str) -> Result<u64, String> {
-    let (number, unit) = split(text, "a size (like 512M, 2G)")?;
-    let unit = unit.to_ascii_lowercase();
-    let shift = match unit.strip_suffix("ib").or(unit.strip_suffix('b')).unwrap_or(&unit) {
+    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
+    let (unit, text) = (shortened(unit.trim()).to_ascii_lowercase(), shortened(text));
+    let number = number.trim().parse::<f64>().ok().filter(|number| *number >= 0.0);
+    let number = number.ok_or_else(|| format!("`{text}` is not a size (like 512M, 2G)"))?;
+    if unit.is_empty() && number > 0.0 && number < f64::from(1 << 20) {
+        return Err(format!("`{text}` needs a unit: {number}M, or {number}B if bytes are meant"));
+    }
+    let shift = match unit.strip_suffix("ib").or(unit.strip_suffix(['b', 'i'])).unwrap_or(&unit) {
         "" => 0,
         "k" => 10,
         "m" => 20,
@@ -105,8 +113,18 @@ mod tests {
     fn times() {
         assert_eq!(duration("500ms"), Ok(Duration::from_millis(500)));
         assert_eq!(duration("2m"), Ok(Duration::from_secs(120)));
+        for text in ["1h30m", "1.5h", "01:30:00", "90:00", "0-1:30", "1 h 30 m", "1hour 30min", "5400"] {
+            assert_eq!(duration(text), Ok(Duration::from_secs(5400)), "{text}");
+        }
+        assert_eq!(
+            ["1w", "7-0", "6-23:59:60"].map(duration),
+            [(); 3].map(|()| Ok(Duration::from_secs(604_800)))
+        );
+        assert_eq!(duration("0.2ms"), Ok(Duration::from_micros(200)));
         assert_eq!(duration("1.5"), Ok(Duration::from_millis(1500)));
-        for wrong in ["", "x", "-1s", "1y", "nan", "inf", "1e99s", "9999999d", "é"] {
+        for wrong in
+            ["", "x", "-1s", "11y", "1:2:3:4", "1-", "1-2:3:4:5", "nan", "inf", "1e99s", "9999999d", "é"]
+        {
             assert!(duration(wrong).is_err(), "{wrong}");
         }
         assert_eq!(
@@ -119,8 +137,9 @@ mod tests {
     fn sizes() {
         assert_eq!(size("2G"), Ok(2 << 30));
         assert_eq!(size("1.5KiB"), Ok(1536));
+        assert_eq!(["0", "17B", "16Gi", "1048576"].map(size), [0, 17, 16 << 30, 1 << 20].map(Ok));
         assert_eq!(size("100 MB"), Ok(100 << 20));
-        for wrong in ["", "1Q", "-5", "nan", "G", "99999999T"] {
+        for wrong in ["", "8000", "1Q", "-5", "nan", "G", "99999999T"] {
             assert!(size(wrong).is_err(), "{wrong}");
         }
         assert_eq!(bytes(1536), "1.5 KiB");

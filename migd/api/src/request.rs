@@ -191,7 +191,7 @@ pub enum NodeSwitch {
 pub struct JobSpec {
     /// The job's name (`-J`); its processes answer to `job:NAME`.
     pub name: Option<String>,
-    /// Start on this node as soon as the program is running: a name, or `best`.
+    /// Start on this node: a name, or `best`.
     pub start_on: Option<String>,
     /// Nodes the balancer may use; empty: all.
     pub any_of: Vec<String>,
@@ -207,6 +207,8 @@ pub struct JobSpec {
     pub spread: bool,
     /// The job stays at home for good (`-h`).
     pub home: bool,
+    /// The job goes on from a checkpoint, and cannot move.
+    pub is_restore: bool,
     /// Longest freeze the balancer may cause, milliseconds.
     pub max_downtime_ms: Option<u64>,
     /// The command line, for display before the exec is seen.
@@ -243,14 +245,15 @@ pub struct Will {
     pub series: String,
     /// How long it runs without a renewal of its lease, milliseconds. 0: the job has ended, and the will is void.
     pub lease_ms: u64,
-    /// Time between two of its checkpoints, milliseconds. 0: the heir takes none.
-    #[serde(default)]
+    /// Time between two of its checkpoints, milliseconds.
     pub every_ms: u64,
     /// How many of them stay.
-    #[serde(default)]
     pub keep: usize,
     /// The variables by which a bucket is reached. They are secret.
     pub environment: Vec<(String, String)>,
+    /// The job's copy here is void. This node is a successor like any other.
+    #[serde(default)]
+    pub is_handed_on: bool,
 }
 
 impl std::fmt::Debug for Will {

@@ -28,6 +28,9 @@ pub enum Response {
         /// The reason why the job cannot start where it was asked to, with advice.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         warning: Option<String>,
+        /// The caller is to hang up and wait: for `SIGUSR1` on the job's node, or for `SIGUSR2` if it cannot go there.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        moves_first: bool,
     },
     /// Answers [`Request::Checkpoint`].
     Checkpointed {

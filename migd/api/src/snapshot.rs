@@ -104,6 +104,8 @@ pub struct ProcessInfo {
     pub ppid: i32,
     /// The job's name, or its number as text.
     pub job: String,
+    /// The job's number at home, which no other job there has; 0: it is not known here.
+    pub job_id: u64,
     /// Owner's user name.
     pub user: String,
     /// Owner's user id.
@@ -145,6 +147,9 @@ pub struct MigrationInfo {
     pub pids: Vec<i32>,
     /// The job's name, or its number as text.
     pub job: String,
+    /// The process was pinned, or kept at home by `mosrun -h`. Only the answer to a user's move tells that.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub was_pinned: bool,
     /// The node that the process leaves.
     pub from: String,
     /// The node to which it goes.

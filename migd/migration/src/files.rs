@@ -1,9 +1,10 @@
-//! Small files of the daemon's own: written whole or not at all.
+//! Small files of the daemon's own: written whole or not at all, and for root alone.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 /// Reads a value from a JSON file; `None`: there is no such file.
@@ -28,7 +29,7 @@ pub fn write_json_for_good<T: Serialize>(path: &Path, value: &T) -> io::Result<(
 fn replace<T: Serialize>(path: &Path, value: &T, for_good: bool) -> io::Result<()> {
     let text = serde_json::to_vec_pretty(value)?;
     let new = path.with_extension("new");
-    let mut file = File::create(&new)?;
+    let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
     file.write_all(&text)?;
     if for_good {
         file.sync_all()?;

@@ -27,6 +27,7 @@ pub mod target;
 pub mod terminal;
 pub mod transport;
 pub mod watchdog;
+pub mod watcher;
 
 /// How much longer a step of a move may take for so many processes. Each one needs some 5 ms on an idle node.
 fn time_for(processes: usize) -> std::time::Duration {

@@ -9,8 +9,9 @@ pub use forget::forget_member;
 pub use web::Web;
 
 use api::DEFAULT_SOCKET;
+use api::files::{self, shortened};
 use cluster_key::DEFAULT_KEY;
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
@@ -68,6 +69,7 @@ pub struct Settings {
     pub cpus: Option<f64>,
     /// Memory this node has to offer, as 512M or 4G (default: found out)
     #[arg(long, value_name = "SIZE")]
+    #[serde(deserialize_with = "as_text")]
     pub mem: Option<String>,
     /// This node's speed, 10000 is the standard node (default: measured once)
     #[arg(long, value_name = "N")]
@@ -77,13 +79,15 @@ pub struct Settings {
     #[arg(long, value_name = "DIR")]
     pub guest_group: Option<PathBuf>,
     /// Whether the balancer moves processes by itself (default true)
-    #[arg(long, value_name = "BOOL")]
+    #[arg(long, value_name = "BOOL", value_parser = on_or_off)]
+    #[serde(deserialize_with = "as_switch")]
     pub balance: Option<bool>,
     /// At SIGTERM, how long to try to bring processes home, seconds (default: what their size needs)
     #[arg(long, value_name = "SECS")]
     pub stop_deadline_secs: Option<u64>,
     /// Disk space for copies of files that guests have read, as 512M or 4G; 0: none (default 2G)
     #[arg(long, value_name = "SIZE")]
+    #[serde(deserialize_with = "as_text")]
     pub file_cache: Option<String>,
     /// Address of the web page and the metrics, such as 127.0.0.1:7780; any but loopback needs TLS (default: off)
     #[arg(long, value_name = "ADDR")]
@@ -205,7 +209,7 @@ impl Settings {
     /// Reads the settings file at `path`. If `path` is absent, [`DEFAULT_CONFIG`] is read, which need not exist.
     pub fn from_file(path: Option<&Path>) -> Result<Settings, ConfigError> {
         let usual = Path::new(DEFAULT_CONFIG);
-        let text = match fs::read_to_string(path.unwrap_or(usual)) {
+        let text = match files::read_text(path.unwrap_or(usual), files::TYPED) {
             Ok(text) => text,
             Err(error) if path.is_none() && error.kind() == io::ErrorKind::NotFound => String::new(),
             Err(source) => {
@@ -217,7 +221,8 @@ impl Settings {
 
     /// Checks that every setting given can be used.
     pub fn check(&self) -> Result<(), ConfigError> {
-        let wrong = |key, value: &str, wanted| Err(ConfigError::Value { key, value: value.into(), wanted });
+        let wrong =
+            |key, value: &str, wanted| Err(ConfigError::Value { key, value: shortened(value), wanted });
         let address = "an IP address with an optional port";
         if let Some(name) = self.name.as_deref().filter(|name| !is_name(name)) {
             return wrong("name", name, NAME_WANTED);
@@ -373,21 +378,34 @@ pub fn parse_address(text: &str) -> Option<SocketAddr> {
         .ok()
 }
 
-/// Parses a number of bytes with an optional suffix K, M, G or T (powers of 1024).
-pub fn parse_size(text: &str) -> Option<u64> {
-    let text = text.trim();
-    let text = text.strip_suffix('B').or_else(|| text.strip_suffix("iB")).unwrap_or(text);
-    let text = text.strip_suffix('i').unwrap_or(text);
-    let (digits, shift) = match text.char_indices().next_back()? {
-        (at, 'k' | 'K') => (&text[..at], 10),
-        (at, 'm' | 'M') => (&text[..at], 20),
-        (at, 'g' | 'G') => (&text[..at], 30),
-        (at, 't' | 'T') => (&text[..at], 40),
-        _ => (text, 0),
-    };
-    let number: f64 = digits.trim().parse().ok()?;
-    let bytes = number * f64::from(1u32 << 10).powi(shift / 10);
-    (number >= 0.0 && bytes < 1e18).then_some(bytes as u64)
+fn parse_size(text: &str) -> Option<u64> {
+    api::quantity::size(text).ok()
+}
+
+/// Reads a value of the file that may be written with or without quotes.
+fn as_text<'a, D: Deserializer<'a>>(from: D) -> Result<Option<String>, D::Error> {
+    toml::Value::deserialize(from).map(|value| Some(plain(&value)))
+}
+
+fn as_switch<'a, D: Deserializer<'a>>(from: D) -> Result<Option<bool>, D::Error> {
+    as_text(from)?.map(|text| on_or_off(&text).map_err(serde::de::Error::custom)).transpose()
+}
+
+fn on_or_off(text: &str) -> Result<bool, String> {
+    crate::limits::switch(text).ok_or_else(|| format!("`{}` is not `on` or `off`", shortened(text)))
+}
+
+/// The text of a settings file with these `KEY=VALUE`, which may be those of the policy too.
+pub fn file_with(settings: &[String]) -> Result<String, String> {
+    let (mut top, mut policy) = (toml::Table::new(), toml::Table::new());
+    for setting in settings {
+        let (key, text) = setting.split_once('=').ok_or_else(|| format!("`{setting}` is not KEY=VALUE"))?;
+        let table = if crate::values::Values::default().has(key) { &mut policy } else { &mut top };
+        table.insert(key.into(), text.parse().unwrap_or_else(|_| text.into()));
+    }
+    top.insert("policy".into(), policy.into());
+    let text = top.to_string();
+    file::read(Path::new("the settings"), &text).map(|_| text).map_err(|error| error.to_string())
 }
 
 /// Checks a member's address for the settings and the state directory: an IP address with its port, or a host name. The
@@ -492,16 +510,5 @@ mod tests {
         let settings =
             Settings { name: Some("n".into()), listen: Some("nowhere".into()), ..Settings::default() };
         assert!(settings.resolve().is_err());
-    }
-
-    #[test]
-    fn sizes() {
-        assert_eq!(parse_size("512M"), Some(512 << 20));
-        assert_eq!(parse_size("1.5G"), Some(3 << 29));
-        assert_eq!(parse_size("4GiB"), Some(4 << 30));
-        assert_eq!(parse_size("17"), Some(17));
-        assert_eq!(parse_size("-1"), None);
-        assert_eq!(parse_size("G"), None);
-        assert_eq!(parse_size("é"), None);
     }
 }

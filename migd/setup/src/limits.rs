@@ -38,7 +38,11 @@ impl Limits {
         let number = |value: Option<u64>| value.map_or("none".to_string(), |value| value.to_string());
         let pairs = [
             ("max_guests", number(self.max_guests.map(u64::from))),
-            ("guest_mem", number(self.guest_mem_bytes)),
+            (
+                "guest_mem",
+                number(self.guest_mem_bytes)
+                    + if matches!(self.guest_mem_bytes, Some(1..0x10_0000)) { "B" } else { "" },
+            ),
             ("reserved", self.is_reserved.to_string()),
             ("classes", self.classes.join(",")),
             ("guests_yield", self.guests_yield.to_string()),
@@ -52,9 +56,9 @@ impl Limits {
             "max_guests" => limit(value, |text| text.parse().ok())
                 .map(|limit| self.max_guests = limit)
                 .ok_or("a number of guests, or `none`"),
-            "guest_mem" => limit(value, crate::config::parse_size)
+            "guest_mem" => limit(value, |text| api::quantity::size(text).ok())
                 .map(|limit| self.guest_mem_bytes = limit)
-                .ok_or("a size such as 512M or 4G, or `none`"),
+                .ok_or("a size with a unit, such as 512M or 4G, or `none`"),
             "reserved" => switch(value).map(|on| self.is_reserved = on).ok_or("`on` or `off`"),
             "guests_yield" => switch(value).map(|on| self.guests_yield = on).ok_or("`on` or `off`"),
             "classes" => classes(value)

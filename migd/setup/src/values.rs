@@ -1,6 +1,7 @@
 //! The values of all settings that can change while the daemon runs, by name and as text.
 
 use super::limits::{Limits, switch};
+use api::files::shortened;
 use api::{quantity, spelling};
 use loadsched::SettingsError;
 use std::collections::BTreeMap;
@@ -82,15 +83,6 @@ impl Values {
             Err(SettingsError::Value { wanted, .. }) => wrong(wanted),
             Ok(()) => Ok(()),
         }
-    }
-}
-
-/// Shortens what a user has typed to what an error should repeat.
-fn shortened(text: &str) -> String {
-    const MOST: usize = 80;
-    match text.char_indices().nth(MOST) {
-        Some((end, _)) => format!("{}…", &text[..end]),
-        None => text.to_string(),
     }
 }
 

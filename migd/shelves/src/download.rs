@@ -3,6 +3,7 @@
 use crate::shelf::{self, Shelf};
 use anyhow::{Context, Result, bail};
 use api::advice::advised;
+use checkpoint::series::journal;
 use checkpoint::series::store::{self, Checkpoint};
 use futures_util::TryStreamExt;
 use object_store::ObjectStoreExt;
@@ -12,7 +13,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-/// A temporary folder with the manifests at a URL, and an empty file for each part.
+/// A temporary folder with the manifests at a URL, and an empty file for each part and journal.
 struct Outline {
     shelf: Shelf,
     folder: tempfile::TempDir,
@@ -24,6 +25,10 @@ struct Outline {
 
 fn is_manifest(name: &str) -> bool {
     store::number_of(Path::new(name), "json").is_some()
+}
+
+fn is_journal(name: &str) -> bool {
+    name.rsplit('/').next().and_then(journal::parse_name).is_some()
 }
 
 impl Outline {
@@ -39,7 +44,9 @@ impl Outline {
             let name = parts.join("/");
             let contents = match parts.len() {
                 1 | 2 if is_manifest(&name) => shelf.below(&name).read().await?,
-                1 | 2 if store::number_of(Path::new(&name), "part").is_some() => Some(Vec::new()),
+                1 | 2 if store::number_of(Path::new(&name), "part").is_some() || is_journal(&name) => {
+                    Some(Vec::new())
+                }
                 _ => None,
             };
             // A job that runs removes its old checkpoints meanwhile.
@@ -89,6 +96,13 @@ pub async fn newest(url: &str, variables: &[(String, String)], to: &Path) -> Res
         .mode(0o700)
         .create(&folder)
         .with_context(|| format!("making {}", folder.display()))?;
+    for entry in std::fs::read_dir(&found.folder)?.flatten() {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        // The job's home has the journal itself, and a restore there has begun it anew. One that is gone was an old one.
+        if is_journal(&name) && !folder.join(&name).exists() {
+            receive(&from.below(&name), &folder.join(&name)).await?;
+        }
+    }
     for name in found.manifest.parts.iter().map(|part| part.name()).chain([found.manifest.name()]) {
         if !receive(&from.below(&name), &folder.join(&name)).await? {
             bail!(advised(format!("{}/{name} is missing", from.name), "if its job still runs, try again"));

@@ -14,8 +14,9 @@
 mod download;
 mod escort;
 mod heir;
-mod lease;
+mod holder;
 mod shelf;
+mod takeover;
 mod upload;
 
 use api::advice;
@@ -23,6 +24,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 pub use heir::ASK_AGAIN;
+pub use shelf::is_for_network;
 
 /// The verbs of `migd shelf`.
 #[derive(Debug, clap::Subcommand)]

@@ -2,19 +2,116 @@
 //!
 //! A manifest follows its parts, and is removed before them, so each manifest in the bucket stands for a whole checkpoint.
 
+use crate::escort::tell;
 use crate::shelf::Shelf;
 use anyhow::Result;
+use checkpoint::series::journal;
 use checkpoint::series::store::{self, Checkpoint, Manifest, PartEntry};
 use object_store::buffered::BufWriter;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
 use tokio::io::AsyncWriteExt;
+use tokio::time::{sleep, timeout};
 
-/// The copy of a series.
-pub struct Copy {
+/// How often the folder of the checkpoints is looked at.
+pub const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// The pause after a copy that has failed.
+const AFTER_FAILURE: Duration = Duration::from_secs(2);
+/// How often a journal is copied that only shows signs of life.
+const BEATS_EVERY: Duration = Duration::from_secs(4);
+/// Longest generation that is copied, again and again. A restore refuses a checkpoint that lacks a longer one.
+const LONGEST_JOURNAL: u64 = 8 << 20;
+/// The time in which a journal gets its last entry after the job's end.
+const JOURNAL_ENDS_WITHIN: Duration = Duration::from_secs(1);
+
+/// Copies a job's checkpoints and its journal until it has ended. `has_copy` is called when the bucket has a checkpoint.
+pub async fn follow(
+    folder: &Path,
+    series: &Shelf,
+    keep: usize,
+    await_end: impl AsyncFn(),
+    has_copy: impl Fn(),
+) {
+    let (journal, is_over) =
+        (Journal { folder, shelf: series, copied: RefCell::default() }, Cell::new(false));
+    let checkpoints = async {
+        let (mut copy, mut is_failing) = (Copy::new(series.clone(), keep), false);
+        while !is_over.get() {
+            let has_ended =
+                timeout(if is_failing { AFTER_FAILURE } else { LOOK_EVERY }, await_end()).await.is_ok();
+            let copied = copy.follow(folder, &journal).await;
+            match &copied {
+                Err(error) if !is_failing => tell(&format!(
+                    "checkpoints do not reach {}, and are only in {}: {error}",
+                    series.name,
+                    folder.display()
+                )),
+                Ok(()) if is_failing => tell(&format!("checkpoints reach {} again", series.name)),
+                _ => {}
+            }
+            copy.manifests.front().inspect(|_| has_copy());
+            is_failing = copied.is_err();
+            is_over.set(has_ended);
+        }
+    };
+    let journals = async {
+        while !is_over.get() {
+            // A restore finds out that a copy is behind.
+            let _ = journal.copy().await;
+            sleep(LOOK_EVERY).await;
+        }
+        sleep(JOURNAL_ENDS_WITHIN).await;
+        let _ = journal.copy().await;
+    };
+    tokio::join!(checkpoints, journals);
+}
+
+/// The copy of a job's journal.
+struct Journal<'a> {
+    folder: &'a Path,
+    shelf: &'a Shelf,
+    /// The generations in the bucket.
+    copied: RefCell<BTreeMap<String, Copied>>,
+}
+
+/// Length and time of a file, and when it was copied.
+type Copied = (u64, Option<SystemTime>, Instant);
+
+impl Journal<'_> {
+    async fn copy(&self) -> Result<()> {
+        for entry in std::fs::read_dir(self.folder)?.flatten() {
+            let (name, Ok(found)) = (entry.file_name().to_string_lossy().into_owned(), entry.metadata())
+            else {
+                continue;
+            };
+            let (length, time) = (found.len(), found.modified().ok());
+            let is_there = |&(old_length, old_time, at): &(_, _, Instant)| {
+                old_length == length && (old_time == time || at.elapsed() < BEATS_EVERY)
+            };
+            if journal::parse_name(&name).is_none() || self.copied.borrow().get(&name).is_some_and(is_there) {
+                continue;
+            }
+            let contents = (length <= LONGEST_JOURNAL).then(|| std::fs::read(entry.path()).ok()).flatten();
+            self.shelf.below(&name).write(contents.unwrap_or_default()).await?;
+            self.copied.borrow_mut().insert(name, (length, time, Instant::now()));
+        }
+        Ok(())
+    }
+
+    /// The generations in the bucket that no checkpoint in the folder needs any more.
+    fn outdated(&self) -> Vec<String> {
+        self.copied.borrow().keys().filter(|name| !self.folder.join(name).exists()).cloned().collect()
+    }
+}
+
+/// The copy of a series' checkpoints.
+struct Copy {
     shelf: Shelf,
     /// How many checkpoints stay.
     keep: usize,
@@ -24,16 +121,17 @@ pub struct Copy {
 }
 
 impl Copy {
-    pub fn new(shelf: Shelf, keep: usize) -> Copy {
+    fn new(shelf: Shelf, keep: usize) -> Copy {
         Copy { shelf, keep: keep.max(1), manifests: VecDeque::new(), parts: Vec::new() }
     }
 
     /// Copies the newest checkpoint of a folder. Those that came meanwhile are left out, so a slow link never falls behind.
-    pub async fn follow(&mut self, folder: &Path) -> Result<()> {
+    async fn follow(&mut self, folder: &Path, journal: &Journal<'_>) -> Result<()> {
+        let outdated = journal.outdated();
         let newest = || -> io::Result<_> {
             let Some(path) = store::manifests(folder)?.concat().pop() else { return Ok(None) };
             let checkpoint = Checkpoint::at(&path)?;
-            Ok(Some((checkpoint.open()?, checkpoint.manifest)))
+            Ok(Some((checkpoint.open()?, Manifest { is_copy: true, ..checkpoint.manifest })))
         };
         let (chain, manifest) = match newest() {
             Ok(Some((_, manifest))) if self.manifests.back() == Some(&manifest) => {
@@ -56,8 +154,21 @@ impl Copy {
                 self.parts.push(entry);
             }
         }
+        let begun = Instant::now();
+        let is_copied = |name: &&String| name.is_empty() || journal.copied.borrow().contains_key(*name);
+        while ![&manifest.journal, &manifest.home_journal]
+            .iter()
+            .all(|name| is_copied(name) || !folder.join(name).exists())
+        {
+            sleep(LOOK_EVERY / 5).await;
+            anyhow::ensure!(begun.elapsed() < BEATS_EVERY * 5, "its journal cannot be copied");
+        }
         self.shelf.below(&manifest.name()).write(serde_json::to_vec_pretty(&manifest)?).await?;
         self.manifests.push_back(manifest);
+        for name in outdated {
+            self.shelf.below(&name).remove().await?;
+            journal.copied.borrow_mut().remove(&name);
+        }
         self.prune(self.keep).await
     }
 

@@ -14,6 +14,7 @@ use super::state::State;
 use super::{Daemon, sampler};
 use api::jobs::JobInfo;
 use api::{ApiError, ErrorKind, MigrationInfo, Response};
+use checkpoint::inspect::tree;
 use finished::Finished;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -59,6 +60,11 @@ pub struct Account {
 impl Account {
     fn exit(&self) -> exits::Exit {
         *self.exit.lock()
+    }
+
+    /// What changes only with an event.
+    pub fn outline(&self) -> impl std::hash::Hash {
+        (self.info.migrations, self.is_lost, self.wait_status, self.info.user.clone())
     }
 
     /// Takes in the job's processes, as a look at `/proc` has shown them.
@@ -118,6 +124,17 @@ impl Accounts {
         }
     }
 
+    /// Closes the account of a job that ran when the machine stopped.
+    pub fn close_as_lost(&mut self, account: Account) {
+        let missed_unix_ms = Some(account.alive_unix_ms.max(account.info.started_unix_ms));
+        self.finished.add(&Account { is_lost: true, missed_unix_ms, ..account }.row(true));
+    }
+
+    /// The highest number of a job that has ended.
+    pub fn last_finished(&self) -> u64 {
+        finished::read(&self.finished.folder()).map(|job| job.id).max().unwrap_or(0)
+    }
+
     /// Takes in a move that has ended, or the loss of a process.
     pub fn moved(&mut self, jobs: &Jobs, migration: &MigrationInfo) {
         let pid = migration.pid;
@@ -139,6 +156,13 @@ impl Accounts {
 }
 
 impl State {
+    /// The first process of the job that has this one, if it lives.
+    pub fn first_of_job(&self, pid: i32) -> Option<i32> {
+        let account = self.accounts.open.get(&self.jobs.processes.get(&pid)?.kept.job)?;
+        let first = self.jobs.processes.get(&account.info.pid)?;
+        (first.kept.start_time == account.start_time).then_some(first.kept.pid)
+    }
+
     /// Opens the account of a job that has this process.
     pub fn open_account(&mut self, pid: i32) {
         let Some(process) = self.jobs.processes.get(&pid) else { return };
@@ -156,7 +180,7 @@ impl State {
             pid,
             started_unix_ms: unix_ms().saturating_sub(process.age_ms),
             nodes: vec![self.own.name.clone()],
-            command: job.spec.command.join(" "),
+            command: job.spec.command.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" "),
             cwd: link("cwd"),
             stdout: link("fd/1"),
             stderr: link("fd/2"),
@@ -206,6 +230,13 @@ impl State {
     }
 }
 
+/// A word as a shell would take it.
+fn quoted(word: &str) -> String {
+    let is_plain = !word.is_empty()
+        && word.chars().all(|letter| letter.is_alphanumeric() || "-_./=:,+@%".contains(letter));
+    if is_plain { word.into() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+}
+
 /// The choice of jobs for a list, as [`api::Request::Jobs`] describes it.
 #[derive(Debug)]
 pub struct Choice {
@@ -221,12 +252,19 @@ pub struct Choice {
 
 /// Lists the jobs that have ended and those that run, as `caller` may see them.
 pub async fn list(daemon: &Daemon, caller: Caller, choice: Choice) -> Result<Response, ApiError> {
+    // The daemon may hear of an end a moment after the job's parent.
+    let is_due = |account: &Account| {
+        account.exit().unix_ms.is_none() && account.missed_unix_ms.is_none() && !tree::lives(account.info.pid)
+    };
+    if daemon.lock().accounts.open.values().any(is_due) {
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    }
     let (mut open, folder) = {
         let state = daemon.lock();
         let row = |account: &Account| {
             // The end of a job with one process is known before the next look.
             let is_last =
-                account.exit().unix_ms.is_some() && account.living.iter().all(|pid| *pid == account.info.pid);
+                account.exit().unix_ms.is_some() && !account.living.iter().any(|pid| tree::lives(*pid));
             let row = account.row(is_last || account.missed_unix_ms.is_some());
             JobInfo { cpu_ms: state.jobs.cpu_ms_of(row.id).unwrap_or(row.cpu_ms), ..row }
         };

@@ -5,7 +5,7 @@
 use super::jobs::Jobs;
 use super::names::{Caller, error};
 use super::state::State;
-use super::{Daemon, moves, shepherds};
+use super::{Daemon, moves, shepherds, watcher};
 use api::{ApiError, CheckpointInfo, Checkpointing, ErrorKind, Response};
 use linux::proc::status::Status;
 use migration::home::{notice, record};
@@ -70,6 +70,10 @@ fn owner_of(caller: Caller, folder: &str) -> Result<Owner, String> {
     if !Path::new(folder).is_absolute() {
         return Err(format!("{folder} is no absolute path"));
     }
+    if caller.pid == 0 {
+        return owner_by_account(caller.uid)
+            .ok_or_else(|| "who asks has no account at the job's home".into());
+    }
     // Real ids stay as they are when the caller runs a set-user-ID program.
     let status =
         Status::read(caller.pid).ok().filter(|status| status.numbers("Uid").first() == Some(&caller.uid));
@@ -81,6 +85,17 @@ fn owner_of(caller: Caller, folder: &str) -> Result<Owner, String> {
         })
     };
     status.and_then(owner).ok_or_else(|| "the daemon cannot see the groups of who asks".into())
+}
+
+/// A user who asks from another node.
+fn owner_by_account(uid: u32) -> Option<Owner> {
+    let user = nix::unistd::User::from_uid(uid.into()).ok()??;
+    let groups = nix::unistd::getgrouplist(&std::ffi::CString::new(user.name).ok()?, user.gid).ok()?;
+    Some(Owner {
+        uid,
+        gid: user.gid.as_raw(),
+        groups: groups.into_iter().map(|group| group.as_raw()).collect(),
+    })
 }
 
 /// The place in `folder` for the checkpoints of a subtree.
@@ -122,10 +137,24 @@ pub fn patience(wish: Option<&Checkpointing>, usual: Duration) -> Duration {
     own.map_or(usual, |every| every.max(LEAST_PATIENCE).min(usual))
 }
 
-/// Starts shepherds for ever.
+/// Has the watcher keep the journal of a job with checkpoints.
+pub async fn watch(daemon: &Daemon, pid: i32) {
+    let plan = plan_of(&daemon.lock(), pid);
+    if let Some(plan) = plan {
+        watcher::follow(daemon, pid, plan.shelf).await;
+    }
+}
+
+/// Starts shepherds, and the watcher, for ever.
 pub async fn run(daemon: Arc<Daemon>) {
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
+        let all = daemon.lock().jobs.checkpointed();
+        if !all.is_empty() && !watcher::lives(&daemon).await {
+            for pid in all.into_iter().filter(|&pid| checkpoint::inspect::tree::lives(pid)) {
+                watch(&daemon, pid).await;
+            }
+        }
         let lacking: Vec<i32> = {
             let state = daemon.lock();
             let is_lacking = |pid: &i32| {
@@ -221,6 +250,7 @@ async fn take_one(daemon: Arc<Daemon>, pid: i32, root: i32, shelf: Shelf) -> Out
     )
     .await;
     moves::be_let_go(&daemon, root).await;
+    watcher::follow(&daemon, root, shelf.clone()).await;
     let mut outcome = None;
     // A shepherd that has just brought the process home ends before it reads the order.
     for _ in 0..3 {

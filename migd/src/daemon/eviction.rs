@@ -6,12 +6,17 @@
 
 use super::names::error;
 use super::protocol::{Answer, Question};
+use super::shepherds::Guest;
 use super::state::State;
 use super::{Daemon, moves, policy};
 use api::{ApiError, ErrorKind};
+use linux::proc::status::Status;
 use loadsched::evict::{self, Plan};
 use loadsched::{Cluster, Process};
+use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
@@ -55,6 +60,51 @@ pub async fn expel(daemon: &Arc<Daemon>, deadline: Option<Duration>) -> Result<(
     daemon.lock().switches.block = true;
     daemon.load_now.notify_one();
     empty(daemon, Whereto::Home, deadline).await
+}
+
+/// Sends the largest guest home whenever all together have grown beyond `guest_mem`, or cannot be put into `guest_group`.
+pub async fn keep_to_limit(daemon: Arc<Daemon>) {
+    loop {
+        tokio::time::sleep(PAUSE).await;
+        let (most, guests) = {
+            let state = daemon.lock();
+            let is_unconfined = daemon.config.guest_group.is_some() && state.misplaced.is_some();
+            let Some(most) = is_unconfined.then_some(0).or(state.limits.guest_mem_bytes) else { continue };
+            let guest = |guest: &Guest| {
+                let (pid, to) = guest.at_home.clone()?;
+                let home = state.nodes().into_iter().find(|node| node.name == to)?.address.parse().ok()?;
+                let pids: Vec<i32> = guest.processes().map(|(pid, _)| pid).collect();
+                Some((Order { pid, home, to, bytes: guest.rss_bytes(), start: Duration::ZERO }, pids))
+            };
+            (most, state.guests.values().filter_map(guest).collect::<Vec<_>>())
+        };
+        let whole =
+            |(order, pids): (Order, Vec<i32>)| Order { bytes: order.bytes + unmapped_bytes(&pids), ..order };
+        let orders = tokio::task::spawn_blocking(move || Vec::from_iter(guests.into_iter().map(whole))).await;
+        let mut orders = orders.unwrap_or_default();
+        orders.sort_by_key(|order| std::cmp::Reverse(order.bytes));
+        let is_over = orders.iter().map(|order| order.bytes).sum::<u64>() > most;
+        for order in orders.into_iter().filter(|_| is_over) {
+            match carry_out(&daemon, order, PATIENCE).await {
+                Ok(()) => break,
+                Err(why) => {
+                    tracing::info!(why, "guests are beyond their limits, and this one has not left")
+                }
+            }
+        }
+    }
+}
+
+/// The memory in the files of memfd_create(2) that these processes have open, as far as they have not mapped it.
+fn unmapped_bytes(pids: &[i32]) -> u64 {
+    let links = pids.iter().flat_map(|pid| std::fs::read_dir(format!("/proc/{pid}/fd"))).flatten().flatten();
+    let is_memory = |link: &PathBuf| {
+        std::fs::read_link(link).is_ok_and(|to| to.as_os_str().as_encoded_bytes().starts_with(b"/memfd:"))
+    };
+    let files = links.map(|link| link.path()).filter(is_memory).flat_map(std::fs::metadata);
+    let files: HashMap<u64, u64> = files.map(|found| (found.ino(), found.blocks() * 512)).collect();
+    let mapped = pids.iter().flat_map(|&pid| Status::read(pid)).flat_map(|status| status.numbers("RssShmem"));
+    files.values().sum::<u64>().saturating_sub(mapped.map(|kib| u64::from(kib) << 10).sum())
 }
 
 /// Lets guests come again.

@@ -187,7 +187,15 @@ fn enter(group: &Path, pids: &[i32]) -> io::Result<()> {
     let members = fs::read_to_string(&procs)?;
     let members: HashSet<&str> = members.lines().collect();
     for pid in pids.iter().filter(|pid| !members.contains(pid.to_string().as_str())) {
-        heed(*pid, fs::write(&procs, pid.to_string()));
+        // A process that has just ended needs no place.
+        if let Err(error) = fs::write(&procs, pid.to_string())
+            && error.raw_os_error() != Some(nix::libc::ESRCH)
+        {
+            return Err(io::Error::new(
+                error.kind(),
+                format!("{} takes no process: {error}", group.display()),
+            ));
+        }
     }
     Ok(())
 }

@@ -52,6 +52,9 @@ pub struct Job {
     /// The programs that are placed at their start without `--spread`.
     #[serde(skip)]
     pub batch: batch::Batch,
+    /// The node on which the job is about to start.
+    #[serde(skip)]
+    pub bound_for: Option<String>,
 }
 
 impl Job {
@@ -121,9 +124,10 @@ pub struct Jobs {
 /// The part of [`Jobs`] that is saved to disk.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Saved {
-    next: u64,
-    jobs: Vec<Job>,
-    processes: Vec<Kept>,
+    /// The number of the last job.
+    pub next: u64,
+    pub jobs: Vec<Job>,
+    pub processes: Vec<Kept>,
 }
 
 impl Jobs {
@@ -144,6 +148,7 @@ impl Jobs {
                 owner: None,
                 is_client: false,
                 batch: Default::default(),
+                bound_for: None,
             },
         );
         self.add(home, stat, uid, number, locked, command);
@@ -589,13 +594,14 @@ impl Jobs {
         self.changed
     }
 
-    /// The state to save, if anything has changed since the last time.
-    pub fn take_unsaved(&mut self) -> Option<Saved> {
-        std::mem::take(&mut self.changed).then(|| Saved {
+    /// The state to save.
+    pub fn saved(&mut self) -> Saved {
+        self.changed = false;
+        Saved {
             next: self.next,
             jobs: self.jobs.values().cloned().collect(),
             processes: self.processes.values().map(|p| p.kept.clone()).collect(),
-        })
+        }
     }
 
     /// The habits of commands, to be saved, if there is anything new since the last time.
@@ -631,6 +637,17 @@ impl Jobs {
         self.processes.values().filter(|p| named(&p.kept.job)).map(|p| p.kept.pid).collect()
     }
 
+    /// [`Jobs::members`] as a user means them: of the user's own jobs of that name, if there are any.
+    pub fn members_for(&self, job: &str, uid: u32) -> Vec<i32> {
+        let (all, is_own) = (self.members(job), |pid: &i32| self.owner_of(*pid) == Some(uid));
+        if all.iter().any(is_own) { all.into_iter().filter(is_own).collect() } else { all }
+    }
+
+    /// The user who has started a process' job.
+    pub fn owner_of(&self, pid: i32) -> Option<u32> {
+        Some(self.jobs.get(&self.processes.get(&pid)?.kept.job)?.uid)
+    }
+
     /// Describes a process for lists.
     pub fn info(&self, home: &str, process: &Process) -> ProcessInfo {
         let state = match process.state {
@@ -649,6 +666,7 @@ impl Jobs {
             pid: process.kept.pid,
             ppid: process.parent,
             job: job.map_or_else(String::new, Job::label),
+            job_id: process.kept.job,
             user: process.user.clone(),
             uid: process.kept.uid,
             home: home.to_string(),

@@ -9,8 +9,13 @@ use super::processes::Stat;
 use super::state::State;
 use api::JobSpec;
 use linux::task_events::TaskEvents;
+use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
 
 /// The kernel's notes of forks, as the module describes them.
 #[derive(Debug, Default)]
@@ -75,7 +80,9 @@ impl Source {
     }
 
     fn rest(&mut self) {
-        if let Source::Listening(mut events) = std::mem::take(self) {
+        if matches!(self, Source::Listening(_))
+            && let Source::Listening(mut events) = std::mem::take(self)
+        {
             let stopped = events.listen(false);
             events.take();
             *self =
@@ -133,13 +140,6 @@ impl Tree {
 }
 
 impl Lineage {
-    /// Prepares the kernel's notes. That takes a moment, and no job should wait for it.
-    pub fn prepare(&self) {
-        let mut tree = self.0.lock();
-        tree.events.wake();
-        tree.events.rest();
-    }
-
     /// The reason why the kernel does not note forks, if it does not.
     pub fn missing(&self) -> Option<String> {
         match &self.0.lock().events {
@@ -150,6 +150,25 @@ impl Lineage {
 }
 
 impl Daemon {
+    /// Prepares the kernel's notes, as no job should wait for that. A thread takes them in before a buffer overflows.
+    pub(super) fn prepare_lineage(self: &Arc<Self>) -> io::Result<()> {
+        let mut tree = self.lineage.0.lock();
+        tree.events.wake();
+        tree.events.rest();
+        let Source::Resting(events) = &tree.events else { return Ok(()) };
+        let buffers: Vec<OwnedFd> =
+            events.descriptors().map(|fd| fd.try_clone_to_owned()).collect::<io::Result<_>>()?;
+        let daemon = Arc::clone(self);
+        let drain = move || {
+            let mut watched: Vec<_> =
+                buffers.iter().map(|fd| PollFd::new(fd.as_fd(), PollFlags::POLLIN)).collect();
+            while matches!(poll(&mut watched, PollTimeout::NONE), Ok(_) | Err(Errno::EINTR)) {
+                daemon.lineage.0.lock().grow();
+            }
+        };
+        linux::threads::spawn("lineage", drain).map(drop)
+    }
+
     /// Makes a process the first of a new job, and follows what it starts from here on.
     pub(super) fn register(&self, state: &mut State, stat: &Stat, uid: u32, spec: JobSpec) -> u64 {
         let mut tree = self.lineage.0.lock();

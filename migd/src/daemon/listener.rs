@@ -39,10 +39,10 @@ pub async fn run(
     welcome: Welcome,
 ) {
     let welcome = Arc::new(welcome);
-    let half_open = Arc::new(Semaphore::new(MAX_HALF_OPEN));
+    let half_open = web::seats::Seats::new(MAX_HALF_OPEN);
     loop {
-        let stream = match listener.accept().await {
-            Ok((stream, _)) => stream,
+        let (stream, address) = match listener.accept().await {
+            Ok(accepted) => accepted,
             Err(error) => {
                 // There may be no free descriptor, for example: the next attempt may succeed.
                 tracing::warn!(%error, "a connection could not be accepted");
@@ -50,13 +50,14 @@ pub async fn run(
                 continue;
             }
         };
-        // Over the limit, the connection is closed. A real peer dials again.
-        let Ok(permit) = Arc::clone(&half_open).try_acquire_owned() else { continue };
+        let seat = half_open.take(address.ip());
         let (daemon, acceptor, welcome) = (Arc::clone(&daemon), acceptor.clone(), Arc::clone(&welcome));
         tokio::spawn(async move {
             let from = stream.peer_addr();
-            let proved = timeout(PROOF_LIMIT, prove(&daemon, stream, acceptor, &welcome)).await;
-            drop(permit);
+            let proving = timeout(PROOF_LIMIT, prove(&daemon, stream, acceptor, &welcome, &seat));
+            // A real peer that loses its seat dials again.
+            let Some(proved) = seat.keep_for(proving).await else { return };
+            drop(seat);
             match proved {
                 Ok(Ok(Some(peer))) => {
                     let result = serve_peer(&daemon, peer).await;
@@ -86,10 +87,12 @@ async fn prove(
     mut stream: TcpStream,
     acceptor: tokio_rustls::TlsAcceptor,
     welcome: &Welcome,
+    seat: &web::seats::Seat,
 ) -> io::Result<Option<PeerStream>> {
     let mut bytes = [0; PREAMBLE_LEN];
     stream.read_exact(&mut bytes).await?;
     let preamble = Preamble::from_bytes(&bytes).ok_or(io::Error::other("it does not speak our protocol"))?;
+    seat.prove();
     match preamble.kind {
         PreambleKind::Peer => {
             // These settings end a connection soon after a cut. Sessions, by which guests live, are to outlast one.

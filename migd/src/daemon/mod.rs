@@ -23,6 +23,7 @@ mod accounts;
 mod admission;
 mod answers;
 mod api_server;
+mod binding;
 mod checkpoints;
 mod cluster_view;
 mod doctor;
@@ -62,6 +63,7 @@ mod switches;
 mod troubles;
 mod verbs;
 mod views;
+mod watcher;
 mod wills;
 
 pub use processes::SHEPHERD;
@@ -116,7 +118,10 @@ pub struct Daemon {
     is_spreading: AtomicBool,
     /// Held while the shepherd of a job with checkpoints starts, which a move may want at the same time.
     starts_shepherd: tokio::sync::Mutex<()>,
+    /// The watcher of jobs with checkpoints, by a descriptor that becomes readable at its end.
+    watcher: tokio::sync::Mutex<Option<std::os::fd::OwnedFd>>,
     troubles: Arc<troubles::Troubles>,
+    registry: registry::Registry,
     relays: relay::Relays,
     accounts: admission::accounts::Accounts,
     wills: wills::Wills,
@@ -205,7 +210,9 @@ async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()
         is_naming: AtomicBool::new(false),
         is_spreading: AtomicBool::new(false),
         starts_shepherd: tokio::sync::Mutex::default(),
+        watcher: tokio::sync::Mutex::default(),
         troubles,
+        registry: registry::Registry::default(),
         relays: relay::Relays::default(),
         accounts: Default::default(),
         wills: wills::Wills::default(),
@@ -217,7 +224,7 @@ async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()
     hook::start(&daemon)?;
     page::start(&daemon).await?;
     guest_priority::apply(&daemon).await?;
-    daemon.lineage.prepare();
+    daemon.prepare_lineage()?;
     registry::restore(&daemon);
     sampler::start(&daemon)?;
     shepherds::find_again(&daemon);
@@ -227,6 +234,8 @@ async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()
     tokio::spawn(load_gossip::run(Arc::clone(&daemon)));
     tokio::spawn(policy::run(Arc::clone(&daemon)));
     tokio::spawn(checkpoints::run(Arc::clone(&daemon)));
+    tokio::spawn(binding::watch(Arc::clone(&daemon)));
+    tokio::spawn(eviction::keep_to_limit(Arc::clone(&daemon)));
     tokio::spawn(shutdown::run(Arc::clone(&daemon)));
     tokio::spawn(wills::run(Arc::clone(&daemon)));
     tokio::spawn(registry::run(Arc::clone(&daemon)));
@@ -262,7 +271,7 @@ async fn stop(daemon: &Arc<Daemon>) {
     if tokio::time::timeout(limit, checkpoints::take_all(daemon)).await.is_err() {
         tracing::warn!("not all checkpoints were written in time; their shepherds go on with them");
     }
-    registry::save(daemon, true);
+    registry::save_last(daemon);
     let (done, told) = oneshot::channel();
     if daemon.membership.try_send(membership::Input::Leave(done)).is_ok() {
         let _ = tokio::time::timeout(Duration::from_secs(1), told).await;

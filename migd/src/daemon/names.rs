@@ -87,6 +87,23 @@ impl State {
         }
     }
 
+    /// The processes that a caller means by `job:NAME`. Root means no job of another user's by a name that several users have given.
+    pub fn members_meant(&self, job: &str, caller: Caller) -> Result<Vec<i32>, ApiError> {
+        let pids = self.jobs.members_for(job, caller.uid);
+        let owners: BTreeSet<_> = pids.iter().map(|pid| self.jobs.owner_of(*pid)).collect();
+        if caller.is_root() && owners.len() > 1 {
+            let why = format!("{} users have jobs of that name", owners.len());
+            let next = format!("name one by its number, which `mosctl jobs {job}` shows");
+            return Err(error(
+                ErrorKind::Usage,
+                format!("it is not clear which job:{job} is meant"),
+                why,
+                next,
+            ));
+        }
+        Ok(pids)
+    }
+
     /// Whether a job has asked for this very node.
     pub fn names(&self, spec: &JobSpec, node: &str) -> bool {
         let nodes = self.nodes();
@@ -111,7 +128,7 @@ impl State {
         Ok(Destination::Node(node.name))
     }
 
-    /// The nodes and classes in a list such as `N1,N2,N5-N7` (elements already split), by their names.
+    /// The nodes and classes in a list such as `N1,N5-N7,node[8-9]`, by their names.
     ///
     /// # Errors
     /// An element that is neither a node, nor a range of them, nor a class of one that is up.
@@ -119,7 +136,10 @@ impl State {
         let nodes = self.nodes();
         let find = |text: &str| find_node(&nodes, &self.own.name, text);
         let mut names = Vec::new();
-        for element in list.iter().map(|element| element.trim()).filter(|element| !element.is_empty()) {
+        let unreadable =
+            |why| error(ErrorKind::Usage, "the nodes are not understood", why, "see `mosrun --help`");
+        for element in api::node_list::expand(&list.join(",")).map_err(unreadable)?.iter().map(String::as_str)
+        {
             let range = element.split_once('-').and_then(|(from, to)| {
                 let (from, to) = (find(from).ok()?, find(to).ok()?);
                 Some(from.number.min(to.number)..=from.number.max(to.number))
@@ -204,7 +224,7 @@ impl Daemon {
     pub(super) fn find_processes(&self, caller: Caller, text: &str) -> Result<Vec<i32>, ApiError> {
         let pids = match text.strip_prefix("job:") {
             Some(job) => {
-                let members = self.lock().jobs.members(job);
+                let members = self.lock().members_meant(job, caller)?;
                 if members.is_empty() {
                     let why = "no process of a job of that name or number is at home here";
                     return Err(error(ErrorKind::Failed, format!("there is no {text}"), why, "see `mosps`"));
@@ -231,7 +251,7 @@ impl Daemon {
     }
 
     /// Whether a process of a job, at home here, has not ended yet.
-    fn is_there(&self, pid: i32) -> bool {
+    pub(super) fn is_there(&self, pid: i32) -> bool {
         let start_time = self.lock().jobs.processes.get(&pid).map(|process| process.kept.start_time);
         let found = processes::read(pid, self.units);
         start_time.is_some()

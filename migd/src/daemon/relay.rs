@@ -12,7 +12,7 @@ use api::{ApiError, ErrorKind, MAX_TEXT, Request, Response};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -130,8 +130,12 @@ pub async fn serve(daemon: &Arc<Daemon>, from: &str, json: &str) -> Answer {
     let Ok((asker, errand)) = serde_json::from_str::<(Asker, Errand)>(json) else {
         return refused("version", "the request is not known here");
     };
-    let is_slow =
-        matches!(errand, Errand::Request(Request::Migrate(_) | Request::Pin { .. } | Request::Signal { .. }));
+    let is_slow = matches!(
+        errand,
+        Errand::Request(
+            Request::Migrate(_) | Request::Pin { .. } | Request::Signal { .. } | Request::Checkpoint { .. }
+        )
+    );
     let Ok(_seat) = daemon.relays.seats(from, is_slow).try_acquire_owned() else {
         return refused("policy", "it is busy with other requests of this node");
     };
@@ -165,7 +169,9 @@ fn time_for(request: &Request) -> Option<Duration> {
     const QUICK: Duration = Duration::from_secs(20);
     match request {
         // Home sets the limit of a move, by the job's memory. The wait also ends if that node goes down.
-        Request::Migrate(_) | Request::Pin { .. } => Some(Duration::from_secs(u32::MAX.into())),
+        Request::Migrate(_) | Request::Pin { .. } | Request::Checkpoint { .. } => {
+            Some(Duration::from_secs(u32::MAX.into()))
+        }
         Request::Signal { .. } => Some(signals::SETTLE_LIMIT + QUICK),
         Request::Explain { .. }
         | Request::Unpin { .. }
@@ -174,6 +180,49 @@ fn time_for(request: &Request) -> Option<Duration> {
         | Request::History { .. } => Some(QUICK),
         _ => None,
     }
+}
+
+/// The home of the job that a request names, if the caller has none of that name here. Each home has its own PIDs and numbers of
+/// jobs, so these are never looked for elsewhere.
+pub async fn home_of_job(
+    daemon: &Arc<Daemon>,
+    caller: Caller,
+    request: &Request,
+) -> Result<Option<String>, ApiError> {
+    let what = match request {
+        Request::Migrate(request) => &request.what,
+        Request::Explain { what, .. }
+        | Request::Pin { what, .. }
+        | Request::Unpin { what }
+        | Request::Why { what }
+        | Request::Checkpoint { what, .. } => what,
+        _ => return Ok(None),
+    };
+    let is_here = |name: &str| {
+        let jobs = &daemon.lock().jobs;
+        jobs.members(name).into_iter().any(|pid| caller.is_root() || jobs.owner_of(pid) == Some(caller.uid))
+    };
+    // A request that has come from another node goes no further.
+    let name =
+        what.strip_prefix("job:").filter(|name| caller.pid != 0 && api::is_job_name(name) && !is_here(name));
+    let Some(name) = name else { return Ok(None) };
+    let cluster = cluster_view::look(daemon, caller, Duration::ZERO).await;
+    let own = cluster
+        .snapshot
+        .processes
+        .iter()
+        .filter(|one| one.job == name && (caller.is_root() || one.uid == caller.uid));
+    let homes: BTreeSet<&str> = own.map(|one| one.home.as_str()).collect();
+    if homes.len() > 1 {
+        let why = format!("jobs of that name have their homes on {}", Vec::from_iter(homes).join(", "));
+        return Err(error(
+            ErrorKind::Usage,
+            format!("it is not clear which {what} is meant"),
+            why,
+            "run the command there",
+        ));
+    }
+    Ok(homes.first().map(|home| home.to_string()))
 }
 
 /// The name of the node that is to answer `request`, if it is not this one.

@@ -5,15 +5,17 @@
 //! anything of the process. The record of the last commit says what: the process itself, frozen in the middle of a
 //! move, which is let go; or the deputy of a lost guest, which is ended, so that its parent learns of it.
 
+use super::jobs::Kept;
 use super::state::State;
 use super::{Daemon, checkpoints, moves, shepherds};
 use api::{MigrationInfo, ProcessInfo};
 use checkpoint::deputy::{Deputy, segments};
 use checkpoint::inspect::tree::descendants;
-use checkpoint::tracee::{Recovered, TraceeError, recover};
-use linux::proc::status::Status;
+use checkpoint::tracee::{Recovered, Tracee, TraceeError, recover};
+use linux::proc::status::{Stat, Status};
 use migration::home::notice::{self, FileId};
 use migration::home::record::{self, Record};
+use migration::home::whole_job;
 use migration::host::{LEASE_LIMIT, SILENCE_LIMIT};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -33,6 +35,8 @@ enum Finding {
 struct User {
     stderr: Option<FileId>,
     advice: Option<String>,
+    /// The first process of its job.
+    first: Option<i32>,
 }
 
 /// How long the tracer of the processes may take to be gone after its connection has ended.
@@ -99,6 +103,14 @@ pub fn note_lost(state: &mut State, pid: i32, why: &str) {
     });
     state.lost.retain(|(at, _)| at.elapsed() < LISTED_FOR);
     state.lost.extend(listed.map(|listed| (Instant::now(), listed)));
+    // The job ends as a whole. Its first process and the descendants of that have been seen to.
+    let (job, first) = (process.map(|process| process.kept.job), state.first_of_job(pid));
+    let is_there =
+        |one: &&Kept| Stat::read(one.pid).is_ok_and(|stat| stat.number(22) == Some(one.start_time));
+    let rest = state.jobs.processes.values().map(|one| &one.kept).filter(|one| Some(one.job) == job);
+    for one in rest.filter(|one| one.pid != pid && Some(one.pid) != first).filter(is_there) {
+        let _ = kill(Pid::from_raw(one.pid), Signal::SIGKILL);
+    }
     state.record(info);
 }
 
@@ -126,7 +138,8 @@ async fn see_to(daemon: &Daemon, pid: i32) {
     }
     let all = pids.clone();
     let stderr = shepherds::stderr_of(&daemon.lock(), pid);
-    let user = User { stderr, advice: checkpoints::advice(&daemon.lock(), pid) };
+    let first = daemon.lock().first_of_job(pid);
+    let user = User { stderr, first, advice: checkpoints::advice(&daemon.lock(), pid) };
     let task = tokio::task::spawn_blocking(move || settle_all(&all, record.as_ref(), &user));
     let what = match task.await {
         Ok(Ok(Finding::Runs)) => {
@@ -170,7 +183,9 @@ fn settle_all(pids: &[i32], record: Option<&Record>, user: &User) -> Result<Find
         let is_new = |pid: &i32| !pids.contains(pid) && !is_traced(*pid);
         pids.extend(descendants(pid).into_iter().filter(is_new).collect::<Vec<i32>>());
     }
-    let found: Vec<_> = pids.iter().rev().map(|&pid| settle(pid, record, user)).collect();
+    let mut doomed = None;
+    let mut lose = || _ = doomed.get_or_insert_with(|| whole_job::end(user.first, &pids));
+    let found: Vec<_> = pids.iter().rev().map(|&pid| settle(pid, record, user, &mut lose)).collect();
     let mut all = Err(TraceeError::Died { tid: pids.first().copied().unwrap_or(0) });
     for finding in found {
         match (&all, finding) {
@@ -187,7 +202,13 @@ fn is_traced(pid: i32) -> bool {
     Status::read(pid).is_ok_and(|status| status.decimal("TracerPid").is_some_and(|tracer| tracer != 0))
 }
 
-fn settle(pid: i32, record: Option<&Record>, user: &User) -> Result<Finding, TraceeError> {
+/// `lose` is called before a lost process is ended.
+fn settle(
+    pid: i32,
+    record: Option<&Record>,
+    user: &User,
+    lose: &mut dyn FnMut(),
+) -> Result<Finding, TraceeError> {
     // The process itself stands here, unless its deputy was being filled again and still lacks something.
     let deputy = record.is_some_and(|record| record.refilling);
     if !deputy && let Err(error) = segments::lift_all(pid) {
@@ -196,9 +217,10 @@ fn settle(pid: i32, record: Option<&Record>, user: &User) -> Result<Finding, Tra
     if !deputy && recover(pid)? != Recovered::Parked {
         return Ok(Finding::Runs);
     }
+    lose();
     if record.is_none_or(|record| record.pid == pid) {
         notice::lost(pid, user.stderr, WITH_SHEPHERD, user.advice.clone());
-        if !deputy && Deputy::end_forsaken(pid, api::LOST).is_ok() {
+        if Tracee::freeze(pid).and_then(|frozen| Deputy::end_frozen(frozen, api::LOST)).is_ok() {
             return Ok(Finding::Lost);
         }
     }

@@ -107,7 +107,8 @@ impl HomeShepherd {
         let spec = spec_of(state, pid);
         let usual = checkpoints::patience(spec.and_then(|spec| spec.checkpoints.as_ref()), state.patience);
         let ms = spec.and_then(|spec| spec.patience_ms).unwrap_or(usual.as_millis() as u64);
-        self.order(HomeOrder::Patience { ms, write_lag_ms: Some(state.write_lag.as_millis() as u64) });
+        let (write_lag_ms, first) = (Some(state.write_lag.as_millis() as u64), state.first_of_job(pid));
+        self.order(HomeOrder::Patience { ms, write_lag_ms, first });
         checkpoints::order_for(state, pid).into_iter().for_each(|order| _ = self.order(order));
     }
 
@@ -158,7 +159,7 @@ fn fork(words: &[&str], session: Option<&TcpStream>) -> io::Result<i32> {
 }
 
 /// Starts the program.
-fn spawn(words: &[&str], session: Option<&TcpStream>) -> io::Result<i32> {
+pub fn spawn(words: &[&str], session: Option<&TcpStream>) -> io::Result<i32> {
     let words: Vec<CString> = words.iter().map(|word| CString::new(*word)).collect::<Result<_, _>>()?;
     let environment: Vec<CString> = std::env::vars_os()
         .filter_map(|(name, value)| {
@@ -190,7 +191,7 @@ fn reap(pid: i32) -> io::Result<()> {
 }
 
 /// Connects to a new shepherd as soon as it listens.
-async fn connect(path: &Path, process: &OwnedFd) -> io::Result<UnixStream> {
+pub async fn connect(path: &Path, process: &OwnedFd) -> io::Result<UnixStream> {
     let started = Instant::now();
     let has_ended = || {
         let mut end = [PollFd::new(process.as_fd(), PollFlags::POLLIN)];

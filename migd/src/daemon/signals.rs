@@ -74,7 +74,7 @@ pub async fn send(
 fn named(daemon: &Daemon, caller: Caller, what: &str, failed: &str) -> Result<BTreeMap<i32, u64>, ApiError> {
     let state = daemon.lock();
     let pids = match (what.strip_prefix("job:"), what.parse::<i32>()) {
-        (Some(job), _) => state.jobs.members(job),
+        (Some(job), _) => state.members_meant(job, caller)?,
         (None, Ok(pid)) => vec![pid],
         (None, Err(_)) => {
             let why = "a process is named by its PID at home, or job:NAME";

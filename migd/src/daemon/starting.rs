@@ -4,9 +4,9 @@ use super::moves::{self, Cause, Wish};
 use super::names::{Caller, Destination, error, means};
 use super::spreading::series;
 use super::state::State;
-use super::{Daemon, checkpoints, load_gossip, policy, processes, spreading};
+use super::{Daemon, binding, checkpoints, load_gossip, policy, processes, spreading};
 use api::move_options::Manner;
-use api::{ApiError, ErrorKind, JobSpec, MAX_PLACES, NodeInfo, Response, is_job_name, shortened_command};
+use api::{ApiError, ErrorKind, JobSpec, MAX_PLACES, Response, is_job_name, shortened_command};
 use checkpoint::inspect::tree;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -64,7 +64,7 @@ pub async fn register(daemon: &Arc<Daemon>, caller: Caller, spec: JobSpec) -> Re
         }
     }
     let spec = placed.map_err(|error| ApiError { what: what.into(), why: error.to_string(), ..error })?;
-    if closed_nodes(&daemon.lock(), &spec).is_some() {
+    if daemon.lock().starts_of(&spec).is_err() {
         // The node may have opened a moment ago.
         load_gossip::refresh(daemon).await;
     }
@@ -75,33 +75,24 @@ pub async fn register(daemon: &Arc<Daemon>, caller: Caller, spec: JobSpec) -> Re
         daemon.lock().jobs.name_users(vec![(caller.uid, name)]);
     }
     let is_spread = spec.spread;
-    let mut state = daemon.lock();
-    let warning = closed_nodes(&state, &spec)
-        .map(|names| format!("the job starts here, as {names} takes no guests; see `mosctl nodes`"));
-    let number = daemon.register(&mut state, &stat, caller.uid, spec);
-    state.jobs.jobs.entry(number).and_modify(|job| job.owner = owner);
-    if let Some(process) = state.jobs.processes.get_mut(&caller.pid) {
-        process.starting = true;
-    }
-    drop(state);
+    let (number, moves_first) = {
+        let mut state = daemon.lock();
+        let starts = state.starts_of(&spec)?;
+        let has_checkpoints = spec.checkpoints.is_some();
+        let number = daemon.register(&mut state, &stat, caller.uid, spec);
+        state.jobs.jobs.entry(number).and_modify(|job| job.owner = owner);
+        if let Some(process) = state.jobs.processes.get_mut(&caller.pid) {
+            process.starting = true;
+        }
+        // A job's first checkpoint is taken as it leaves, and has to be one of the command.
+        (number, starts.is_some_and(|starts| state.bind(caller.pid, number, &starts)) && !has_checkpoints)
+    };
+    checkpoints::watch(daemon, caller.pid).await;
     daemon.save_now.notify_one();
     if is_spread {
         spreading::begin(daemon);
     }
-    Ok(Response::Registered { job: number, warning })
-}
-
-/// The user's words for the nodes on which a job is to start, if none of them takes guests.
-fn closed_nodes(state: &State, spec: &JobSpec) -> Option<String> {
-    let names = match spec.start_on.as_deref().map(|node| state.destination(node)) {
-        Some(Ok(Destination::Node(name))) => vec![name],
-        _ => spec.any_of.clone(),
-    };
-    let is_open = |node: &NodeInfo| {
-        node.name == state.own.name || !(node.blocked || node.draining || node.state == "down")
-    };
-    (!names.is_empty() && !state.nodes().iter().any(|node| means(&names, node) && is_open(node)))
-        .then(|| names.join(","))
+    Ok(Response::Registered { job: number, warning: None, moves_first })
 }
 
 /// Places a job whose program runs: the registered process has closed its connection.
@@ -114,10 +105,23 @@ pub fn program_runs(daemon: &Arc<Daemon>, pid: i32) {
     };
     let daemon = Arc::clone(daemon);
     tokio::spawn(async move {
+        let bound = daemon
+            .lock()
+            .jobs
+            .jobs
+            .get(&job)
+            .and_then(|job| Some((job.bound_for.clone()?, job.spec.checkpoints.is_none())));
+        if let Some((node, true)) = bound.clone() {
+            let waits = node != daemon.config.name;
+            binding::deliver(&daemon, pid, job, node, waits).await;
+        }
         tokio::time::sleep(SETTLE).await;
+        if let Some((node, false)) = bound.clone() {
+            binding::deliver(&daemon, pid, job, node, false).await;
+        }
         let (command, uid) = (processes::command_line(pid), processes::owner(pid));
         daemon.lock().jobs.looked(pid, command, uid);
-        let is_placed = says_where(&daemon.lock(), job);
+        let is_placed = bound.is_none() && says_where(&daemon.lock(), job);
         let pids = match is_placed {
             false => Vec::new(),
             true if tree::lives(pid) => vec![pid],

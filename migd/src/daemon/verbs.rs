@@ -22,10 +22,18 @@ const MIN_INTERVAL: Duration = Duration::from_millis(100);
 /// How often progress is told.
 const PROGRESS_EVERY: Duration = Duration::from_millis(200);
 
+/// The most moves that one request has under way. A node lets only so many guests be on their way to it.
+const MOVES_AT_ONCE: usize = 16;
+
 type Answered = Result<Response, ApiError>;
 
 /// Answers a request; `false`: the client has hung up.
 pub async fn answer(daemon: &Arc<Daemon>, caller: Caller, request: Request, answers: &Answers) -> bool {
+    let request = match relay::home_of_job(daemon, caller, &request).await {
+        Ok(Some(home)) => request.at(&home),
+        Ok(None) => request,
+        Err(error) => return answers.send(Response::Error(error)).await,
+    };
     let request = match request {
         Request::At { node, ask } => match relay::addressee(daemon, &node, &ask) {
             Ok(None) => *ask,
@@ -277,7 +285,14 @@ async fn migrate(
         let Some(to) = node_for(daemon, pid, &destination) else { continue };
         let wish =
             Wish { pid, to, cause: Cause::User, dry_run: request.dry_run, manner: request.manner, limit };
+        if let Err(error) = daemon.lock().allows(pid, &wish.to) {
+            failed.add(pid, error);
+            continue;
+        }
         moves::settled(daemon, pid, limit).await;
+        while moving.iter().filter(|(_, _, ends)| !ends.is_finished()).count() >= MOVES_AT_ONCE {
+            tokio::time::sleep(PROGRESS_EVERY / 10).await;
+        }
         match moves::begin(daemon, wish) {
             Ok((id, ends)) => moving.push((pid, id, ends)),
             Err(error) => failed.add(pid, error),
@@ -295,7 +310,10 @@ async fn migrate(
             // The move of an ancestor has taken the process along.
             Ok(report)
                 if reports.iter().any(|earlier| (earlier.pid, &earlier.to) == (report.pid, &report.to)) => {}
-            Ok(report) => reports.push(report),
+            Ok(report) => {
+                let was_pinned = daemon.lock().jobs.processes.get(&pid).is_some_and(|one| one.kept.locked);
+                reports.push(MigrationInfo { was_pinned, ..report });
+            }
             Err(error) => failed.add(pid, error),
         }
     }

@@ -66,7 +66,13 @@ pub fn bequeath(daemon: &Daemon, caller: Caller, will: Will) -> Result<Response,
         let why = "its variables for the bucket are too long";
         return Err(error(ErrorKind::Usage, "no other node can take the job over", why, "unset some"));
     }
-    daemon.wills.own.lock().insert(will.pid, Own { uid: caller.uid, will, revoked: 0 });
+    if will.is_handed_on {
+        daemon.wills.own.lock().remove(&will.pid);
+        hear(daemon, caller, vec![will]);
+    } else {
+        daemon.wills.heard.lock().remove(&(caller.uid, will.series.clone()));
+        daemon.wills.own.lock().insert(will.pid, Own { uid: caller.uid, will, revoked: 0 });
+    }
     Ok(Response::Done)
 }
 
@@ -146,7 +152,9 @@ async fn see_to(daemon: Arc<Daemon>, uid: u32, will: Will) {
             false
         }
         Ok(ended) if ended.status.code() == Some(shelves::ASK_AGAIN.into()) => {
-            if !ended.stderr.is_empty() {
+            if !ended.stdout.is_empty() {
+                tracing::warn!(uid, from = text(&ended.stdout), "the job of a dead home goes on here");
+            } else if !ended.stderr.is_empty() {
                 tracing::warn!(
                     series,
                     why = text(&ended.stderr),
@@ -159,12 +167,7 @@ async fn see_to(daemon: Arc<Daemon>, uid: u32, will: Will) {
             tracing::error!(series, why = text(&ended.stderr), "the job of a dead home cannot go on here");
             true
         }
-        Ok(ended) => {
-            if !ended.stdout.is_empty() {
-                tracing::warn!(uid, from = text(&ended.stdout), "the job of a dead home goes on here");
-            }
-            true
-        }
+        Ok(_) => true,
     };
     let (mut heard, key) = (daemon.wills.heard.lock(), (uid, series));
     match heard.get_mut(&key) {
@@ -180,6 +183,8 @@ async fn inherit(daemon: &Daemon, inheritance: &Inheritance) -> io::Result<Outpu
         .args(["shelf", "inherit"])
         .env(api::SOCKET_ENV, &daemon.config.socket)
         .env_remove("NOTIFY_SOCKET");
+    command
+        .envs(inheritance.will.environment.iter().filter(|(name, _)| shelves::is_for_network(name)).cloned());
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     if let Some(mut input) = child.stdin.take() {
         input.write_all(&serde_json::to_vec(inheritance)?).await?;

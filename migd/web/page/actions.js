@@ -3,10 +3,12 @@
 import * as daemon from "./daemon.js";
 import { byId, bytes, element, keyOf, label, list, meter, millis, plural, setMeter, setText, show } from "./elements.js";
 
-const SIGNALS = { TERM: 15, CONT: 18, STOP: 19 };
+const SIGNALS = { KILL: 9, TERM: 15, CONT: 18, STOP: 19 };
 const TOAST_MS = 6000;
 /** How often the balancer's reason is asked for while a process is chosen. */
 const WHY_MS = 3000;
+/** How long a job may take to end before the user is offered to kill it. */
+const END_MS = 4000;
 const MAX_CANDIDATES = 4;
 
 /** What the page shows: the last view of the cluster, the user, and the key of the chosen process. */
@@ -34,6 +36,7 @@ const owns = (process) => state.user !== null && (state.user.uid === 0 || state.
 async function attempt(process, work) {
   if (!state.user) return say("Log in first: run `mosctl web` on the node, and open its link.", true);
   if (process && !owns(process)) return say(`Process ${process.pid} is ${process.user}'s, not yours.`, true);
+  if (process?.state === "lost") return say(`Process ${process.pid} is lost: ${process.cantmove}`, true);
   try {
     const outcome = await work();
     if (outcome) say(outcome);
@@ -57,7 +60,13 @@ function ask(title, text, verb, choices = []) {
   });
 }
 
+/** The number names one job of a home. Several users may have given one name. */
+const wholeJob = (process) => `job:${process.job_id}`;
+const isOfJob = (one, process) => one.home === process.home && one.job_id === process.job_id;
+
 async function migrate(process, to) {
+  const text = `It is pinned to ${process.node}. After the move it is pinned where it arrives.`;
+  if (process.locked && !(await ask(`Move ${label(process)} all the same?`, text, "Move"))) return null;
   say(`Moving ${label(process)} to ${to === "best" ? "the best node" : to}…`);
   const [report] = (await daemon.about(process, { request: "migrate", to })).reports;
   if (!report || report.from === report.to) return `${label(process)} stays on ${process.node}.`;
@@ -65,7 +74,7 @@ async function migrate(process, to) {
 }
 
 async function signal(process, name, done) {
-  const { pids } = await daemon.about(process, { request: "signal", what: `job:${process.job}`, signal: SIGNALS[name] });
+  const { pids } = await daemon.about(process, { request: "signal", what: wholeJob(process), signal: SIGNALS[name] });
   return `Job ${process.job}: ${plural(pids.length, "process", "es")} ${done}.`;
 }
 
@@ -84,7 +93,9 @@ export const actions = {
     }),
   pin: (process) =>
     attempt(process, async () => {
-      await daemon.about(process, { request: process.locked ? "unpin" : "pin" });
+      const isFirst = !state.processes.has(`${process.home}/${process.ppid}`);
+      const what = isFirst ? wholeJob(process) : String(process.pid);
+      await daemon.about(process, { request: process.locked ? "unpin" : "pin", what });
       return process.locked ? `Unpinned ${label(process)}.` : `Pinned ${label(process)} to ${process.node}.`;
     }),
   pause: (process) =>
@@ -93,8 +104,14 @@ export const actions = {
     ),
   end: (process) =>
     attempt(process, async () => {
-      const text = `All processes of the jobs of this name on ${process.home} get SIGTERM, wherever they run.`;
-      return (await ask(`End job ${process.job}?`, text, "End job")) && signal(process, "TERM", "got SIGTERM");
+      const text = `All processes of ${process.user}'s job ${process.job_id} on ${process.home} get SIGTERM, wherever they run.`;
+      if (!(await ask(`End job ${process.job}?`, text, "End job"))) return null;
+      say(await signal(process, "TERM", "got SIGTERM"));
+      await new Promise((go) => setTimeout(go, END_MS));
+      const runsOn = [...state.processes.values()].some((one) => isOfJob(one, process) && one.state !== "lost");
+      if (!runsOn || byId("question").open) return null;
+      const offer = "It has not ended after SIGTERM. SIGKILL gives it no time to save its work.";
+      return (await ask(`Kill job ${process.job}?`, offer, "Kill job")) && signal(process, "KILL", "got SIGKILL");
     }),
 };
 
@@ -122,6 +139,7 @@ function showWhy(sentence, candidates = []) {
 
 async function askWhy(process) {
   const key = keyOf(process);
+  if (process.state === "lost") return showWhy("");
   if (!owns(process)) return showWhy("Its owner can see the balancer's reasons.");
   if (asked.key === key && Date.now() - asked.at < WHY_MS) return;
   if (asked.key !== key) showWhy("…");
@@ -144,14 +162,15 @@ export function drawChosen() {
   setText(byId("command"), process.command);
   const way = `${process.visited.length > 6 ? "… → " : ""}${process.visited.slice(-6).join(" → ")}`;
   const frozen = process.last_freeze_ms === null ? "" : ` · last frozen for ${millis(process.last_freeze_ms)}`;
-  const route = process.visited.length > 1 ? way + frozen : `On ${process.node}, has not moved`;
+  const unmoved = process.node === process.home ? "has not moved" : `a guest from ${process.home}`;
+  const route = process.visited.length > 1 ? way + frozen : `On ${process.node}, ${unmoved}`;
   setText(byId("route"), route + (process.locked ? " · pinned" : ""));
   show(byId("cantmove"), process.cantmove);
-  setText(byId("cantmove"), `Cannot move: ${process.cantmove}`);
+  setText(byId("cantmove"), `${process.state === "lost" ? "Lost" : "Cannot move"}: ${process.cantmove}`);
   const [, , pin, pause] = byId("actions").children;
   setText(pin, process.locked ? "Unpin" : "Pin");
   setText(pause, process.state === "stopped" ? "Resume job" : "Stop job");
-  for (const button of byId("actions").children) button.toggleAttribute("disabled", !owns(process));
+  for (const button of byId("actions").children) button.toggleAttribute("disabled", !owns(process) || process.state === "lost");
   askWhy(process);
 }
 

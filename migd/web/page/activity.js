@@ -1,5 +1,6 @@
-// The totals of the cluster, the moves and the log.
+// The totals of the cluster, the moves, the log and the finished jobs.
 
+import * as daemon from "./daemon.js";
 import { bar, byId, bytes, clock, colour, element, list, millis, plural } from "./elements.js";
 import { setAttribute, setBar, setText } from "./elements.js";
 
@@ -7,9 +8,13 @@ import { setAttribute, setBar, setText } from "./elements.js";
 const LONG_FREEZE_MS = 1000;
 const BAD_EVENTS = ["node_down", "process_lost", "process_restarted", "move_failed"];
 
+/** The finished jobs that are asked of each home, and that are shown. */
+const FINISHED = { since_secs: 86400, last: 200 };
+
 const sum = (items, of) => items.reduce((total, item) => total + of(item), 0);
 
-export function drawTotals({ nodes, processes, migrations }) {
+export function drawTotals({ nodes, processes: all, migrations }) {
+  const processes = all.filter((one) => one.state !== "lost");
   const up = nodes.filter((node) => node.state !== "down");
   const cpus = sum(up, (node) => node.cpus);
   const memory = sum(up, (node) => node.mem_total_bytes);
@@ -53,5 +58,46 @@ function makeEvent({ event, unix_ms, node, text }) {
 export function drawActivity({ migrations, events }) {
   // Each home numbers its own moves, so the number alone is no key.
   list(byId("moves"), migrations, (move) => [move.id, move.pid, move.from, move.to].join(), makeMove, updateMove);
-  list(byId("log"), events, (event) => [event.unix_ms, event.node, event.text].join(), makeEvent);
+  const counts = new Map();
+  const numbered = events.map((event) => {
+    const line = [event.unix_ms, event.node, event.text].join();
+    counts.set(line, (counts.get(line) ?? 0) + 1);
+    return { ...event, key: `${line},${counts.get(line)}` };
+  });
+  list(byId("log"), numbered, (event) => event.key, makeEvent);
+}
+
+function makeFinished({ ended_unix_ms, home, job, user, state, status, command }) {
+  const how = element("span", "", status === null || state === "lost" ? state : `${state} (${status})`);
+  if (state !== "done") how.dataset.level = "bad";
+  const what = element("span", "", element("b", "", job), " ", how, " ", element("span", "faint", `${user} · ${command}`));
+  return element("li", "", element("time", "", clock(ended_unix_ms)), colour(element("span", "dot", home), home), what);
+}
+
+/** For each home: its finished jobs, and the signs of change at which they were asked for. */
+const homes = new Map();
+
+/** Asks a home again when a job has ended there, or when it has come back. */
+export function drawFinished({ nodes, processes, events }, user) {
+  setAttribute(byId("finished"), "data-empty", user ? "No job has ended in the last day." : "Log in to see them.");
+  for (const { name, state } of user ? nodes : []) {
+    if (!homes.has(name)) homes.set(name, { jobs: [], ended: 0, signs: null, isAsked: false });
+    const home = homes.get(name);
+    const end = events.find((event) => event.node === name && event.event === "job_ended");
+    home.ended = end?.unix_ms ?? home.ended;
+    const jobs = new Set(processes.filter((one) => one.home === name).map((one) => one.job_id));
+    const signs = [state, home.ended, jobs.size, user.uid].join();
+    if (signs === home.signs || home.isAsked) continue;
+    home.signs = signs;
+    if (state === "down") continue;
+    home.isAsked = true;
+    daemon.request({ request: "at", node: name, ask: { request: "jobs", all: true, ...FINISHED } }).then(
+      (answer) => {
+        Object.assign(home, { jobs: (answer.jobs ?? []).filter((job) => job.ended_unix_ms > 0), isAsked: false });
+        const all = [...homes.values()].flatMap((one) => one.jobs).sort((a, b) => b.ended_unix_ms - a.ended_unix_ms);
+        list(byId("finished"), all.slice(0, FINISHED.last), (job) => `${job.home}/${job.id}`, makeFinished);
+      },
+      () => Object.assign(home, { signs: null, isAsked: false }),
+    );
+  }
 }

@@ -1,7 +1,7 @@
 // The page's start: the theme, the login, and what each event of the daemon's stream changes.
 
 import { drawChosen, say, state } from "./actions.js";
-import { drawActivity, drawTotals } from "./activity.js";
+import { drawActivity, drawFinished, drawTotals } from "./activity.js";
 import { drawCharts, remember, sample } from "./charts.js";
 import * as daemon from "./daemon.js";
 import { byId, element, hue, keyOf, list, setAttribute, setText, show } from "./elements.js";
@@ -35,6 +35,28 @@ state.redraw = () => {
   drawChosen();
 };
 
+/** The processes of a view, and the truth about those whose home or host does not answer, from the view before. */
+function withSilentNodes({ nodes, processes, unanswered }, before) {
+  const isDown = (name) => nodes.some((node) => node.name === name && node.state === "down");
+  const isSilent = (name) => isDown(name) || unanswered.some(({ node }) => node === name);
+  const now = new Map();
+  for (const [key, process] of before) {
+    if (!isSilent(process.home)) continue;
+    const [condition, cantmove] = isDown(process.home)
+      ? ["lost", `its home ${process.home} is down. If only the link is, it appears again`]
+      : ["cut off", `its home ${process.home} does not answer`];
+    now.set(key, { ...process, state: condition, cantmove, cpu_pct: 0 });
+  }
+  for (const process of processes) {
+    const silent = process.state !== "lost" && [process.home, process.node].find(isSilent);
+    // A host knows less of its guest than home has told.
+    const known = now.get(keyOf(process)) ?? process;
+    const cantmove = `${silent} does not answer`;
+    now.set(keyOf(process), silent ? { ...known, node: process.node, state: "cut off", cantmove, cpu_pct: 0 } : process);
+  }
+  return now;
+}
+
 const handlers = {
   hello({ user }) {
     state.user = user;
@@ -44,7 +66,7 @@ const handlers = {
   history: remember,
   cluster(cluster) {
     state.cluster = cluster;
-    state.processes = new Map(cluster.processes.map((process) => [keyOf(process), process]));
+    state.processes = withSilentNodes(cluster, state.processes);
     // Hues are given out in the order of the first use, which is to be that of the nodes.
     cluster.nodes.forEach((node) => hue(node.name));
     setText(byId("here"), `on ${cluster.node}`);
@@ -58,6 +80,7 @@ const handlers = {
     drawTotals(cluster);
     state.redraw();
     drawActivity(cluster);
+    drawFinished(cluster, state.user);
     sample(cluster);
   },
   lost() {

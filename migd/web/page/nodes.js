@@ -1,6 +1,6 @@
 // The cards of the nodes with the processes that run on each, and the dragging of a process to a node.
 
-import { actions, choose, drain, move, state } from "./actions.js";
+import { actions, choose, drain, move, say, state } from "./actions.js";
 import { byId, bytes, colour, element, keyOf, label, list, meter, plural } from "./elements.js";
 import { setAttribute, setMeter, setText, show } from "./elements.js";
 import { filterBy } from "./processes.js";
@@ -95,12 +95,13 @@ function makeChip({ process, node }) {
 
 function updateChip(chip, { process, count, more }) {
   if (!process) return setText(chip, `${more} more`);
-  setText(chip, label(process) + (count > 1 ? ` ×${count}` : ""));
+  setText(chip, label(process) + (count > 1 ? ` ×${count}` : "") + (["lost", "cut off"].includes(process.state) ? ` · ${process.state}` : ""));
   setAttribute(chip, "title", `${process.pid} of ${process.home}: ${process.command}`);
   chip.classList.toggle("guest", process.home !== process.node);
   chip.classList.toggle("pinned", process.locked);
   chip.classList.toggle("moving", process.state === "moving");
   chip.classList.toggle("stopped", process.state === "stopped");
+  chip.classList.toggle("lost", ["lost", "cut off"].includes(process.state));
   chip.classList.toggle("chosen", keyOf(process) === state.chosen);
 }
 
@@ -117,6 +118,7 @@ export function drawNodes() {
 }
 
 let drag = null;
+let isFinger = false;
 
 const processAt = (target) => state.processes.get(target.closest("[data-key]")?.dataset.key);
 
@@ -136,11 +138,19 @@ function endDrag() {
 }
 
 addEventListener("pointerdown", (event) => {
-  const process = event.button === 0 && processAt(event.target);
+  // A finger that comes down may be about to scroll. It chooses by a tap, and moves a process with the button.
+  isFinger = event.pointerType === "touch";
+  const process = event.button === 0 && !isFinger && processAt(event.target);
   if (!process) return;
   choose(keyOf(process));
-  // A finger scrolls. It moves a process with the button.
-  if (event.pointerType !== "touch") drag = { process, x: event.clientX, y: event.clientY, begun: false, over: null };
+  drag = { process, x: event.clientX, y: event.clientY, begun: false, over: null };
+});
+
+addEventListener("click", ({ target }) => {
+  const process = isFinger && !target.closest(".twisty") && processAt(target);
+  if (!process) return;
+  choose(keyOf(process));
+  byId("actions").scrollIntoView({ block: "nearest" });
 });
 
 addEventListener("pointermove", ({ clientX: x, clientY: y }) => {
@@ -153,12 +163,13 @@ addEventListener("pointermove", ({ clientX: x, clientY: y }) => {
   document.body.classList.add("dragging");
   // The nodes of a large cluster may be above the window.
   if (y < 40) scrollBy(0, -24);
-  hover(document.elementFromPoint(x, y)?.closest('.node:not([data-state="down"])') ?? null);
+  hover(document.elementFromPoint(x, y)?.closest(".node") ?? null);
 });
 
 addEventListener("pointerup", () => {
   const to = drag?.over?.dataset.node;
-  if (to && to !== drag.process.node) move(drag.process, to);
+  if (drag?.over?.dataset.state === "down") say(`${to} is down. ${label(drag.process)} stays on ${drag.process.node}.`, true);
+  else if (to && to !== drag.process.node) move(drag.process, to);
   endDrag();
 });
 

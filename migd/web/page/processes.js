@@ -10,13 +10,14 @@ const MAX_INDENT = 8;
 const KEYS = { m: "choose", enter: "choose", h: "home", p: "pin" };
 
 const place = (process) => (process.home === process.node ? process.node : `${process.home} → ${process.node}`);
+const condition = (process) => (process.locked && ["running", "sleeping"].includes(process.state) ? "pinned" : process.state);
 const COLUMNS = [
   { name: "command", heading: "Command", text: (one) => one.command },
   { name: "job", heading: "Job", text: (one) => one.job },
   { name: "pid", heading: "PID", text: (one) => one.pid, number: (one) => one.pid },
   { name: "user", heading: "User", text: (one) => one.user },
   { name: "place", heading: "Home → node", text: place },
-  { name: "state", heading: "State", text: (one) => (one.locked && one.state === "running" ? "pinned" : one.state) },
+  { name: "state", heading: "State", text: condition },
   { name: "cpu", heading: "CPU", text: (one) => `${Math.round(one.cpu_pct)} %`, number: (one) => one.cpu_pct },
   { name: "memory", heading: "Memory", text: (one) => bytes(one.rss_bytes), number: (one) => one.rss_bytes },
 ];
@@ -37,7 +38,7 @@ function compare(a, b) {
 function arrange() {
   const words = byId("filter").value.toLowerCase().split(" ").filter(Boolean);
   const matches = (one) => {
-    const text = [one.command, one.job, one.pid, one.user, one.home, one.node, one.state].join(" ").toLowerCase();
+    const text = [one.command, one.job, one.pid, one.user, one.home, one.node, one.state, one.locked ? "pinned" : ""].join(" ").toLowerCase();
     return words.every((word) => text.includes(word));
   };
   const passed = [...state.processes.values()].filter((one) => words.length === 0 || matches(one));

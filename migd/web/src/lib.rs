@@ -16,6 +16,7 @@ mod access;
 mod history;
 pub mod metrics;
 mod routes;
+pub mod seats;
 
 pub use access::{LINK_VALID, User};
 use api::cluster::Cluster;
@@ -30,10 +31,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
+
 use tokio_rustls::TlsAcceptor;
 
-/// The most connections. Further ones wait, so that the page cannot take the daemon's descriptors.
+/// The most connections. The page must not take the daemon's descriptors.
 const MAX_CONNECTIONS: usize = 128;
 /// How long a handshake, the head of a request, and the pause before the next request may take.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -143,7 +144,8 @@ pub async fn serve(backend: Box<dyn Backend>, options: Options) -> Result<Site, 
 }
 
 fn read_token(path: &Path) -> Result<String, ServeError> {
-    let text = std::fs::read_to_string(path).map_err(|why| unusable("metrics_token", path, why))?;
+    let text =
+        api::files::read_text(path, api::files::TYPED).map_err(|why| unusable("metrics_token", path, why))?;
     if text.trim().len() < MIN_TOKEN {
         return Err(unusable("metrics_token", path, format!("a token has {MIN_TOKEN} characters at least")));
     }
@@ -151,12 +153,17 @@ fn read_token(path: &Path) -> Result<String, ServeError> {
 }
 
 fn acceptor(chain: &Path, key: &Path) -> Result<TlsAcceptor, ServeError> {
-    let certificates = CertificateDer::pem_file_iter(chain).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let read = |setting, path| {
+        api::files::read_text(path, api::files::TYPED).map_err(|why| unusable(setting, path, why))
+    };
+    let certificates: Result<Vec<_>, _> =
+        CertificateDer::pem_slice_iter(read("web_cert", chain)?.as_bytes()).collect();
     let certificates = certificates.map_err(|why| unusable("web_cert", chain, why))?;
     if certificates.is_empty() {
         return Err(unusable("web_cert", chain, "it has no certificate in PEM"));
     }
-    let private = PrivateKeyDer::from_pem_file(key).map_err(|why| unusable("web_key", key, why))?;
+    let private = PrivateKeyDer::from_pem_slice(read("web_key", key)?.as_bytes())
+        .map_err(|why| unusable("web_key", key, why))?;
     let config =
         rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .with_safe_default_protocol_versions()
@@ -165,10 +172,10 @@ fn acceptor(chain: &Path, key: &Path) -> Result<TlsAcceptor, ServeError> {
 }
 
 async fn accept(listener: TcpListener, tls: Option<TlsAcceptor>, router: axum::Router) {
-    let seats = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-    while let Ok(seat) = Arc::clone(&seats).acquire_owned().await {
-        let stream = match listener.accept().await {
-            Ok((stream, _)) => stream,
+    let seats = seats::Seats::new(MAX_CONNECTIONS);
+    loop {
+        let (stream, from) = match listener.accept().await {
+            Ok(accepted) => accepted,
             Err(error) => {
                 tracing::warn!(%error, "a connection to the web page could not be accepted");
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -177,24 +184,35 @@ async fn accept(listener: TcpListener, tls: Option<TlsAcceptor>, router: axum::R
         };
         // Without this option the page is only slower.
         let _ = stream.set_nodelay(true);
-        let (tls, router) = (tls.clone(), router.clone());
+        let (tls, router, seat) = (tls.clone(), router.clone(), seats.take(from.ip()));
         tokio::spawn(async move {
-            match tls {
-                None => converse(stream, router).await,
-                Some(tls) => match tokio::time::timeout(PATIENCE, tls.accept(stream)).await {
-                    Ok(Ok(stream)) => converse(stream, router).await,
-                    _ => tracing::debug!("a handshake for the web page has failed"),
-                },
-            }
-            drop(seat);
+            let work = async {
+                match tls {
+                    None => converse(stream, router, &seat).await,
+                    Some(tls) => match tokio::time::timeout(PATIENCE, tls.accept(stream)).await {
+                        Ok(Ok(stream)) => converse(stream, router, &seat).await,
+                        _ => tracing::debug!("a handshake for the web page has failed"),
+                    },
+                }
+            };
+            seat.keep_for(work).await;
         });
     }
 }
 
-async fn converse(stream: impl AsyncRead + AsyncWrite + Unpin + Send, router: axum::Router) {
+async fn converse(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send,
+    router: axum::Router,
+    seat: &seats::Seat,
+) {
+    let router = TowerToHyperService::new(router);
+    let service = hyper::service::service_fn(|request| {
+        seat.prove();
+        hyper::service::Service::call(&router, request)
+    });
     let mut http = hyper::server::conn::http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(PATIENCE);
-    if let Err(error) = http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router)).await {
+    if let Err(error) = http.serve_connection(TokioIo::new(stream), service).await {
         tracing::trace!(%error, "a connection to the web page has ended");
     }
 }

@@ -120,9 +120,13 @@ struct Login {
     code: String,
 }
 
-async fn log_in(State(site): Site, Json(login): Json<Login>) -> Response {
+async fn log_in(State(site): Site, headers: HeaderMap, Json(login): Json<Login>) -> Response {
     match site.gate.log_in(&login.code) {
-        Some(token) => Json(json!({ "token": token })).into_response(),
+        Some(token) => {
+            // The browser forgets its earlier token, so nobody could end that login later.
+            site.gate.log_out(&headers);
+            Json(json!({ "token": token })).into_response()
+        }
         None => refusal(
             StatusCode::UNAUTHORIZED,
             "the link was used already, or is too old",

@@ -92,7 +92,7 @@ fn memory_that_is_rewritten_all_the_time_is_right_in_each_checkpoint() {
         let all = listed(&lab);
         assert!(all[1..].iter().any(|one| one["own_bytes"] == one["bytes"]), "a new chain begins: {all:?}");
         for one in &all {
-            as_user(&lab, &format!("mosrun -R {}", one["path"])).ok();
+            as_user(&lab, &format!("mosrun -R {} --changed-files", one["path"])).ok();
         }
         as_user(&lab, "rm -r ./*").ok();
     }
@@ -317,9 +317,11 @@ fn a_job_that_goes_on_by_hand_has_the_database_of_its_checkpoint() {
     let lab = lab(2);
     for (mode, node) in [("delete", "node1"), ("wal", "node1"), ("delete", "node2")] {
         let ran = count_again(&lab, &format!("{mode} 10"), node);
-        assert!(ran.stderr.contains("/srv/w/db"), "{mode} on {node}: {}", ran.stderr);
+        // Away, the journal takes the changes back. At home, the copy does.
+        let is_copied = node == "node1";
+        assert_eq!(ran.stderr.contains("/srv/w/db"), is_copied, "{mode} on {node}: {}", ran.stderr);
         assert_eq!(ran.ok(), "20 210 ok\n", "{mode} on {node}");
-        assert_ne!(as_user(&lab, "find c -name '*.replaced-*'").ok(), "");
+        assert!(!is_copied || !as_user(&lab, "find c -name '*.replaced-*'").ok().is_empty());
         assert_eq!(as_user(&lab, "find c -perm /077; mosctl checkpoints rm c >/dev/null; ls -A c").ok(), "");
     }
 }
@@ -339,7 +341,7 @@ fn a_large_database_is_set_back_by_a_reflink_or_named() {
     assert_eq!(count_again(&lab, "delete 20000000", "node1").ok(), "20 210 ok\n");
     lab.sh("node1", &format!("mount -t tmpfs none /srv/w && chown {} /srv/w", lab.user())).ok();
     let ran = count_again(&lab, "delete 20000000", "node1");
-    assert!(ran.status == 4 && ran.stderr.contains("the file /srv/w/db, which it reads"), "{}", ran.stderr);
+    assert!(ran.status == 4 && ran.stderr.contains("the file /srv/w/db, which it writes"), "{}", ran.stderr);
 }
 
 /// Changes files in every way, and lists them before and after. It waits before the changes until there is a file `go`, and
@@ -496,8 +498,8 @@ fn change_files_until(fault: fn(&Lab)) {
     );
     let notes: Vec<&str> = ran.stderr.lines().filter(|line| line.contains("note:")).collect();
     assert!(matches!(notes[..], [only] if only.contains("/srv/w/common")), "{}", ran.stderr);
-    let left = || lab.sh("node1", "pgrep -x mosstandby; find /srv/w/c -name '*.journal'").stdout;
-    wait_for("standby and journal to be gone", || left().is_empty().then_some(()));
+    let left = || lab.sh("node1", "pgrep -x mosstandby; pgrep -f '[s]hepherd watcher'").stdout;
+    wait_for("standby and watcher to be gone", || left().is_empty().then_some(()));
 }
 
 /// Moves a file away and makes another one when there is a file `go`, and then waits for a file `end`. A word waits in

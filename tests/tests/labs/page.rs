@@ -5,6 +5,7 @@
 //! ```
 
 mod browser;
+mod choices;
 mod large;
 
 use browser::Browser;
@@ -95,6 +96,8 @@ fn a_user_moves_processes_with_mouse_and_keyboard() {
     browser.until_text("#route", "pinned");
     assert_eq!((&job()["node"], &job()["locked"]), (&json!("node1"), &json!(true)));
     browser.press(&["h"]);
+    browser.until_text("#question[open]", "It is pinned to node1");
+    browser.click("#question[open] #yes", 1);
     arrives(&mut browser, &chip, "node2");
     assert_eq!(nameless_controls(&mut browser), Vec::<Value>::new());
 
@@ -107,7 +110,7 @@ fn a_user_moves_processes_with_mouse_and_keyboard() {
     browser.click(&chip, 1);
     browser.click("[data-act=end]", 1);
     browser.click("#question[open] #yes", 1);
-    browser.until_text("#log", "job:solver got SIGTERM");
+    browser.until_text("#finished", "solver killed (143)");
     wait_for("its end", || lab.job("node2", "solver").is_none().then_some(()));
     assert_eq!(browser.complaints, Vec::<String>::new());
 }
@@ -148,7 +151,9 @@ fn sixty_nodes_and_two_thousand_processes_fit_any_window() {
     browser.press(&["/", "t", "7", "7", "7"]);
     browser.until("document.querySelector('#tree').ariaRowCount == 2");
     browser.drag("#rows [data-key='node4/1777']", &card("node42"));
-    let asked = wait_for("the request", || large.requests.lock().expect("free").pop());
+    let asked = wait_for("the request", || {
+        large.requests.lock().expect("free").drain(..).find(|one| one["ask"]["request"] == "migrate")
+    });
     assert_eq!([&asked["node"], &asked["ask"]["what"], &asked["ask"]["to"]], ["node4", "1777", "node42"]);
     browser.value("document.querySelector('#filter').value = ''");
     browser.click("#headings .memory button", 1);

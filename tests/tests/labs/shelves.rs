@@ -177,7 +177,7 @@ fn one_node_takes_over_the_job_of_a_dead_home_but_not_of_one_that_is_only_cut_of
     site.lab.verb("kill", &["node1"]).ok();
     let heir = site.await_heir();
     site.lab.await_job(&heir, "count");
-    assert_eq!(site.sh("node2", "cat c/*/heir").ok().trim(), heir);
+    assert!(site.sh("node2", "cat c/*/heir*").ok().contains(&heir));
     let last = site.outlive(&heir, "c");
     assert_eq!(site.end_count(last), ["node1", &heir, last]);
 }

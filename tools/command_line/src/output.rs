@@ -102,7 +102,39 @@ fn width(text: &str) -> usize {
 }
 
 /// Rows under headings, with aligned columns. Numbers are aligned to the right: their headings begin with a space.
+/// On a terminal, each row is one line.
 pub fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
+    let columns = terminal_size::terminal_size_of(io::stdout()).map(|(columns, _)| usize::from(columns.0));
+    fitted(headings, rows, columns.unwrap_or(usize::MAX))
+}
+
+/// A table of at most so many columns. Columns that say nothing go first, and then the ends of the rows.
+fn fitted(headings: &[&str], rows: &[Vec<String>], columns: usize) -> String {
+    let whole = aligned(headings, rows);
+    if whole.lines().all(|line| width(line) <= columns) {
+        return whole;
+    }
+    let telling = Vec::from_iter(
+        (0..headings.len()).filter(|&at| rows.iter().any(|row| row.get(at).is_some_and(|cell| cell != "-"))),
+    );
+    let rows: Vec<Vec<String>> =
+        rows.iter().map(|row| telling.iter().filter_map(|&at| row.get(at).cloned()).collect()).collect();
+    let short = if rows.is_empty() {
+        whole
+    } else {
+        aligned(&Vec::from_iter(telling.iter().map(|&at| headings[at])), &rows)
+    };
+    let cut = |line: &str| {
+        let mut ends = line.char_indices().map(|(at, _)| at).rev();
+        match ends.find(|&end| width(&line[..end]) < columns).filter(|_| width(line) > columns) {
+            Some(end) => format!("{}…\n", &line[..end]),
+            None => format!("{line}\n"),
+        }
+    };
+    short.lines().map(cut).collect()
+}
+
+fn aligned(headings: &[&str], rows: &[Vec<String>]) -> String {
     let heads = headings.iter().map(|h| h.trim_start().to_string()).collect();
     let rows: Vec<Vec<String>> =
         std::iter::once(heads).chain(rows.iter().map(|r| r.iter().map(|c| clean(c)).collect())).collect();
@@ -135,7 +167,9 @@ mod tests {
     fn columns_are_aligned() {
         let rows =
             vec![vec!["a".into(), "1".into(), "x".into()], vec!["长い".into(), "20".into(), "".into()]];
-        assert_eq!(table(&["NAME", " N", "C"], &rows), "NAME   N  C\na      1  x\n长い  20\n");
+        assert_eq!(fitted(&["NAME", " N", "C"], &rows, 11), "NAME   N  C\na      1  x\n长い  20\n");
+        let rows = [vec!["a".into(), "-".into(), "长い command".into()]];
+        assert_eq!(fitted(&["A", "NOTHING", "C"], &rows, 9), "A  C\na  长い …\n");
     }
 
     #[test]

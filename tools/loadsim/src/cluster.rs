@@ -77,8 +77,8 @@ impl Hardware {
 
     /// Reads a cluster from a TOML file.
     pub fn read(path: &Path) -> Result<Hardware> {
-        let text =
-            std::fs::read_to_string(path).with_context(|| format!("{} cannot be read", path.display()))?;
+        let text = api::files::read_text(path, api::files::TYPED)
+            .with_context(|| format!("{} cannot be read", path.display()))?;
         let hardware: Hardware = toml::from_str(&text)
             .with_context(|| format!("{} does not describe a cluster", path.display()))?;
         let hardware = hardware.spelled_out();

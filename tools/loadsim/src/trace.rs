@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
-use std::io::{BufRead, BufReader};
+
 use std::path::Path;
 
 /// One process: it has one thread that computes, and may wait for files and for the processes that it starts.
@@ -74,16 +74,23 @@ impl Default for Job {
 
 /// Reads a trace from a file.
 pub fn read(path: &Path) -> Result<Vec<Job>> {
-    let file = std::fs::File::open(path).with_context(|| format!("{} cannot be read", path.display()))?;
+    const MOST_BYTES: u64 = 128 << 20;
+    const LATEST_MS: u64 = 30 * 86_400_000;
+    let text = api::files::read_text(path, MOST_BYTES)
+        .with_context(|| format!("{} cannot be read", path.display()))?;
     let mut jobs = Vec::new();
-    for (number, line) in BufReader::new(file).lines().enumerate() {
-        let line = line.with_context(|| format!("{} cannot be read", path.display()))?;
+    for (number, line) in text.lines().enumerate() {
         if line.trim().is_empty() || line.starts_with('#') {
             continue;
         }
-        let job: Job = serde_json::from_str(&line)
+        let job: Job = serde_json::from_str(line)
             .with_context(|| format!("{}, line {}: not a job", path.display(), number + 1))?;
         let place = || format!("{}, line {}", path.display(), number + 1);
+        ensure!(
+            job.at_ms <= LATEST_MS,
+            "{}: `at_ms` counts from the trace's beginning, for 30 days at most",
+            place()
+        );
         ensure!(job.cpu_ms > 0, "{}: `cpu_ms` must be above 0", place());
         ensure!(job.wants > 0.0 && job.wants <= 1.0, "{}: `wants` must be above 0, and at most 1", place());
         let is_earlier = job.parent.is_none_or(|parent| (1..=jobs.len()).contains(&parent));

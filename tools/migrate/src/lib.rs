@@ -125,6 +125,11 @@ fn run(args: &Args) -> Result<(), ApiError> {
     } else {
         let dry = if args.dry_run { "dry run: " } else { "" };
         reports.iter().for_each(|report| output::line(&format!("{dry}{}", in_words(report))));
+        if reports.iter().any(|report| report.was_pinned) {
+            output::line(
+                "it was pinned (`mosrun -h`, `-L` or `mosctl pin`), and is pinned where it has arrived",
+            );
+        }
     }
     match reports.iter().find_map(|report| report.error.as_deref().map(|why| (report, why))) {
         None => Ok(()),

@@ -49,7 +49,7 @@ impl Daemon {
 
     /// A daemon that accepts every job.
     pub fn taking_jobs() -> Daemon {
-        Daemon::start(|_| vec![Response::Registered { job: 1, warning: None }])
+        Daemon::start(|_| vec![Response::Registered { job: 1, warning: None, moves_first: false }])
     }
 
     pub fn folder(&self) -> &Path {

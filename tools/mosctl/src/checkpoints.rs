@@ -17,7 +17,7 @@ pub enum Verb {
         /// A checkpoint, or a folder with some [default: ~/.local/state/mos/checkpoints]
         path: Option<PathBuf>,
     },
-    /// Read them to their ends, and check their checksums
+    /// Check their checksums, and whether the job's files can be as they were
     Verify {
         /// A checkpoint, or a folder with some [default: ~/.local/state/mos/checkpoints]
         path: Option<PathBuf>,
@@ -40,7 +40,7 @@ pub fn on_disk(verb: &Verb, json: bool) -> Result<(), ApiError> {
         Some(url) => (checkpoints::shelf("checkpoints"), url.to_string()),
         None => {
             let mut command = Command::new(checkpoints::migckpt());
-            command.arg("checkpoints");
+            command.arg("checkpoints").args(path.is_none().then_some("--may-be-missing"));
             (command, checkpoints::folder(path)?)
         }
     };

@@ -31,6 +31,9 @@ pub struct Listing {
     /// Only those that run, or have ended within this long
     #[arg(long, value_name = "DUR", value_parser = quantity::duration)]
     since: Option<Duration>,
+    /// Only those in one of these states
+    #[arg(long, value_name = "STATE", value_delimiter = ',', value_parser = ["running", "done", "failed", "killed", "lost", "ended"])]
+    state: Vec<String>,
     /// Only the latest so many of each home
     #[arg(short = 'n', long, value_name = "N", default_value_t = 1000)]
     last: u32,
@@ -95,7 +98,12 @@ fn home_elsewhere(client: &mut Client, what: &str) -> Result<Option<String>, Api
 pub fn list(client: &mut Client, listing: &Listing, json: bool) -> Result<(), ApiError> {
     let job = listing.job.as_deref().map(|job| job.strip_prefix("job:").unwrap_or(job).to_string());
     let since_secs = listing.since.map(|since| since.as_secs());
-    let request = Request::Jobs { since_secs, all: listing.all, job, last: listing.last };
+    let request = Request::Jobs {
+        since_secs,
+        all: listing.all,
+        job,
+        last: if listing.state.is_empty() { listing.last } else { u32::MAX },
+    };
     let mut requests = vec![request.clone()];
     if listing.cluster {
         let nodes = super::snapshot(client)?.nodes.into_iter().filter(|node| node.state != "down");
@@ -104,9 +112,11 @@ pub fn list(client: &mut Client, listing: &Listing, json: bool) -> Result<(), Ap
     let (mut all, mut left_out, mut complete) = (Vec::new(), 0, Ok(()));
     for request in &requests {
         match client.call(request) {
-            Ok(Response::Jobs { jobs, more }) => {
-                all.extend(jobs);
-                left_out += more;
+            Ok(Response::Jobs { mut jobs, more }) => {
+                jobs.retain(|job| listing.state.is_empty() || listing.state.contains(&job.state));
+                let earlier = jobs.len().saturating_sub(listing.last as usize);
+                all.extend(jobs.drain(earlier..));
+                left_out += more as usize + earlier;
             }
             Ok(other) => return Err(unexpected(&other)),
             // The other nodes' jobs are listed all the same.
@@ -130,6 +140,21 @@ pub fn list(client: &mut Client, listing: &Listing, json: bool) -> Result<(), Ap
         output::line(&format!("{left_out} earlier jobs are left out: see --last and --since"));
     }
     complete
+}
+
+/// Names the jobs that have their home on a node. No move takes that from them.
+pub fn name_own(client: &mut Client, node: &str) -> Result<(), ApiError> {
+    let request = Request::Jobs { since_secs: Some(0), all: true, job: None, last: u32::MAX };
+    let Response::Jobs { mut jobs, .. } = client.call(&request.at(node))? else { return Ok(()) };
+    jobs.retain(|job| job.state == "running");
+    if let Some(first) = jobs.first() {
+        let table = output::table(&HEADINGS, &jobs.iter().map(row).collect::<Vec<_>>());
+        eprint!(
+            "mosctl: these jobs have their home on {}, and a reboot would end them:\n{table}",
+            output::clean(&first.home)
+        );
+    }
+    Ok(())
 }
 
 const HEADINGS: [&str; 11] =

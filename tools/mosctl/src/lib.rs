@@ -62,7 +62,7 @@ enum Verb {
     },
     /// The balancer's last decision about a process, with its numbers
     Why {
-        /// PID on its home node
+        /// PID on its home node, or job:NAME
         pid: String,
     },
     /// Send a signal to all processes of a job, wherever they run
@@ -125,7 +125,7 @@ enum Verb {
         #[arg(long, value_name = "DUR", value_parser = quantity::duration)]
         deadline: Option<Duration>,
     },
-    /// Move all guests of a node to others and let none in; waits
+    /// Move all guests of a node to others and let none in; waits, and names the jobs that a reboot would end
     Drain {
         /// Name, number, address or `here`
         node: String,
@@ -237,7 +237,8 @@ fn run(args: &Args) -> Result<(), ApiError> {
         }
         Verb::Drain { node, deadline } => {
             let request = Request::Drain { node: node.clone(), deadline_ms: deadline.map(millis) };
-            done(client.call(&request)?, json)
+            done(client.call(&request)?, json)?;
+            jobs::name_own(&mut client, node)
         }
         Verb::Undrain { node } => done(client.call(&Request::Undrain { node: node.clone() })?, json),
         Verb::Bring => done(client.call(&Request::Bring)?, json),

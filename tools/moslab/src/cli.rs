@@ -64,6 +64,9 @@ enum Verb {
         /// Time that the links add to a round trip between two nodes: 0.2ms in a local network
         #[arg(long, value_name = "TIME", value_parser = super::delay::round_trip)]
         round_trip: Option<Duration>,
+        /// A setting of every node, such as web=127.0.0.1:7780 or balance=off; repeatable
+        #[arg(long = "set", value_name = "KEY=VALUE")]
+        settings: Vec<String>,
         /// Print the lab's state as JSON
         #[arg(long)]
         json: bool,
@@ -210,9 +213,19 @@ pub fn main() -> ExitCode {
 
 fn run(verb: Verb) -> Result<u8> {
     match verb {
-        Verb::Up { lab, nodes, cpus_per_node, own_cpus, mem_per_node, bandwidth, round_trip, json } => up(
+        Verb::Up {
+            lab,
+            nodes,
+            cpus_per_node,
+            own_cpus,
+            mem_per_node,
+            bandwidth,
+            round_trip,
+            settings,
+            json,
+        } => up(
             &Place::new(&lab.name)?,
-            &Wishes { nodes, cpus_per_node, own_cpus, mem_per_node, bandwidth, round_trip },
+            &Wishes { nodes, cpus_per_node, own_cpus, mem_per_node, settings, bandwidth, round_trip },
             json,
         ),
         Verb::Exec { lab, user, unlimited, node, command } => {

@@ -30,6 +30,8 @@ pub struct Wishes {
     pub own_cpus: bool,
     /// Memory that each node reports. One size for all, or one a node. Empty: the machine's memory.
     pub mem_per_node: Vec<String>,
+    /// Settings of every node, as `KEY=VALUE`.
+    pub settings: Vec<String>,
     /// Rate of each node's link, as `tc` takes it.
     pub bandwidth: Option<String>,
     /// Time that the links add to a round trip between two nodes.
@@ -75,6 +77,7 @@ pub fn up(place: &Place, wishes: &Wishes, signals: Option<&SignalFd>) -> Result<
         cpus: shares(wishes)?,
         own_cpus: if wishes.own_cpus { divide(&linux::sched::allowed(), wishes.nodes)? } else { Vec::new() },
         mem: memories(wishes)?,
+        settings: settings(wishes)?,
         bandwidth: wishes.bandwidth.clone(),
         round_trip: wishes.round_trip,
         binaries: binaries::folder()?,
@@ -131,9 +134,15 @@ fn divide(cpus: &[usize], nodes: u32) -> Result<Vec<Vec<usize>>> {
     Ok(cpus.chunks(each).take(nodes as usize).map(Vec::from).collect())
 }
 
+/// The text of the nodes' settings file, if they need one.
+fn settings(wishes: &Wishes) -> Result<Option<String>> {
+    let text = (!wishes.settings.is_empty()).then(|| setup::config::file_with(&wishes.settings)).transpose();
+    Ok(text.map_err(|why| advised(why, "`migd --help` and `mosctl policy show` list the settings"))?)
+}
+
 fn memories(wishes: &Wishes) -> Result<Vec<String>> {
     let (told, nodes) = (&wishes.mem_per_node, wishes.nodes as usize);
-    if let Some(size) = told.iter().find(|size| setup::config::parse_size(size).is_none()) {
+    if let Some(size) = told.iter().find(|size| api::quantity::size(size).is_err()) {
         bail!(advised(format!("--mem-per-node {size} is no size"), "use 512M or 4G"));
     }
     match told.as_slice() {

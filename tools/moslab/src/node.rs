@@ -58,6 +58,8 @@ pub struct NodeConfig {
     pub own_cpus: Vec<usize>,
     /// Memory that the node reports.
     pub mem: Option<String>,
+    /// The text with which its settings file begins.
+    pub settings: Option<String>,
 }
 
 /// Keeps this process, and all that it starts, on a node's own CPUs.
@@ -181,6 +183,9 @@ impl Node {
         let address = format!("{}:{PORT}", self.config.address);
         // The machine may have no /etc/migd for the node's own to cover.
         let settings = format!("{INSIDE}/etc/migd.toml");
+        if let Some(text) = self.config.settings.as_ref().filter(|_| !Path::new(&settings).exists()) {
+            std::fs::write(&settings, text)?;
+        }
         let speed = EQUAL_SPEED.to_string();
         let cpus = self.config.cpus.map(|cpus| cpus.to_string());
         command

@@ -45,6 +45,8 @@ pub struct Options {
     pub own_cpus: Vec<Vec<usize>>,
     /// Memory that each node reports; empty: the machine's memory.
     pub mem: Vec<String>,
+    /// The text of the nodes' settings file.
+    pub settings: Option<String>,
     /// Rate of each node's link.
     pub bandwidth: Option<String>,
     /// Time that the links add to a round trip between two nodes.
@@ -217,6 +219,7 @@ impl Keeper {
             cpus: node.cpus,
             own_cpus: node.own_cpus.clone(),
             mem: self.options.mem.get(index).cloned(),
+            settings: self.options.settings.clone(),
         })
     }
 

@@ -4,9 +4,10 @@ use api::{ApiError, Checkpointing, ErrorKind};
 use command_line::{checkpoints, output, quantity};
 use nix::unistd::{AccessFlags, access};
 use std::ffi::OsString;
-use std::fs::{DirBuilder, File};
-use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
+use std::fs::{DirBuilder, File, Metadata};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Component, Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -26,9 +27,18 @@ pub struct Checkpoints {
     /// When the job starts again from its last checkpoint [default: on-node-loss]
     #[arg(long, value_name = "WHEN", value_enum, requires_ifs([("on-node-loss", "checkpoint_every"), ("anywhere", "checkpoint_to")]))]
     restart: Option<Restart>,
+    /// The job has been taken over: the successor's name, and the series with the log
+    #[arg(long, hide = true, num_args = 2, requires = "restart")]
+    successor: Vec<String>,
     /// Go on from a checkpoint, or from the newest one in a folder, instead of running a command
     #[arg(short = 'R', long, value_name = "IMAGE", conflicts_with = "command")]
     restore: Option<PathBuf>,
+    /// With -R: go on with the job's files as they are, if they cannot be put back
+    #[arg(long, requires = "restore")]
+    changed_files: bool,
+    /// With -R: let a job that had begun to read a pipe read on from this standard input
+    #[arg(long, requires = "restore")]
+    new_input: bool,
     /// Show what a checkpoint holds
     #[arg(short = 'I', long, value_name = "IMAGE", conflicts_with_all = ["command", "restore"])]
     inspect: Option<PathBuf>,
@@ -74,6 +84,21 @@ fn run(command: &mut Command) -> Result<String, ApiError> {
     }
 }
 
+/// A pipe that the job would get beside its standard streams, such as that of make's jobserver.
+fn inherited_pipe() -> Option<i32> {
+    let pipe = |fd: i32| {
+        std::fs::read_link(format!("/proc/self/fd/{fd}"))
+            .ok()
+            .filter(|link| link.to_string_lossy().starts_with("pipe:"))
+    };
+    let streams = [0, 1, 2].map(pipe);
+    let numbers = std::fs::read_dir("/proc/self/fd")
+        .ok()?
+        .flatten()
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    numbers.into_iter().find(|&fd| pipe(fd).is_some() && !streams.contains(&pipe(fd)))
+}
+
 impl Checkpoints {
     /// The command that shows an image, if that is all that the user wants.
     pub fn inspection(&self) -> Result<Option<Vec<OsString>>, ApiError> {
@@ -83,7 +108,10 @@ impl Checkpoints {
     /// The command that restores an image, and stands for its processes. Empty if none is to be restored.
     pub fn restoration(&self) -> Result<Vec<OsString>, ApiError> {
         let Some(image) = &self.restore else { return Ok(Vec::new()) };
-        if let (None, Err(error)) = (checkpoints::bucket(Some(image)), File::open(image)) {
+        let open = || File::options().read(true).custom_flags(nix::libc::O_NONBLOCK).open(image)?.metadata();
+        let is_plain = |found: Metadata| (found.is_file() || found.is_dir()).then_some(());
+        let check = || is_plain(open()?).ok_or_else(|| io::Error::other("it is neither a file nor a folder"));
+        if let Some(Err(error)) = checkpoints::bucket(Some(image)).is_none().then(check) {
             let why = format!("the checkpoint {} cannot be read: {error}", image.display());
             return Err(output::error(
                 ErrorKind::Failed,
@@ -92,7 +120,11 @@ impl Checkpoints {
                 "see `mosctl checkpoints list`",
             ));
         }
-        migckpt(&["restore", "--truncate-outputs", "--"], image)
+        let options = [(self.changed_files, "--changed-files"), (self.new_input, "--new-input")];
+        let options = options.into_iter().filter_map(|(is_given, option)| is_given.then_some(option));
+        let words =
+            ["restore", "--truncate-outputs", "--own-pids-if-taken"].into_iter().chain(options).chain(["--"]);
+        migckpt(&words.collect::<Vec<_>>(), image)
     }
 
     /// Starts the process that runs beside a job whose checkpoints go to a bucket, or which other nodes may take over. That
@@ -115,8 +147,37 @@ impl Checkpoints {
         escort
             .args(["--folder", &wishes.folder, "--socket"])
             .arg(std::path::absolute(socket).unwrap_or(socket.into()));
+        if !self.successor.is_empty() {
+            escort.arg("--successor").args(&self.successor);
+        }
         escort.args(url.map(|url| format!("--url={url}")));
         run(escort.args(lease.map(|time| format!("--lease-ms={}", time.as_millis())))).map(drop)
+    }
+
+    pub fn is_restore(&self) -> bool {
+        self.restore.is_some()
+    }
+
+    /// The name of the job that goes on from this image, if there is one that has a name.
+    pub fn name_of_restored(&self, image: &OsString) -> Option<String> {
+        self.restore.as_ref()?;
+        let mut list = Command::new(checkpoints::migckpt());
+        let listed = list
+            .args(["checkpoints", "list", "--json", "--"])
+            .arg(image)
+            .stdin(Stdio::null())
+            .output()
+            .ok()?;
+        let listed: Vec<serde_json::Value> = serde_json::from_slice(&listed.stdout).ok()?;
+        listed.last()?["job"].as_str().filter(|name| api::is_job_name(name)).map(String::from)
+    }
+
+    /// The variables that the job does not get. Its memory goes to the bucket, and must not hold the keys of that.
+    pub fn secrets(&self) -> &'static [&'static str] {
+        match checkpoints::bucket(self.checkpoint_to.as_deref()) {
+            Some(_) => &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"],
+            None => &[],
+        }
     }
 
     /// The job's wishes. Their folder is made, so that the user learns at once if it cannot be written.
@@ -126,12 +187,21 @@ impl Checkpoints {
         let named = self.checkpoint_to.as_deref().filter(|to| checkpoints::bucket(Some(to)).is_none());
         let folder = checkpoints::folder(named)?;
         let made = DirBuilder::new().recursive(true).mode(0o700).create(&folder);
-        made.and_then(|()| Ok(access(folder.as_str(), AccessFlags::W_OK | AccessFlags::X_OK)?)).map_err(
-            |error| {
-                let why = format!("checkpoints cannot be written to {folder}: {error}");
-                output::error(ErrorKind::Failed, "nothing was started", &why, "name another folder with -C")
-            },
-        )?;
+        let usable = made.and_then(|()| Ok(access(folder.as_str(), AccessFlags::W_OK | AccessFlags::X_OK)?));
+        // Other nodes get the name, and may lack the folders that `..` leaves.
+        let goes_up = Path::new(&folder).components().any(|part| part == Component::ParentDir);
+        let plain = usable
+            .and_then(|()| if goes_up { std::fs::canonicalize(&folder) } else { Ok(folder.clone().into()) });
+        let folder = plain.map(|path| path.to_string_lossy().into_owned()).map_err(|error| {
+            let why = format!("checkpoints cannot be written to {folder}: {error}");
+            output::error(ErrorKind::Failed, "nothing was started", &why, "name another folder with -C")
+        })?;
+        if let Some(fd) = inherited_pipe() {
+            eprintln!(
+                "mosrun: descriptor {fd} is a pipe to another program; the job gets no checkpoints while it has that"
+            );
+            eprintln!("  next: start it without, by `{fd}<&-` at the end of the command");
+        }
         let (keep, restarts) = (self.keep.unwrap_or(2), self.restart != Some(Restart::Never));
         Ok(Some(Checkpointing { every_ms: every.as_millis() as u64, keep, folder, restarts }))
     }

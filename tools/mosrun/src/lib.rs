@@ -12,9 +12,13 @@ use api::{ApiError, ErrorKind, JobSpec, Request, Response, is_job_name, shortene
 use clap::{CommandFactory, Parser};
 use command_line::{output, quantity};
 use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::signal::{SigSet, SigmaskHow, Signal};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::stat::fstat;
 use std::ffi::{CString, OsString};
 use std::io::Write;
+use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -48,10 +52,10 @@ pub struct Args {
     /// Start on the best node
     #[arg(short, long, conflicts_with_all = ["home", "on"])]
     best: bool,
-    /// Start on this node
+    /// Start on this node, or not at all
     #[arg(short = 'r', long, value_name = "NODE", conflicts_with = "home")]
     on: Option<String>,
-    /// Run only on these nodes: names, numbers, ranges of them, or classes
+    /// Run only on these nodes: names, numbers, ranges such as node[2-5], or classes
     #[arg(short = 'j', long, value_name = "N1,N2,N5-N7", value_delimiter = ',', conflicts_with = "home")]
     any_of: Vec<String>,
     /// If no daemon takes the job in, run the command plainly, and warn
@@ -63,7 +67,7 @@ pub struct Args {
     /// Let it move (the default)
     #[arg(short = 'l', long, overrides_with = "lock")]
     unlock: bool,
-    /// Memory it will need, such as 512M or 2G
+    /// Memory it will need, such as 512M or 2G; it starts only where other jobs have not declared that
     #[arg(short, long, value_name = "SIZE", value_parser = quantity::size)]
     mem: Option<u64>,
     /// It computes
@@ -104,7 +108,7 @@ fn job_name(text: &str) -> Result<String, String> {
 pub fn main() -> ExitCode {
     let mut args: Args = command_line::arguments::parse();
     match args.checkpoints.inspection().and_then(|shown| Ok((shown, args.checkpoints.restoration()?))) {
-        Ok((Some(command), _)) => return ExitCode::from(exec(&command)),
+        Ok((Some(command), _)) => return ExitCode::from(exec(&command, &[])),
         Ok((None, command)) => args.command.extend(command),
         Err(error) => {
             output::fail("mosrun", &error);
@@ -122,7 +126,7 @@ pub fn main() -> ExitCode {
     }
     // The connection stays open until the exec closes it: the daemon waits for that end.
     let client = match register(&args) {
-        Ok(client) => Some(client),
+        Ok(client) => client,
         Err(error) if args.fallback && matches!(error.kind, ErrorKind::Failed | ErrorKind::NodeDown) => {
             warn(&format!("running plainly, it will not migrate: {}: {}", error.what, error.why));
             None
@@ -132,7 +136,7 @@ pub fn main() -> ExitCode {
             return ExitCode::from(FAILED);
         }
     };
-    let code = exec(&args.command);
+    let code = exec(&args.command, args.checkpoints.secrets());
     drop(client);
     ExitCode::from(code)
 }
@@ -142,13 +146,15 @@ fn warn(text: &str) {
     let _ = writeln!(std::io::stderr().lock(), "mosrun: {}", output::clean(text));
 }
 
-fn identity(stream: impl std::os::fd::AsFd) -> Option<(u64, u64)> {
+fn identity(stream: impl AsFd) -> Option<(u64, u64)> {
     fstat(stream).ok().map(|found| (found.st_dev, found.st_ino))
 }
 
-fn register(args: &Args) -> Result<Client, ApiError> {
+/// Makes this process a job. Returns the connection, unless the process has moved to its node already.
+fn register(args: &Args) -> Result<Option<Client>, ApiError> {
     let spec = JobSpec {
-        name: args.job.clone(),
+        name: args.job.clone().or_else(|| args.checkpoints.name_of_restored(args.command.last()?)),
+        is_restore: args.checkpoints.is_restore(),
         start_on: if args.best { Some("best".into()) } else { args.on.clone() },
         any_of: args.any_of.clone(),
         locked: args.lock,
@@ -173,17 +179,41 @@ fn register(args: &Args) -> Result<Client, ApiError> {
             &api::client::socket_path(args.socket.socket.as_deref()),
         )?;
     }
-    match client.call(&Request::Register(Box::new(spec)))? {
-        Response::Registered { warning: Some(text), .. } => {
-            warn(&text);
-            Ok(client)
+    let Response::Registered { warning, moves_first, .. } =
+        client.call(&Request::Register(Box::new(spec)))?
+    else {
+        return Ok(Some(client));
+    };
+    warning.inspect(|text| warn(text));
+    if moves_first { await_move(client).map(|()| None) } else { Ok(Some(client)) }
+}
+
+/// Hangs up, which has the daemon move this process, and waits for its word.
+fn await_move(client: Client) -> Result<(), ApiError> {
+    const LIMIT_MS: u32 = 180_000;
+    let words = SigSet::from_iter([Signal::SIGUSR1, Signal::SIGUSR2]);
+    let wait = || {
+        let usual = words.thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
+        let signals = SignalFd::with_flags(&words, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
+        drop(client);
+        let limit = PollTimeout::try_from(LIMIT_MS).unwrap_or(PollTimeout::MAX);
+        while poll(&mut [PollFd::new(signals.as_fd(), PollFlags::POLLIN)], limit) == Err(Errno::EINTR) {}
+        let word = signals.read_signal()?.ok_or(Errno::ETIMEDOUT)?;
+        usual.thread_set_mask().map(|()| word.ssi_signo == Signal::SIGUSR1 as u32)
+    };
+    match wait() {
+        Ok(true) => Ok(()),
+        // The daemon has said why.
+        Ok(false) => std::process::exit(FAILED.into()),
+        Err(errno) => {
+            let why = format!("the daemon has not moved the job to its node: {}", errno.desc());
+            Err(output::error(ErrorKind::Refused, "nothing was started", &why, "see `mosctl status`"))
         }
-        _ => Ok(client),
     }
 }
 
-/// Runs the command in place of this program. Returns an exit code if that fails.
-fn exec(command: &[OsString]) -> u8 {
+/// Runs the command in place of this program, without these variables. Returns an exit code if that fails.
+fn exec(command: &[OsString], secrets: &[&str]) -> u8 {
     let words: Result<Vec<CString>, _> = command.iter().map(|word| CString::new(word.as_bytes())).collect();
     let (Some(name), Ok(words)) = (command.first(), words) else {
         warn("an argument contains a NUL byte");
@@ -194,6 +224,13 @@ fn exec(command: &[OsString]) -> u8 {
     let errno = match words.first() {
         // execvp(3) would take an empty name for the current directory.
         Some(first) if first.is_empty() => Errno::ENOENT,
+        Some(first) if !secrets.is_empty() => {
+            let kept = std::env::vars_os().filter(|(name, _)| !secrets.iter().any(|secret| name == secret));
+            let kept = kept
+                .flat_map(|(name, value)| CString::new([name.as_bytes(), b"=", value.as_bytes()].concat()));
+            let Err(errno) = nix::unistd::execvpe(first, &words, &kept.collect::<Vec<_>>());
+            errno
+        }
         Some(first) => match nix::unistd::execvp(first, &words) {
             Err(errno) => errno,
         },

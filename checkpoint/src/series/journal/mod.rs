@@ -1,11 +1,13 @@
-//! The journal of a job that is away: its changes of home's files since a checkpoint, so that they can be taken back.
+//! The journal of a job with checkpoints: its changes of files since each of them, so that they can be taken back.
 //!
-//! Each checkpoint begins a *generation*, a file beside its parts. Entries are written before the changes of which they
-//! tell, so the journal is right whenever its writer is killed.
+//! Each checkpoint begins a *generation*, a file beside its parts. Away, the shepherd writes entries before the changes of which they
+//! tell. At home, the node's watcher writes a generation of its own, a moment after the changes.
 //!
 //! ```text
 //! length of the entry (u32) | length of its bytes (u32) | CRC-32C of both | signature (16) | entry | bytes
 //! ```
+//!
+//! The first entry has the format. From format 2 on, the `header` follows it.
 //!
 //! The file is its user's, and a shepherd is root. So a shepherd believes only entries with its own signature. A
 //! restore on its own has the rights of its caller, and needs none.
@@ -13,38 +15,44 @@
 //! | file | what |
 //! |---|---|
 //! | this one | the format, and its writer |
+//! | `header` | what tells that entries are missing |
 //! | `read` | reads generations |
+//! | `review`, `scan` | decide whether the files can be as they were |
 //! | `undo` | takes their changes back |
 
+mod header;
 mod read;
+mod review;
+mod scan;
 #[cfg(test)]
 mod tests;
 mod undo;
 
+pub use header::now;
 pub use read::{Journal, Passed, PipeLog};
-pub use undo::{Undone, put_back};
+pub use review::{Review, Running};
+pub use undo::Undone;
 
 use super::store;
 use crate::image::codec;
+use header::Live;
 use linux::recorder::Label;
 use nix::sys::stat::FileStat;
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::os::unix::fs::FileExt;
-use std::path::Path;
-use std::time::{Duration, Instant};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
 const HEADER: usize = 28;
 const ENDING: &str = ".journal";
 /// Most bytes of one entry.
 pub const MOST_BYTES: u64 = 1 << 20;
-/// The file is written at least so often while the job changes files. Its time then tells which changes are those of
-/// others.
-const BEAT: Duration = Duration::from_secs(1);
 
 /// Device and inode number.
 pub type FileId = (u64, u64);
@@ -132,6 +140,14 @@ pub enum Undo {
     Write(usize, u64),
     /// The change cannot be taken back, for this reason.
     Impossible(String),
+    /// Remove this name, and all that is below it.
+    Discard,
+    /// Give this name a folder, or a regular file with the entry's bytes.
+    Restore(Attributes),
+    /// Cut the file back, if it still begins with bytes of this CRC-32C.
+    Shorten(Attributes, u32),
+    /// The file was written. Only a checkpoint that has it open knows how it was.
+    Changed,
 }
 
 /// One change.
@@ -145,6 +161,32 @@ pub struct Note {
     pub person: Person,
     /// The way back.
     pub undo: Undo,
+}
+
+impl Note {
+    /// A note of the watcher's, which only its user takes back.
+    pub fn at_home(path: &Path, undo: Undo) -> Note {
+        Note { path: path.into(), folder: None, person: (0, 0), undo }
+    }
+}
+
+/// Who has begun a generation, and when.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    boot_id: Vec<u8>,
+    /// See [`now`].
+    begun: i64,
+    /// Each entry is written before its change.
+    is_ahead: bool,
+    /// The standard streams that a restore has given to the job.
+    streams: Vec<FileId>,
+}
+
+impl Origin {
+    /// The origin of a generation that begins here and now.
+    pub fn now(is_ahead: bool) -> Origin {
+        Origin { boot_id: linux::kernel::boot_id(), begun: now(), is_ahead, streams: Vec::new() }
+    }
 }
 
 /// A file whose contents or attributes the job has changed.
@@ -167,7 +209,7 @@ pub enum Entry {
     Begins(u32),
     /// The last entry, with the mark of the next generation and the writer's descriptor of that.
     Next(u64, RawFd),
-    /// This entry only renews the time of the journal's file.
+    /// This entry of format 1 only renews the time of the journal's file.
     Beat,
     /// The state of the touched file with this number. Numbers rise from 0.
     Touched(usize, Touched),
@@ -185,6 +227,18 @@ pub enum Entry {
     Written(FileId),
     /// The change is over, with or without success.
     Done(bool),
+    /// The entry that follows the header.
+    Origin(Origin),
+    /// The last entry: the job changes nothing more.
+    Ends,
+    /// The next generation is in this folder.
+    NextFolder(OsString),
+    /// The job leaves home, and has this generation there.
+    Stay(OsString),
+    /// Changes are not seen on the file systems at these mount points, or on any.
+    Unwatched(Option<Vec<OsString>>),
+    /// The job has written in these folders before.
+    Folders(Vec<OsString>),
 }
 
 /// The key of one shepherd's signatures. It also gives its journals their names.
@@ -197,6 +251,15 @@ impl Secret {
         format!("{}-{mark}{ENDING}", &blake3::hash(&self.0).to_hex()[..16])
     }
 
+    /// An entry as it stands at an offset of a generation.
+    fn frame(&self, mark: u64, at: u64, entry: &Entry, bytes: &[u8]) -> io::Result<Vec<u8>> {
+        let entry = codec::encode(entry).map_err(io::Error::other)?;
+        let crc = crc32c::crc32c_append(crc32c::crc32c(&entry), bytes);
+        let header = [entry.len() as u32, bytes.len() as u32, crc].map(u32::to_le_bytes);
+        let header = header.as_flattened();
+        Ok([header, &self.sign(mark, at, header, &entry), &entry, bytes].concat())
+    }
+
     fn sign(&self, mark: u64, at: u64, header: &[u8], entry: &[u8]) -> [u8; 16] {
         let mut hasher = blake3::Hasher::new_keyed(&self.0);
         for part in [&mark.to_le_bytes(), &at.to_le_bytes(), &header[..8], entry] {
@@ -205,59 +268,85 @@ impl Secret {
         let hash = hasher.finalize();
         std::array::from_fn(|at| hash.as_bytes()[at])
     }
-
-    /// Removes the generations before this mark from a folder, and the folder if it is empty then.
-    pub fn remove_before(&self, folder: &Path, mark: u64) {
-        let own = self.name(0);
-        remove(folder, |writer, found| Some(writer) == parse_name(&own).map(|(own, _)| own) && found < mark);
-        let _ = fs::remove_dir(folder);
-    }
 }
 
 /// The writer and the mark of a generation, by its name.
-pub(super) fn parse_name(name: &str) -> Option<(&str, u64)> {
+pub fn parse_name(name: &str) -> Option<(&str, u64)> {
     let (writer, mark) = name.strip_suffix(ENDING)?.split_once('-')?;
     let is_writer = writer.len() == 16 && writer.bytes().all(|digit| digit.is_ascii_hexdigit());
     Some((writer, mark.parse().ok().filter(|_| is_writer)?))
 }
 
-/// Removes the generations in a folder that `is_meant` chooses by writer and mark.
-pub(super) fn remove(folder: &Path, is_meant: impl Fn(&str, u64) -> bool) {
+/// Removes the generations in a folder that `is_meant` chooses, unless their writers live.
+pub fn remove(folder: &Path, is_meant: impl Fn(&fs::DirEntry) -> bool) {
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
-        if entry
-            .file_name()
-            .to_str()
-            .and_then(parse_name)
-            .is_some_and(|(writer, mark)| is_meant(writer, mark))
-        {
+        let is_left = || {
+            let file = store::open_plain(&entry.path());
+            file.is_ok_and(|file| {
+                linux::file_lock::whole(file.as_fd(), libc::LOCK_SH) != Err(nix::Error::EAGAIN)
+            })
+        };
+        if entry.file_name().to_str().and_then(parse_name).is_some() && is_meant(&entry) && is_left() {
             // A file that stays is removed with the last checkpoint.
             let _ = fs::remove_file(entry.path());
         }
     }
 }
 
-/// Writes one generation.
+/// Goes on with the CRC-32C of a file, through these bytes.
+pub fn crc_of(path: &Path, mut bytes: std::ops::Range<u64>, mut crc: u32) -> io::Result<u32> {
+    let file = crate::inspect::marks::open_quietly(path.as_os_str().as_encoded_bytes())?;
+    let mut buffer = vec![0; MOST_BYTES as usize];
+    while !bytes.is_empty() {
+        let piece = &mut buffer[..(bytes.end - bytes.start).min(MOST_BYTES) as usize];
+        file.read_exact_at(piece, bytes.start)?;
+        (crc, bytes.start) = (crc32c::crc32c_append(crc, piece), bytes.start + piece.len() as u64);
+    }
+    Ok(crc)
+}
+
+/// Writes one generation. Dropping it says that the job changes nothing more.
 pub struct Writer {
-    file: File,
+    live: Arc<Live>,
+    path: PathBuf,
     secret: Secret,
     mark: u64,
     length: u64,
     /// Entries that are not written yet.
     waiting: Vec<u8>,
-    written: Instant,
+    /// The generations of later checkpoints, which a restored job holds as long as this one.
+    later: Vec<Writer>,
 }
 
 impl Writer {
-    /// Begins the generation with this mark in a folder. Marks must rise.
-    pub fn begin(folder: &Path, secret: Secret, mark: u64) -> io::Result<Writer> {
+    /// Begins the generation with this mark in a folder. Marks must rise. A thread puts the entries on the disk.
+    pub fn begin(folder: &Path, secret: Secret, mark: u64, origin: Origin) -> io::Result<Writer> {
         store::make_folder(folder)?;
-        let file = store::create(&folder.join(secret.name(mark)))?;
+        let writer = Writer::new(folder.join(secret.name(mark)), secret, mark, origin)?;
+        let live = Arc::downgrade(&writer.live);
+        linux::next_pid::thread("journal", move || Live::beat(&live)).map(|()| writer)
+    }
+
+    /// Begins a generation in the place of another one. No shepherd believes it.
+    pub fn at(path: &Path, origin: Origin) -> io::Result<Writer> {
+        Writer::new(path.into(), Secret::default(), 0, origin)
+    }
+
+    fn new(path: PathBuf, secret: Secret, mark: u64, origin: Origin) -> io::Result<Writer> {
+        let file = store::create(&path)?;
         // The lock tells a restore that the job still runs. Some file systems have none.
         let _ = linux::file_lock::whole(file.as_fd(), libc::LOCK_EX);
-        let mut writer =
-            Writer { file, secret, mark, length: 0, waiting: Vec::new(), written: Instant::now() };
-        writer.add(&Entry::Begins(FORMAT), &[]).and_then(|()| writer.flush())?;
+        let mut waiting = secret.frame(mark, 0, &Entry::Begins(FORMAT), &[])?;
+        let live = Live::new(file, waiting.len() as u64);
+        waiting.extend([0; header::LENGTH]);
+        let mut writer = Writer { live, path, secret, mark, length: 0, waiting, later: Vec::new() };
+        writer.add(&Entry::Origin(origin), &[]).and_then(|()| writer.flush())?;
         Ok(writer)
+    }
+
+    /// The generation's file.
+    pub fn path(&self) -> &Path {
+        &self.path
     }
 
     /// The generation's mark.
@@ -267,7 +356,7 @@ impl Writer {
 
     /// The number of the generation's descriptor.
     pub fn descriptor(&self) -> RawFd {
-        self.file.as_raw_fd()
+        self.live.file.as_raw_fd()
     }
 
     /// The generation's length, bytes.
@@ -277,28 +366,20 @@ impl Writer {
 
     /// Adds an entry with up to [`MOST_BYTES`]. It counts after [`Writer::flush`].
     pub fn add(&mut self, entry: &Entry, bytes: &[u8]) -> io::Result<()> {
-        let entry = codec::encode(entry).map_err(io::Error::other)?;
-        let crc = crc32c::crc32c_append(crc32c::crc32c(&entry), bytes);
-        let header = [entry.len() as u32, bytes.len() as u32, crc].map(u32::to_le_bytes);
-        let (header, at) = (header.as_flattened(), self.length + self.waiting.len() as u64);
-        for part in [header, &self.secret.sign(self.mark, at, header, &entry), &entry, bytes] {
-            self.waiting.extend_from_slice(part);
-        }
+        let at = self.length + self.waiting.len() as u64;
+        self.waiting.extend(self.secret.frame(self.mark, at, entry, bytes)?);
         if self.waiting.len() as u64 >= MOST_BYTES { self.flush() } else { Ok(()) }
     }
 
-    /// Writes the entries that were added. To be called before and after each change, also if it needs no entry.
+    /// Writes the entries that were added.
     pub fn flush(&mut self) -> io::Result<()> {
-        if self.waiting.is_empty() {
-            if self.written.elapsed() < BEAT {
-                return Ok(());
-            }
-            self.add(&Entry::Beat, &[])?;
-        }
         let entries = std::mem::take(&mut self.waiting);
-        self.file.write_all_at(&entries, self.length)?;
-        (self.length, self.written) = (self.length + entries.len() as u64, Instant::now());
-        Ok(())
+        if entries.is_empty() {
+            return Ok(());
+        }
+        self.live.file.write_all_at(&entries, self.length)?;
+        self.length += entries.len() as u64;
+        self.live.set_length(self.length)
     }
 
     /// The label under which a recorder is to keep the bytes that pass next, until they have their entry.
@@ -308,12 +389,18 @@ impl Writer {
 
     /// Ends the generation, and names the next one.
     pub fn lead_to(&mut self, next: &Writer) -> io::Result<()> {
-        self.add(&Entry::Next(next.mark, next.descriptor()), &[]).and_then(|()| self.flush())
+        if let Some(folder) = next.path.parent().filter(|folder| Some(*folder) != self.path.parent()) {
+            self.add(&Entry::NextFolder(folder.into()), &[])?;
+        }
+        self.add(&Entry::Next(next.mark, next.descriptor()), &[]).and_then(|()| self.flush())?;
+        self.live.is_over.store(true, SeqCst);
+        Ok(())
     }
 
     /// Empties the generation, as it lacks a change.
     pub fn discard(&self) {
-        if let Err(error) = self.file.set_len(0) {
+        self.live.is_over.store(true, SeqCst);
+        if let Err(error) = self.live.file.set_len(0) {
             tracing::error!(%error, "a journal that must not be used stays");
         }
     }
@@ -324,6 +411,15 @@ impl Writer {
         match journal.end() == (last.mark, last.length) {
             true => Ok(journal),
             false => Err(io::Error::other("its journal is damaged")),
+        }
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        if !self.live.is_over.swap(true, SeqCst) {
+            // Without this entry, a reader takes the writer for killed.
+            let _ = self.add(&Entry::Ends, &[]).and_then(|()| self.flush());
         }
     }
 }

@@ -1,22 +1,20 @@
 //! Reads the generations of a journal. Each ends at its first entry that is not whole.
 
-use super::{Contents, Entry, FORMAT, FileId, HEADER, MOST_BYTES, Note, Secret, Touched, Undo, parse_name};
+use super::header::{self, Header};
+use super::{Contents, Entry, FORMAT, FileId, HEADER, MOST_BYTES, Note, Origin, Secret, Touched, Undo};
 use crate::image::codec;
 use crate::series::merge::Place;
-use crate::series::store::{Checkpoint, open_plain};
+
 use linux::recorder::Label;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use std::collections::{BTreeSet, HashMap};
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, BufReader, Read, Write};
-use std::os::fd::{AsFd, RawFd};
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::fd::RawFd;
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-
-/// How long a shepherd may take to end after its job.
-const END_LIMIT: Duration = Duration::from_secs(3);
 
 /// Bytes in the file of a generation: their place and their number.
 #[derive(Debug, Clone)]
@@ -60,6 +58,21 @@ pub(super) struct Generation {
     /// The notes of a change whose end is missing, and the name that it takes from a file.
     pub pending: Vec<(Note, Stored)>,
     pub takes: Option<(OsString, FileId)>,
+    pub path: PathBuf,
+    /// `None`: the generation has format 1, and no header.
+    pub origin: Option<Origin>,
+    pub header: Header,
+    /// The end of the last whole entry.
+    pub length: u64,
+    /// The last entry is there.
+    pub is_ended: bool,
+    /// Mark, descriptor and folder of the next generation.
+    pub next: Option<(u64, RawFd)>,
+    pub next_folder: Option<PathBuf>,
+    /// See the [`Entry`] of each name.
+    pub stays: Vec<PathBuf>,
+    pub unwatched: Vec<Option<Vec<OsString>>>,
+    pub folders: Vec<PathBuf>,
 }
 
 /// The changes of a job since a checkpoint.
@@ -81,7 +94,9 @@ impl Journal {
     pub fn of_writer(first: RawFd, secret: Secret, mark: u64) -> io::Result<Journal> {
         let (mut journal, mut next) = (Journal::default(), Some((mark, first)));
         while let Some((mark, descriptor)) = next {
-            next = journal.read(linux::fd::copy(descriptor)?.into(), mark, Some(secret))?;
+            let generation = journal.read(linux::fd::copy(descriptor)?.into(), mark, Some(secret))?;
+            next = generation.next;
+            journal.generations.push(generation);
         }
         match journal.is_passing {
             true => {
@@ -89,31 +104,6 @@ impl Journal {
             }
             false => Ok(journal),
         }
-    }
-
-    /// Reads the journal beside a checkpoint, if there is one. `minds_writer`: it is an error if the writer still
-    /// lives.
-    pub(super) fn beside(checkpoint: &Checkpoint, minds_writer: bool) -> io::Result<Option<Journal>> {
-        let Some((writer, first)) = parse_name(&checkpoint.manifest.journal) else { return Ok(None) };
-        let (mut journal, mut next) = (Journal::default(), Some(first));
-        while let Some(mark) = next {
-            let file = match open_plain(&checkpoint.folder.join(format!("{writer}-{mark}{}", super::ENDING)))
-            {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-                opened => opened?,
-            };
-            if minds_writer {
-                await_writer(&file)?;
-            }
-            let found = file.metadata()?;
-            // The writer has discarded a generation that is empty.
-            if found.len() == 0 {
-                return Ok(None);
-            }
-            journal.left_at = Some(found.mtime());
-            next = journal.read(file, mark, None)?.map(|(next, _)| next).filter(|&next| next > mark);
-        }
-        Ok(Some(journal))
     }
 
     /// Adds the last bytes that a killed writer's recorder has, unless they have their entry
@@ -148,8 +138,8 @@ impl Journal {
             .collect()
     }
 
-    /// Adds a generation. Returns mark and descriptor of the next one.
-    fn read(&mut self, file: File, mark: u64, secret: Option<Secret>) -> io::Result<Option<(u64, RawFd)>> {
+    /// Reads a generation, and takes in its pipes.
+    pub(super) fn read(&mut self, file: File, mark: u64, secret: Option<Secret>) -> io::Result<Generation> {
         let lacking = || io::Error::other("its changes of files were not kept");
         // A descriptor of a generation that was given up may lead to anything by now.
         if !file.metadata()?.is_file() {
@@ -158,20 +148,34 @@ impl Journal {
         let file = Arc::new(file);
         let mut entries =
             Entries { input: Place { file: Arc::clone(&file), at: 0 }.buffered(), at: 0, mark, secret };
+        let mut generation = Generation::default();
         match entries.next()? {
-            Some((Entry::Begins(FORMAT), _)) => {}
+            Some((Entry::Begins(1), _)) => {}
+            Some((Entry::Begins(FORMAT), _)) => {
+                generation.header = Header::parse(&entries.take(header::LENGTH)?.ok_or_else(lacking)?);
+                entries.at += header::LENGTH as u64;
+                let Some((Entry::Origin(origin), _)) = entries.next()? else { return Err(lacking()) };
+                generation.origin = Some(origin);
+            }
             Some((Entry::Begins(other), _)) => {
                 return Err(io::Error::other(format!("its journal has format {other}, and not {FORMAT}")));
             }
             _ => return Err(lacking()),
         }
-        let (mut generation, mut next) = (Generation::default(), None);
+
         while let Some((entry, length)) = entries.next()? {
             let stored = Stored(Arc::clone(&file), entries.at - length as u64, length);
             self.is_passing = entry == Entry::Passes;
             match entry {
-                Entry::Begins(_) | Entry::Beat | Entry::Passes => {}
-                Entry::Next(mark, descriptor) => next = Some((mark, descriptor)),
+                Entry::Begins(_) | Entry::Origin(_) | Entry::Beat | Entry::Passes => {}
+                Entry::Next(mark, descriptor) => {
+                    (generation.next, generation.is_ended) = (Some((mark, descriptor)), true)
+                }
+                Entry::Ends => generation.is_ended = true,
+                Entry::NextFolder(folder) => generation.next_folder = Some(folder.into()),
+                Entry::Stay(path) => generation.stays.push(path.into()),
+                Entry::Unwatched(points) => generation.unwatched.push(points),
+                Entry::Folders(folders) => generation.folders.extend(folders.into_iter().map(PathBuf::from)),
                 Entry::Touched(number, touched) => match generation.touched.get_mut(number) {
                     Some(known) => *known = touched,
                     None => generation.touched.push(touched),
@@ -188,21 +192,8 @@ impl Journal {
             }
         }
         self.end = (mark, entries.at);
-        self.generations.push(generation);
-        Ok(next)
+        Ok(Generation { length: entries.at, ..generation })
     }
-}
-
-/// Waits for the end of a generation's writer, which outlives its job by a moment.
-fn await_writer(file: &File) -> io::Result<()> {
-    let deadline = Instant::now() + END_LIMIT;
-    while linux::file_lock::whole(file.as_fd(), libc::LOCK_SH) == Err(nix::Error::EAGAIN) {
-        if Instant::now() > deadline {
-            return Err(io::Error::new(io::ErrorKind::ResourceBusy, "the job still runs"));
-        }
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    Ok(())
 }
 
 struct Entries {

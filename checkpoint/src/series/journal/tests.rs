@@ -1,7 +1,9 @@
 use super::*;
 use crate::series::store::{Checkpoint, Manifest};
 use std::collections::HashSet;
+use std::fs::File;
 use std::path::PathBuf;
+use std::time::Duration;
 use tempfile::TempDir;
 
 const SECRET: Secret = Secret([7; 32]);
@@ -20,7 +22,7 @@ impl Job {
     fn new() -> Job {
         let folder = tempfile::tempdir().expect("a folder");
         fs::write(folder.path().join("a"), "as it was").expect("written");
-        let writer = Writer::begin(&folder.path().join("c"), SECRET, 1).expect("begun");
+        let writer = Writer::begin(&folder.path().join("c"), SECRET, 1, Origin::now(true)).expect("begun");
         Job { folder, writer }
     }
 
@@ -49,11 +51,14 @@ impl Job {
         self.read().and_then(|journal| journal.undo(HashSet::new(), &mut |_| {})).expect("undone")
     }
 
-    fn checkpoint(&self) -> Checkpoint {
-        Checkpoint {
-            folder: self.path("c"),
-            manifest: Manifest { journal: SECRET.name(1), ..Manifest::default() },
-        }
+    /// Ends the journal, as the job's end does.
+    fn end(&mut self) {
+        self.writer = Writer::begin(&self.path("elsewhere"), SECRET, 1, Origin::now(true)).expect("begun");
+    }
+
+    fn review(&self) -> io::Result<Review> {
+        let manifest = Manifest { home_journal: SECRET.name(1), ..Manifest::default() };
+        Review::of(&Checkpoint { folder: self.path("c"), manifest }, &[], Running::Refuse)
     }
 
     fn contents(&self, name: &str) -> Option<String> {
@@ -139,19 +144,19 @@ fn a_shepherd_believes_no_entry_that_the_user_has_written_or_changed() {
     let mut job = Job::new();
     let path = job.path("c").join(SECRET.name(1));
     let file = File::options().write(true).open(&path).expect("opened");
-    let mut forger = Writer { file, secret: Secret([8; 32]), waiting: Vec::new(), ..job.writer };
-    forger
-        .add(&Entry::Note(job.note("a", Undo::Remove(None))), &[])
-        .and_then(|()| forger.flush())
-        .expect("written");
+    let entry = Entry::Note(job.note("a", Undo::Remove(None)));
+    let forged = Secret([8; 32]).frame(1, job.writer.length, &entry, &[]).expect("encoded");
+    file.write_all_at(&forged, job.writer.length).expect("written");
     assert_eq!((job.undo().changes, job.contents("a").is_some()), (0, true));
     job.begin_rename();
     let whole = fs::read(&path).expect("read");
     assert!(job.writer.read_back(&job.writer).is_ok());
-    for at in 0..job.writer.length {
-        forger.file.write_all_at(&[whole[at as usize] ^ 1], at).expect("written");
+    // The header is not signed: it can only make a restore on its own refuse.
+    let first = SECRET.frame(1, 0, &Entry::Begins(FORMAT), &[]).expect("encoded").len() as u64;
+    for at in (0..first).chain(first + header::LENGTH as u64..job.writer.length) {
+        file.write_all_at(&[whole[at as usize] ^ 1], at).expect("written");
         assert!(job.writer.read_back(&job.writer).is_err(), "byte {at}");
-        forger.file.write_all_at(&whole, 0).expect("written");
+        file.write_all_at(&whole, 0).expect("written");
     }
 }
 
@@ -159,34 +164,51 @@ fn a_shepherd_believes_no_entry_that_the_user_has_written_or_changed() {
 fn a_restore_on_its_own_follows_the_generations_once_and_spares_later_work() {
     let mut job = Job::new();
     job.make("first");
-    let next = Writer::begin(&job.path("c"), SECRET, 5).expect("begun");
+    let next = Writer::begin(&job.path("c"), SECRET, 5, Origin::now(true)).expect("begun");
     job.writer.lead_to(&next).expect("written");
     job.writer = next;
     job.make("second");
     job.make("edited");
     let later = std::time::SystemTime::now() + Duration::from_secs(60);
     File::open(job.path("edited")).and_then(|file| file.set_modified(later)).expect("set");
-    let put_back = |is_usable| put_back(&job.checkpoint(), false, || is_usable).expect("read");
-    assert!(put_back(false).is_none() && job.contents("first").is_some());
-    let undone = put_back(true).expect("a journal");
-    assert_eq!((undone.changes, undone.left.keys().collect()), (2, vec![&job.path("edited")]));
+    assert_eq!(job.review().err().map(|error| error.kind()), Some(io::ErrorKind::ResourceBusy));
+    job.end();
+    let mut review = job.review().expect("read");
+    assert!(review.has_changes() && job.contents("first").is_some());
+    let (undone, _) = review.put_back().expect("undone");
+    assert_eq!((undone.changes, review.obstacles.keys().collect()), (2, vec![&job.path("edited")]));
     assert_eq!(["first", "second", "edited"].map(|name| job.contents(name).is_some()), [false, false, true]);
-    assert!(put_back(true).is_none());
 }
 
 #[test]
-fn a_node_with_other_folders_changes_nothing_and_leaves_the_journal() {
+fn a_journal_that_is_short_or_gone_is_an_obstacle() {
+    let mut job = Job::new();
+    job.make("first");
+    job.end();
+    assert_eq!(job.review().expect("read").reasons(), [""; 0]);
+    let path = job.path("c").join(SECRET.name(1));
+    let file = File::options().write(true).open(&path).expect("opened");
+    for length in (0..file.metadata().expect("there").len()).rev() {
+        file.set_len(length).expect("cut");
+        assert!(job.review().expect("read").obstacles.contains_key(&path), "{length} bytes");
+    }
+    fs::remove_file(&path).expect("removed");
+    assert!(job.review().expect("read").obstacles.contains_key(&path));
+}
+
+#[test]
+fn a_node_with_other_folders_changes_nothing() {
     let mut job = Job::new();
     let note = job.note("gone", Undo::Make(look_at(&job.path("a")), Contents::Bytes));
     job.add(Entry::Note(Note { folder: Some((1, u64::MAX)), ..note }), b"old");
-    for _ in 0..2 {
-        let undone = put_back(&job.checkpoint(), false, || true).expect("read").expect("a journal");
-        assert_eq!((undone.left.len(), job.contents("gone")), (1, None));
-    }
+    job.end();
+    let mut review = job.review().expect("read");
+    review.put_back().expect("tried");
+    assert_eq!((review.obstacles.len(), job.contents("gone")), (1, None));
 }
 
-/// Every kind of entry, as the sample of format 1 has them.
-fn entries_of_sample() -> Vec<Entry> {
+/// Every kind of entry, as the sample of a format has them.
+fn entries_of_sample(format: u32) -> Vec<Entry> {
     let former = Attributes {
         id: (1, 2),
         mode: 0o100644,
@@ -217,14 +239,40 @@ fn entries_of_sample() -> Vec<Entry> {
     let others =
         [Entry::Beat, Entry::Passes, Entry::Read((13, 14)), Entry::Written((13, 15)), Entry::Next(2, 16)];
     let versions = [former.version(), Version::Any, Version::OfOthers].map(touched);
-    versions.into_iter().chain(undos.map(note).map(Entry::Note)).chain(of_names).chain(others).collect()
+    let at_home = [Undo::Discard, Undo::Restore(former), Undo::Shorten(former, 17), Undo::Changed];
+    let origin = Origin { boot_id: b"boot".into(), begun: 18, is_ahead: true, streams: vec![(19, 20)] };
+    let folders = || vec![OsString::from("/nowhere")];
+    let of_chains = [
+        Entry::NextFolder("/nowhere".into()),
+        Entry::Stay("/nowhere/c".into()),
+        Entry::Unwatched(Some(folders())),
+        Entry::Folders(folders()),
+        Entry::Ends,
+    ];
+    let since_2 = at_home.map(note).map(Entry::Note).into_iter().chain(of_chains).filter(|_| format >= 2);
+    (format >= 2)
+        .then_some(Entry::Origin(origin))
+        .into_iter()
+        .chain(versions)
+        .chain(undos.map(note).map(Entry::Note))
+        .chain(of_names)
+        .chain(since_2)
+        .chain(others)
+        .collect()
 }
 
 #[test]
-fn the_format_is_that_of_the_sample() {
-    let mut job = Job::new();
-    entries_of_sample().into_iter().for_each(|entry| job.add(entry, b"bytes"));
-    let written = fs::read(job.path("c").join(SECRET.name(1))).expect("read");
-    let sample = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/checkpoints/format-1.journal");
-    assert!(fs::read(sample).expect("the sample") == written);
+fn the_formats_are_those_of_the_samples() {
+    for format in 1..=FORMAT {
+        let mut written = SECRET.frame(1, 0, &Entry::Begins(format), &[]).expect("encoded");
+        written.extend([0; header::LENGTH].iter().filter(|_| format >= 2));
+        for entry in entries_of_sample(format) {
+            written.extend(SECRET.frame(1, written.len() as u64, &entry, b"bytes").expect("encoded"));
+        }
+        let sample = format!("{}/tests/checkpoints/format-{format}.journal", env!("CARGO_MANIFEST_DIR"));
+
+        assert!(fs::read(&sample).expect("the sample") == written, "format {format}");
+        let read = Journal::default().read(File::open(sample).expect("opened"), 1, None).expect("read");
+        assert_eq!(read.notes.len(), if format == 1 { 8 } else { 12 });
+    }
 }

@@ -2,10 +2,7 @@
 //! named.
 
 use super::read::{Generation, Stored};
-use super::{
-    Attributes, Contents, FileId, Journal, Note, Person, PipeLog, Touched, Undo, Version, parse_name,
-};
-use crate::series::store::Checkpoint;
+use super::{Attributes, Contents, FileId, Journal, Note, Person, PipeLog, Touched, Undo, Version};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, RenameFlags, open, openat, renameat2};
 use nix::sys::stat::{FchmodatFlags, Mode, SFlag, UtimensatFlags, fchmodat, lstat, mknod, utimensat};
@@ -45,26 +42,6 @@ impl Undone {
         let more = more.map(|more| format!("neither are {more} more files"));
         self.left.iter().take(MOST_NAMED).map(named).chain(more).collect()
     }
-}
-
-/// Takes back, with the caller's rights, what a lost job has changed since a checkpoint. `None`: the checkpoint has no
-/// journal. `minds_writer`: it is an error if the job's shepherd still lives. `is_usable` is asked before anything is
-/// changed.
-pub fn put_back(
-    checkpoint: &Checkpoint,
-    minds_writer: bool,
-    is_usable: impl FnOnce() -> bool,
-) -> io::Result<Option<Undone>> {
-    let Some(journal) = Journal::beside(checkpoint, minds_writer)?.filter(|_| is_usable()) else {
-        return Ok(None);
-    };
-    let undone = journal.undo(HashSet::new(), &mut |_| {})?;
-    // A node that sees none of the files leaves the journal to another one.
-    if undone.changes > 0 || undone.left.is_empty() {
-        let own = parse_name(&checkpoint.manifest.journal).map(|(writer, _)| writer);
-        super::remove(&checkpoint.folder, |writer, _| Some(writer) == own);
-    }
-    Ok(Some(undone))
 }
 
 impl Journal {
@@ -189,7 +166,39 @@ impl Undoing<'_> {
                 self.open_to_write(&place, is_given)?.write_all_at(&stored.read()?, *offset)
             }
             Undo::Impossible(why) => Err(io::Error::other(why.clone())),
+            Undo::Changed => Err(io::Error::other("there is no copy")),
+            Undo::Discard => match look_at(path) {
+                Err(Errno::ENOENT | Errno::ENOTDIR) => Ok(()),
+                Ok(found) if found.kind() == libc::S_IFDIR => fs::remove_dir_all(path),
+                _ => fs::remove_file(path),
+            },
+            Undo::Restore(former) => self.restore(path, former, stored),
+            Undo::Shorten(former, _) => {
+                let place = open_place(path)?;
+                self.open_to_write(&place, false)?.set_len(former.size)?;
+                self.set_attributes(&place, former)
+            }
         }
+    }
+
+    /// Gives a name what it had. A file that the job has written in place stays the same one.
+    fn restore(&mut self, path: &Path, former: &Attributes, stored: &Stored) -> io::Result<()> {
+        match look_at(path) {
+            Ok(found)
+                if found.kind() == former.kind()
+                    && (found.kind() == libc::S_IFDIR || self.is(&found, former.id)) =>
+            {
+                let place = open_place(path)?;
+                if former.kind() == libc::S_IFREG {
+                    let file = self.open_to_write(&place, false)?;
+                    file.write_all_at(&stored.read()?, 0).and_then(|()| file.set_len(former.size))?;
+                }
+                return self.set_attributes(&place, former);
+            }
+            Ok(_) => fs::remove_file(path)?,
+            Err(_) => path.parent().map_or(Ok(()), fs::create_dir_all)?,
+        }
+        self.make(path, former, &Contents::Bytes, stored)
     }
 
     fn is(&self, found: &Attributes, id: FileId) -> bool {

@@ -268,7 +268,7 @@ impl Home {
         self.witnesses.pass_kills(away);
         away.members.retain(|member| member.deputy.pid() != pid);
         away.host.kill_guest(Some(pid));
-        self.checkpoints.journal_stays = away.members.is_empty();
+
         let link = away.host.link.clone();
         let is_over = self.none_left(detail);
         if is_over {

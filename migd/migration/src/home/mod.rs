@@ -54,6 +54,7 @@ mod stops;
 mod vacancy;
 mod visited;
 mod watches;
+pub mod whole_job;
 
 use super::commit::lease;
 use super::inbox::{Inbox, Sender};
@@ -282,6 +283,8 @@ pub(super) struct Home {
     shared_files: shared_files::SharedFiles,
     witnesses: groups::Witnesses,
     new_pids: new_pids::NewPids,
+    /// The first process of the job, with a descriptor that becomes readable at its end.
+    first: Option<(i32, OwnedFd)>,
     /// How long guests wait for a silent home.
     patience: Duration,
     /// How far their changes may be ahead of home.
@@ -330,7 +333,8 @@ pub fn main(args: HomeArgs) -> anyhow::Result<()> {
     })?;
     let key = ClusterKey::load(&args.key)?;
     control.send(&HomeEvent::Ready);
-    let mut home = Home::new(args, key, inbox, (control, called_off), Checkpoints::new(secret, standby));
+    let checkpoints = Checkpoints::new(secret, standby, &args.control);
+    let mut home = Home::new(args, key, inbox, (control, called_off), checkpoints);
     if let Some(legacy) = legacy {
         home.succeed(legacy)?;
     } else {
@@ -343,7 +347,7 @@ pub fn main(args: HomeArgs) -> anyhow::Result<()> {
     // The writer removes a part that it cannot finish.
     home.checkpoints.give_way();
     home.await_checkpoints(Duration::from_secs(2));
-    home.checkpoints.remove_journal();
+    home.view.iter().for_each(|view| view.end_journal());
     // The socket goes before the connection ends. A daemon that connected again would take this end for a death.
     let _ = std::fs::remove_file(&home.args.control);
     home.control.flush();
@@ -386,6 +390,7 @@ impl Home {
             called_off,
             names: None,
             parent: None,
+            first: None,
             addresses: Arc::default(),
             mapped_files: Default::default(),
             segments: Default::default(),
@@ -528,7 +533,8 @@ impl Home {
             }
             Event::Order(HomeOrder::LetGo | HomeOrder::Adopt { .. }) => {}
             Event::Order(HomeOrder::KeepHouse { socket, first }) => self.vacancy.wish(socket, first),
-            Event::Order(HomeOrder::Patience { ms, write_lag_ms }) => {
+            Event::Order(HomeOrder::Patience { ms, write_lag_ms, first }) => {
+                self.first = first.and_then(|first| Some((first, pidfd_open(first).ok()?)));
                 self.write_lag = write_lag_ms.map_or(self.write_lag, Duration::from_millis);
                 self.set_patience(Duration::from_millis(ms));
             }

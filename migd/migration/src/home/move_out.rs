@@ -306,7 +306,7 @@ impl Phases for Out {
     }
 
     fn commit(&mut self, home: &mut Home) -> Vec<HomeEvent> {
-        if let Some(((departure, _), view)) = self.departure.as_ref().zip(home.view.as_ref()) {
+        if let Some(((departure, _), view)) = self.departure.as_mut().zip(home.view.as_ref()) {
             departure.mark(view, &self.images);
         }
         home.view.iter().for_each(|view| view.let_guests_run(self.host.view_connection));

@@ -13,6 +13,7 @@ use checkpoint::deputy::{Deputy, End, SigInfo, signal_number};
 use checkpoint::image::ProcessImage;
 use checkpoint::tracee::cpu_usage;
 use std::collections::BTreeSet;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
@@ -146,8 +147,7 @@ impl Home {
                 view.disconnect(away.host.view_connection);
                 view.release_all();
                 self.checkpoints.let_files_go();
-                self.checkpoints.journal_stays = libc::WIFSIGNALED(status);
-                self.checkpoints.remove_journal();
+                view.end_journal();
             }
             end_deputy(away.members.remove(at).deputy, status);
         }
@@ -182,12 +182,17 @@ impl Home {
         self.is_lost = true;
         // A host that is still there throws its guests away.
         away.host.link.close();
-        self.checkpoints.journal_stays = true;
+
         notice::lost(self.args.pid, self.args.stderr, detail, self.checkpoints.advice());
+        let lives =
+            |(_, end): &&(i32, OwnedFd)| linux::fd::events_now(end.as_fd(), libc::POLLIN as u16) == Ok(0);
+        let doomed =
+            super::whole_job::end(self.first.as_ref().filter(lives).map(|(first, _)| *first), &away.pids());
         // Children end first: nobody can then wait for a child that only seems to live.
         for member in away.members.into_iter().rev() {
             end_deputy(member.deputy, libc::W_EXITCODE(api::LOST.into(), 0));
         }
+        drop(doomed);
         self.gone(Fate::Lost, detail);
     }
 

@@ -65,6 +65,8 @@ pub enum HomeOrder {
         ms: u64,
         /// The setting `write_lag`, ms.
         write_lag_ms: Option<u64>,
+        /// The job's first process, which ends with a lost one.
+        first: Option<i32>,
     },
     /// Take checkpoints from now on.
     Plan {

@@ -33,12 +33,15 @@ const KEYS: [&str; 21] = [
     "policy",
 ];
 
+/// The most characters of an error, which may repeat a value.
+const MOST_TOLD: usize = 400;
+
 /// Reads `text`, the contents of `path`.
 pub(super) fn read(path: &Path, text: &str) -> Result<Settings, ConfigError> {
     let wrong = |at: Option<Range<usize>>, what: String| ConfigError::Line {
         path: path.to_path_buf(),
         line: 1 + text[..at.map_or(0, |at| at.start).min(text.len())].matches('\n').count(),
-        what,
+        what: what.chars().take(MOST_TOLD).collect(),
     };
     let table = DeTable::parse(text).map_err(|error| wrong(error.span(), error.message().to_string()))?;
     let table = table.get_ref();

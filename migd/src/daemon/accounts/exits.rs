@@ -133,13 +133,18 @@ async fn read_connector(exits: Exits, wanted: Wanted) {
         tokio::time::sleep(READ_EVERY).await;
         let told =
             (0..AT_ONCE).map(|_| exits.next()).take_while(|told| matches!(told, Ok(_) | Err(Errno::ENOBUFS)));
-        let told: Vec<(i32, i32)> = told.flatten().collect();
+        let told: Vec<Result<(i32, i32), Errno>> = told.collect();
         let mut wanted = wanted.lock();
         let Some(processes) = wanted.as_ref().filter(|processes| !processes.is_empty()) else {
             *wanted = None;
             return;
         };
-        for (pid, status) in told {
+        if told.contains(&Err(Errno::ENOBUFS)) {
+            // The kernel has dropped exits, so the last one that is known of a process may be that of an earlier thread.
+            processes.values().for_each(|exit| exit.lock().last_thread = None);
+        }
+        let after_gap = told.rsplit(Result::is_err).next().unwrap_or_default();
+        for &(pid, status) in after_gap.iter().flatten() {
             if let Some(exit) = processes.get(&pid) {
                 exit.lock().last_thread = Some((status, unix_ms()));
             }

@@ -106,8 +106,8 @@ fn a_restarted_daemon_knows_its_jobs_again() {
     jobs.register("n1", &stat(10, 1, 5), 1000, JobSpec { locked: true, ..JobSpec::default() });
     jobs.register("n1", &stat(11, 1, 5), 1000, JobSpec::default());
     jobs.arrived(10, "n2", Some(Took { freeze_ms: 3.0, cost_ms: 5.0 }), now);
-    let saved = jobs.take_unsaved().expect("changed");
-    assert!(jobs.take_unsaved().is_none());
+    let saved = jobs.saved();
+    assert!(!jobs.has_unsaved());
     let text = serde_json::to_string(&saved).expect("encodes");
     let mut again = Jobs::default();
     let saved = serde_json::from_str(&text).expect("decodes");

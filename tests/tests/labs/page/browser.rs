@@ -166,6 +166,20 @@ impl Browser {
         }
     }
 
+    /// Puts a finger on an element, moves it up by so many pixels, and lifts it.
+    #[track_caller]
+    pub fn touch(&mut self, selector: &str, up: u32) {
+        let place = self.place(selector);
+        let at =
+            |up: u32| json!([{ "x": place[0], "y": place[1].as_f64().expect("a number") - f64::from(up) }]);
+        let moves = (1..=up / 20).map(|step| ("touchMove", at(step * 20)));
+        for (kind, points) in
+            [("touchStart", at(0))].into_iter().chain(moves).chain([("touchEnd", json!([]))])
+        {
+            self.call("Input.dispatchTouchEvent", json!({ "type": kind, "touchPoints": points }));
+        }
+    }
+
     /// Drags one element to another with the mouse.
     #[track_caller]
     pub fn drag(&mut self, from: &str, to: &str) {

@@ -79,6 +79,7 @@ impl State {
 #[derive(Default)]
 pub(super) struct Keeper {
     is_kept: AtomicBool,
+    keeps_pipes: AtomicBool,
     /// Held for the whole of a change, so that notes are in the order of their changes.
     state: Mutex<State>,
 }
@@ -117,7 +118,9 @@ impl Shared {
         mut pass: Pass<'_>,
         flags: i32,
     ) -> io::Result<usize> {
-        let Some(pipe) = pipe else { return pass.make(file, flags) };
+        let Some(pipe) = pipe.filter(|_| self.journal.keeps_pipes.load(Ordering::Acquire)) else {
+            return pass.make(file, flags);
+        };
         let Some(mut state) = self.journal.enter()? else { return pass.make(file, flags) };
         let recorder = state.recorder.as_ref().filter(|_| flags == rw_flags::NOWAIT);
         let recorded = recorder.zip(state.generations.last()).map(|(recorder, last)| {
@@ -157,8 +160,8 @@ impl HomeView {
     }
 
     /// Marks the present state of home's files: changes go to this new generation from now on. `held`: the files that the
-    /// checkpoint holds.
-    pub fn mark(&self, writer: Writer, held: HashSet<FileId>) {
+    /// checkpoint holds. `keeps_pipes`: the job is to start again with its pipes.
+    pub fn mark(&self, writer: Writer, held: HashSet<FileId>, keeps_pipes: bool) {
         let mut state = self.shared.journal.state.lock();
         if state.generations.len() == MOST_GENERATIONS {
             state.give_up(&io::Error::other("too many checkpoints have failed since"));
@@ -166,7 +169,18 @@ impl HomeView {
         state.write(|last| last.lead_to(&writer));
         let (places, changed, numbers) = Default::default();
         state.generations.push(Generation { writer, places, held, notes: 0, changed, numbers });
+        self.shared.journal.keeps_pipes.store(keeps_pipes, Ordering::Release);
         self.shared.journal.is_kept.store(true, Ordering::Release);
+    }
+
+    /// Ends the journal of guests that change nothing more.
+    pub fn end_journal(&self) {
+        self.shared.journal.state.lock().generations.clear();
+    }
+
+    /// Discards the journal.
+    pub fn give_journal_up(&self, why: &str) {
+        self.shared.journal.state.lock().give_up(&io::Error::other(why));
     }
 
     /// Forgets how files were before this mark.

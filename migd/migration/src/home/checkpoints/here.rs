@@ -3,11 +3,12 @@
 //! One of a job at home is an ordinary image. One of a job that is just leaving has the state with which its guests begin,
 //! so that the job can start again from the first moment on.
 
+use super::journals::Journals;
 use super::subject::Subject;
 use super::writer::Source;
 use super::{Begun, Marking};
 use crate::home::{Home, MoveError};
-use crate::messages::control::Shelf;
+use crate::messages::control::{Plan, Shelf};
 use crate::messages::session::{CheckpointWish, Stands};
 use crate::transport::chunks::Chunks;
 use checkpoint::dump::marks;
@@ -16,11 +17,13 @@ use checkpoint::dump::tree::{self, FrozenTree};
 use checkpoint::image::ProcessImage;
 use checkpoint::inspect::{self, Rules};
 use checkpoint::series::copies::{self, Copies};
+use checkpoint::series::journal::Writer;
 use checkpoint::series::{Chain, Part, Series, Taken};
 use homefs::HomeView;
 use linux::sched;
 use nix::fcntl::{OFlag, open};
 use nix::sys::stat::Mode;
+use std::collections::HashSet;
 use std::io::{BufWriter, Write};
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, mpsc};
@@ -31,8 +34,15 @@ const STALL_LIMIT: Duration = Duration::from_secs(10);
 
 type Out = Chunks<BufWriter<UnixStream>>;
 
-/// The checkpoint of a job that leaves home.
-pub struct Departure {
+/// What a job with checkpoints needs when it leaves home.
+pub enum Departure {
+    /// The job is to outlive its host.
+    Checkpoint(Taking),
+    /// Only a generation of its journal begins.
+    Journal(Option<Writer>),
+}
+
+pub struct Taking {
     out: Out,
     marking: Arc<Marking>,
     reader: u32,
@@ -65,8 +75,12 @@ impl Home {
         let begun =
             Begun { epoch: 0, id, shelf: shelf.clone(), host: None, marking: None, is_called_off: false };
         let Some(mut out) = self.write_from_here(begun, earlier)? else { return Ok(()) };
-        let reflinked = &mut self.checkpoints.reflinked;
-        let outcome = take(&subject, &shelf, &mut series, reflinked, &mut out).map_err(|error| {
+        let (reflinked, watcher, first) =
+            (&mut self.checkpoints.reflinked, &self.checkpoints.watcher, self.args.pid);
+        // The writer hears that the watcher has failed.
+        let _ = watcher.prepare(first, shelf.clone());
+        let mark = || drop(watcher.mark(first, shelf.clone(), false));
+        let outcome = take(&subject, &shelf, &mut series, (reflinked, &mark), &mut out).map_err(|error| {
             match error.or_ended(subject.pid) {
                 MoveError::Ended => "it has ended".into(),
                 other => other.why(),
@@ -81,9 +95,17 @@ impl Home {
         Ok(())
     }
 
-    /// Begins the checkpoint of the move with this epoch, if the job is to outlive its host.
+    /// Prepares the move with this epoch, if the job has checkpoints.
     pub(in crate::home) fn depart(&mut self, epoch: u64) -> Option<Departure> {
-        let shelf = self.checkpoints.plan.as_ref().filter(|(plan, _)| plan.restarts)?.0.shelf.clone();
+        let secret = self.checkpoints.secret;
+        let plan = self.checkpoints.plan.clone().map(|(plan, _)| plan).filter(|plan| plan.restarts);
+        let folder = plan.as_ref().map(|plan| plan.shelf.folder.clone()).unwrap_or_default();
+        let place = self.checkpoints.watcher.leave(self.args.pid, folder.join(secret.name(epoch)));
+        let Some(Plan { shelf, .. }) = plan else {
+            let (folder, owner) = place?;
+            // A restore refuses a journal that is missing.
+            return Some(Departure::Journal(Some(Journals { folder, owner, secret }.begin(epoch).ok()?)));
+        };
         let (marking, reader) = (self.checkpoints.marking(epoch, &shelf, None), shelf.owner.uid);
         // If it fails, the first checkpoint away follows at once.
         let begun = Begun {
@@ -96,16 +118,16 @@ impl Home {
         };
         self.checkpoints.plan.iter_mut().for_each(|(_, due)| *due = Instant::now());
         let out = self.write_from_here(begun, Chain::default()).ok()??;
-        Some(Departure { out, marking, reader })
+        Some(Departure::Checkpoint(Taking { out, marking, reader }))
     }
 }
 
-/// Takes a checkpoint. `reflinked`: the files of which the last one has reflinks.
+/// Takes a checkpoint. `reflinked`: the files of which the last one has reflinks. `mark` is called while the processes stand.
 fn take(
     subject: &Subject,
     shelf: &Shelf,
     series: &mut Series,
-    reflinked: &mut Vec<Vec<u8>>,
+    (reflinked, mark): (&mut Vec<Vec<u8>>, &dyn Fn()),
     out: &mut Out,
 ) -> Result<Taken, MoveError> {
     let mut pids = inspect::tree::descendants(subject.pid);
@@ -120,7 +142,7 @@ fn take(
     let mut frozen = FrozenTree::freeze(subject.pid)?;
     let taken = match subject.outsider(&frozen.pids()) {
         Some(why) => Err(MoveError::Failed(why)),
-        None => read_frozen(&mut frozen, shelf, series, reflinked, &mut part),
+        None => read_frozen(&mut frozen, shelf, series, reflinked, &mut part).inspect(|_| mark()),
     };
     let taken = frozen.thaw().map_err(MoveError::from).and(taken)?;
     let freeze_us = begun.elapsed().as_micros() as u64;
@@ -157,26 +179,33 @@ fn read_frozen(
 
 impl Departure {
     /// Marks home's files, before the guests run.
-    pub fn mark(&self, view: &HomeView, images: &[ProcessImage]) {
+    pub fn mark(&mut self, view: &HomeView, images: &[ProcessImage]) {
+        let marking = match self {
+            Departure::Checkpoint(taking) => &taking.marking,
+            Departure::Journal(writer) => {
+                return writer.take().into_iter().for_each(|it| view.mark(it, HashSet::new(), false));
+            }
+        };
         // No host has told these directories, and no path leads to them.
         for image in images.iter().filter(|image| image.fs.cwd_deleted) {
             let flags = OFlag::O_PATH | OFlag::O_CLOEXEC;
             let directory = open(format!("/proc/{}/cwd", image.pid).as_str(), flags, Mode::empty());
             directory.into_iter().for_each(|directory| view.set_directory(image.pid, directory));
         }
-        self.marking.mark(view, &Stands::of(self.marking.epoch, images));
+        marking.mark(view, &Stands::of(marking.epoch, images));
     }
 
     /// Writes the processes, which still stand here while their guests run.
-    pub fn write(mut self, tree: &FrozenTree, images: &[ProcessImage], objects: &[Object]) {
+    pub fn write(self, tree: &FrozenTree, images: &[ProcessImage], objects: &[Object]) {
+        let Departure::Checkpoint(Taking { mut out, reader, .. }) = self else { return };
         let mut write = || {
-            let mut part = Part::new(&mut self.out)?;
-            let taken = Series::for_user(self.reader).write_frozen(&mut part, tree, images, objects)?;
+            let mut part = Part::new(&mut out)?;
+            let taken = Series::for_user(reader).write_frozen(&mut part, tree, images, objects)?;
             part.finish()?;
             anyhow::Ok(taken)
         };
         let outcome = write().map_err(|error| error.to_string());
         // The writer tells what has failed.
-        let _ = self.out.end(&outcome);
+        let _ = out.end(&outcome);
     }
 }

@@ -28,19 +28,22 @@ pub(super) use standby::Standby;
 
 use super::peer::Host;
 use super::{Home, Place, notice};
-use crate::messages::control::{HomeEvent, Plan, Shelf};
+use crate::messages::control::{HomeEvent, Owner, Plan, Shelf};
 use crate::messages::session::{CheckpointWish, StepKind};
+use crate::watcher::Watcher;
 use api::CheckpointInfo;
 use checkpoint::deputy::{SigInfo, signal_number};
 use checkpoint::inspect::tree;
-use checkpoint::series::journal::Secret;
+use checkpoint::series::journal::{self, Secret};
 use checkpoint::series::store::Checkpoint;
 use checkpoint::series::{Chain, Series};
 use journals::Journals;
 use linux::proc::status::Stat;
 use pins::Pins;
 use std::collections::VecDeque;
+use std::io;
 use std::os::fd::RawFd;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use subject::Subject;
@@ -82,8 +85,7 @@ struct Begun {
 pub(super) struct Checkpoints {
     pub standby: Option<Standby>,
     secret: Secret,
-    /// The job was lost or killed while it was away. Whoever goes on by hand needs its journal.
-    pub journal_stays: bool,
+    watcher: Watcher,
     /// The job's wishes, and when the next checkpoint is due.
     plan: Option<(Plan, Instant)>,
     /// When the process of these wishes began. A restore may give its PID to another one at once.
@@ -108,22 +110,21 @@ pub(super) struct Checkpoints {
 }
 
 impl Checkpoints {
-    pub fn new(secret: Secret, standby: Option<Standby>) -> Checkpoints {
-        Checkpoints { secret, standby, ..Checkpoints::default() }
+    /// `control`: the shepherd's socket.
+    pub fn new(secret: Secret, standby: Option<Standby>, control: &Path) -> Checkpoints {
+        let watcher = Watcher::in_folder(control.parent().unwrap_or(control));
+        Checkpoints { secret, standby, watcher, ..Checkpoints::default() }
     }
 
-    fn journals(&self) -> Option<Journals> {
-        let Shelf { folder, owner, .. } =
-            self.plan.as_ref().filter(|(plan, _)| plan.restarts)?.0.shelf.clone();
-        Some(Journals { folder, owner, secret: self.secret })
+    fn journals(&self, shelf: &Shelf) -> Journals {
+        Journals { folder: shelf.folder.clone(), owner: shelf.owner.clone(), secret: self.secret }
     }
 
-    /// Removes the journal, unless it is to stay.
-    pub fn remove_journal(&self) {
-        self.journals()
-            .iter()
-            .filter(|_| !self.journal_stays)
-            .for_each(|journals| journals.remove_before(u64::MAX));
+    /// Empties the journal of the last checkpoint, whose changes have been taken back.
+    fn empty_journal(&self, owner: &Owner) -> io::Result<()> {
+        let Some(last) = &self.last else { return Ok(()) };
+        let path = last.folder.join(&last.manifest.journal);
+        owner.act(|| journal::Writer::at(&path, journal::Origin::now(true)).map(drop))?
     }
 
     pub fn set_plan(&mut self, pid: i32, plan: Plan, due_in: Duration) {
@@ -206,6 +207,9 @@ impl Home {
             return;
         }
         let has_much = || self.view.as_ref().is_some_and(|view| view.kept_bytes() > MOST_KEPT);
+        if self.checkpoints.plan.is_none() && has_much() {
+            self.view.iter().for_each(|view| view.give_journal_up("the job has changed too much"));
+        }
         let is_due = |due: Instant| Instant::now() >= due || self.checkpoints.failures == 0 && has_much();
         let due = self.checkpoints.plan.as_ref().filter(|(_, due)| is_due(*due));
         let mut due = due.map(|(plan, _)| (None, plan.shelf.clone()));
@@ -273,12 +277,14 @@ impl Home {
     fn write(&mut self, begun: Begun, node: String, earlier: Chain, source: Source) -> Result<(), String> {
         let (shelf, marking) = (begun.shelf.clone(), begun.marking.clone());
         let task = Task {
+            journals: self.checkpoints.journals(&shelf),
+            watcher: self.checkpoints.watcher.clone(),
             shelf,
             pid: self.args.pid,
             node,
             earlier,
             marking,
-            journals: self.checkpoints.journals(),
+
             source,
         };
         let writer = match &mut self.checkpoints.writer {

@@ -467,7 +467,7 @@ impl Marking {
         let mut state = self.state.lock();
         if let Some(generation) = state.generation.take() {
             state.journal = Some(generation.descriptor());
-            view.mark(generation, pins.as_ref().map(Pins::ids).unwrap_or_default());
+            view.mark(generation, pins.as_ref().map(Pins::ids).unwrap_or_default(), self.held.is_some());
         }
         state.pins = Some(pins);
     }

@@ -76,7 +76,10 @@ impl Home {
         let mut undone =
             view.undo(changes.unwrap_or_else(|| view.changes_since(epoch))?, pins.ids_with_named())?;
         // A restore by hand must not take the changes back a second time.
-        self.checkpoints.remove_journal();
+        view.end_journal();
+        if let Err(error) = self.checkpoints.empty_journal(&pins.owner) {
+            tracing::warn!(%error, "its last checkpoint cannot be restored by hand");
+        }
         pins.compare(&mut undone)?;
         let files = (&*view, &self.checkpoints.closes.held);
         let pipes = Pipes::set_back(files, &pins, &mut undone).context("setting its pipes back")?;

@@ -9,11 +9,18 @@ use crate::messages::control::Shelf;
 use crate::messages::session::{CheckpointWish, StepKind};
 use crate::transport::chunks;
 use crate::transport::link::ImageReader;
+use crate::watcher::{Marked, Watcher};
+use checkpoint::inspect::marks::open_quietly;
 use checkpoint::inspect::tree::descendants;
 use checkpoint::series::Chain;
+use checkpoint::series::journal::Secret;
 use checkpoint::series::store::{self, Checkpoint, Draft, Manifest};
+use linux::rights::with_capabilities;
 use linux::sched;
+use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::{Arc, mpsc};
@@ -64,8 +71,8 @@ pub struct Task {
     pub earlier: Chain,
     /// For guests: the state of their files.
     pub marking: Option<Arc<Marking>>,
-    /// For a job that is to start again: its journal.
-    pub journals: Option<Journals>,
+    pub journals: Journals,
+    pub watcher: Watcher,
     pub source: Source,
 }
 
@@ -111,30 +118,54 @@ fn unwritable(folder: &Path) -> impl Fn(io::Error) -> String + Copy {
 }
 
 fn carry_out(task: Task) -> Result<Written, String> {
-    let epoch = task.marking.as_ref().map(|marking| marking.epoch);
-    if let Some((journals, marking)) = task.journals.as_ref().zip(task.marking.as_ref()) {
+    let (journals, mut name) = (&task.journals, String::new());
+    if let Some(marking) = &task.marking {
         marking.set_generation(journals.begin(marking.epoch).map_err(unwritable(&journals.folder))?);
+        name = journals.secret.name(marking.epoch);
     }
-    // A checkpoint in another folder has no journal beside it, and takes none from an earlier checkpoint.
-    let journals = task.journals.clone().filter(|journals| journals.folder == task.shelf.folder);
-    let name = journals.as_ref().zip(epoch).map(|(journals, epoch)| journals.secret.name(epoch));
-    let owner = task.shelf.owner.clone();
-    let written =
-        owner.act(|| write(task, name.unwrap_or_default())).map_err(|error| error.to_string())??;
-    journals.iter().for_each(|journals| journals.remove_before(epoch.unwrap_or(u64::MAX)));
-    Ok(written)
+    task.shelf.owner.clone().act(|| write(task, name)).map_err(|error| error.to_string())?
+}
+
+/// Puts files on their disks, with their names. Any of them may be gone by now.
+fn sync(paths: &[OsString]) {
+    const ONE_BY_ONE: usize = 256;
+    let folders = paths.iter().filter_map(|path| Path::new(path).parent());
+    let all: BTreeSet<&Path> = paths.iter().map(Path::new).chain(folders).collect();
+    let is_plain =
+        |path: &&Path| path.symlink_metadata().is_ok_and(|found| found.is_file() || found.is_dir());
+    let mut devices = BTreeSet::new();
+    for file in
+        all.into_iter().filter(is_plain).flat_map(|path| open_quietly(path.as_os_str().as_encoded_bytes()))
+    {
+        if paths.len() <= ONE_BY_ONE {
+            let _ = file.sync_data();
+        } else if file.metadata().is_ok_and(|found| devices.insert(found.dev())) {
+            let _ = nix::unistd::syncfs(file);
+        }
+    }
 }
 
 fn write(task: Task, journal: String) -> Result<Written, String> {
-    let Task { shelf, pid, node, earlier, marking, source, .. } = task;
+    let Task { shelf, pid, node, earlier, marking, source, watcher, .. } = task;
     let folder = &shelf.folder;
     let unwritable = unwritable(folder);
     let mut draft = Draft::begin(folder).map_err(unwritable)?;
+    // Home's generation has to end after the job has left home, and before it can be back.
+    let (is_away, mark) = (matches!(source, Source::Host { .. }), || {
+        with_capabilities(|| watcher.mark(pid, shelf.clone(), true))
+    });
+    let _ = is_away.then(mark);
     let input = source.begin(marking.as_deref())?;
     let mut out = BufWriter::with_capacity(BUFFER, &mut draft);
     let receive = || chunks::receive(input, |chunk| out.write_all(chunk).map_err(unwritable));
     let taken = sched::beside(&sched::cpus_in_use(&descendants(pid)), receive)?;
     let unix_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+    let _ = (marking.is_some() && !is_away).then(mark);
+    // Without the watcher, the manifest names a journal that is missing.
+    let missing = || Marked { journal: Secret::default().name(0), ..Marked::default() };
+    let Marked { journal: home_journal, input, written } =
+        with_capabilities(|| watcher.marked(pid)).unwrap_or_else(|_| missing());
+    sync(&written);
     if let Some(marking) = marking {
         marking.home_files()?.append_to(&mut out).map_err(|error| unwritable(io::Error::other(error)))?;
     }
@@ -146,7 +177,18 @@ fn write(task: Task, journal: String) -> Result<Written, String> {
         false => return Err(format!("its earlier checkpoints in {} were removed", folder.display())),
     };
     let (job, processes, freeze_us) = (shelf.job.clone(), taken.processes, taken.freeze_us);
-    let manifest = Manifest { unix_ms, job, pid, processes, node, freeze_us, journal, ..Manifest::default() };
+    let manifest = Manifest {
+        unix_ms,
+        job,
+        pid,
+        processes,
+        node,
+        freeze_us,
+        journal,
+        home_journal,
+        input,
+        ..Manifest::default()
+    };
     let (checkpoint, chain) = draft.commit(manifest, &earlier).map_err(unwritable)?;
     if let Some(Err(error)) = shelf.keep.map(|keep| store::prune(folder, keep as usize)) {
         tracing::warn!(%error, folder = %folder.display(), "old checkpoints stay");

@@ -1,0 +1,205 @@
+//! The watcher: one process for a node, which keeps the [journals](checkpoint::series::journal) of jobs with checkpoints while they
+//! run at home.
+//!
+//! The jobs are neither traced nor filtered. fanotify(7) tells of each name that changes and of each file that a writer closes, with
+//! the PID, and the kernel's record of forks tells whose PID that is. So the watcher hears of a change a moment after it. It can undo
+//! what has made a name, and what has changed a file that it has copied at the checkpoint. It names all else.
+//!
+//! The daemon starts it, and it ends with the last such job. It outlives daemons and shepherds, which ask it through a socket.
+//!
+//! | file | what |
+//! |---|---|
+//! | this one | the questions, and the thread that reads the kernel's events |
+//! | `events`, `mounts` | those events, and the file systems that make them |
+//! | `job` | the thread of one job: its processes and its journal |
+//! | `names` | what the events mean for the job's files |
+//! | `saved` | the files that the job is likely to change again, as they were |
+//! | `input` | how far it has read its standard input |
+
+mod events;
+mod input;
+mod job;
+mod mounts;
+mod names;
+mod saved;
+
+use crate::messages::control::{Owner, Shelf};
+use checkpoint::image::streams::Input;
+use events::Batch;
+use job::{Message, Thread};
+use linux::proc::status::Stat;
+use linux::task_events::TaskEvents;
+use mounts::Mounts;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::HashMap;
+use std::ffi::OsString;
+use std::io::{self, BufRead, BufReader, Write};
+use std::os::fd::AsFd;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How often the threads of jobs hear of the kernel's events at least, and at most.
+const TICK_MS: u8 = 200;
+const PAUSE_MS: u8 = 5;
+/// How long the watcher waits for its first job.
+const IDLE_LIMIT: Duration = Duration::from_secs(2);
+/// How long a question may take for which a job waits, and one that reads its files.
+const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+const READ_LIMIT: Duration = Duration::from_secs(30);
+
+/// `migd shepherd watcher`.
+#[derive(Debug, Clone, clap::Args)]
+pub struct WatcherArgs {
+    /// Where to listen.
+    #[arg(long)]
+    pub control: PathBuf,
+}
+
+/// A question about the job that begins with a process. Each connection has one line, and one answer.
+#[derive(Debug, Serialize, Deserialize)]
+enum Question {
+    Follow(Shelf),
+    Prepare(Shelf),
+    Mark { shelf: Shelf, is_away: bool },
+    Marked,
+    Leave(PathBuf),
+}
+
+/// What a manifest needs of the watcher.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Marked {
+    /// The name of the generation that has begun.
+    pub journal: String,
+    /// How far the job has read its standard input.
+    pub input: Input,
+    /// The files that the job has written before the mark. A loss of power must not take them from the checkpoint.
+    pub written: Vec<OsString>,
+}
+
+/// The way to the watcher of this node.
+#[derive(Debug, Clone, Default)]
+pub struct Watcher(PathBuf);
+
+impl Watcher {
+    /// The watcher whose socket is in the folder of the shepherds' ones.
+    pub fn in_folder(folder: &Path) -> Watcher {
+        Watcher(folder.join("watcher-1"))
+    }
+
+    /// The path of its socket.
+    pub fn socket(&self) -> &Path {
+        &self.0
+    }
+
+    fn ask<T: DeserializeOwned>(&self, pid: i32, question: Question, limit: Duration) -> io::Result<T> {
+        let mut stream = UnixStream::connect(&self.0)?;
+        stream.write_all(&[serde_json::to_vec(&(pid, question))?, vec![b'\n']].concat())?;
+        stream.set_read_timeout(Some(limit))?;
+        Ok(serde_json::from_reader(BufReader::new(stream))?)
+    }
+
+    /// Has a process and all that it starts watched from now on.
+    pub fn follow(&self, pid: i32, shelf: Shelf) -> io::Result<()> {
+        self.ask(pid, Question::Follow(shelf), ANSWER_LIMIT)
+    }
+
+    /// Has files read while the job runs, for which it would stand at the mark.
+    pub fn prepare(&self, pid: i32, shelf: Shelf) -> io::Result<()> {
+        self.ask(pid, Question::Prepare(shelf), READ_LIMIT)
+    }
+
+    /// Begins a generation. The job's processes stand, or are away.
+    pub fn mark(&self, pid: i32, shelf: Shelf, is_away: bool) -> io::Result<()> {
+        self.ask(pid, Question::Mark { shelf, is_away }, ANSWER_LIMIT)
+    }
+
+    /// Takes the results of the last mark, when the job's state has been read.
+    pub fn marked(&self, pid: i32) -> io::Result<Marked> {
+        self.ask(pid, Question::Marked, ANSWER_LIMIT)
+    }
+
+    /// Notes that a process leaves home, with a generation of this name. Returns the folder and the owner for that, if the process
+    /// has a journal.
+    pub fn leave(&self, pid: i32, name: PathBuf) -> Option<(PathBuf, Owner)> {
+        self.ask(pid, Question::Leave(name), ANSWER_LIMIT).ok()?
+    }
+}
+
+/// The jobs by the PIDs and start times of their first processes, and the sources of their events.
+struct Hub {
+    jobs: HashMap<(i32, u64), Thread>,
+    mounts: Arc<Mounts>,
+    forks: Option<TaskEvents>,
+}
+
+impl Hub {
+    /// Gives each job the events so far.
+    fn pump(&mut self) -> bool {
+        let at = Instant::now();
+        let (events, has_lost) = self.mounts.group().map(events::read).unwrap_or_default();
+        // Forks are read last, so that they name the makers of all events.
+        let forks = self.forks.as_mut().map(TaskEvents::take);
+        let has_lost = has_lost || forks.as_ref().is_none_or(|forks| forks.lost);
+        let batch = Arc::new(Batch { at, forks: forks.unwrap_or_default().forks, events, has_lost });
+        self.jobs.retain(|_, job| job.tell(Message::Events(Arc::clone(&batch))));
+        !batch.events.is_empty()
+    }
+
+    /// Passes a question on to its job. The asker of one that has none gets no answer.
+    fn take(&mut self, stream: UnixStream) -> io::Result<()> {
+        let mut line = String::new();
+        stream.set_read_timeout(Some(ANSWER_LIMIT))?;
+        BufReader::new(&stream).read_line(&mut line)?;
+        let (pid, question): (i32, Question) = serde_json::from_str(&line)?;
+        self.pump();
+        let key_of = |pid| Some((pid, Stat::read(pid).ok()?.number(22)?));
+        let key = match &question {
+            Question::Leave(_) => {
+                let above = std::iter::successors(Some(pid), |pid| {
+                    crate::preflight::parent(*pid).filter(|it| *it > 1)
+                });
+                above.filter_map(key_of).find(|key| self.jobs.contains_key(key))
+            }
+            _ => key_of(pid),
+        };
+        let key = key.ok_or(io::ErrorKind::NotFound)?;
+        if let (Question::Follow(shelf) | Question::Prepare(shelf) | Question::Mark { shelf, .. }, false) =
+            (&question, self.jobs.contains_key(&key))
+        {
+            self.jobs.insert(key, Thread::start(pid, shelf.clone(), Arc::clone(&self.mounts))?);
+        }
+        self.jobs.get(&key).map(|job| job.tell(Message::Question(question, stream)));
+        Ok(())
+    }
+}
+
+/// Runs the watcher until no job is left.
+pub fn main(args: &WatcherArgs) -> anyhow::Result<()> {
+    let forks = TaskEvents::open().and_then(|forks| forks.listen(true).map(|()| forks));
+    let forks =
+        forks.inspect_err(|error| tracing::warn!(%error, "nothing tells which files jobs change at home"));
+    let mut hub = Hub { jobs: HashMap::new(), mounts: Mounts::watch()?, forks: forks.ok() };
+    let _ = std::fs::remove_file(&args.control);
+    let listener = UnixListener::bind(&args.control)?;
+    listener.set_nonblocking(true)?;
+    let (mut asked, mut is_busy) = (Instant::now(), false);
+    while !hub.jobs.is_empty() || asked.elapsed() < IDLE_LIMIT {
+        let sources =
+            hub.mounts.group().into_iter().chain(hub.forks.iter().flat_map(TaskEvents::descriptors));
+        let watched = sources.filter(|_| !is_busy).chain([listener.as_fd()]);
+        let mut watched: Vec<_> = watched.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
+        let _ = poll(&mut watched, PollTimeout::from(if is_busy { PAUSE_MS } else { TICK_MS }));
+        is_busy = hub.pump();
+        while let Ok((stream, _)) = listener.accept() {
+            asked = if hub.jobs.is_empty() { Instant::now() } else { asked };
+            if let Err(error) = hub.take(stream) {
+                tracing::debug!(%error, "a question to the watcher has no answer");
+            }
+        }
+    }
+    Ok(std::fs::remove_file(&args.control)?)
+}

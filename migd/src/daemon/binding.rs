@@ -1,0 +1,184 @@
+//! Keeps a job to the nodes that its user has named, and to those that have the memory which it has declared.
+//!
+//! `mosrun` is moved before it runs the command, so even the shortest one runs there, and nothing has run if the move fails.
+
+use super::moves::{self, Cause, Wish};
+use super::names::{Destination, error, means};
+use super::state::State;
+use super::{Daemon, policy};
+use api::{ApiError, ErrorKind, JobSpec, NodeInfo, quantity};
+use migration::home::notice;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How long a node is asked again that has refused a job for the moment.
+const ASKED_FOR: Duration = Duration::from_secs(3);
+const ASK_EVERY: Duration = Duration::from_millis(300);
+/// A job that has been at home for so many seconds against its user's wish says so.
+const TOLD_AFTER: u32 = 2;
+
+impl State {
+    /// The memory that this home's jobs have declared, by the nodes where they run or are about to.
+    fn promised(&self) -> BTreeMap<&str, u64> {
+        let (mut promised, mut counted) = (BTreeMap::new(), BTreeSet::new());
+        for process in
+            self.jobs.processes.values().filter(|one| checkpoint::inspect::tree::lives(one.kept.pid))
+        {
+            let Some(job) = self.jobs.jobs.get(&process.kept.job).filter(|job| counted.insert(job.number))
+            else {
+                continue;
+            };
+            let node = job.bound_for.as_deref().unwrap_or(&process.node);
+            *promised.entry(node).or_default() += job.spec.mem_bytes.unwrap_or(0);
+        }
+        promised
+    }
+
+    /// The nodes on which a new job may start. `None`: it starts here, or wherever the balancer likes.
+    ///
+    /// # Errors
+    /// None of the nodes that it allows takes it.
+    pub fn starts_of(&self, spec: &JobSpec) -> Result<Option<Vec<String>>, ApiError> {
+        let named = match spec.start_on.as_deref().map(|node| self.destination(node)).transpose()? {
+            Some(Destination::Node(name)) => Some(name),
+            _ => None,
+        };
+        if named.is_none() && spec.any_of.is_empty() && spec.mem_bytes.is_none() {
+            return Ok(None);
+        }
+        let refusal = |why: String, next: &str| error(ErrorKind::Refused, "nothing was started", why, next);
+        let is_here = |node: &NodeInfo| node.name == self.own.name;
+        let mut nodes = self.nodes();
+        nodes.retain(|node| named.as_ref().is_none_or(|name| *name == node.name));
+        nodes.retain(|node| spec.any_of.is_empty() || means(&spec.any_of, node));
+        let names = nodes.iter().map(|node| node.name.as_str()).collect::<Vec<_>>().join(",");
+        if nodes.is_empty() {
+            return Err(refusal("the node of --on is not among those of -j".into(), "add it there"));
+        }
+        nodes.retain(|node| is_here(node) || !(node.blocked || node.draining || node.state == "down"));
+        if nodes.is_empty() {
+            return Err(refusal(format!("{names} takes no guests"), "see `mosctl nodes`; name other nodes"));
+        }
+        nodes.retain(|node| is_here(node) || !(spec.home || spec.is_restore));
+        if nodes.is_empty() {
+            return Err(refusal(
+                "a job that goes on from a checkpoint cannot move".into(),
+                "run the command on that node",
+            ));
+        }
+        if let Some(bytes) = spec.mem_bytes {
+            let promised = self.promised();
+            let room = |node: &NodeInfo| {
+                let all = node.mem_total_bytes.saturating_add(node.swap_total_bytes);
+                all.saturating_sub(promised.get(node.name.as_str()).copied().unwrap_or(0))
+            };
+            // A node that has not told its memory yet may have enough.
+            nodes.retain(|node| node.mem_total_bytes == 0 || room(node) >= bytes);
+            if nodes.is_empty() {
+                let why = format!(
+                    "no node of {names} has {} beside what other jobs have declared",
+                    quantity::bytes(bytes)
+                );
+                return Err(refusal(why, "wait for the end of one (`mosps`), or ask for less with -m"));
+            }
+        }
+        let may_be_here = nodes.iter().any(is_here)
+            && (spec.start_on.is_none() || spec.mem_bytes.is_none() || nodes.len() == 1);
+        // The parents of a job that is spread run here.
+        Ok((!may_be_here && !spec.spread).then(|| nodes.into_iter().map(|node| node.name).collect()))
+    }
+
+    /// Fails if `-j` keeps a process from a node. Home always takes its own processes back.
+    pub fn allows(&self, pid: i32, node: &str) -> Result<(), ApiError> {
+        let spec = super::shepherds::spec_of(self, pid).filter(|spec| !spec.any_of.is_empty());
+        match spec.filter(|spec| node != self.own.name && !self.names(spec, node)) {
+            None => Ok(()),
+            Some(spec) => {
+                let why = format!("its job runs only on {} (`mosrun -j`)", spec.any_of.join(","));
+                Err(error(
+                    ErrorKind::Refused,
+                    format!("process {pid} was not moved to {node}"),
+                    why,
+                    "name one of these",
+                ))
+            }
+        }
+    }
+
+    /// Chooses among the nodes on which a new job may start. Returns whether it has to move.
+    pub fn bind(&mut self, pid: i32, number: u64, starts: &[String]) -> bool {
+        let best = policy::best(self, pid, false).filter(|best| starts.contains(best));
+        let node = best.or_else(|| starts.first().cloned());
+        let has_to_move = node.as_ref() != Some(&self.own.name);
+        self.jobs.jobs.entry(number).and_modify(|job| job.bound_for = node);
+        has_to_move
+    }
+}
+
+/// Moves a new job to the node for which it is bound. `waits`: its process is still `mosrun`, which runs the command at `SIGUSR1`,
+/// and ends at `SIGUSR2`.
+pub async fn deliver(daemon: &Arc<Daemon>, pid: i32, number: u64, to: String, waits: bool) {
+    let (manner, begun) = (Default::default(), Instant::now());
+    let wish = Wish { pid, to, cause: Cause::Placement, dry_run: false, manner, limit: moves::MOVE_LIMIT };
+    let outcome = loop {
+        moves::settled(daemon, pid, moves::MOVE_LIMIT).await;
+        let outcome = match moves::begin(daemon, wish.clone()) {
+            Ok((_, moving)) => moving.await.ok().and_then(Result::err),
+            Err(error) => Some(error),
+        };
+        let may_pass = |error: &ApiError| {
+            error.kind != ErrorKind::NotMigratable && checkpoint::inspect::tree::lives(pid)
+        };
+        if begun.elapsed() > ASKED_FOR || !outcome.as_ref().is_some_and(may_pass) {
+            break outcome;
+        }
+        tokio::time::sleep(ASK_EVERY).await;
+    };
+    let stderr = daemon.lock().jobs.jobs.get_mut(&number).and_then(|job| {
+        job.bound_for = None;
+        job.spec.stderr
+    });
+    let signal = if outcome.is_none() { Signal::SIGUSR1 } else { Signal::SIGUSR2 };
+    if let Some(ApiError { why, next, .. }) = outcome {
+        let fate = if waits { "was not started" } else { "runs at home" };
+        let news = format!("{fate}, as it cannot go to {}\n  why:  {why}\n  next: {next}", wish.to);
+        let _ = tokio::task::spawn_blocking(move || notice::tell(pid, stderr, &news)).await;
+    }
+    if waits && daemon.is_there(pid) {
+        let _ = kill(Pid::from_raw(pid), signal);
+    }
+}
+
+/// Tells the users of jobs that `-j` keeps away from home, and that have come home for good. They have begun, so an end would lose work.
+pub async fn watch(daemon: Arc<Daemon>) {
+    let mut seconds_at_home = BTreeMap::<u64, u32>::new();
+    loop {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let state = daemon.lock();
+        seconds_at_home.retain(|number, _| state.jobs.jobs.contains_key(number));
+        for job in state.jobs.jobs.values().filter(|job| !job.spec.any_of.is_empty() && !job.spec.spread) {
+            let first = state.jobs.processes.values().find(|one| one.kept.job == job.number);
+            let Some(first) = first.filter(|one| one.node == state.own.name && one.moving.is_none()) else {
+                continue;
+            };
+            let is_home_meant = means(&job.spec.any_of, &state.own)
+                || job.spec.any_of.iter().any(|it| state.limits.classes.contains(it));
+            let seconds = seconds_at_home.entry(job.number).or_default();
+            *seconds += u32::from(!is_home_meant && job.bound_for.is_none());
+            if *seconds == TOLD_AFTER {
+                *seconds += 1;
+                let (pid, stderr) = (first.kept.pid, job.spec.stderr);
+                let why =
+                    first.cantmove.as_deref().unwrap_or("it has had to come home, and has not left again");
+                let news = format!(
+                    "runs on {}, which -j does not name\n  why:  {why}\n  next: see `mosctl why {pid}`",
+                    state.own.name
+                );
+                tokio::task::spawn_blocking(move || notice::tell(pid, stderr, &news));
+            }
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! The page acts on what was chosen, and tells what has become of jobs and logins.
+
+use super::browser::{self, Browser};
+use super::{ADDRESS, arrives, card, lab_with_page, start};
+use serde_json::json;
+use systest::lab::{Lab, wait_for};
+
+fn log_in(lab: &Lab, browser: &mut Browser) {
+    browser.open(lab.sh("node1", "mosctl web").ok().trim());
+    browser.until_text("#user", "root");
+}
+
+/// A field of each of a user's processes, as `mosps` lists them.
+fn of_processes(lab: &Lab, user: &str, field: &str) -> Vec<String> {
+    let all: serde_json::Value = serde_json::from_str(&lab.sh("node1", "mosps --json").ok()).expect("JSON");
+    let all = all.get("processes").unwrap_or(&all).as_array().expect("a list");
+    all.iter().filter(|one| one["user"] == user).map(|one| one[field].to_string().replace('"', "")).collect()
+}
+
+#[test]
+fn an_action_hits_the_chosen_job_and_no_other() {
+    require_labs!();
+    if !browser::is_installed() {
+        return;
+    }
+    let (lab, mut browser) = lab_with_page(2);
+    let user = lab.user();
+    let stubborn = format!("sh -c 'trap \"\" TERM; sleep 601 & sleep 602; : {}'", "long ".repeat(160));
+    let theirs = start(&lab, &user, "node1", "build", &stubborn);
+    lab.sh("node1", "cd /tmp; mosrun -J build sleep 603 >/dev/null 2>&1 </dev/null &").ok();
+    browser.window(1280, 1000, "light");
+    log_in(&lab, &mut browser);
+    browser.until_text(&theirs, "×3");
+    browser.until_text("#rows", "sleep 603");
+    let in_view = "((box) => document.elementFromPoint(box.x + 9, box.y + 9)?.dataset.act == 'end')(
+        document.querySelector('[data-act=end]').getBoundingClientRect())";
+
+    browser.click(&theirs, 1);
+    browser.until(in_view);
+    browser.click("[data-act=pin]", 1);
+    wait_for("the pins", || (of_processes(&lab, &user, "locked") == ["true"; 3]).then_some(()));
+    browser.until_text("#route", "pinned");
+    browser.drag(&theirs, &card("node2"));
+    browser.until_text("#question[open]", "It is pinned to node1");
+    browser.click("#question[open] #no", 1);
+    for (text, rows) in [("pinned", 3), ("", 4)] {
+        browser.value(&format!("filter.value = '{text}'; filter.dispatchEvent(new Event('input'))"));
+        browser.until(&format!("document.querySelector('#tree').ariaRowCount == {rows} + 1"));
+    }
+    assert_eq!(of_processes(&lab, &user, "node"), ["node1"; 3]);
+
+    browser.window(390, 700, "light");
+    browser.call("Emulation.setTouchEmulationEnabled", json!({ "enabled": true }));
+    browser.touch(&theirs, 0);
+    browser.until(in_view);
+    browser.touch("#rows > :last-child", 100);
+    browser.click("[data-act=pause]", 1);
+    wait_for("the stop", || (of_processes(&lab, &user, "state") == ["stopped"; 3]).then_some(()));
+    assert_eq!(of_processes(&lab, "root", "state"), ["sleeping"]);
+
+    browser.click("[data-act=end]", 1);
+    browser.click("#question[open] #yes", 1);
+    browser.until_text("#question[open]", "Kill job build?");
+    browser.click("#question[open] #yes", 1);
+    browser.until_text("#finished", "build killed (137)");
+    lab.sh("node1", "for i in $(seq 40); do mosrun -J short true & done; wait").ok();
+    browser.until("document.querySelector('#finished').children.length == 41");
+    assert_eq!(of_processes(&lab, "root", "state"), ["sleeping"]);
+    assert_eq!(browser.complaints, Vec::<String>::new());
+}
+
+#[test]
+fn jobs_of_dead_nodes_are_shown_as_lost() {
+    require_labs!();
+    if !browser::is_installed() {
+        return;
+    }
+    let (lab, mut browser) = lab_with_page(3);
+    let at_home = start(&lab, "root", "node2", "homely", "sleep 601");
+    let guest = start(&lab, "root", "node2", "guest", "sleep 602");
+    let hosted = start(&lab, "root", "node1", "hosted", "sleep 603");
+    let bystander = start(&lab, "root", "node1", "bystander", "sleep 604");
+    lab.sh("node2", "migrate job:guest node3").ok();
+    lab.sh("node1", "migrate job:hosted node2").ok();
+    browser.window(1280, 1000, "light");
+    log_in(&lab, &mut browser);
+    arrives(&mut browser, &guest, "node3");
+
+    lab.verb("kill", &["node2"]).ok();
+    browser.until_text(&guest, "guest · ");
+    browser.until_text(&hosted, "hosted · ");
+    browser.until_text(&at_home, "homely · lost");
+    browser.click(&guest, 1);
+    browser.until_text("#route", "node2 → node3");
+    browser.drag(&bystander, &card("node2"));
+    browser.until_text("#toast", "node2 is down");
+    lab.verb("restart", &["node2"]).ok();
+    browser.until_text("#finished", "homely lost");
+    browser.until_text("#finished", "hosted lost");
+}
+
+#[test]
+fn a_log_out_ends_every_login_of_the_browser() {
+    require_labs!();
+    if !browser::is_installed() {
+        return;
+    }
+    let (lab, mut browser) = lab_with_page(1);
+    let mut tokens = Vec::new();
+    for _ in 0..2 {
+        let last = tokens.last().cloned().unwrap_or(json!(null));
+        log_in(&lab, &mut browser);
+        browser.until(&format!("localStorage.getItem('token') !== {last}"));
+        tokens.push(browser.value("localStorage.getItem('token')"));
+    }
+    browser.click("#logout:not([hidden])", 1);
+    browser.until_text("#notices", "You are looking only");
+    for token in tokens {
+        let ask = format!(
+            "curl -s -m 5 -o /dev/null -w '%{{http_code}}' --noproxy '*' -H 'Authorization: Bearer '{token} {ADDRESS}/api/stream"
+        );
+        assert_eq!(lab.sh("node1", &ask).stdout, "401");
+    }
+}
