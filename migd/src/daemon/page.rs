@@ -56,7 +56,12 @@ impl Backend for Page {
 /// Begins to serve the page, if the settings ask for it.
 pub async fn start(daemon: &Arc<Daemon>) -> anyhow::Result<()> {
     let Some(web) = daemon.config.web.clone() else { return Ok(()) };
-    let options = web::Options { listen: web.listen, tls: web.tls, metrics_token: web.metrics_token };
+    let options = web::Options {
+        listen: web.listen,
+        tls: web.tls,
+        metrics_token: web.metrics_token,
+        lifetimes: web::LIFETIMES,
+    };
     let site = web::serve(Box::new(Page(Arc::clone(daemon))), options).await?;
     tracing::info!(address = %site.address(), "the web page is served; `mosctl web` logs in");
     let _ = daemon.site.set(site);
@@ -72,5 +77,5 @@ pub async fn login(daemon: &Daemon, caller: Caller) -> Result<Response, ApiError
     })?;
     let name = daemon.relays.name(caller.uid).await.unwrap_or_else(|| caller.uid.to_string());
     let url = site.link(User { uid: caller.uid, name }, daemon.address.ip());
-    Ok(Response::WebLogin { url, valid_secs: web::LINK_VALID.as_secs() })
+    Ok(Response::WebLogin { url, valid_secs: web::LIFETIMES.link.as_secs() })
 }

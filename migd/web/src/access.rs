@@ -17,12 +17,21 @@ use serde::Serialize;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-/// How long a link can be used.
-pub const LINK_VALID: Duration = Duration::from_secs(600);
-/// How long a login lasts.
-const LOGIN_VALID: Duration = Duration::from_secs(12 * 3600);
 /// The most links, and the most logins, of one user. A further one ends the oldest.
 const MAX_OF_USER: usize = 32;
+
+/// How long secrets are valid.
+#[derive(Debug, Clone, Copy)]
+pub struct Lifetimes {
+    /// That of a link, until it is used.
+    pub link: Duration,
+    /// That of a login.
+    pub login: Duration,
+}
+
+/// Ten minutes for a link, and twelve hours for a login.
+pub const LIFETIMES: Lifetimes =
+    Lifetimes { link: Duration::from_secs(600), login: Duration::from_secs(12 * 3600) };
 
 /// A user who has logged in.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -77,15 +86,23 @@ pub struct Gate {
     is_local: bool,
     has_tls: bool,
     metrics_token: Option<Hash>,
+    lifetimes: Lifetimes,
     links: Secrets,
     logins: Secrets,
 }
 
 impl Gate {
     /// The rules for a site on loopback (`is_local`) or elsewhere.
-    pub fn new(is_local: bool, has_tls: bool, metrics_token: Option<&str>) -> Gate {
+    pub fn new(is_local: bool, has_tls: bool, metrics_token: Option<&str>, lifetimes: Lifetimes) -> Gate {
         let metrics_token = metrics_token.map(|token| blake3::hash(token.as_bytes()));
-        Gate { is_local, has_tls, metrics_token, links: Secrets::default(), logins: Secrets::default() }
+        Gate {
+            is_local,
+            has_tls,
+            metrics_token,
+            lifetimes,
+            links: Secrets::default(),
+            logins: Secrets::default(),
+        }
     }
 
     /// The scheme of the site's address.
@@ -95,12 +112,12 @@ impl Gate {
 
     /// Makes the code of a link.
     pub fn invite(&self, user: User) -> String {
-        self.links.make(user, LINK_VALID)
+        self.links.make(user, self.lifetimes.link)
     }
 
     /// Exchanges the code of a link for a token.
     pub fn log_in(&self, code: &str) -> Option<String> {
-        Some(self.logins.make(self.links.take(code)?, LOGIN_VALID))
+        Some(self.logins.make(self.links.take(code)?, self.lifetimes.login))
     }
 
     /// Ends the login of a request.
@@ -163,7 +180,7 @@ mod tests {
 
     #[test]
     fn other_sites_are_kept_out() {
-        let gate = Gate::new(true, false, None);
+        let gate = Gate::new(true, false, None, LIFETIMES);
         for host in ["localhost", "LOCALHOST:80", "127.0.0.1:7780", "[::1]:9", "[::1]"] {
             assert!(
                 gate.is_ours(&headers(&[("host", host), ("origin", &format!("http://{host}"))])),
@@ -183,7 +200,7 @@ mod tests {
 
     #[test]
     fn a_link_logs_in_once_and_is_no_token() {
-        let gate = Gate::new(false, true, None);
+        let gate = Gate::new(false, true, None, LIFETIMES);
         let with = |token: &str| headers(&[("authorization", &format!("Bearer {token}"))]);
         let code = gate.invite(ada());
         assert_eq!((gate.viewer(&headers(&[])), gate.viewer(&with(&code))), (Err(NoLogin), Err(NoLogin)));
@@ -198,8 +215,8 @@ mod tests {
     fn secrets_end_and_one_user_cannot_push_out_another() {
         let secrets = Secrets::default();
         assert_eq!(secrets.user(&secrets.make(ada(), Duration::ZERO)), None);
-        let hers = secrets.make(ada(), LINK_VALID);
-        (0..1000).for_each(|_| drop(secrets.make(User { uid: 7, name: "bob".into() }, LINK_VALID)));
+        let hers = secrets.make(ada(), LIFETIMES.link);
+        (0..1000).for_each(|_| drop(secrets.make(User { uid: 7, name: "bob".into() }, LIFETIMES.link)));
         assert_eq!((secrets.user(&hers), secrets.valid().len()), (Some(ada()), MAX_OF_USER + 1));
     }
 }

@@ -18,7 +18,7 @@ pub mod metrics;
 mod routes;
 pub mod seats;
 
-pub use access::{LINK_VALID, User};
+pub use access::{LIFETIMES, Lifetimes, User};
 use api::cluster::Cluster;
 use api::{NodeInfo, Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -67,6 +67,8 @@ pub struct Options {
     pub tls: Option<(PathBuf, PathBuf)>,
     /// The file with the token that Prometheus must show.
     pub metrics_token: Option<PathBuf>,
+    /// Usually [`LIFETIMES`].
+    pub lifetimes: Lifetimes,
 }
 
 /// The reason why the page is not served.
@@ -136,7 +138,8 @@ pub async fn serve(backend: Box<dyn Backend>, options: Options) -> Result<Site, 
     let cannot_listen = |error| ServeError::Listen(options.listen, error);
     let listener = TcpListener::bind(options.listen).await.map_err(cannot_listen)?;
     let address = listener.local_addr().map_err(cannot_listen)?;
-    let gate = Arc::new(access::Gate::new(is_local, tls.is_some(), metrics_token.as_deref()));
+    let gate =
+        Arc::new(access::Gate::new(is_local, tls.is_some(), metrics_token.as_deref(), options.lifetimes));
     let shared = Arc::new(routes::Shared { backend, gate: Arc::clone(&gate), history: Default::default() });
     tokio::spawn(history::run(Arc::clone(&shared)));
     tokio::spawn(accept(listener, tls, routes::router(shared)));

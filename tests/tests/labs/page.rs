@@ -135,7 +135,7 @@ fn sixty_nodes_and_two_thousand_processes_fit_any_window() {
     if !browser::is_installed() {
         return;
     }
-    let large = Large::serve();
+    let large = Large::serve(web::LIFETIMES);
     let mut browser = Browser::start(None);
     browser.window(1440, 1500, "light");
     browser.open(&large.link);

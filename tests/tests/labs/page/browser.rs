@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use systest::lab::{PATIENCE, wait_for};
 
-const FLAGS: [&str; 10] = [
+const FLAGS: [&str; 11] = [
     "--headless",
     "--remote-debugging-pipe",
     "--disable-gpu",
@@ -19,7 +19,8 @@ const FLAGS: [&str; 10] = [
     "--disable-sync",
     "--hide-scrollbars",
     // Chromium looks up its maker's hosts at every start.
-    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE 10.77.*",
+    "--no-proxy-server",
 ];
 /// Runs Chromium with the pipe as its descriptors 3 and 4, and removes its profile however the test has ended.
 const SCRIPT: &str = r#"folder=$(mktemp -d) || exit

@@ -1,9 +1,12 @@
 //! The page acts on what was chosen, and tells what has become of jobs and logins.
 
 use super::browser::{self, Browser};
+use super::large::Large;
 use super::{ADDRESS, arrives, card, lab_with_page, start};
 use serde_json::json;
+use std::time::Duration;
 use systest::lab::{Lab, wait_for};
+use web::{LIFETIMES, Lifetimes};
 
 fn log_in(lab: &Lab, browser: &mut Browser) {
     browser.open(lab.sh("node1", "mosctl web").ok().trim());
@@ -121,4 +124,53 @@ fn a_log_out_ends_every_login_of_the_browser() {
         );
         assert_eq!(lab.sh("node1", &ask).stdout, "401");
     }
+}
+
+#[test]
+fn links_and_logins_expire() {
+    if !browser::is_installed() {
+        return;
+    }
+    let mut browser = Browser::start(None);
+    // The browser complains of each refusal, so the waits here do not look at its complaints.
+    let shows = |browser: &mut Browser, part: &str, text: &str| {
+        let expression = format!("document.querySelector('{part}')?.textContent.includes('{text}')");
+        wait_for(text, || (browser.value(&expression) == true).then_some(()));
+        browser.complaints.clear();
+    };
+    let old_link = Large::serve(Lifetimes { link: Duration::ZERO, ..LIFETIMES });
+    browser.call("Page.navigate", json!({ "url": old_link.link }));
+    shows(&mut browser, "#toast", "is too old");
+    let short_login = Large::serve(Lifetimes { login: Duration::from_secs(8), ..LIFETIMES });
+    browser.call("Page.navigate", json!({ "url": short_login.link }));
+    shows(&mut browser, "#user", "root");
+    shows(&mut browser, "#notices", "You are looking only");
+    assert_eq!(browser.value("localStorage.getItem('token')"), json!(null));
+}
+
+#[test]
+fn another_address_than_loopback_shows_nothing_before_a_login_over_tls() {
+    require_labs!();
+    if !browser::is_installed() {
+        return;
+    }
+    let lab = Lab::still(1, &[]);
+    let script = r#"cd /srv; openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=node1 -keyout web.key -out web.crt
+        printf 'web = "0.0.0.0:7780"\nweb_cert = "/srv/web.crt"\nweb_key = "/srv/web.key"\n'"#;
+    std::fs::write(lab.srv("node1", "../etc/migd.toml"), lab.sh("node1", script).ok()).expect("written");
+    lab.verb("restart", &["--daemon", "node1"]).ok();
+    lab.await_up("node1", 1);
+    let chip = start(&lab, "root", "node1", "secret", "sleep 600");
+    let link = lab.sh("node1", "mosctl web").ok();
+    let (page, _) = link.split_once('#').expect("a link");
+    assert!(page.starts_with("https://10."), "{page}");
+    let mut browser = Browser::start(Some(lab.init("node1")));
+    browser.call("Security.setIgnoreCertificateErrors", json!({ "ignore": true }));
+    browser.call("Page.navigate", json!({ "url": page }));
+    let is_locked =
+        "document.body?.classList.contains('locked') && !document.querySelector('.chip[data-key]')";
+    wait_for("the locked page", || (browser.value(is_locked) == true).then_some(()));
+    browser.complaints.clear();
+    browser.open(link.trim());
+    arrives(&mut browser, &chip, "node1");
 }

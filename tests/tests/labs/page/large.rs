@@ -4,7 +4,7 @@ use api::cluster::{Cluster, Unanswered};
 use api::{MigrationInfo, NodeInfo, ProcessInfo, Request, Response, Snapshot};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
-use web::{Backend, Later, Options, User};
+use web::{Backend, Later, Lifetimes, Options, User};
 
 /// Text that would run a script if the page took it for markup.
 pub const MARKUP: &str = "<img src=x onerror=alert(1)>";
@@ -24,11 +24,12 @@ struct MadeUp {
 }
 
 impl Large {
-    pub fn serve() -> Large {
+    pub fn serve(lifetimes: Lifetimes) -> Large {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let (runtime, requests) = (runtime.expect("a runtime"), Arc::default());
         let backend = MadeUp { views: AtomicU32::new(0), requests: Arc::clone(&requests) };
-        let options = Options { listen: ([127, 0, 0, 1], 0).into(), tls: None, metrics_token: None };
+        let options =
+            Options { listen: ([127, 0, 0, 1], 0).into(), tls: None, metrics_token: None, lifetimes };
         let site = runtime.block_on(web::serve(Box::new(backend), options)).expect("served");
         let link = site.link(User { uid: 0, name: "root".into() }, site.address().ip());
         Large { link, requests, _runtime: runtime }
