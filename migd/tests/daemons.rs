@@ -121,6 +121,12 @@ impl Node {
             std::thread::sleep(Duration::from_millis(100));
         }
     }
+
+    /// The file of a running job that has this text.
+    fn saved_job_with(&self, text: &str) -> Option<String> {
+        let files = fs::read_dir(self.folder.join("state/running")).ok()?.flatten();
+        files.flat_map(|file| fs::read_to_string(file.path())).find(|saved| saved.contains(text))
+    }
 }
 
 fn folder_and_key() -> (tempfile::TempDir, PathBuf) {
@@ -335,8 +341,7 @@ fn what_a_script_leaves_in_the_background_is_the_jobs() {
     }
     let long = JobSpec { command: vec!["x".repeat(100); 20_000], ..JobSpec::default() };
     client.call(&Request::Register(Box::new(long))).expect("a long command line is no fault");
-    let saved = || fs::read_to_string(node.folder.join("run/jobs.json")).ok();
-    let saved = await_some("the saved jobs", || saved().filter(|text| text.contains("xxx")));
+    let saved = await_some("the saved job", || node.saved_job_with("xxx"));
     assert!(saved.len() < 20_000, "{} bytes", saved.len());
 }
 

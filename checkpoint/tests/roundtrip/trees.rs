@@ -113,19 +113,15 @@ fn a_failure_leaves_none_of_a_tree() {
 }
 
 #[test]
-fn whoever_would_stop_itself_is_refused() {
+fn a_script_that_saves_itself_and_waits_for_the_commands_output_is_refused() {
     if !can_run("a tree around migckpt") {
         return;
     }
     let case = Case::new();
-    let script = format!("{} dump $$ --tree --to img; echo $?", migckpt().get_program().display());
+    let script = format!("said=$({} dump $$ --tree --to img); echo $?", migckpt().get_program().display());
     let mut running = case.start("sh", &["-c", &script]);
     assert!(running.end().success());
-    assert!(
-        case.output().contains("would stop itself") && case.output().ends_with("4\n"),
-        "{}",
-        case.output()
-    );
+    assert!(case.output().contains("pipe") && case.output().ends_with("4\n"), "{}", case.output());
 }
 
 #[test]

@@ -70,8 +70,7 @@ fn the_hook_hears_of_each_job_and_an_account_outlives_a_restart() {
 
     // The job ends with its standard input, and so with the test.
     let mut long = mosrun(&node, "long", "read -r line").stdin(Stdio::piped()).spawn().expect("runs");
-    let saved = || fs::read_to_string(node.folder.join("run/accounts.json")).ok();
-    await_some("the saved account", || saved().filter(|text| text.contains("long")));
+    await_some("the saved account", || node.saved_job_with("long"));
     drop(node);
     let node = start();
     let killed = node.client().call(&Request::Signal { what: "job:long".into(), signal: 9 });

@@ -168,7 +168,7 @@ fn a_new_daemon_knows_where_a_child_runs_that_was_born_away() {
     lab.sh("node1", &format!("{cd} touch go")).ok();
     let child = || processes(&lab, "born").into_iter().find(|one| one["command"] == "sleep 1000");
     let pid = &wait_for("the child's deputy", child)["pid"];
-    let is_saved = || lab.sh("node1", &format!("grep -qw {pid} /run/migd/jobs.json")).status == 0;
+    let is_saved = || lab.sh("node1", &format!("grep -qrw {pid} /run/mos/state/running")).status == 0;
     wait_for("the daemon's note of it", || is_saved().then_some(()));
     lab.verb("restart", &["--daemon", "node1"]).ok();
     let away =
