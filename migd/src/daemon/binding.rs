@@ -4,6 +4,7 @@
 
 use super::moves::{self, Cause, Wish};
 use super::names::{Destination, error, means};
+use super::spreading::series;
 use super::state::State;
 use super::{Daemon, policy};
 use api::{ApiError, ErrorKind, JobSpec, NodeInfo, quantity};
@@ -110,10 +111,14 @@ impl State {
 
     /// Chooses among the nodes on which a new job may start. Returns whether it has to move.
     pub fn bind(&mut self, pid: i32, number: u64, starts: &[String]) -> bool {
+        series::count(self);
         let best = policy::best(self, pid, false).filter(|best| starts.contains(best));
         let node = best.or_else(|| starts.first().cloned());
         let has_to_move = node.as_ref() != Some(&self.own.name);
         self.jobs.jobs.entry(number).and_modify(|job| job.bound_for = node);
+        // The next job has to find this one counted.
+        self.jobs.processes.entry(pid).and_modify(|process| process.wants(1.0, Instant::now()));
+        series::add(self, pid);
         has_to_move
     }
 }

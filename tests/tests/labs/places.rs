@@ -105,8 +105,8 @@ fn a_pin_of_a_job_holds_for_its_next_programs_and_a_refused_one_for_none() {
     let lab = lab!(2);
     lab.sh("node2", "mosctl block").ok();
     wait_for("the news", || lab.sh("node1", "mosctl nodes").ok().contains("block").then_some(()));
-    let warned = lab.sh("node1", "mosrun -r 2 true 2>&1").ok();
-    assert!(warned.contains("node2 takes no guests"), "{warned}");
+    let refused = lab.sh("node1", "mosrun -r 2 true");
+    assert!(refused.status == 125 && refused.stderr.contains("node2 takes no guests"), "{refused:?}");
     let _job = lab.start("node1", "mosrun -J steps sh -c 'sleep 901; sleep 902; sleep 903; true'");
     let pins_with = |program: &str| {
         await_nodes(&lab, program, &["node1"]);

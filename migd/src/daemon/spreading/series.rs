@@ -45,10 +45,12 @@ pub fn count(state: &mut State) {
     let mut counts = Counts::new();
     series.jobs.retain(|&(pid, placed)| {
         let Some(process) = state.jobs.processes.get(&pid).filter(|_| tree::lives(pid)) else { return false };
-        *counts.entry(node_of(state, process).clone()).or_default() += match placed.elapsed() < UNMEASURED {
-            true => 1.0,
-            false => process.whole_demand().max(process.effort.demand()),
-        };
+        let bound = state.jobs.jobs.get(&process.kept.job).and_then(|job| job.bound_for.as_ref());
+        *counts.entry(bound.unwrap_or(node_of(state, process)).clone()).or_default() +=
+            match placed.elapsed() < UNMEASURED {
+                true => 1.0,
+                false => process.whole_demand().max(process.effort.demand()),
+            };
         true
     });
     series.census.see(&counts, &Counts::new(), Instant::now());
