@@ -20,7 +20,7 @@ use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 /// How long a writer may take to end after its job.
 const END_LIMIT: Duration = Duration::from_secs(3);
@@ -310,7 +310,13 @@ impl Review {
         let mut undone = std::mem::take(&mut self.journal).undo(HashSet::new(), &mut |_| {})?;
         undone.left.retain(|path, _| !self.marked.contains(path));
         self.obstacles.extend(undone.left.clone());
-        let writer = self.begin_anew(now() + 1, &noted)?;
+        // A file that was put back may have a finer time than `now` tells (Linux 6.13). All later ones have `begun` at least.
+        let begun = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_nanos() as i64) + 1;
+        let deadline = Instant::now() + END_LIMIT;
+        while now() < begun && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        let writer = self.begin_anew(begun, &noted)?;
         Ok((undone, writer))
     }
 

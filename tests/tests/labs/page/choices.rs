@@ -57,11 +57,12 @@ fn an_action_hits_the_chosen_job_and_no_other() {
     browser.touch(&theirs, 0);
     browser.until(in_view);
     browser.touch("#rows > :last-child", 100);
-    browser.click("[data-act=pause]", 1);
+    // The page may still glide, so no place of a button is sure.
+    browser.value("document.querySelector('[data-act=pause]').click()");
     wait_for("the stop", || (of_processes(&lab, &user, "state") == ["stopped"; 3]).then_some(()));
     assert_eq!(of_processes(&lab, "root", "state"), ["sleeping"]);
 
-    browser.click("[data-act=end]", 1);
+    browser.value("document.querySelector('[data-act=end]').click()");
     browser.click("#question[open] #yes", 1);
     browser.until_text("#question[open]", "Kill job build?");
     browser.click("#question[open] #yes", 1);
