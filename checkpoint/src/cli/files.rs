@@ -127,7 +127,7 @@ pub fn check_temporaries(
     Ok(())
 }
 
-/// Those of the temporaries whose paths are in an image's memory.
+/// The temporaries whose paths are in an image's memory.
 fn in_memory<'a>(image: &Location, mut wanted: Vec<&'a Temporary>) -> Vec<&'a Temporary> {
     let mut found = Vec::new();
     let mut search = || {

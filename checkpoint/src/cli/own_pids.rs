@@ -186,7 +186,7 @@ impl Namespaces {
         let status = |pid: i32| Status::read(pid).ok().map(|status| (pid, status));
         let mut line = std::iter::successors(status(pid), |(_, one)| status(one.decimal("PPid")? as i32));
         let (first, _) = line.find(|(_, status)| status.inner_id() == Some(1))?;
-        // Whoever owns a user namespace decides what its mounts show, and may trace whoever enters it.
+        // The owner of a user namespace decides what its mounts show, and may trace whoever enters it.
         let is_own =
             !differs(&"user") || fs::metadata(format!("/proc/{first}")).ok()?.uid() == geteuid().as_raw();
         (is_restorer(first) && is_own).then_some(())?;

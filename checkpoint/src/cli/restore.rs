@@ -99,7 +99,7 @@ pub fn run(arguments: &RestoreArguments) -> Result<ExitCode, Failure> {
     status
 }
 
-/// What is known of an image's files and input before its restore.
+/// The state of an image's files and input before its restore.
 #[derive(Default)]
 struct Before {
     review: Review,

@@ -17,12 +17,12 @@ pub struct Streams(pub [Option<(u64, u64)>; 3]);
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Input {
-    /// It has read nothing, or that is no pipe. The same input can be given again.
+    /// The job has read nothing, or its input is no pipe. The same input can be given again.
     #[default]
     Untouched,
-    /// It has read some, and more was to come.
+    /// The job has read some, and more was to come.
     Begun,
-    /// It has read all, and the writer has ended.
+    /// The job has read all, and the writer has ended.
     Ended,
 }
 

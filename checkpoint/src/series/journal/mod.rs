@@ -170,7 +170,7 @@ impl Note {
     }
 }
 
-/// Who has begun a generation, and when.
+/// The writer of a generation, and the time of its beginning.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
     boot_id: Vec<u8>,
