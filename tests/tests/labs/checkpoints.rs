@@ -527,6 +527,23 @@ fn a_job_that_was_killed_away_goes_on_by_hand_with_its_files_but_one_that_runs_k
 }
 
 #[test]
+fn a_log_that_was_opened_after_the_checkpoint_is_not_written_twice_when_home_dies() {
+    require_labs!();
+    let lab = lab(1);
+    let job = "touch up; until [ -e go ]; do sleep 0.05; done; exec 3>>log; echo line >&3; \
+               until [ -e end ]; do sleep 0.05; done";
+    let _job =
+        start(&lab, &format!("echo old >log; mosrun -J m -A 1h -C c bash -c '{job}' </dev/null &>/dev/null"));
+    await_file(&lab, "w/up");
+    // The line is older than the last seconds, in which a restore distrusts every change.
+    as_user(&lab, "until mosctl checkpoint job:m; do sleep 0.1; done; touch go; sleep 4; grep line log").ok();
+    lab.verb("kill", &["node1"]).ok();
+    lab.verb("restart", &["node1"]).ok();
+    let refused = as_user(&lab, "timeout 20 mosrun -R c");
+    assert!(refused.status == 4 && refused.stderr.contains("w/log: the job has changed it"), "{refused:?}");
+}
+
+#[test]
 fn no_user_gets_memory_that_is_kept_from_him_and_never_means_never() {
     require_labs!();
     let lab = lab(2);

@@ -53,6 +53,8 @@ const HEADER: usize = 28;
 const ENDING: &str = ".journal";
 /// Most bytes of one entry.
 pub const MOST_BYTES: u64 = 1 << 20;
+/// How often the watcher looks for files that a job has opened for writing.
+pub const OPEN_FILES_EVERY: std::time::Duration = std::time::Duration::from_millis(800);
 
 /// Device and inode number.
 pub type FileId = (u64, u64);

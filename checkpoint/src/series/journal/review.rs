@@ -7,7 +7,8 @@ use super::header::{BEAT, BEATS_FOR_SYNC};
 use super::read::{Generation, Journal};
 use super::scan::{self, Gap};
 use super::{
-    Attributes, Contents, Entry, FileId, Note, Origin, Undo, Undone, Writer, crc_of, now, parse_name,
+    Attributes, Contents, Entry, FileId, Note, OPEN_FILES_EVERY, Origin, Undo, Undone, Writer, crc_of, now,
+    parse_name,
 };
 use crate::image::{FileKind, ProcessImage};
 use crate::series::store::{Checkpoint, open_plain};
@@ -192,7 +193,8 @@ impl Review {
             {
                 let known = if is_cached { header.beat.max(header.flushed) } else { header.synced };
                 let folders_from = if is_short { known } else { header.flushed + LAG };
-                gaps.push(Gap { folders_from, ..everywhere((known - LAG).max(origin.begun), end) });
+                let lag = if origin.is_ahead { LAG } else { OPEN_FILES_EVERY.as_nanos() as i64 + 4 * LAG };
+                gaps.push(Gap { folders_from, ..everywhere((known - lag).max(origin.begun), end) });
             }
             for points in one.unwatched.iter().filter(|_| !self.is_live) {
                 let devices = points.as_ref().map(|points| points.iter().filter_map(|it| id_of(it.as_ref())));

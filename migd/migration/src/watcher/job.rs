@@ -68,6 +68,7 @@ impl Thread {
             folders: LruCache::new(MOST_FOLDERS),
             mounts,
             has_lost: Arc::clone(&has_lost),
+            looked: Instant::now(),
         };
         linux::next_pid::thread("job", move || job.run(&told)).map(|()| Thread { messages, has_lost })
     }
@@ -118,12 +119,12 @@ impl Processes {
         !self.all.is_empty()
     }
 
-    /// The regular files that they have open for writing, and whether for reading too.
+    /// The regular files that they have open for writing, and whether for reading too. A mapping outlives its descriptor.
     fn open_files(&self) -> BTreeMap<PathBuf, bool> {
         let mut open = BTreeMap::new();
-        for link in
-            self.all.iter().flat_map(|pid| fs::read_dir(format!("/proc/{pid}/fd"))).flatten().flatten()
-        {
+        let lists =
+            self.all.iter().flat_map(|pid| ["fd", "map_files"].map(|list| format!("/proc/{pid}/{list}")));
+        for link in lists.flat_map(fs::read_dir).flatten().flatten() {
             // The link has the rights of the descriptor (proc_pid_fd(5)).
             let mode = link.metadata().map_or(0, |found| found.mode());
             let is_named =
@@ -162,6 +163,8 @@ struct Job {
     folders: LruCache<Inode, PathBuf>,
     mounts: Arc<Mounts>,
     has_lost: Arc<AtomicBool>,
+    /// When the job's open files were last looked at.
+    looked: Instant,
 }
 
 impl Job {
@@ -242,11 +245,8 @@ impl Job {
     }
 
     fn mark(&mut self, is_away: bool) -> io::Result<()> {
-        let open = with_capabilities(|| self.processes.open_files());
-        for path in open.keys() {
-            self.names.written(path);
-            self.note_written(path);
-        }
+        let open = self.note_open_files();
+        open.keys().for_each(|path| self.note_written(path));
         self.write([]);
         (self.marks, self.marked) = (self.marks + 1, None);
         let next = Writer::begin(&self.shelf.folder, self.secret, self.marks, Origin::now(false));
@@ -299,7 +299,18 @@ impl Job {
             }
             changed.filter(|_| is_own || is_shepherds).inspect(|path| self.note_written(path));
         }
+        if self.generation.is_some() && self.looked.elapsed() >= journal::OPEN_FILES_EVERY {
+            self.note_open_files();
+        }
         self.write([]);
+    }
+
+    /// Notes the files that the job writes and has not closed. They make no event, and will make none if the node dies.
+    fn note_open_files(&mut self) -> BTreeMap<PathBuf, bool> {
+        self.looked = Instant::now();
+        let open = with_capabilities(|| self.processes.open_files());
+        open.keys().for_each(|path| self.names.written(path));
+        open
     }
 
     /// The path of an event's entry. `paths`: those of the folders of this batch.
