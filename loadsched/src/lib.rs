@@ -36,6 +36,7 @@ mod move_cost;
 mod move_outcomes;
 mod pass;
 mod place;
+pub mod queue;
 mod replay;
 mod returns;
 mod runtime_history;

@@ -1,0 +1,107 @@
+//! The commands' side of the queue's socket. It blocks.
+
+use crate::{Entry, Filter, Opening, Request, Response, Target, frame};
+use api::{ApiError, ErrorKind};
+use std::io;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// The queue's socket, which lies beside the daemon's.
+pub fn socket_beside(daemons: &Path) -> PathBuf {
+    daemons.with_extension("queue")
+}
+
+fn lost(why: &io::Error) -> ApiError {
+    ApiError {
+        kind: ErrorKind::NodeDown,
+        what: "the connection to the queue has ended".into(),
+        why: why.to_string(),
+        next: "`mosq list` shows whether the request was carried out".into(),
+        blockers: Vec::new(),
+    }
+}
+
+/// Connects through the daemon at `socket` (see [`api::client::socket_path`]).
+pub fn open(socket: Option<&Path>, opening: &Opening) -> Result<UnixStream, ApiError> {
+    let path = socket_beside(&api::client::socket_path(socket));
+    let stream = match UnixStream::connect(&path) {
+        Ok(stream) => stream,
+        // That client waits for a daemon that restarts, and says what to do about a missing one.
+        Err(_) => api::client::Client::connect(socket)?
+            .call(&api::Request::Hello)
+            .and_then(|_| UnixStream::connect(&path).map_err(|error| lost(&error)))?,
+    };
+    let answer = frame::write(&stream, opening).and_then(|()| frame::read::<Result<(), ApiError>>(&stream));
+    answer.map_err(|error| lost(&error))?.map(|()| stream)
+}
+
+/// A connection to the queue's server.
+#[derive(Debug)]
+pub struct Client {
+    stream: UnixStream,
+    socket: Option<PathBuf>,
+}
+
+impl Client {
+    /// Connects.
+    pub fn connect(socket: Option<&Path>) -> Result<Client, ApiError> {
+        Ok(Client { stream: open(socket, &Opening::Server)?, socket: socket.map(PathBuf::from) })
+    }
+
+    /// The connection, for a caller that waits for other things too.
+    pub fn stream(&self) -> &UnixStream {
+        &self.stream
+    }
+
+    /// Sends a request.
+    pub fn send(&mut self, request: &Request) -> Result<(), ApiError> {
+        frame::write(&self.stream, request).map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData => ApiError {
+                kind: ErrorKind::Refused,
+                what: "the request was not sent".into(),
+                next: "keep data in files, and not in scripts or variables".into(),
+                ..lost(&error)
+            },
+            _ => lost(&error),
+        })
+    }
+
+    /// Waits for the next answer. [`Response::Error`] is an `Err`.
+    pub fn receive(&mut self) -> Result<Response, ApiError> {
+        match frame::read(&self.stream).map_err(|error| lost(&error))? {
+            Response::Error(error) => Err(error),
+            response => Ok(response),
+        }
+    }
+
+    /// Sends a request, and waits for its first answer.
+    pub fn call(&mut self, request: &Request) -> Result<Response, ApiError> {
+        self.send(request)?;
+        self.receive()
+    }
+
+    /// The entries that a filter chooses, in no order.
+    pub fn list(&mut self, filter: Filter) -> Result<Vec<Entry>, ApiError> {
+        self.send(&Request::List(filter))?;
+        let mut all = Vec::new();
+        while let Response::Entries(entries) = self.receive()? {
+            all.extend(entries);
+        }
+        Ok(all)
+    }
+
+    /// Waits for the end of tasks, through restarts of the daemons. See [`Response::Ended`].
+    pub fn wait(&mut self, target: &Target) -> Result<Entry, ApiError> {
+        loop {
+            match self.call(&Request::Wait(target.clone())) {
+                Ok(Response::Ended(entry)) => return Ok(*entry),
+                Err(error) if error.kind != ErrorKind::NodeDown => return Err(error),
+                _ => std::thread::sleep(Duration::from_millis(500)),
+            }
+            if let Ok(again) = Client::connect(self.socket.as_deref()) {
+                *self = again;
+            }
+        }
+    }
+}

@@ -1,0 +1,34 @@
+//! The batch queue's API. A command connects to the daemon of its own node, which names the caller by `SO_PEERCRED` and passes
+//! the connection on: to the queue's server, or to the launcher of a node.
+//!
+//! A *job* is one submission. It has one *task*, or one for each index of its array. A task that runs has a *share* of each of its
+//! nodes, and may start *steps* there, whose processes are *ranks*.
+
+#![forbid(unsafe_code)]
+
+pub mod client;
+pub mod frame;
+mod indices;
+mod job;
+mod listing;
+pub mod pattern;
+mod request;
+pub mod step;
+mod text;
+pub mod variables;
+
+pub use indices::Indices;
+pub use job::{
+    Array, Condition, Dependency, Dialect, Launch, Memory, Placement, Program, Resources, Share, Spec,
+    TaskId, Warning,
+};
+pub use listing::{Details, Entry, Exit, Filter, NodeEntry, Overview, QueueEntry, Reason, State, Sum, Tasks};
+pub use request::{Action, Change, Opening, Outcome, Request, Response, Target};
+pub use text::Text;
+
+/// The most bytes of a script.
+pub const MAX_SCRIPT: usize = 4 << 20;
+/// The most tasks of one array.
+pub const MAX_ARRAY: u64 = 4_000_000;
+/// The queue that exists without any settings.
+pub const DEFAULT_QUEUE: &str = "main";

@@ -1,0 +1,164 @@
+//! Requests to the queue's server, and its answers.
+
+use crate::{
+    Dependency, Details, Entry, Filter, Indices, Launch, Memory, Overview, Placement, Spec, State, Sum,
+};
+use api::ApiError;
+use serde::{Deserialize, Serialize};
+
+/// The first frame of a connection. The daemon answers it with a `Result<(), ApiError>`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Opening {
+    /// [`Request`]s follow, one after the other.
+    Server,
+    /// A [`crate::step::Step`] follows, for the launcher of this node.
+    Launcher(String),
+}
+
+/// A job, or some of its tasks: `12`, `12_3` or `12_[1-5]`. The own number of an array's task stands for that task.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Target {
+    /// The job's number.
+    pub job: u64,
+    /// Absent: all.
+    pub indices: Option<Indices>,
+}
+
+impl std::str::FromStr for Target {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Target, String> {
+        let (job, indices) = text.split_once('_').map_or((text, None), |(job, indices)| (job, Some(indices)));
+        let job =
+            job.parse().map_err(|_| "a job is named by its number: 12, or 12_3 and 12_[1-5] in an array")?;
+        let array = indices.map(|list| list.trim_matches(['[', ']']).parse::<crate::Array>()).transpose()?;
+        Ok(Target { job, indices: array.map(|array| array.indices) })
+    }
+}
+
+impl std::fmt::Display for Target {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.indices {
+            None => write!(out, "{}", self.job),
+            Some(one) if one.len() == 1 => write!(out, "{}_{one}", self.job),
+            Some(many) => write!(out, "{}_[{many}]", self.job),
+        }
+    }
+}
+
+/// A request. Each may also get [`Response::Error`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Request {
+    /// Answered with [`Response::Submitted`] when the job is on disk. For an allocation, [`Response::Granted`] follows at its start,
+    /// and [`Response::Ended`] at its end.
+    Submit(Box<Spec>, Box<Launch>),
+    /// Checks a job without submitting it. Answered with [`Response::Done`].
+    Check(Box<Spec>, Box<Launch>),
+    /// Ends the allocation of this connection, with this exit.
+    Finish(crate::Exit),
+    /// Answered with any number of [`Response::Entries`], in no order, and then [`Response::Done`].
+    List(Filter),
+    /// Answered with [`Response::Details`].
+    Show(Target),
+    /// Answered with [`Response::Ended`] when all of these tasks have ended.
+    Wait(Target),
+    /// Answered with [`Response::Outcomes`], one for each target, when the change is on disk.
+    Act(Action, Vec<Target>),
+    /// Answered with [`Response::Usage`], for the tasks that have ended between these Unix times in ms.
+    Usage(u64, u64),
+    /// Answered with [`Response::Overview`].
+    Overview,
+}
+
+/// What the owner of a job, or root, can do with it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Action {
+    /// Ends tasks with all their processes: `SIGTERM`, and `SIGKILL` after a grace. Removes the image of one that was saved.
+    Cancel,
+    /// Signals running tasks.
+    Signal {
+        /// The signal's number.
+        signal: i32,
+        /// It goes to the first process.
+        to_script: bool,
+        /// It goes to the ranks of steps. With `to_script`, it goes to all processes.
+        to_ranks: bool,
+    },
+    /// Keeps waiting tasks from starting.
+    Hold,
+    /// Ends a hold.
+    Release,
+    /// Changes a whole job.
+    Update(Change),
+    /// Starts tasks that have ended again, from their beginning.
+    Rerun {
+        /// Only those that have not completed.
+        only_failed: bool,
+        /// Running ones too, which are ended first.
+        also_running: bool,
+    },
+    /// Lets tasks go on that were saved at their time limit, with so many further seconds. Absent: as many as before.
+    Resume(Option<u64>),
+}
+
+/// New values for a job. Those of its resources hold for the tasks that have not started; the time limit holds for all, and only
+/// root may raise that of a running job.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[allow(missing_docs)]
+pub struct Change {
+    pub name: Option<String>,
+    pub queue: Option<String>,
+    pub account: Option<String>,
+    pub comment: Option<String>,
+    pub time_secs: Option<Option<u64>>,
+    pub memory: Option<Memory>,
+    pub cpus_per_rank: Option<u32>,
+    pub ranks: Option<u32>,
+    pub nodes: Option<(u32, u32)>,
+    pub nice: Option<i32>,
+    pub begin_ms: Option<u64>,
+    pub at_once: Option<Option<u32>>,
+    pub after: Option<Vec<Dependency>>,
+}
+
+/// What has become of one target of an [`Action`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Outcome {
+    /// So many tasks were changed.
+    Done(u64),
+    /// No such job or task exists.
+    Unknown,
+    /// The caller has no right to that, for this reason.
+    Forbidden(String),
+    /// No task is in a state for that. This is the state of one of them.
+    WrongState(State),
+    /// The new values cannot be used.
+    Refused(ApiError),
+}
+
+/// An answer of the server.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Response {
+    /// The request has failed. A submission gets `Usage` for a queue, node or job that does not exist, and `Refused` if no node
+    /// could ever take it or if it is past a limit.
+    Error(ApiError),
+    /// The end of an answer.
+    Done,
+    /// The new job's number.
+    Submitted(u64),
+    /// The allocation has its nodes. The specification has the queue's defaults.
+    Granted(Box<Placement>, Box<Spec>),
+    /// A part of a list.
+    Entries(Vec<Entry>),
+    /// See [`Request::Show`].
+    Details(Box<Details>),
+    /// The tasks have ended. This is one that has not completed, with the highest status, if there is such a one.
+    Ended(Box<Entry>),
+    /// See [`Request::Act`].
+    Outcomes(Vec<Outcome>),
+    /// See [`Request::Usage`].
+    Usage(Vec<Sum>),
+    /// See [`Request::Overview`].
+    Overview(Overview),
+}
