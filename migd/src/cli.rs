@@ -37,6 +37,20 @@ enum Role {
     /// Checkpoints in a shared place; started by mosrun, mosctl and the daemon
     #[command(hide = true, subcommand)]
     Shelf(shelves::Verb),
+    /// Processes of the batch queue
+    #[command(hide = true, subcommand)]
+    Queue(Queue),
+}
+
+#[derive(Subcommand)]
+enum Queue {
+    /// The parent of this node's jobs; started by the daemon
+    Launcher(queue::launcher::Arguments),
+    /// A job that is about to become a guest; started by the launcher
+    Gate {
+        #[arg(required = true)]
+        command: Vec<std::ffi::OsString>,
+    },
 }
 
 #[derive(Subcommand)]
@@ -67,7 +81,10 @@ pub fn main() -> ExitCode {
         }
         return shelves::main(verb);
     }
-    let wanted = std::env::var("MIGD_LOG").ok().and_then(|text| text.parse().ok());
+    if let Some(Role::Queue(Queue::Gate { command })) = &cli.command {
+return queue::launcher::gate(command);
+}
+let wanted = std::env::var("MIGD_LOG").ok().and_then(|text| text.parse().ok());
     let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false);
     let wanted = wanted.unwrap_or_else(|| Targets::new().with_default(tracing::Level::INFO));
     tracing_subscriber::registry().with(log).with(wanted).init();
@@ -76,7 +93,8 @@ pub fn main() -> ExitCode {
     linux::rlimit::raise_files();
     let is_daemon = cli.command.is_none();
     let result = match cli.command {
-        None | Some(Role::Shelf(_)) => crate::daemon::main(cli.settings, cli.config),
+        Some(Role::Queue(Queue::Launcher(args))) => launcher(args),
+None | Some(Role::Shelf(_) | Role::Queue(Queue::Gate { .. })) => crate::daemon::main(cli.settings, cli.config),
         Some(Role::Shepherd(Shepherd::ForkServer(_))) => ready().and_then(|()| fork_server::main()),
         Some(Role::Shepherd(Shepherd::GuestInit)) => take_name().and_then(|()| sandbox::main()),
         Some(Role::Shepherd(Shepherd::Guard(args))) => ready().and_then(|()| watchdog::main(&args)),
@@ -116,6 +134,13 @@ fn next(error: &anyhow::Error) -> String {
         false => "`mosctl doctor` checks this machine and its settings",
     };
     advice::next(error.as_ref()).unwrap_or(usual).into()
+}
+
+/// The launcher has neither the daemon's session nor its name: `pkill migd` must end no job.
+fn launcher(arguments: queue::launcher::Arguments) -> anyhow::Result<()> {
+    nix::unistd::setsid()?;
+    nix::sys::prctl::set_name(c"moslauncher")?;
+    queue::launcher::main(arguments)
 }
 
 fn take_name() -> anyhow::Result<()> {

@@ -7,7 +7,7 @@
 /// ```text
 /// 0..6   b"migd/1"
 /// 6      kind: 0 peer (daemon to daemon), 1 session (shepherd to shepherd), 2 lane (of a session),
-///        3 a session that does not come, 4 join (a new node)
+///        3 a session that does not come, 4 join (a new node), 5 the batch queue
 /// 7      0
 /// 8..24  the session's token (16 random bytes); from a peer, the time on its clock
 ///        (Unix time, ms, little-endian) and zeros
@@ -33,6 +33,8 @@ pub enum PreambleKind {
     Withdrawn,
     /// A new node asks for the cluster key: see [`crate::join`].
     Join,
+    /// A connection of the batch queue.
+    Queue,
 }
 
 /// Length of a [`Preamble`], bytes.
@@ -49,6 +51,7 @@ impl Preamble {
             PreambleKind::Lane => 2,
             PreambleKind::Withdrawn => 3,
             PreambleKind::Join => 4,
+PreambleKind::Queue => 5,
         };
         out[8..].copy_from_slice(&self.token);
         out
@@ -65,6 +68,7 @@ impl Preamble {
             2 => PreambleKind::Lane,
             3 => PreambleKind::Withdrawn,
             4 => PreambleKind::Join,
+5 => PreambleKind::Queue,
             _ => return None,
         };
         let mut token = [0; 16];

@@ -1,1 +1,57 @@
-//! The queue.
+//! The batch queue. Its decisions are [`loadsched::queue`]'s, and its API is [`queue_api`].
+//!
+//! | part | runs | does |
+//! |---|---|---|
+//! | [`Gateway`] | in each daemon | connects users and nodes with the server and the launchers |
+//! | `server`, `store` | in one daemon | has all jobs, in memory and in the database, and orders their starts |
+//! | [`launcher`] | as a process on each node | is the parent of the jobs there |
+//! | `link` | | what these tell each other |
+
+#![forbid(unsafe_code)]
+
+mod gateway;
+pub mod launcher;
+mod launcher_link;
+mod link;
+mod server;
+mod store;
+
+pub use gateway::Gateway;
+pub use link::{Followed, Offer, Owner, Pulse, Stream, read as read_frame, write as write_frame};
+
+use api::{ApiError, ErrorKind};
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+
+/// The result of something that takes its time.
+pub type Later<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// The nodes of the cluster.
+pub struct Members {
+    /// Those that are not down, this one among them.
+    pub up: Vec<(String, SocketAddr)>,
+    /// The number of all.
+    pub known: usize,
+}
+
+/// What the queue needs of a daemon.
+pub trait Cluster: Send + Sync {
+    /// The nodes as the daemon sees them.
+    fn members(&self) -> Members;
+    /// Connects to [`Gateway::serve_peer`] of another daemon, with the cluster's key on both sides.
+    fn dial(&self, address: SocketAddr) -> Later<'_, io::Result<Stream>>;
+    /// Starts `migd queue launcher` with these arguments, and with those that name its control groups.
+    fn start_launcher(&self, arguments: &[String]) -> io::Result<()>;
+    /// The state of this node.
+    fn pulse(&self) -> Pulse;
+    /// Notes the CPUs and the bytes of this node that the queue has reserved.
+    fn set_reserved(&self, cpus: u32, bytes: u64);
+    /// Moves a process of this node with its descendants, and keeps the balancer from them.
+    fn move_job(self: Arc<Self>, pid: i32, node: String) -> Later<'static, Result<(), String>>;
+}
+
+fn error(kind: ErrorKind, what: impl Into<String>, why: impl Into<String>, next: &str) -> ApiError {
+    ApiError { kind, what: what.into(), why: why.into(), next: next.into(), blockers: Vec::new() }
+}

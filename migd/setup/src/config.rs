@@ -3,9 +3,11 @@
 mod address;
 mod file;
 mod forget;
+mod queue;
 mod web;
 
 pub use forget::forget_member;
+pub use queue::{NamedQueue, QueueSettings, Quota};
 pub use web::Web;
 
 use api::DEFAULT_SOCKET;
@@ -104,6 +106,15 @@ pub struct Settings {
     /// A program that is run for each event, with the event as JSON on its standard input (default: none)
     #[arg(long, value_name = "FILE")]
     pub event_hook: Option<PathBuf>,
+    /// A folder that every node has mounted from one server; repeatable
+    #[arg(long, value_name = "DIR")]
+    pub shared: Vec<PathBuf>,
+    /// Name of the control group that is made for the batch queue's jobs (default mosq)
+    #[arg(long, value_name = "NAME")]
+    pub job_group: Option<String>,
+    /// The batch queue's settings (file only)
+    #[arg(skip)]
+    pub queue: Option<QueueSettings>,
     /// The balancer's settings, as `mosctl policy set` takes them (file only)
     #[arg(skip)]
     pub policy: BTreeMap<String, toml::Value>,
@@ -144,6 +155,12 @@ pub struct Config {
     pub web: Option<Web>,
     /// The program that is run for each event.
     pub event_hook: Option<PathBuf>,
+    /// The folders that all nodes share.
+    pub shared: Vec<PathBuf>,
+    /// The name of the control group of the batch queue's jobs.
+    pub job_group: String,
+    /// The batch queue's settings.
+    pub queue: QueueSettings,
     /// The settings that `mosctl policy set` takes, as far as file and flags name them.
     pub policy: BTreeMap<String, String>,
 }
@@ -167,6 +184,9 @@ impl Config {
             ("file_cache", self.file_cache_bytes != other.file_cache_bytes),
             ("web", self.web != other.web),
             ("event_hook", self.event_hook != other.event_hook),
+("shared", self.shared != other.shared),
+("job_group", self.job_group != other.job_group),
+("queue", self.queue != other.queue),
         ];
         all.into_iter().filter_map(|(name, differs)| differs.then_some(name)).collect()
     }
@@ -260,12 +280,24 @@ impl Settings {
         if let Some(secs) = self.stop_deadline_secs.filter(|secs| *secs > MAX_DEADLINE_SECS) {
             return wrong("stop_deadline_secs", &secs.to_string(), "a number of seconds, 86400 at most");
         }
+        if let Some(folder) = self.shared.iter().find(|folder| !folder.is_absolute()) {
+            return wrong("shared", &folder.to_string_lossy(), "an absolute path");
+        }
+        if let Some(name) = self.job_group.as_deref().filter(|name| name.is_empty() || name.contains('/') || name.starts_with('.')) {
+            return wrong("job_group", name, "a name for a folder");
+        }
+        if let Some(QueueSettings { default: Some(name), named, .. }) = &self.queue
+            && !named.contains_key(name)
+        {
+            return wrong("queue", name, "a queue with a table [queue.named.NAME]");
+        }
         Ok(())
     }
 
     /// Combines two sets of settings: those of `below` hold where `self` says nothing. Seeds add up.
     pub fn over(mut self, below: Settings) -> Settings {
         self.join.extend(below.join);
+        self.shared.extend(below.shared);
         Settings {
             name: self.name.or(below.name),
             listen: self.listen.or(below.listen),
@@ -287,6 +319,9 @@ impl Settings {
             web_key: self.web_key.or(below.web_key),
             metrics_token: self.metrics_token.or(below.metrics_token),
             event_hook: self.event_hook.or(below.event_hook),
+shared: self.shared,
+job_group: self.job_group.or(below.job_group),
+queue: self.queue.or(below.queue),
             policy: below
                 .policy
                 .into_iter()
@@ -340,7 +375,10 @@ impl Settings {
             file_cache_bytes: self.file_cache.as_deref().and_then(parse_size).unwrap_or(2 << 30),
             web,
             event_hook: self.event_hook,
-            policy,
+shared: self.shared,
+job_group: self.job_group.unwrap_or_else(|| "mosq".into()),
+queue: self.queue.unwrap_or_default(),
+policy,
         })
     }
 }
@@ -395,12 +433,17 @@ fn on_or_off(text: &str) -> Result<bool, String> {
     crate::limits::switch(text).ok_or_else(|| format!("`{}` is not `on` or `off`", shortened(text)))
 }
 
-/// The text of a settings file with these `KEY=VALUE`, which may be those of the policy too.
+/// The text of a settings file with these `KEY=VALUE`, which may be those of the policy too, or such as `queue.node`.
 pub fn file_with(settings: &[String]) -> Result<String, String> {
     let (mut top, mut policy) = (toml::Table::new(), toml::Table::new());
     for setting in settings {
         let (key, text) = setting.split_once('=').ok_or_else(|| format!("`{setting}` is not KEY=VALUE"))?;
-        let table = if crate::values::Values::default().has(key) { &mut policy } else { &mut top };
+        let mut table = if crate::values::Values::default().has(key) { &mut policy } else { &mut top };
+        let (above, key) = key.rsplit_once('.').unwrap_or(("", key));
+        for name in above.split_terminator('.') {
+            let inner = table.entry(name).or_insert_with(|| toml::Table::new().into());
+            table = inner.as_table_mut().ok_or_else(|| format!("`{name}` is no table"))?;
+        }
         table.insert(key.into(), text.parse().unwrap_or_else(|_| text.into()));
     }
     top.insert("policy".into(), policy.into());

@@ -64,12 +64,12 @@ pub fn bind(path: &Path) -> anyhow::Result<UnixListener> {
 
 /// Counts the connections of each user.
 #[derive(Default)]
-struct Guests(Mutex<HashMap<u32, usize>>);
+pub struct Seats(Mutex<HashMap<u32, usize>>);
 
-struct Seat(Arc<Guests>, u32);
+pub struct Seat(Arc<Seats>, u32);
 
-impl Guests {
-    fn seat(self: &Arc<Self>, uid: u32) -> Option<Seat> {
+impl Seats {
+    pub fn seat(self: &Arc<Self>, uid: u32) -> Option<Seat> {
         let mut seats = self.0.lock();
         let all: usize = seats.values().sum();
         let own = seats.entry(uid).or_default();
@@ -95,7 +95,7 @@ impl Drop for Seat {
 
 /// Accepts clients for ever.
 pub async fn run(daemon: Arc<Daemon>, listener: UnixListener) {
-    let guests = Arc::<Guests>::default();
+    let seats = Arc::<Seats>::default();
     let standing = Arc::new(Semaphore::new(MAX_STANDING));
     let long_lines = Arc::new(Semaphore::new(LONG_LINES));
     loop {
@@ -110,17 +110,17 @@ pub async fn run(daemon: Arc<Daemon>, listener: UnixListener) {
         let Ok(credentials) = stream.peer_cred() else { continue };
         // A client without a PID lives in a namespace from which it cannot be seen here.
         let caller = Caller { uid: credentials.uid(), pid: credentials.pid().unwrap_or(0) };
-        let seat = guests.seat(caller.uid);
+        let seat = seats.seat(caller.uid);
         let place = Arc::clone(&standing).try_acquire_owned().ok();
         if seat.is_none() && place.is_none() {
             continue;
         }
-        let (daemon, guests, long_lines) =
-            (Arc::clone(&daemon), Arc::clone(&guests), Arc::clone(&long_lines));
+        let (daemon, seats, long_lines) =
+            (Arc::clone(&daemon), Arc::clone(&seats), Arc::clone(&long_lines));
         tokio::spawn(async move {
             let seat = match seat {
                 Some(seat) => Some(seat),
-                None => seated(&guests, caller.uid).await,
+                None => seated(&seats, caller.uid).await,
             };
             let Some(seat) = seat else {
                 let result = turn_away(stream).await;
@@ -136,24 +136,28 @@ pub async fn run(daemon: Arc<Daemon>, listener: UnixListener) {
 }
 
 /// Waits for a seat, for [`SEAT_LIMIT`] at most.
-async fn seated(guests: &Arc<Guests>, uid: u32) -> Option<Seat> {
+async fn seated(seats: &Arc<Seats>, uid: u32) -> Option<Seat> {
     const LOOK_EVERY: Duration = Duration::from_millis(50);
     let mut seat = None;
     let until = tokio::time::Instant::now() + SEAT_LIMIT;
     while seat.is_none() && tokio::time::Instant::now() < until {
         tokio::time::sleep(LOOK_EVERY).await;
-        seat = guests.seat(uid);
+        seat = seats.seat(uid);
     }
     seat
+}
+
+/// The answer to a client for whom there is no seat.
+pub fn too_many() -> api::ApiError {
+    let why = format!("{MAX_PER_USER} connections of yours, or {MAX_ALL} of all, are open already");
+    let next = "wait for commands that are running, or end some; then try again";
+    error(ErrorKind::Refused, "the daemon does not take the request", why, next)
 }
 
 /// Tells a client why its request is not answered.
 async fn turn_away(stream: UnixStream) -> io::Result<()> {
     let (mut reader, mut writer) = stream.into_split();
-    let why = format!("{MAX_PER_USER} connections of yours, or {MAX_ALL} of all, are open already");
-    let next = "wait for commands that are running, or end some; then try again";
-    let refused = error(ErrorKind::Refused, "the daemon does not take the request", why, next);
-    let mut line = serde_json::to_vec(&Response::Error(refused))?;
+    let mut line = serde_json::to_vec(&Response::Error(too_many()))?;
     line.push(b'\n');
     // Closing the connection while a request is unread would take the answer away from the client (unix(7)).
     let said = async {
@@ -309,12 +313,12 @@ mod tests {
 
     #[test]
     fn each_user_has_so_many_seats_and_the_next_one_is_told() {
-        let guests = Arc::<Guests>::default();
-        let mut seats: Vec<Seat> = (0..MAX_PER_USER).filter_map(|_| guests.seat(7)).collect();
+        let seats = Arc::<Seats>::default();
+        let mut seats: Vec<Seat> = (0..MAX_PER_USER).filter_map(|_| seats.seat(7)).collect();
         assert_eq!(seats.len(), MAX_PER_USER);
-        assert!(guests.seat(7).is_none() && guests.seat(8).is_some() && guests.seat(0).is_some());
+        assert!(seats.seat(7).is_none() && seats.seat(8).is_some() && seats.seat(0).is_some());
         seats.pop();
-        assert!(guests.seat(7).is_some());
+        assert!(seats.seat(7).is_some());
 
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         runtime.block_on(async {

@@ -38,6 +38,11 @@ impl State {
         promised
     }
 
+    /// The memory that jobs of `mosrun` have declared on this node, bytes.
+    pub fn declared_here(&self) -> u64 {
+        self.promised().get(self.own.name.as_str()).copied().unwrap_or(0)
+    }
+
     /// The nodes on which a new job may start. `None`: it starts here, or wherever the balancer likes.
     ///
     /// # Errors

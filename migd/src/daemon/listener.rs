@@ -1,9 +1,10 @@
-//! The daemon's one TCP port. A preamble says which of three services is meant:
+//! The daemon's one TCP port. A preamble says which of four services is meant:
 //!
 //! * another daemon: TLS with certificates on both sides, then [`super::protocol`];
 //! * a session between shepherds: only with a token that was announced over such a connection; the raw
 //!   connection goes to a new host shepherd, which does TLS with certificates on both sides. Further ones with
 //!   that token go to the same shepherd;
+//! * the batch queue's part of another daemon: TLS as for a daemon, then [`queue::Gateway::serve_peer`];
 //! * a new node: it gets the cluster key for a join token ([`super::joining`]).
 //!
 //! Any other connection is closed without an answer. A stranger gets nothing but the cluster's public
@@ -103,6 +104,12 @@ async fn prove(
                 daemon.troubles.heard_clock(from, &clock);
             }
             Ok(Some(peer))
+        }
+        PreambleKind::Queue => {
+            peers::tune_for_queue(&stream)?;
+            let (stream, gateway) = (acceptor.accept(stream).await?, daemon.queue.get().cloned());
+            tokio::spawn(async move { gateway?.serve_peer(Box::new(stream)).await.ok() });
+            Ok(None)
         }
         PreambleKind::Session => {
             moves::session_arrived(daemon, preamble.token, stream)?;

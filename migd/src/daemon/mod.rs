@@ -14,6 +14,7 @@
 //! | `api_server`, `verbs` | the tools' socket |
 //! | `moves`, `shepherds` | migrations, and the processes that carry them out |
 //! | `checkpoints` | keeps a shepherd with each job that has checkpoints |
+//! | `batch` | the batch queue's socket, and what the queue needs of this node |
 //! | `policy` | asks `loadsched` what to do, and does it |
 //! | `page`, `hook` (a thread) | the web page with the metrics, and the administrator's program for events |
 //!
@@ -23,6 +24,7 @@ mod accounts;
 mod admission;
 mod answers;
 mod api_server;
+mod batch;
 mod binding;
 mod checkpoints;
 mod cluster_view;
@@ -126,7 +128,9 @@ pub struct Daemon {
     accounts: admission::accounts::Accounts,
     wills: wills::Wills,
     views: cluster_view::Views,
-    /// The web page, if it is served.
+    /// The batch queue's part of this daemon.
+queue: OnceLock<Arc<queue::Gateway>>,
+/// The web page, if it is served.
     site: OnceLock<web::Site>,
     /// Reads flags and file again.
     read_settings: ReadSettings,
@@ -217,7 +221,8 @@ async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()
         accounts: Default::default(),
         wills: wills::Wills::default(),
         views: cluster_view::Views::default(),
-        site: OnceLock::new(),
+        queue: OnceLock::new(),
+site: OnceLock::new(),
         read_settings,
         config,
     });
@@ -228,6 +233,7 @@ async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()
     registry::restore(&daemon);
     sampler::start(&daemon)?;
     shepherds::find_again(&daemon);
+batch::start(&daemon)?;
     tokio::spawn(listener::run(Arc::clone(&daemon), listener, key.server_config()?.into(), key.welcome()?));
     tokio::spawn(membership::run(Arc::clone(&daemon), inputs));
     tokio::spawn(seeds::run(Arc::clone(&daemon)));
@@ -279,6 +285,7 @@ async fn stop(daemon: &Arc<Daemon>) {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let _ = fs::remove_file(&daemon.config.socket);
+let _ = fs::remove_file(queue_api::client::socket_beside(&daemon.config.socket));
 }
 
 fn make_folder(path: &Path, mode: u32) -> anyhow::Result<()> {

@@ -76,6 +76,16 @@ pub fn tune(stream: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
+/// Sets the options of a connection of the batch queue. It may be silent for days, and its reader may pause for as long.
+pub fn tune_for_queue(stream: &TcpStream) -> io::Result<()> {
+    use nix::sys::socket::sockopt::{KeepAlive, TcpKeepCount, TcpKeepIdle, TcpKeepInterval};
+    setsockopt(stream, KeepAlive, &true)?;
+    setsockopt(stream, TcpKeepIdle, &10)?;
+    setsockopt(stream, TcpKeepInterval, &5)?;
+    setsockopt(stream, TcpKeepCount, &12)?;
+    stream.set_nodelay(true)
+}
+
 impl Peers {
     /// Makes the collection, without any link yet. `name` and `address` are this node's.
     pub fn new(
@@ -186,11 +196,15 @@ impl Peers {
         Some((queue, waiting))
     }
 
-    async fn dial(&self, address: SocketAddr) -> io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
-        let mut stream = TcpStream::connect(address).await?;
-        tune(&stream)?;
-        stream.write_all(&Preamble { kind: PreambleKind::Peer, token: Clock::told() }.to_bytes()).await?;
-        self.connector.connect(cluster_key::server_name(), stream).await
+    /// Opens a connection to a service of another daemon.
+    pub async fn dial(&self, address: SocketAddr, kind: PreambleKind) -> io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
+        let dialling = async {
+            let mut stream = TcpStream::connect(address).await?;
+            if kind == PreambleKind::Peer { tune(&stream) } else { tune_for_queue(&stream) }?;
+            stream.write_all(&Preamble { kind, token: Clock::told() }.to_bytes()).await?;
+            self.connector.connect(cluster_key::server_name(), stream).await
+        };
+        timeout(DIAL_LIMIT, dialling).await?
     }
 
     async fn run(
@@ -199,11 +213,8 @@ impl Peers {
         mut outgoing: mpsc::Receiver<PeerMessage>,
         waiting: &Waiting,
     ) -> io::Result<()> {
-        let dialled = timeout(DIAL_LIMIT, self.dial(address))
-            .await
-            .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-        let stream = match dialled {
-            Ok(stream) => stream,
+        let stream = match self.dial(address, PreambleKind::Peer).await {
+Ok(stream) => stream,
             Err(error) => {
                 self.troubles.handshake_failed(address.ip(), &error);
                 self.dial_failed(address, &error);

@@ -118,7 +118,9 @@ pub struct State {
     pub measured: Instant,
     /// The switches of `mosctl`.
     pub switches: Switches,
-    /// The owner's limits on guests.
+    /// The CPUs and the bytes of this node that the batch queue has reserved.
+pub reserved: (u32, u64),
+/// The owner's limits on guests.
     pub limits: Limits,
     /// Whether guests run only when no other process wants to: this is wanted, and in force.
     pub guests_yield: bool,
@@ -186,7 +188,8 @@ impl State {
             },
             measured: Instant::now(),
             switches: orders.switches,
-            limits: Limits::default(),
+            reserved: (0, 0),
+limits: Limits::default(),
             guests_yield: false,
             misplaced: None,
             jobs: Jobs::default(),

@@ -147,6 +147,17 @@ fn write(file: &Path, value: &str) -> Result<()> {
     fs::write(file, value).with_context(|| format!("{value:?} cannot be written to {}", file.display()))
 }
 
+/// The name of the groups that a node makes for its batch jobs, in any hierarchy.
+pub fn job_group(lab: &str, node: &str) -> String {
+    format!("moslab-{lab}@{node}")
+}
+
+/// The groups of the batch jobs of a lab's nodes.
+pub fn job_groups(lab: &str) -> Vec<PathBuf> {
+    let is_labs = |dir: &PathBuf| dir.file_name().is_some_and(|name| name.to_string_lossy().starts_with(&job_group(lab, "")));
+    tree(Path::new("/sys/fs/cgroup")).into_iter().filter(is_labs).collect()
+}
+
 /// Moves the calling process into a group.
 pub fn enter(dir: &Path) -> Result<()> {
     write(&dir.join("cgroup.procs"), "0")

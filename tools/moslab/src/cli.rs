@@ -67,6 +67,9 @@ enum Verb {
         /// A setting of every node, such as web=127.0.0.1:7780 or balance=off; repeatable
         #[arg(long = "set", value_name = "KEY=VALUE")]
         settings: Vec<String>,
+        /// A folder that all nodes mount, and have in their setting `shared`, such as /data; repeatable
+        #[arg(long, value_name = "DIR")]
+        shared: Vec<std::path::PathBuf>,
         /// Print the lab's state as JSON
         #[arg(long)]
         json: bool,
@@ -222,10 +225,10 @@ fn run(verb: Verb) -> Result<u8> {
             bandwidth,
             round_trip,
             settings,
-            json,
-        } => up(
+shared,
+json, } => up(
             &Place::new(&lab.name)?,
-            &Wishes { nodes, cpus_per_node, own_cpus, mem_per_node, settings, bandwidth, round_trip },
+            &Wishes { nodes, cpus_per_node, own_cpus, mem_per_node, settings, shared, bandwidth, round_trip },
             json,
         ),
         Verb::Exec { lab, user, unlimited, node, command } => {

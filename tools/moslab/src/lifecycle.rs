@@ -32,6 +32,8 @@ pub struct Wishes {
     pub mem_per_node: Vec<String>,
     /// Settings of every node, as `KEY=VALUE`.
     pub settings: Vec<String>,
+    /// Folders that all nodes mount.
+    pub shared: Vec<std::path::PathBuf>,
     /// Rate of each node's link, as `tc` takes it.
     pub bandwidth: Option<String>,
     /// Time that the links add to a round trip between two nodes.
@@ -78,6 +80,7 @@ pub fn up(place: &Place, wishes: &Wishes, signals: Option<&SignalFd>) -> Result<
         own_cpus: if wishes.own_cpus { divide(&linux::sched::allowed(), wishes.nodes)? } else { Vec::new() },
         mem: memories(wishes)?,
         settings: settings(wishes)?,
+shared: wishes.shared.iter().map(|folder| super::mounts::shareable(folder)).collect::<Result<_>>()?,
         bandwidth: wishes.bandwidth.clone(),
         round_trip: wishes.round_trip,
         binaries: binaries::folder()?,

@@ -8,17 +8,18 @@
 
 use super::node::NodeConfig;
 use super::place::INSIDE;
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
+use api::advice::advised;
 use nix::mount::{MsFlags, mount};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Component, Path, PathBuf};
 
 /// Folders that are a node's own, and their modes.
 pub const PRIVATE: [(&str, u32); 3] = [("tmp", 0o1777), ("home", 0o755), ("srv", 0o755)];
 /// The commands that a node has on its PATH, if they have been built.
-const COMMANDS: [&str; 9] =
-    ["migd", "mosrun", "migrate", "mosps", "mosctl", "mosmon", "moslab", "migckpt", "victim"];
+const COMMANDS: [&str; 10] =
+    ["migd", "mosrun", "migrate", "mosps", "mosq", "mosctl", "mosmon", "moslab", "migckpt", "victim"];
 
 const NONE: Option<&str> = None;
 
@@ -26,6 +27,14 @@ const NONE: Option<&str> = None;
 pub fn build(config: &NodeConfig) -> Result<()> {
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE)
         .context("the node's mounts cannot be made private")?;
+    if config.shared.iter().any(|(_, folder)| !folder.exists()) {
+        own_root(&config.dir.join("root"))?;
+    }
+    for (source, folder) in &config.shared {
+        fs::create_dir_all(source)?;
+        fs::create_dir_all(folder)?;
+        bind(source, folder)?;
+    }
     let stage = config.dir.join("stage");
     stage_run(config, &stage)?;
     for (name, _) in PRIVATE {
@@ -41,6 +50,44 @@ pub fn build(config: &NodeConfig) -> Result<()> {
         .context("the node's own /proc cannot be mounted (is this a container without that right?)")?;
     mount(Some(&stage), "/run", NONE, MsFlags::MS_MOVE, NONE)
         .context("the node's /run cannot be put in place")
+}
+
+/// Checks that a folder can be shared without a change of the machine's files.
+pub fn shareable(folder: &Path) -> Result<PathBuf> {
+    let top: PathBuf = folder.components().take(2).collect();
+    let is_own = PRIVATE.iter().map(|(name, _)| *name).chain(["", "run", "proc", "dev", "var"]).any(|name| top == Path::new("/").join(name));
+    let is_plain = folder.is_absolute() && folder.components().all(|part| part != Component::ParentDir);
+    if !is_plain || is_own || (top.exists() && !folder.is_dir()) {
+        bail!(advised(
+            format!("--shared {} cannot be mounted on the nodes", folder.display()),
+            "name a new folder below /, such as /data, or one that exists outside of /tmp, /home, /srv, /run and /var"
+        ));
+    }
+    Ok(folder.into())
+}
+
+/// Gives the node a root folder in memory with all of the machine's entries, so that mount points can be added there.
+fn own_root(root: &Path) -> Result<()> {
+    fs::create_dir_all(root)?;
+    tmpfs(root, "mode=755")?;
+    // It would be copied into itself with the folder in which it lies.
+    mount(NONE, root, NONE, MsFlags::MS_UNBINDABLE, NONE)?;
+    for entry in fs::read_dir("/")? {
+        let entry = entry?;
+        let (kind, copy) = (entry.file_type()?, root.join(entry.file_name()));
+        if kind.is_symlink() {
+            std::os::unix::fs::symlink(fs::read_link(entry.path())?, copy)?;
+        } else if kind.is_dir() {
+            fs::create_dir(&copy)?;
+            mount(Some(&entry.path()), &copy, NONE, MsFlags::MS_BIND | MsFlags::MS_REC, NONE)?;
+        }
+    }
+    mount(NONE, root, NONE, MsFlags::MS_PRIVATE, NONE)?;
+    // See the notes of pivot_root(2).
+    std::env::set_current_dir(root)?;
+    nix::unistd::pivot_root(".", ".").context("the node's own root folder cannot be put in place")?;
+    nix::mount::umount2(".", nix::mount::MntFlags::MNT_DETACH)?;
+    Ok(std::env::set_current_dir("/")?)
 }
 
 /// Builds the node's `/run` aside, because its sources may lie under folders that will be covered.

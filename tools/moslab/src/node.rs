@@ -60,6 +60,10 @@ pub struct NodeConfig {
     pub mem: Option<String>,
     /// The text with which its settings file begins.
     pub settings: Option<String>,
+    /// The folders that all nodes mount: where each lies, and where nodes see it.
+    pub shared: Vec<(PathBuf, PathBuf)>,
+    /// The name of the control group of its batch jobs.
+    pub job_group: String,
 }
 
 /// Keeps this process, and all that it starts, on a node's own CPUs.
@@ -190,7 +194,8 @@ impl Node {
         let cpus = self.config.cpus.map(|cpus| cpus.to_string());
         command
             .args(["--name", &self.config.name, "--listen", &address, "--advertise", &address])
-            .args(["--speed", &speed])
+            .args(["--speed", &speed, "--job-group", &self.config.job_group])
+            .args(self.config.shared.iter().flat_map(|(_, folder)| [OsStr::new("--shared"), folder.as_os_str()]))
             .args(cpus.iter().flat_map(|cpus| ["--cpus", cpus]))
             .args(self.config.mem.iter().flat_map(|mem| ["--mem", mem]))
             .args(

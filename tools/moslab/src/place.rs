@@ -78,6 +78,11 @@ impl Place {
         self.files_dir().join(node)
     }
 
+    /// Folder of the files that all nodes see at `folder`.
+    pub fn shared_dir(&self, folder: &std::path::Path) -> PathBuf {
+        self.files_dir().join("shared").join(folder.strip_prefix("/").unwrap_or(folder))
+    }
+
     /// File for the messages of one node's daemon.
     pub fn node_log(&self, node: &str) -> PathBuf {
         self.files_dir().join(format!("{node}.log"))

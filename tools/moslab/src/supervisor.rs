@@ -47,6 +47,8 @@ pub struct Options {
     pub mem: Vec<String>,
     /// The text of the nodes' settings file.
     pub settings: Option<String>,
+    /// Folders that all nodes mount.
+    pub shared: Vec<PathBuf>,
     /// Rate of each node's link.
     pub bandwidth: Option<String>,
     /// Time that the links add to a round trip between two nodes.
@@ -220,6 +222,8 @@ impl Keeper {
             own_cpus: node.own_cpus.clone(),
             mem: self.options.mem.get(index).cloned(),
             settings: self.options.settings.clone(),
+            shared: self.options.shared.iter().map(|folder| (self.place.shared_dir(folder), folder.clone())).collect(),
+            job_group: cgroup::job_group(self.place.name(), &node.name),
         })
     }
 

@@ -41,6 +41,7 @@ pub fn sweep(place: &Place) -> Result<()> {
     }
     // The group may have been made before the state said so, or the state may be lost.
     groups.extend(CpuController::find().map(|cpu| cpu.lab_dir(place.name())));
+    groups.extend(cgroup::job_groups(place.name()));
     for group in groups.iter().filter(|group| group.exists()) {
         for pid in cgroup::members(group) {
             ProcessId::of(pid).into_iter().for_each(kill);

@@ -9,7 +9,7 @@ use std::path::Path;
 use toml::de::DeTable;
 
 /// The settings at the top of the file.
-const KEYS: [&str; 21] = [
+const KEYS: [&str; 24] = [
     "name",
     "listen",
     "advertise",
@@ -30,7 +30,10 @@ const KEYS: [&str; 21] = [
     "web_key",
     "metrics_token",
     "event_hook",
-    "policy",
+"shared",
+"job_group",
+"queue",
+"policy",
 ];
 
 /// The most characters of an error, which may repeat a value.

@@ -1,0 +1,223 @@
+//! The queue's part of a daemon: it finds the server, starts it and the launcher when they are first needed, and connects users and
+//! nodes with them. Until then the queue costs a node nothing.
+//!
+//! With SQLite, the queue is served by the node that has the database. The first use makes that on the first node by name, and all
+//! nodes remember the name, so that none begins a second queue while that node is down. With PostgreSQL, whoever gets the database's
+//! lock serves it.
+
+use crate::launcher_link::LauncherLink;
+use crate::link::{self, Caller, Owner, Stream};
+use crate::server::Service;
+use crate::store::Location;
+use crate::{Cluster, error};
+use anyhow::{Context, Result, anyhow, bail};
+use api::{ApiError, ErrorKind};
+use queue_api::Opening;
+use serde::{Deserialize, Serialize};
+use setup::config::Config;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+/// How long a user waits for a server that does not answer, as at its restart.
+const SERVER_LIMIT: Duration = Duration::from_secs(15);
+/// How long a node may take to answer, and a user to say what is wanted.
+const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// The first frame from another daemon. The answer is a `Result<String, String>`: a server's name, or why there is no connection.
+#[derive(Debug, Serialize, Deserialize)]
+enum Hail {
+    /// A user of this node wants the server.
+    Client(Owner, String),
+    /// This node wants the launcher.
+    Launcher(Caller, String),
+    /// Asks which node serves the queue. An empty name stands for none.
+    Who,
+}
+
+/// See the module.
+pub struct Gateway {
+    pub(crate) config: Config,
+    pub(crate) cluster: Arc<dyn Cluster>,
+    launcher: LauncherLink,
+    service: Mutex<Option<Service>>,
+    /// The node that has served the queue last.
+    server: parking_lot::Mutex<Option<String>>,
+}
+
+impl Gateway {
+    /// Takes up what the queue has had on this node.
+    pub fn start(config: Config, cluster: Arc<dyn Cluster>) -> Arc<Gateway> {
+        let remembered = std::fs::read_to_string(config.state_dir.join("queue/server")).ok().filter(|name| !name.is_empty());
+        let server = config.queue.node.clone().filter(|_| config.queue.database.is_none()).or(remembered);
+        let launcher = LauncherLink::new(&config, Arc::clone(&cluster));
+        let gateway = Arc::new(Gateway { config, cluster, launcher, service: Mutex::default(), server: server.into() });
+        tokio::spawn(Arc::clone(&gateway).resume());
+        gateway
+    }
+
+    async fn resume(self: Arc<Self>) {
+        self.launcher.find_again().await;
+        let (has_postgres, mut last_failure) = (self.config.queue.database.is_some(), String::new());
+        while has_postgres || (self.file().exists() && self.is_server()) {
+            match self.service().await.map_err(|error| format!("{error:#}")) {
+                Ok(_) if !has_postgres => return,
+                Err(failure) if failure != last_failure => {
+                    tracing::error!(failure, "the queue's database cannot be used");
+                    last_failure = failure;
+                }
+                _ => {}
+            }
+            sleep(Duration::from_secs(1)).await;
+        }
+    }
+
+    /// Whether the queue has been used in this cluster, as far as this node knows.
+    pub fn is_used(&self) -> bool {
+        self.server.lock().is_some()
+    }
+
+    fn is_server(&self) -> bool {
+        self.server.lock().as_ref().is_none_or(|name| *name == self.config.name)
+    }
+
+    fn file(&self) -> PathBuf {
+        self.config.state_dir.join("queue/queue.db")
+    }
+
+    fn remember(&self, name: &str) -> std::io::Result<()> {
+        let (mut server, folder) = (self.server.lock(), self.config.state_dir.join("queue"));
+        if server.as_deref() != Some(name) || !folder.exists() {
+            std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
+            std::fs::write(folder.join("server"), name)?;
+            *server = Some(name.into());
+        }
+        Ok(())
+    }
+
+    /// The server of this node, which is started if it may be. `None`: another node serves the queue.
+    async fn service(self: &Arc<Self>) -> Result<Option<Service>> {
+        let mut service = self.service.lock().await;
+        if !service.as_ref().is_some_and(Service::lives) {
+            let location = match &self.config.queue.database {
+                Some(url) => Location::Postgres(url.clone()),
+                None if self.is_server() => self.remember(&self.config.name).map(|()| Location::File(self.file()))?,
+                None => return Ok(None),
+            };
+            *service = Service::start(self, location).await?;
+            service.iter().try_for_each(|_| self.remember(&self.config.name))?;
+        }
+        Ok(service.clone())
+    }
+
+    /// Connects to another daemon. Returns also its answer.
+    async fn hail(&self, node: &str, hail: &Hail) -> Result<(Stream, String)> {
+        let members = self.cluster.members();
+        let (_, address) = members.up.iter().find(|(name, _)| name == node).with_context(|| format!("{node} is down"))?;
+        let mut stream = self.cluster.dial(*address).await.with_context(|| format!("{node} cannot be reached"))?;
+        link::write(&mut stream, hail).await?;
+        let answer: Result<String, String> = timeout(SERVER_LIMIT, link::read(&mut stream)).await??;
+        Ok((stream, answer.map_err(|why| anyhow!("{node}: {why}"))?))
+    }
+
+    /// The name of the node that serves the queue, or is to begin it.
+    async fn find_server(self: &Arc<Self>) -> Result<String> {
+        if let Some(name) = self.server.lock().clone() {
+            return Ok(name);
+        }
+        let (members, mut answers) = (self.cluster.members(), JoinSet::new());
+        for (node, _) in members.up.iter().filter(|(name, _)| *name != self.config.name).cloned() {
+            let gateway = Arc::clone(self);
+            answers.spawn(async move { timeout(ANSWER_LIMIT, gateway.hail(&node, &Hail::Who)).await? });
+        }
+        let answers = answers.join_all().await;
+        if let Some((_, name)) = answers.iter().flatten().find(|(_, name)| !name.is_empty()) {
+            return Ok(name.clone());
+        }
+        answers.into_iter().try_for_each(|answer| answer.map(drop))?;
+        if members.up.len() * 2 <= members.known {
+            bail!("this node sees {} of {} nodes, and one of the others may have the queue", members.up.len(), members.known);
+        }
+        Ok(members.up.into_iter().map(|(name, _)| name).min().unwrap_or_default())
+    }
+
+    /// Connects a user of this node with the server.
+    pub async fn connect(self: &Arc<Self>, owner: &Owner) -> Result<Stream> {
+        let name = self.find_server().await?;
+        if name != self.config.name {
+            return Ok(self.hail(&name, &Hail::Client(owner.clone(), self.config.name.clone())).await?.0);
+        }
+        let (service, owner) = (self.service().await?.context("another node is taking the queue over")?, owner.clone());
+        let (ours, theirs) = tokio::io::duplex(256 << 10);
+        tokio::spawn(async move { service.serve(Box::new(theirs), owner, &name).await });
+        Ok(Box::new(ours))
+    }
+
+    /// Connects to the launcher of any node.
+    pub(crate) async fn to_launcher(&self, node: &str, caller: Caller) -> Result<Stream> {
+        match node == self.config.name {
+            true => self.launcher.connect(&caller).await,
+            false => Ok(self.hail(node, &Hail::Launcher(caller, self.config.name.clone())).await?.0),
+        }
+    }
+
+    /// Serves a command of a user of this node.
+    pub async fn serve_user(self: &Arc<Self>, mut stream: Stream, owner: Owner) -> Result<()> {
+        let deadline = Instant::now() + SERVER_LIMIT;
+        let (opened, what) = match timeout(ANSWER_LIMIT, link::read(&mut stream)).await?? {
+            Opening::Launcher(node) => (self.to_launcher(&node, Caller::Step(owner)).await, "the step was not started"),
+            Opening::Server => loop {
+                match self.connect(&owner).await {
+                    Err(_) if Instant::now() < deadline => sleep(PAUSE).await,
+                    opened => break (opened, "the queue cannot be reached"),
+                }
+            },
+        };
+        let failed = |why: &anyhow::Error| error(ErrorKind::NodeDown, what, format!("{why:#}"), "see `mosctl nodes`, and try again; jobs that run go on");
+        link::write(&mut stream, &opened.as_ref().map(drop).map_err(failed) as &Result<(), ApiError>).await?;
+        tokio::io::copy_bidirectional_with_sizes(&mut stream, &mut opened?, 64 << 10, 64 << 10).await?;
+        Ok(())
+    }
+
+    /// Serves another daemon.
+    pub async fn serve_peer(self: &Arc<Self>, mut stream: Stream) -> Result<()> {
+        let hail = timeout(ANSWER_LIMIT, link::read(&mut stream)).await??;
+        let mut answer = async |outcome: Result<String, &anyhow::Error>| link::write(&mut stream, &outcome.map_err(|why| format!("{why:#}"))).await;
+        match hail {
+            Hail::Who => {
+                let name = self.server.lock().clone();
+                answer(Ok(name.unwrap_or_default())).await?;
+            }
+            Hail::Client(owner, node) => {
+                let service = self.service().await.and_then(|service| service.context("it does not serve the queue"));
+                answer(service.as_ref().map(|_| String::new())).await?;
+                service?.serve(stream, owner, &node).await?;
+            }
+            Hail::Launcher(caller, node) => {
+                let launcher = async {
+                    self.admit(&caller, &node)?;
+                    self.launcher.connect(&caller).await
+                };
+                let launcher = launcher.await;
+                answer(launcher.as_ref().map(|_| String::new())).await?;
+                tokio::io::copy_bidirectional_with_sizes(&mut stream, &mut launcher?, 64 << 10, 64 << 10).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if a server calls while this node belongs to the queue of another one.
+    fn admit(&self, caller: &Caller, node: &str) -> Result<()> {
+        let Caller::Server { .. } = caller else { return Ok(()) };
+        let own = self.server.lock().clone().filter(|own| own != node && self.config.queue.database.is_none());
+        match own.filter(|own| self.config.queue.node.is_some() || *own == self.config.name) {
+            Some(own) => bail!("it belongs to the queue of {own}; name one node in `queue.node` on all nodes"),
+            None => Ok(self.remember(node)?),
+        }
+    }
+}

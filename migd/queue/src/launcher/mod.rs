@@ -1,0 +1,329 @@
+//! The launcher: one process for a node, the parent of the queue's jobs there. It keeps them to their time and their memory.
+//!
+//! The daemon starts it. It outlives daemons and servers, and ends when it has no run and no daemon. It has one thread, and so can fork.
+//!
+//! | file | what |
+//! |---|---|
+//! | this one | its connections, and the list of runs |
+//! | `run`, `steps` | one run, and the ranks that are started within it |
+//! | `spawn`, `group`, `tree`, `files` | their processes, control groups and files |
+
+mod files;
+mod group;
+mod run;
+mod spawn;
+mod steps;
+mod tree;
+
+pub use spawn::gate;
+
+use crate::link::{self, Caller, Cause, End, Followed, FromDaemon, Held, Order, Owner, Part, Pulse, Report, RunOrder, RunReport};
+use crate::link::{Serial, ToDaemon, Work};
+use files::Images;
+use group::Groups;
+use queue_api::step::{FromRanks, Step};
+use run::Run;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, HashMap};
+use std::io;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::task::spawn_local;
+use tokio::time::{sleep, timeout};
+
+/// How long a step waits for its run, whose order takes another way.
+const STEP_WAITS: Duration = Duration::from_secs(5);
+/// How long an account that was found is not looked up again.
+const ACCOUNT_KEPT: Duration = Duration::from_secs(60);
+
+/// `migd queue launcher`.
+#[derive(Debug, Clone, clap::Args)]
+pub struct Arguments {
+    /// Where to listen.
+    #[arg(long)]
+    socket: PathBuf,
+    /// The node's name.
+    #[arg(long)]
+    node: String,
+    /// The folder for images.
+    #[arg(long)]
+    images: PathBuf,
+    /// The control group for runs, in each hierarchy.
+    #[arg(long, required = true)]
+    group: Vec<PathBuf>,
+    /// See the settings.
+    #[arg(long)]
+    node_timeout_ms: u64,
+    /// See the settings.
+    #[arg(long)]
+    kill_wait_ms: u64,
+}
+
+/// What a run's task is told.
+enum Message {
+    Order(RunOrder),
+    Step(Box<Step>, UnixStream),
+}
+
+/// A run, until the server has its end on disk.
+struct Slot {
+    held: Held,
+    begun: Instant,
+    used_bytes: u64,
+    messages: mpsc::UnboundedSender<Message>,
+}
+
+struct Launcher {
+    node: String,
+    groups: Groups,
+    images: Images,
+    kill_wait: Duration,
+    runs: RefCell<BTreeMap<Serial, Slot>>,
+    /// A run has started.
+    started: Notify,
+    /// The epoch of the newest server, and the way to it.
+    server: RefCell<(u64, Option<mpsc::UnboundedSender<Report>>)>,
+    daemon: RefCell<Option<mpsc::UnboundedSender<ToDaemon>>>,
+    pulse: RefCell<Option<Pulse>>,
+    /// Those who wait for the end of a move, by PID.
+    moves: RefCell<HashMap<i32, oneshot::Sender<Result<(), String>>>>,
+    /// The runs are paused when the node has not been sure for so long that the server has not given it up.
+    patience: Duration,
+    assured: Cell<Instant>,
+    accounts: RefCell<HashMap<(u32, String), Instant>>,
+}
+
+/// Runs a launcher.
+pub fn main(arguments: Arguments) -> anyhow::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o077));
+    tokio::task::LocalSet::new().block_on(&runtime, async {
+        // Whoever has this lock has the groups.
+        let lock = std::fs::File::create(arguments.socket.with_extension("lock"))?;
+        let _lock = nix::fcntl::Flock::lock(lock, nix::fcntl::FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| errno)?;
+        let launcher = Rc::new(Launcher {
+            node: arguments.node,
+            groups: Groups::open(arguments.group).await?,
+            images: Images(arguments.images),
+            kill_wait: Duration::from_millis(arguments.kill_wait_ms),
+            runs: RefCell::default(),
+            started: Notify::new(),
+            server: RefCell::default(),
+            daemon: RefCell::default(),
+            pulse: RefCell::default(),
+            moves: RefCell::default(),
+            patience: Duration::from_millis(arguments.node_timeout_ms / 2),
+            assured: Cell::new(Instant::now()),
+            accounts: RefCell::default(),
+        });
+        let _ = std::fs::remove_file(&arguments.socket);
+        let listener = UnixListener::bind(&arguments.socket)?;
+        tokio::select! { () = Rc::clone(&launcher).accept(listener) => {}, () = launcher.keep_house() => {} }
+        Ok(std::fs::remove_file(&arguments.socket)?)
+    })
+}
+
+impl Launcher {
+    async fn accept(self: Rc<Self>, listener: UnixListener) {
+        loop {
+            let Ok((mut stream, _)) = listener.accept().await else {
+                sleep(Duration::from_millis(100)).await;
+                continue;
+            };
+            let launcher = Rc::clone(&self);
+            spawn_local(async move {
+                match link::read(&mut stream).await? {
+                    Caller::Daemon => launcher.serve_daemon(stream).await,
+                    Caller::Server { epoch } => launcher.serve_server(epoch, stream).await,
+                    Caller::Step(owner) => launcher.serve_step(&owner, stream).await,
+                }
+            });
+        }
+    }
+
+    /// Returns when the launcher is needed no more.
+    async fn keep_house(&self) {
+        for second in 0u64.. {
+            if second.is_multiple_of(3600) {
+                self.images.expire(|number| self.runs.borrow().values().any(|slot| slot.held.part.placement.number == number));
+            }
+            sleep(Duration::from_secs(1)).await;
+            self.groups.tidy();
+            if second > 0 && self.runs.borrow().is_empty() && self.daemon.borrow().as_ref().is_none_or(|daemon| daemon.is_closed()) {
+                return;
+            }
+        }
+    }
+
+    async fn serve_daemon(&self, stream: UnixStream) -> io::Result<()> {
+        let (daemon, outgoing) = mpsc::unbounded_channel();
+        self.daemon.replace(Some(daemon));
+        let ended = link::exchange(stream, outgoing, |message| match message {
+            FromDaemon::Pulse(pulse) => self.take_pulse(pulse),
+            FromDaemon::Moved(pid, outcome) => drop(self.moves.borrow_mut().remove(&pid).map(|waiter| waiter.send(outcome))),
+        });
+        let ended = ended.await;
+        self.moves.take();
+        ended
+    }
+
+    fn take_pulse(&self, pulse: Pulse) {
+        // After a pause, only the server can tell which runs are still wanted.
+        if !pulse.is_isolated && !self.must_pause() {
+            self.assured.set(Instant::now());
+        }
+        let used = self.runs.borrow().iter().map(|(serial, slot)| (*serial, slot.used_bytes)).collect();
+        self.send(Report::Alive(pulse.offer.clone(), used));
+        self.pulse.replace(Some(pulse));
+        self.started.notify_waiters();
+    }
+
+    fn must_pause(&self) -> bool {
+        self.assured.get().elapsed() > self.patience
+    }
+
+    async fn serve_server(self: Rc<Self>, epoch: u64, stream: UnixStream) -> io::Result<()> {
+        let offer = loop {
+            let pulsed = self.started.notified();
+            match self.pulse.borrow().as_ref().map(|pulse| pulse.offer.clone()) {
+                Some(offer) => break offer,
+                None => {}
+            }
+            pulsed.await;
+        };
+        let (server, outgoing) = mpsc::unbounded_channel();
+        let is_deposed = |(newest, link): &(u64, Option<mpsc::UnboundedSender<Report>>)| epoch < *newest && link.as_ref().is_some_and(|it| !it.is_closed());
+        if is_deposed(&self.server.borrow()) {
+            return Ok(());
+        }
+        let is_current = server.downgrade();
+        self.server.replace((epoch, Some(server)));
+        let held = |slot: &Slot| Held { ran_ms: slot.begun.elapsed().as_millis() as u64, ..slot.held.clone() };
+        self.send(Report::Hello(offer, self.runs.borrow().values().map(held).collect()));
+        let mut work = None;
+        link::exchange(stream, outgoing, |order| {
+            if is_current.strong_count() > 0 {
+                self.obey(order, &mut work);
+            }
+        })
+        .await
+    }
+
+    /// `work`: that of the starts on this link.
+    fn obey(self: &Rc<Self>, order: Order, work: &mut Option<Rc<Work>>) {
+        match order {
+            Order::Work(new) => *work = Some(Rc::from(new)),
+            Order::Start(part) => work.iter().for_each(|work| self.start((*part).clone(), Rc::clone(work))),
+            Order::Run(serial, order) => drop(self.runs.borrow().get(&serial).map(|slot| slot.messages.send(Message::Order(order)))),
+            Order::Forget(serial) => self.runs.borrow_mut().extract_if(serial..=serial, |_, slot| slot.held.end.is_some()).for_each(drop),
+            Order::Discard(number) => self.images.remove(number),
+            Order::Reserved(cpus, bytes) => {
+                self.assured.set(Instant::now());
+                self.daemon.borrow().iter().for_each(|daemon| drop(daemon.send(ToDaemon::Reserved(cpus, bytes))));
+            }
+        }
+    }
+
+    fn start(self: &Rc<Self>, part: Part, work: Rc<Work>) {
+        let ((messages, inbox), serial, resumes) = (mpsc::unbounded_channel(), part.serial, part.resumes);
+        let held = Held { part: part.clone(), ran_ms: 0, is_moving: false, end: None };
+        self.runs.borrow_mut().insert(serial, Slot { held, begun: Instant::now(), used_bytes: 0, messages });
+        self.started.notify_waiters();
+        let (run, launcher) = (Run::start(Rc::clone(self), part, work), Rc::clone(self));
+        spawn_local(async move {
+            let end = match run {
+                Ok(run) => run.follow(inbox).await,
+                Err(error) => {
+                    let note = Some(format!("{} could not start it: {error}", launcher.node));
+                    End { cause: if resumes { Cause::Exited } else { Cause::Unfit }, note, ..End::default() }
+                }
+            };
+            launcher.runs.borrow_mut().entry(serial).and_modify(|slot| slot.held.end = Some(end.clone()));
+            launcher.report(serial, RunReport::Ended(end));
+        });
+    }
+
+    async fn serve_step(&self, owner: &Owner, mut stream: UnixStream) -> io::Result<()> {
+        let step: Step = link::read(&mut stream).await?;
+        let is_meant = |slot: &&Slot| {
+            let (placement, user) = (&slot.held.part.placement, &slot.held.part.placement.user);
+            placement.number == step.number && slot.held.end.is_none() && (owner.uid == 0 || (owner.uid, &owner.name) == (user.0, &user.1))
+        };
+        let found = async {
+            loop {
+                let started = self.started.notified();
+                let messages = self.runs.borrow().values().rev().find(is_meant).map(|slot| slot.messages.clone());
+                match messages {
+                    Some(messages) => return messages,
+                    None => started.await,
+                }
+            }
+        };
+        match timeout(STEP_WAITS, found).await {
+            Ok(messages) => Ok(drop(messages.send(Message::Step(Box::new(step), stream)))),
+            Err(_) => link::write(&mut stream, &FromRanks::Refused(format!("no job {} of yours runs on {}", step.number, self.node))).await,
+        }
+    }
+
+    /// A report that is lost is made up for by the next hello.
+    fn send(&self, report: Report) {
+        self.server.borrow().1.iter().zip([report]).for_each(|(server, report)| drop(server.send(report)));
+    }
+
+    fn report(&self, serial: Serial, report: RunReport) {
+        self.send(Report::Run(serial, report));
+    }
+
+    /// Notes the present state of a run, for the next server.
+    fn note(&self, part: &Part, is_moving: bool) {
+        self.runs.borrow_mut().entry(part.serial).and_modify(|slot| (slot.held.part, slot.held.is_moving) = (part.clone(), is_moving));
+    }
+
+    fn note_use(&self, serial: Serial, bytes: u64) {
+        self.runs.borrow_mut().entry(serial).and_modify(|slot| slot.used_bytes = bytes);
+    }
+
+    fn has_gpus(&self) -> bool {
+        self.pulse.borrow().as_ref().is_some_and(|pulse| pulse.offer.counted.contains_key("gpu"))
+    }
+
+    /// What the daemon knows of these processes.
+    fn followed(&self, pids: &[i32]) -> Vec<Followed> {
+        self.pulse.borrow().iter().flat_map(|pulse| &pulse.processes).filter(|process| pids.contains(&process.pid)).cloned().collect()
+    }
+
+    /// Fails unless a user of another node is the same person here.
+    fn check_account(&self, owner: &Owner, node: &str) -> io::Result<()> {
+        let (mut found, key) = (self.accounts.borrow_mut(), (owner.uid, owner.name.clone()));
+        if owner.uid == 0 || node == self.node || found.get(&key).is_some_and(|at| at.elapsed() < ACCOUNT_KEPT) {
+            return Ok(());
+        }
+        match nix::unistd::User::from_uid(owner.uid.into())? {
+            Some(user) if user.name == owner.name => Ok(_ = found.insert(key, Instant::now())),
+            _ => Err(io::Error::other(format!("it has no user {} with the number {}", owner.name, owner.uid))),
+        }
+    }
+
+    /// Has the daemon move a process with its descendants, and hold them there.
+    async fn move_process(&self, pid: i32, node: &str) -> Result<(), String> {
+        let (tell, told) = oneshot::channel();
+        if self.daemon.borrow().as_ref().is_some_and(|daemon| daemon.send(ToDaemon::Move(pid, node.into())).is_ok()) {
+            self.moves.borrow_mut().insert(pid, tell);
+        } else {
+            drop(tell);
+        }
+        told.await.unwrap_or_else(|_| Err(format!("the daemon of {} does not run", self.node)))
+    }
+
+    /// Takes a process that waits at the [`gate`] to a node, and lets it run its program. One that has ended tells why by itself.
+    async fn pass_gate(&self, child: &spawn::Child, node: &str) -> Result<(), String> {
+        if child.reach_gate().await {
+            self.move_process(child.pid, node).await?;
+            child.signal(spawn::GO as i32);
+        }
+        Ok(())
+    }
+}

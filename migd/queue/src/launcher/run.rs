@@ -1,0 +1,399 @@
+//! One run on this node, from the start of its program to the end of its last process.
+
+use super::files::Scratch;
+use super::group::{Group, Limits};
+use super::spawn::{self, Child, ChildEnd, Plan, Stream};
+use super::steps::Steps;
+use super::{Launcher, Message, tree};
+use crate::link::{Cause, End, Part, RunOrder, RunReport, Work};
+use api::quantity;
+use nix::fcntl::OFlag;
+use queue_api::{Dialect, Exit, Program, Share, Text, pattern, variables};
+use std::ffi::OsStr;
+use std::io;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+use tokio::sync::mpsc::UnboundedReceiver;
+
+/// How often a run's time and memory are looked at.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// How long a guest may be elsewhere than on its node before the server is told.
+const ASTRAY_FOR: Duration = Duration::from_secs(10);
+
+/// What a run has in common with its steps.
+pub struct Place {
+    pub work: Rc<Work>,
+    pub group: Group,
+    pub scratch: Scratch,
+    pub steps: Steps,
+}
+
+/// The variables that the launcher gives to all processes of a share.
+pub fn own_variables(scratch: &Scratch, share: &Share, has_gpus: bool) -> Vec<Text> {
+    let list = |numbers: &Vec<u32>| numbers.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
+    let gpus = share.counted.get("gpu").map(list).or(has_gpus.then(String::new));
+    let name = |kind: &str| kind.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_").to_uppercase();
+    let counted = share.counted.iter().map(|(kind, numbers)| format!("MOSQ_RESOURCE_{}={}", name(kind), list(numbers)));
+    let all = counted.chain(gpus.map(|gpus| format!("CUDA_VISIBLE_DEVICES={gpus}")));
+    all.map(Text::from).chain([Text([b"TMPDIR=", scratch.folder.as_os_str().as_encoded_bytes()].concat())]).collect()
+}
+
+pub struct Run {
+    launcher: Rc<Launcher>,
+    pub part: Part,
+    pub place: Rc<Place>,
+    /// The first process.
+    child: Option<Child>,
+    begun: Instant,
+    end: End,
+    is_warned: bool,
+    is_paused: bool,
+    /// It has been a guest, so only the daemon knows all of its CPU time.
+    has_moved: bool,
+    /// When the server was last told that it needs more memory.
+    asked: Option<Instant>,
+    astray_since: Option<Instant>,
+    /// See [`RunOrder::Abandon`], with the time since which no step has run.
+    abandoned: Option<(Duration, Instant)>,
+}
+
+impl Run {
+    /// Makes a run's group and starts its program. An error is this node's, and not the job's.
+    pub fn start(launcher: Rc<Launcher>, part: Part, work: Rc<Work>) -> io::Result<Run> {
+        launcher.check_account(&work.owner, &part.placement.submit_node)?;
+        let number = part.placement.number;
+        let scratch = if part.resumes { launcher.images.scratch(number) } else { Ok(Scratch::new(number)) };
+        let scratch = scratch.map_err(|error| io::Error::other(format!("its image is gone: {error}")))?;
+        let group = launcher.groups.take(limits(&part, &launcher.node))?;
+        let mut run = Run {
+            launcher,
+            part,
+            place: Rc::new(Place { work, group, scratch, steps: Steps::default() }),
+            child: None,
+            begun: Instant::now(),
+            end: End::default(),
+            is_warned: false,
+            is_paused: false,
+            has_moved: false,
+            asked: None,
+            astray_since: None,
+            abandoned: None,
+        };
+        let Place { work, group, scratch, .. } = &*run.place;
+        run.child = match &work.launch.program {
+            _ if run.part.resumes => Some(run.launcher.images.restore(number, &work.owner, group)?),
+            Program::Command(_) | Program::Script { .. } if run.part.share == 0 => Some(run.start_program()?),
+            _ => scratch.make(&work.owner).map(|()| None)?,
+        };
+        Ok(run)
+    }
+
+    fn share(&self) -> &Share {
+        &self.part.placement.shares[self.part.share]
+    }
+
+    fn is_away(&self) -> bool {
+        self.share().node != self.launcher.node
+    }
+
+    fn path_of(&self, name: &Text) -> PathBuf {
+        let (placement, work) = (&self.part.placement, &self.place.work);
+        let (task, number, node) = (placement.task, placement.number, (self.share().node.as_str(), 0));
+        let values = pattern::Values { task, number, name: &work.spec.name, user: &work.owner.name, node, step: None, rank: 0 };
+        pattern::expand(name, &values).path().into()
+    }
+
+    fn start_program(&self) -> io::Result<Child> {
+        let Place { work, group, scratch, .. } = &*self.place;
+        let (launch, placement) = (&work.launch, &self.part.placement);
+        let (script, host_file) = (Text::from(scratch.script()), Text::from(scratch.host_file()));
+        let hosts = (launch.dialect == Dialect::GridEngine).then(|| variables::host_file(placement, &work.spec));
+        let (words, text): (Vec<&Text>, _) = match &launch.program {
+            Program::Script { interpreter, text, arguments, .. } => (interpreter.iter().chain([&script]).chain(arguments).collect(), Some(text)),
+            Program::Command(words) => (words.iter().collect(), None),
+            Program::Allocation => Default::default(),
+        };
+        let told = variables::of_task(placement, &work.spec, launch, Some(0), text.map(|_| &script), hosts.as_ref().map(|_| &host_file));
+        let own = own_variables(scratch, self.share(), self.launcher.has_gpus());
+        let words: Vec<&OsStr> = words.into_iter().map(Text::os).collect();
+        let files = [(script.path(), text.map(|text| &text.0[..])), (host_file.path(), hosts.as_ref().map(String::as_bytes))];
+        let writes = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_APPEND | if launch.append { OFlag::empty() } else { OFlag::O_TRUNC };
+        let (stdout, stderr) = (self.path_of(&launch.stdout), launch.stderr.as_ref().map(|name| self.path_of(name)));
+        let stderr = stderr.filter(|stderr| *stderr != stdout).map_or(Stream::Same, |stderr| Stream::File(stderr, writes));
+        let stdin = launch.stdin.as_ref().map_or("/dev/null".into(), |name| self.path_of(name));
+        let plan = Plan {
+            owner: &work.owner,
+            group: Some(group),
+            command: spawn::command(&words, launch.environment.iter().chain(&told).chain(&own), self.is_away()),
+            folder: launch.folder.path(),
+            is_folder_closed: false,
+            umask: launch.umask,
+            streams: [Stream::File(stdin, OFlag::O_RDONLY), Stream::File(stdout, writes), stderr],
+            has_terminal: false,
+            makes: [(&*scratch.folder, None)].into_iter().chain(files.into_iter().filter(|(_, bytes)| bytes.is_some())).collect(),
+        };
+        plan.spawn()
+    }
+
+    /// Follows the run to its end.
+    pub async fn follow(mut self, mut messages: UnboundedReceiver<Message>) -> End {
+        let mut outcome = self.leave_gate().await;
+        let mut looks = tokio::time::interval_at((self.begun + LOOK_EVERY).into(), LOOK_EVERY);
+        looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        self.end.cause = loop {
+            if let Some(cause) = outcome {
+                break cause;
+            }
+            let child = async { Some(self.child.as_mut()?.wait().await) };
+            outcome = tokio::select! {
+                biased;
+                Some(end) = child => Some(self.cause_of(&end)),
+                Some(message) = messages.recv() => match message {
+                    Message::Order(order) => self.obey(order).await,
+                    Message::Step(step, stream) => {
+                        Steps::start(&self, &self.launcher, *step, stream);
+                        None
+                    }
+                },
+                _ = looks.tick() => self.look().await,
+            };
+        };
+        self.finish().await
+    }
+
+    /// Takes a program that starts as a guest to its node.
+    async fn leave_gate(&mut self) -> Option<Cause> {
+        let child = self.child.as_ref().filter(|_| self.is_away())?;
+        self.has_moved = true;
+        let failure = self.launcher.pass_gate(child, &self.share().node).await.err()?;
+        self.end.note = Some(format!("it cannot be a guest on {}: {failure}", self.share().node));
+        Some(Cause::Unfit)
+    }
+
+    fn cause_of(&mut self, end: &ChildEnd) -> Cause {
+        let refusal = self.part.resumes.then(|| self.launcher.images.refusal(self.part.placement.number)).flatten();
+        self.end.is_saved = refusal.is_some();
+        self.end.note = end.failure.clone().or(refusal);
+        if end.exit == Exit::Code(api::LOST) && self.is_away() {
+            self.end.note = Some(format!("it was lost with {}", self.share().node));
+            return Cause::Lost;
+        }
+        Cause::Exited
+    }
+
+    async fn obey(&mut self, order: RunOrder) -> Option<Cause> {
+        match order {
+            RunOrder::Stop { at_once } => return Some(self.stop(Cause::Stopped, at_once).await),
+            RunOrder::Park => match self.save().await {
+                Ok(()) => return Some(Cause::Parked),
+                Err(why) => self.report(RunReport::NotSaved(why)),
+            },
+            RunOrder::Move(node) => {
+                let failure = self.move_to(node).await.err();
+                self.report(RunReport::Moved(self.share().node.clone(), failure));
+            }
+            RunOrder::Signal { signal, to_script, to_ranks } => self.signal(signal, to_script, to_ranks),
+            RunOrder::Abandon(grace_ms) if self.part.share == 0 => self.abandoned = Some((Duration::from_millis(grace_ms), Instant::now())),
+            RunOrder::Abandon(_) => {}
+            RunOrder::Limit(limit_ms) => {
+                self.is_warned &= limit_ms <= self.part.limit_ms && limit_ms.is_some();
+                self.part.limit_ms = limit_ms;
+            }
+            RunOrder::Memory(Some(bytes)) => {
+                (self.part.placement.shares[self.part.share].memory, self.asked) = (bytes, None);
+                self.place.group.limit(limits(&self.part, &self.launcher.node));
+                self.launcher.note(&self.part, false);
+            }
+            RunOrder::Memory(None) => {
+                let why = format!("it has needed more than {}, and no more was free for it", quantity::bytes(self.share().memory));
+                self.end.note = Some(why);
+                return Some(self.stop(Cause::OutOfMemory, true).await);
+            }
+        }
+        None
+    }
+
+    fn report(&self, report: RunReport) {
+        self.launcher.report(self.part.serial, report);
+    }
+
+    fn signal(&self, signal: i32, to_script: bool, to_ranks: bool) {
+        match (to_script, to_ranks) {
+            (true, true) => self.place.group.signal(signal),
+            (true, false) => self.child.iter().for_each(|child| child.signal(signal)),
+            (false, _) => {
+                let ranks = tree::ranks(&self.place.group.members(), &self.place.steps.leaders());
+                ranks.into_iter().for_each(|pid| _ = linux::wait::kill(pid, signal));
+            }
+        }
+    }
+
+    /// Gives the processes their grace, unless they are to end at once.
+    async fn stop(&mut self, cause: Cause, at_once: bool) -> Cause {
+        let (group, deadline) = (&self.place.group, Instant::now() + self.launcher.kill_wait);
+        if !at_once {
+            [libc::SIGTERM, libc::SIGCONT].into_iter().for_each(|signal| group.signal(signal));
+            while Instant::now() < deadline && !group.members().is_empty() {
+                tokio::time::sleep(LOOK_EVERY / 10).await;
+            }
+        }
+        cause
+    }
+
+    /// The first process, if all others are its descendants.
+    fn whole_tree(&self) -> Result<i32, String> {
+        let pid = self.child.as_ref().filter(|_| self.part.placement.shares.len() == 1).map(|child| child.pid);
+        let pid = pid.ok_or("it runs in the foreground, or on several nodes")?;
+        match tree::stray(&self.place.group.members(), pid) {
+            Some(stray) => Err(format!("its process {stray} has lost its parent")),
+            None => Ok(pid),
+        }
+    }
+
+    async fn move_to(&mut self, node: String) -> Result<(), String> {
+        let pid = self.whole_tree()?;
+        self.place.group.limit(None);
+        self.launcher.note(&self.part, true);
+        let moved = self.launcher.move_process(pid, &node).await;
+        if moved.is_ok() {
+            (self.part.placement.shares[0].node, self.has_moved, self.astray_since) = (node, true, None);
+        }
+        self.place.group.limit(limits(&self.part, &self.launcher.node));
+        self.launcher.note(&self.part, false);
+        moved
+    }
+
+    /// Saves the run in an image, which ends its processes.
+    async fn save(&mut self) -> Result<(), String> {
+        let pid = self.whole_tree()?;
+        if !self.share().counted.is_empty() {
+            return Err("it has devices".into());
+        }
+        let was_on = self.is_away().then(|| self.share().node.clone());
+        if was_on.is_some() {
+            self.move_to(self.launcher.node.clone()).await?;
+        }
+        let (number, Place { work, scratch, .. }) = (self.part.placement.number, &*self.place);
+        let saved = self.launcher.images.save(number, &work.owner, scratch, pid).await;
+        self.end.is_saved = saved.is_ok();
+        if let (Err(_), Some(node)) = (&saved, was_on) {
+            let failure = self.move_to(node).await.err();
+            self.report(RunReport::Moved(self.share().node.clone(), failure));
+        }
+        saved
+    }
+
+    async fn look(&mut self) -> Option<Cause> {
+        if self.is_paused != self.launcher.must_pause() {
+            self.is_paused = !self.is_paused;
+            self.place.group.signal(if self.is_paused { libc::SIGSTOP } else { libc::SIGCONT });
+        }
+        self.look_at_memory();
+        if let Some((grace, idle_since)) = &mut self.abandoned {
+            *idle_since = if self.place.steps.leaders().is_empty() { *idle_since } else { Instant::now() };
+            if idle_since.elapsed() > *grace + LOOK_EVERY / 2 {
+                (self.end.exit, self.end.note) = (self.place.steps.last_exit(), Some("its command has lost the queue".into()));
+                return Some(Cause::Exited);
+            }
+        }
+        let (limit, warning) = (Duration::from_millis(self.part.limit_ms?), self.place.work.spec.warning);
+        let left = limit.saturating_sub(self.begun.elapsed());
+        if let Some(warning) = warning.filter(|warning| !self.is_warned && left.as_secs() < warning.before_secs) {
+            self.is_warned = true;
+            self.signal(warning.signal, warning.to_script, !warning.to_script);
+        }
+        if !left.is_zero() {
+            return None;
+        }
+        if self.child.is_some() && warning.is_none() {
+            match self.save().await {
+                Ok(()) => return Some(Cause::TimeLimit),
+                Err(why) => self.end.note = Some(format!("it could not be saved at its time limit: {why}")),
+            }
+        }
+        Some(self.stop(Cause::TimeLimit, false).await)
+    }
+
+    fn look_at_memory(&mut self) {
+        let mut used = self.place.group.memory();
+        if self.has_moved {
+            let followed = self.launcher.followed(&self.place.group.members());
+            let away = followed.iter().filter(|process| process.node != self.launcher.node);
+            used += away.map(|process| process.rss_bytes).sum::<u64>();
+            self.end.cpu_ms = followed.iter().map(|process| process.job_cpu_ms).fold(self.end.cpu_ms, u64::max);
+            let first = followed.iter().find(|process| Some(process.pid) == self.child.as_ref().map(|child| child.pid));
+            self.look_at_node(first.map(|process| &process.node));
+        }
+        self.end.peak_bytes = self.end.peak_bytes.max(used);
+        self.launcher.note_use(self.part.serial, used);
+        let is_alone = self.part.placement.is_shared || self.part.placement.shares.len() == 1;
+        if is_alone && used > self.share().memory && self.asked.is_none_or(|asked| asked.elapsed() > 5 * LOOK_EVERY) {
+            self.asked = Some(Instant::now());
+            self.report(RunReport::Outgrown(used));
+        }
+    }
+
+    /// Tells the server if the program stays on another node than its own: it has had to come home, or its node was drained.
+    fn look_at_node(&mut self, found_on: Option<&String>) {
+        let Some(node) = found_on.filter(|node| **node != self.share().node) else { return self.astray_since = None };
+        if self.astray_since.get_or_insert_with(Instant::now).elapsed() > ASTRAY_FOR {
+            self.part.placement.shares[0].node.clone_from(node);
+            self.launcher.note(&self.part, false);
+            self.report(RunReport::Moved(node.clone(), None));
+        }
+    }
+
+    /// Ends all processes, and removes what the run has had.
+    async fn finish(mut self) -> End {
+        let ran = self.begun.elapsed();
+        if let Some(child) = &mut self.child {
+            // It may not have entered the group yet.
+            child.signal(libc::SIGKILL);
+            let end = child.wait().await;
+            self.end.exit = (!self.end.is_saved || self.end.cause == Cause::Exited).then_some(end.exit);
+            self.end.peak_bytes = if self.end.peak_bytes == 0 { end.peak_bytes } else { self.end.peak_bytes };
+        }
+        self.place.steps.kill();
+        self.place.group.empty().await;
+        self.tell_user().await;
+        let (number, cpu_us) = (self.part.placement.number, self.place.group.cpu_us());
+        if !self.end.is_saved {
+            self.place.scratch.remove();
+            if self.part.resumes || self.end.note.is_some() {
+                self.launcher.images.remove(number);
+            }
+        }
+        if let Some(place) = Rc::into_inner(self.place).filter(|_| ran < LOOK_EVERY) {
+            self.launcher.groups.keep(place.group, cpu_us);
+        }
+        End { ran_ms: ran.as_millis() as u64, cpu_ms: self.end.cpu_ms.max(cpu_us / 1000), ..self.end }
+    }
+
+    /// Adds a line to the job's errors if the queue has ended it for good.
+    async fn tell_user(&self) {
+        let what = match self.end.cause {
+            Cause::TimeLimit if !self.end.is_saved => "has reached its time limit",
+            Cause::OutOfMemory => "is out of memory",
+            _ => return,
+        };
+        let Some(Work { launch, owner, .. }) = self.child.as_ref().map(|_| &*self.place.work) else { return };
+        let why = self.end.note.as_ref().map(|note| format!(": {note}")).unwrap_or_default();
+        let mut command = std::process::Command::new("/bin/echo");
+        command.arg(format!("mosq: job {} {what}{why}", self.part.placement.task));
+        let errors = self.path_of(launch.stderr.as_ref().unwrap_or(&launch.stdout));
+        let streams = [Stream::null(), Stream::File(errors, OFlag::O_WRONLY | OFlag::O_APPEND | OFlag::O_NONBLOCK), Stream::null()];
+        let (group, folder) = (Some(&self.place.group), launch.folder.path());
+        let plan = Plan { owner, group, command, folder, is_folder_closed: false, umask: 0, streams, has_terminal: false, makes: Vec::new() };
+        if let Ok(mut child) = plan.spawn() {
+            child.wait().await;
+        }
+    }
+}
+
+/// The limits of a part's group on the launcher's node. With any, its processes could not leave.
+fn limits(part: &Part, here: &str) -> Limits {
+    let share = &part.placement.shares[part.share];
+    let is_plain = share.node == here && (part.placement.is_shared || part.placement.shares.len() == 1);
+    is_plain.then_some((share.cpus, share.memory))
+}

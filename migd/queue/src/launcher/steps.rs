@@ -1,0 +1,238 @@
+//! Starts the ranks of a step within a run, and carries their input and output.
+
+use super::Launcher;
+use super::run::{Place, Run, own_variables};
+use super::spawn::{self, Child, Plan, Stream};
+use crate::link;
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
+use queue_api::step::{FromRanks, Step, ToRanks};
+use queue_api::{Exit, Share, Text};
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::rc::Rc;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::net::UnixStream;
+use tokio::sync::mpsc;
+use tokio::task::spawn_local;
+
+/// The most bytes of one read, and the most such pieces that wait for a slow reader.
+const PIECE: usize = 64 << 10;
+const PIECES: usize = 16;
+/// The most ranks that run in one run on one node.
+const MOST_RANKS: usize = 4096;
+
+/// The ranks that a launcher has started in one run.
+#[derive(Default)]
+pub struct Steps {
+    leaders: RefCell<BTreeSet<i32>>,
+    last_exit: Cell<Option<Exit>>,
+}
+
+/// The launcher's end of a pipe or a terminal.
+struct End(AsyncFd<OwnedFd>);
+
+impl End {
+    fn new(fd: OwnedFd) -> io::Result<Rc<End>> {
+        fcntl(&fd, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
+        Ok(Rc::new(End(AsyncFd::new(fd)?)))
+    }
+
+    async fn write_all(&self, mut bytes: &[u8]) -> io::Result<()> {
+        while !bytes.is_empty() {
+            bytes = &bytes[self.0.async_io(Interest::WRITABLE, |fd| Ok(nix::unistd::write(fd, bytes)?)).await?..];
+        }
+        Ok(())
+    }
+
+    /// Passes on what can be read until the end, or until nothing more is there when `over` has come.
+    async fn pass_on(&self, over: impl Future<Output = ()>, to: &mpsc::Sender<FromRanks>, frame: impl Fn(Text) -> FromRanks) {
+        let (mut buffer, mut over, mut left) = (vec![0; PIECE], std::pin::pin!(over), None);
+        while left != Some(0) {
+            let read = tokio::select! {
+                read = self.0.async_io(Interest::READABLE, |fd| Ok(nix::unistd::read(fd, &mut buffer)?)), if left.is_none() => read,
+                // A pipe holds 1 MiB at most. A descendant that the rank has left may write for ever.
+                () = &mut over, if left.is_none() => {
+                    left = Some(4 * PIECES);
+                    continue;
+                }
+                else => nix::unistd::read(&self.0, &mut buffer).map_err(io::Error::from),
+            };
+            let Ok(length @ 1..) = read else { return };
+            left = left.map(|left| left - 1);
+            let _ = to.send(frame(Text(buffer[..length].to_vec()))).await;
+        }
+    }
+}
+
+/// A rank that was started.
+struct Rank {
+    child: Child,
+    input: Rc<End>,
+    output: Rc<End>,
+    errors: Option<Rc<End>>,
+}
+
+fn resize(terminal: &impl AsFd, (rows, columns): (u16, u16)) {
+    let mut window = [0; 8];
+    window[..4].copy_from_slice([rows, columns].map(u16::to_ne_bytes).as_flattened());
+    let _ = linux::pty::set_window(terminal.as_fd(), &window);
+}
+
+impl Rank {
+    fn start(place: &Place, step: &Step, variables: &[&[Text]], is_gated: bool) -> io::Result<Rank> {
+        let (streams, input, output, errors) = match step.terminal {
+            Some(size) => {
+                let master = nix::pty::posix_openpt(OFlag::O_RDWR | OFlag::O_NOCTTY | OFlag::O_CLOEXEC)?;
+                nix::pty::unlockpt(&master)?;
+                resize(&master, size);
+                let terminal = linux::pty::peer(master.as_fd(), libc::O_RDWR | libc::O_NOCTTY | libc::O_CLOEXEC)?;
+                let master = End::new(master.into())?;
+                ([terminal.try_clone()?, terminal.try_clone()?, terminal], Rc::clone(&master), master, None)
+            }
+            None => {
+                let ((stdin, input), (output, stdout), (errors, stderr)) = (io::pipe()?, io::pipe()?, io::pipe()?);
+                let theirs: [OwnedFd; 3] = [stdin.into(), stdout.into(), stderr.into()];
+                // A program may open `/dev/stdout`.
+                theirs.iter().try_for_each(|pipe| nix::unistd::fchown(pipe, Some(place.work.owner.uid.into()), None))?;
+                (theirs, End::new(input.into())?, End::new(output.into())?, Some(End::new(errors.into())?))
+            }
+        };
+        let plan = Plan {
+            owner: &place.work.owner,
+            group: Some(&place.group),
+            command: spawn::command(&Vec::from_iter(step.command.iter().map(Text::os)), variables.iter().copied().flatten(), is_gated),
+            folder: step.folder.path(),
+            is_folder_closed: false,
+            umask: step.umask,
+            streams: streams.map(Stream::Open),
+            has_terminal: step.terminal.is_some(),
+            makes: Vec::new(),
+        };
+        Ok(Rank { child: plan.spawn()?, input, output, errors })
+    }
+}
+
+/// Sends a rank's output, and then its end.
+async fn follow(place: Rc<Place>, number: u32, mut child: Child, outputs: [Option<Rc<End>>; 2], to: mpsc::Sender<FromRanks>) {
+    let (tell, told) = tokio::sync::watch::channel(false);
+    let pass_on = async |end: &Option<Rc<End>>, frame: fn(u32, Text) -> FromRanks| {
+        let mut told = told.clone();
+        let Some(end) = end else { return };
+        end.pass_on(async move { drop(told.changed().await) }, &to, |bytes| frame(number, bytes)).await;
+    };
+    let ending = async {
+        let exit = child.wait().await.exit;
+        place.steps.leaders.borrow_mut().remove(&child.pid);
+        place.steps.last_exit.set(Some(exit));
+        tell.send_replace(true);
+        exit
+    };
+    let (exit, (), ()) = tokio::join!(ending, pass_on(&outputs[0], FromRanks::Output), pass_on(&outputs[1], FromRanks::Errors));
+    let _ = to.send(FromRanks::Ended(number, exit)).await;
+}
+
+impl Steps {
+    /// The ranks that run.
+    pub fn leaders(&self) -> Vec<i32> {
+        self.leaders.borrow().iter().copied().collect()
+    }
+
+    pub fn last_exit(&self) -> Option<Exit> {
+        self.last_exit.get()
+    }
+
+    /// Kills the ranks, also those that have not entered the run's group yet.
+    pub fn kill(&self) {
+        self.leaders().into_iter().for_each(|pid| _ = linux::wait::kill(pid, libc::SIGKILL));
+    }
+
+    /// Starts the ranks of a step, and a task that serves them.
+    pub fn start(run: &Run, launcher: &Rc<Launcher>, step: Step, mut stream: UnixStream) {
+        let (place, launcher, placement) = (Rc::clone(&run.place), Rc::clone(launcher), &run.part.placement);
+        let is_ours = |(at, share): &(usize, &Share)| share.node == step.node && (!placement.is_shared || *at == run.part.share);
+        let mut ranks = BTreeMap::new();
+        let started = match placement.shares.iter().enumerate().find(is_ours) {
+            None => Err(format!("the job has no share of {}", step.node)),
+            Some(_) if step.ranks.len() + place.steps.leaders.borrow().len() > MOST_RANKS => {
+                Err(format!("a job runs {MOST_RANKS} ranks on a node at most"))
+            }
+            Some((_, share)) => {
+                let own = own_variables(&place.scratch, share, launcher.has_gpus());
+                let unique: BTreeMap<_, _> = step.ranks.iter().map(|(number, variables)| (*number, variables)).collect();
+                unique.into_iter().try_for_each(|(number, variables)| {
+                    let rank = Rank::start(&place, &step, &[&step.environment, variables, &own], step.node != launcher.node);
+                    let rank = rank.map_err(|error| error.to_string())?;
+                    place.steps.leaders.borrow_mut().insert(rank.child.pid);
+                    Ok(drop(ranks.insert(number, rank)))
+                })
+            }
+        };
+        spawn_local(async move {
+            let mut started = started;
+            for rank in ranks.values().filter(|_| step.node != launcher.node) {
+                if started.is_ok() {
+                    started = launcher.pass_gate(&rank.child, &step.node).await;
+                }
+            }
+            let pids: Vec<i32> = ranks.values().map(|rank| rank.child.pid).collect();
+            if let Err(why) = started {
+                let _ = link::write(&mut stream, &FromRanks::Refused(why)).await;
+                let _ = tokio::io::AsyncWriteExt::shutdown(&mut stream).await;
+                place.steps.signal(&pids, libc::SIGKILL);
+            }
+            let _ = serve(&place, ranks, stream).await;
+            place.steps.signal(&pids, libc::SIGKILL);
+        });
+    }
+
+    /// Signals the process groups of those among these ranks that run.
+    fn signal(&self, pids: &[i32], signal: i32) {
+        for pid in pids.iter().filter(|pid| self.leaders.borrow().contains(pid)) {
+            // It may not lead its group yet.
+            let _ = linux::wait::kill(-pid, signal).or_else(|_| linux::wait::kill(*pid, signal));
+        }
+    }
+}
+
+/// Serves ranks until the last has ended, or their command has.
+async fn serve(place: &Rc<Place>, ranks: BTreeMap<u32, Rank>, mut stream: UnixStream) -> io::Result<()> {
+    let ((to, mut outgoing), (mut reader, mut writer)) = (mpsc::channel(PIECES), stream.split());
+    let (mut inputs, mut terminals, mut pids, mut running) = (BTreeMap::new(), Vec::new(), Vec::new(), ranks.len());
+    for (number, Rank { child, input, output, errors }) in ranks {
+        let ((pieces, mut to_write), taken) = (mpsc::channel::<Text>(1), to.clone());
+        terminals.extend(errors.is_none().then(|| Rc::clone(&input)));
+        inputs.insert(number, pieces);
+        pids.push(child.pid);
+        spawn_local(follow(Rc::clone(place), number, child, [Some(output), errors], to.clone()));
+        spawn_local(async move {
+            while let Some(piece) = to_write.recv().await {
+                // A rank need not read its input.
+                let _ = input.write_all(&piece.0).await;
+                let _ = taken.send(FromRanks::Taken(number)).await;
+            }
+        });
+    }
+    let receiving = async {
+        loop {
+            match link::read(&mut reader).await? {
+                ToRanks::Input(number, piece) => drop(inputs.get(&number).map(|input| input.try_send(piece))),
+                ToRanks::InputEnds(number) => drop(inputs.remove(&number)),
+                ToRanks::Signal(signal) => place.steps.signal(&pids, signal),
+                ToRanks::Resize(rows, columns) => terminals.iter().for_each(|terminal| resize(&terminal.0, (rows, columns))),
+            }
+        }
+    };
+    let sending = async {
+        while running > 0
+            && let Some(frame) = outgoing.recv().await
+        {
+            running -= usize::from(matches!(frame, FromRanks::Ended(..)));
+            link::write(&mut writer, &frame).await?;
+        }
+        Ok(())
+    };
+    tokio::select! { ended = receiving => ended, ended = sending => ended }
+}

@@ -1,0 +1,95 @@
+//! A daemon's side of its launcher: starts it, tells it of the node each second, and moves its processes.
+
+use crate::Cluster;
+use crate::link::{self, Caller, FromDaemon, Stream, ToDaemon};
+use anyhow::{Context, Result, ensure};
+use setup::config::Config;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::UnixStream;
+use tokio::sync::{Mutex, mpsc};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
+
+/// How long a new launcher may take to listen.
+const START_LIMIT: Duration = Duration::from_secs(3);
+
+pub struct LauncherLink {
+    cluster: Arc<dyn Cluster>,
+    /// A launcher outlives an upgrade while it has runs. So a change of its messages needs another name here.
+    socket: PathBuf,
+    arguments: Vec<String>,
+    /// The task that serves the launcher.
+    pulses: Mutex<Option<JoinHandle<()>>>,
+}
+
+impl LauncherLink {
+    pub fn new(config: &Config, cluster: Arc<dyn Cluster>) -> LauncherLink {
+        let socket = config.run_dir.join("launcher-1");
+        let arguments = vec![
+            format!("--socket={}", socket.display()),
+            format!("--node={}", config.name),
+            format!("--images={}", config.state_dir.join("queue/images").display()),
+            format!("--node-timeout-ms={}", config.queue.node_timeout.as_millis()),
+            format!("--kill-wait-ms={}", config.queue.kill_wait.as_millis()),
+        ];
+        LauncherLink { cluster, socket, arguments, pulses: Mutex::default() }
+    }
+
+    /// Takes up the launcher of an earlier daemon, if there is one.
+    pub async fn find_again(&self) {
+        if let Ok(stream) = UnixStream::connect(&self.socket).await {
+            self.pulses.lock().await.get_or_insert_with(|| tokio::spawn(serve(Arc::clone(&self.cluster), stream)));
+        }
+    }
+
+    /// Connects to the launcher. A server's call starts it.
+    pub async fn connect(&self, caller: &Caller) -> Result<Stream> {
+        let mut pulses = self.pulses.lock().await;
+        if matches!(caller, Caller::Server { .. }) && pulses.as_ref().is_none_or(JoinHandle::is_finished) {
+            *pulses = Some(tokio::spawn(serve(Arc::clone(&self.cluster), self.start().await?)));
+        }
+        let mut stream = UnixStream::connect(&self.socket).await.context("no job of the queue runs there")?;
+        link::write(&mut stream, caller).await?;
+        Ok(Box::new(stream))
+    }
+
+    async fn start(&self) -> Result<UnixStream> {
+        if let Ok(stream) = UnixStream::connect(&self.socket).await {
+            return Ok(stream);
+        }
+        self.cluster.start_launcher(&self.arguments)?;
+        let deadline = Instant::now() + START_LIMIT;
+        loop {
+            sleep(Duration::from_millis(5)).await;
+            if let Ok(stream) = UnixStream::connect(&self.socket).await {
+                return Ok(stream);
+            }
+            ensure!(Instant::now() < deadline, "its launcher has not started; the log of its daemon says why");
+        }
+    }
+}
+
+async fn serve(cluster: Arc<dyn Cluster>, mut stream: UnixStream) {
+    let (to_launcher, outgoing) = mpsc::unbounded_channel();
+    let pulses = async {
+        // The daemon measures the node a moment after its start.
+        while let pulse = cluster.pulse()
+            && (pulse.offer.memory == 0 || to_launcher.send(FromDaemon::Pulse(pulse.clone())).is_ok())
+        {
+            sleep(Duration::from_millis(if pulse.offer.memory == 0 { 20 } else { 1000 })).await;
+        }
+    };
+    let arrived = |message| match message {
+        ToDaemon::Reserved(cpus, bytes) => cluster.set_reserved(cpus, bytes),
+        ToDaemon::Move(pid, node) => {
+            let (moving, to_launcher) = (Arc::clone(&cluster).move_job(pid, node), to_launcher.clone());
+            tokio::spawn(async move { to_launcher.send(FromDaemon::Moved(pid, moving.await)) });
+        }
+    };
+    if link::write(&mut stream, &Caller::Daemon).await.is_ok() {
+        tokio::select! { () = pulses => {}, _ = link::exchange(stream, outgoing, arrived) => {} }
+    }
+    cluster.set_reserved(0, 0);
+}

@@ -1,0 +1,257 @@
+//! What the queue's processes tell each other.
+//!
+//! The server connects to the launcher of each node, through that node's daemon. A launcher keeps the end of a run until the server
+//! has it on disk, and tells all that it has when a server connects. So either side can die at any moment.
+
+use queue_api::{Exit, Launch, Placement, Spec, frame};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::sync::mpsc;
+
+/// A connection of any kind.
+pub type Stream = Box<dyn Duplex>;
+
+/// See [`Stream`].
+pub trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
+
+/// Names one start of a task. Later starts have larger ones.
+pub type Serial = u64;
+
+/// The user of a job or a connection.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Owner {
+    pub uid: u32,
+    pub gid: u32,
+    /// The number as text, if the user has no account.
+    pub name: String,
+    pub groups: Vec<u32>,
+    /// Soft limits of the user's command that its jobs get too, by the numbers of their resources (getrlimit(2)).
+    pub limits: Vec<(u32, u64)>,
+}
+
+/// The first frame to a launcher.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Caller {
+    /// The node's daemon: [`FromDaemon`] and [`ToDaemon`] follow.
+    Daemon,
+    /// The server: [`Order`]s and [`Report`]s follow. Of two, the one of the larger epoch counts.
+    Server { epoch: u64 },
+    /// A user's step follows.
+    Step(Owner),
+}
+
+/// What a node offers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Offer {
+    /// Its CPUs. A share of one counts as one.
+    pub cpus: u32,
+    /// Its memory, bytes.
+    pub memory: u64,
+    /// The memory that jobs of `mosrun` have declared there, bytes.
+    pub declared: u64,
+    /// Its counted resources.
+    pub counted: BTreeMap<String, u32>,
+    /// Its classes.
+    pub classes: Vec<String>,
+    /// It takes no new jobs.
+    pub is_draining: bool,
+    /// It takes guests.
+    pub takes_guests: bool,
+}
+
+/// A process of this home that the daemon follows.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Followed {
+    /// Its PID at home.
+    pub pid: i32,
+    /// The node on which it runs.
+    pub node: String,
+    /// Its resident memory there, bytes.
+    pub rss_bytes: u64,
+    /// The CPU time of its whole job, ms.
+    pub job_cpu_ms: u64,
+}
+
+/// What a daemon tells its launcher each second.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Pulse {
+    /// See [`Offer`].
+    pub offer: Offer,
+    /// The node sees less than half of the cluster, so the others may give it up.
+    pub is_isolated: bool,
+    /// See [`Followed`].
+    pub processes: Vec<Followed>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum FromDaemon {
+    Pulse(Pulse),
+    /// The move of this process is over.
+    Moved(i32, Result<(), String>),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum ToDaemon {
+    /// Moves a process with its descendants, and holds it there.
+    Move(i32, String),
+    /// See [`Order::Reserved`].
+    Reserved(u32, u64),
+}
+
+/// What all tasks of a job have in common.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Work {
+    pub spec: Spec,
+    pub launch: Launch,
+    pub owner: Owner,
+}
+
+/// One launcher's part of a run.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Part {
+    pub serial: Serial,
+    pub placement: Placement,
+    /// The place of its share. The launcher of the first one starts the program.
+    pub share: usize,
+    /// How long it may run, ms.
+    pub limit_ms: Option<u64>,
+    /// It goes on from its image.
+    pub resumes: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Order {
+    /// The work of the starts that follow.
+    Work(Box<Work>),
+    Start(Box<Part>),
+    Run(Serial, RunOrder),
+    /// The end of this run is on disk.
+    Forget(Serial),
+    /// Removes the image of the task with this number.
+    Discard(u64),
+    /// The CPUs and bytes of this node that the queue has reserved. This comes each second.
+    Reserved(u32, u64),
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum RunOrder {
+    /// Ends it: at once, or with `SIGTERM` and a grace.
+    Stop { at_once: bool },
+    /// Saves and ends it.
+    Park,
+    Move(String),
+    Signal { signal: i32, to_script: bool, to_ranks: bool },
+    /// An allocation has lost its command. It ends when no step has run in it for so many ms.
+    Abandon(u64),
+    /// A new [`Part::limit_ms`].
+    Limit(Option<u64>),
+    /// The answer to [`Report::Outgrown`]: its new memory. `None`: it gets no more.
+    Memory(Option<u64>),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Report {
+    /// The first one: all that the launcher has.
+    Hello(Offer, Vec<Held>),
+    /// This comes each second, with the memory that runs use.
+    Alive(Offer, Vec<(Serial, u64)>),
+    Run(Serial, RunReport),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum RunReport {
+    Ended(End),
+    /// It uses so many bytes, which is more than it has. This is repeated until there is an answer.
+    Outgrown(u64),
+    /// It runs on this node now. With a reason, a move has failed.
+    Moved(String, Option<String>),
+    /// It cannot be parked, for this reason, and runs on.
+    NotSaved(String),
+}
+
+/// A run that a launcher has.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Held {
+    /// Its shares are those of the present.
+    pub part: Part,
+    pub ran_ms: u64,
+    pub is_moving: bool,
+    pub end: Option<End>,
+}
+
+/// How a part has ended.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct End {
+    pub cause: Cause,
+    pub exit: Option<Exit>,
+    pub is_saved: bool,
+    pub ran_ms: u64,
+    pub cpu_ms: u64,
+    pub peak_bytes: u64,
+    pub note: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Cause {
+    /// Its program has ended, or could not be started.
+    #[default]
+    Exited,
+    Stopped,
+    Parked,
+    TimeLimit,
+    OutOfMemory,
+    /// It was lost with a node.
+    Lost,
+    /// Nothing has run, and another node may do.
+    Unfit,
+}
+
+/// Reads a frame.
+pub async fn read<T: DeserializeOwned>(from: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
+    let mut header = [0; 4];
+    from.read_exact(&mut header).await?;
+    let (length, mut bytes) = (frame::length(header)?, Vec::new());
+    // Memory is taken as the bytes come.
+    match from.take(length as u64).read_to_end(&mut bytes).await? == length {
+        true => frame::decode(&bytes),
+        false => Err(io::ErrorKind::UnexpectedEof.into()),
+    }
+}
+
+/// Writes a frame.
+pub async fn write(to: &mut (impl AsyncWrite + Unpin), value: &impl Serialize) -> io::Result<()> {
+    let mut bytes = Vec::new();
+    frame::append(&mut bytes, value)?;
+    to.write_all(&bytes).await?;
+    to.flush().await
+}
+
+/// Sends what comes from a channel, and hands on what arrives, until either ends.
+pub async fn exchange<In: DeserializeOwned, Out: Serialize>(
+    stream: impl AsyncRead + AsyncWrite,
+    mut outgoing: mpsc::UnboundedReceiver<Out>,
+    mut arrived: impl FnMut(In),
+) -> io::Result<()> {
+    let (reader, mut writer) = tokio::io::split(stream);
+    let receiving = async {
+        let mut reader = tokio::io::BufReader::new(reader);
+        loop {
+            arrived(read(&mut reader).await?);
+        }
+    };
+    let sending = async {
+        let mut values = Vec::new();
+        while outgoing.recv_many(&mut values, 256).await > 0 {
+            let mut bytes = Vec::new();
+            values.drain(..).try_for_each(|value| frame::append(&mut bytes, &value))?;
+            writer.write_all(&bytes).await?;
+            writer.flush().await?;
+        }
+        Ok(())
+    };
+    tokio::select! { ended = receiving => ended, ended = sending => ended }
+}

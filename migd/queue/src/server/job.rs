@@ -1,0 +1,182 @@
+//! One job in the server's memory, with the states of its tasks.
+
+use super::Client;
+use crate::store::records::{JobRecord, Program, TaskRecord};
+use crate::store::{Stored, chosen_indices};
+use loadsched::queue::Wait;
+use queue_api::{Condition, Dependency, Entry, Indices, Reason, State};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// Whether a dependency has come true.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Verdict {
+    Never,
+    NotYet,
+    Met,
+}
+
+/// A job. Each of its tasks is in one of `waiting`, `blocked`, `live`, `completed` and `failed`, or its end is on the way to the disk.
+pub struct Job {
+    pub record: JobRecord,
+    pub program: Arc<Program>,
+    /// Tasks that have no record.
+    pub waiting: Indices,
+    /// Such tasks that wait for the task of the same index in another job.
+    pub blocked: Indices,
+    /// Tasks that run, are parked, or wait for a further start.
+    pub live: BTreeMap<u32, TaskRecord>,
+    pub completed: Indices,
+    /// Tasks that have ended in any other way.
+    pub failed: Indices,
+    /// Those among them that have an image.
+    pub saved: BTreeMap<u32, TaskRecord>,
+    /// Why no task of it may start.
+    pub obstacle: Option<Reason>,
+    /// What the last decision has said of it.
+    pub wait: Option<Wait>,
+    /// Nodes that could not start it.
+    pub unfit: BTreeSet<String>,
+    /// For each node whether it may run there, and the version of the nodes for which that holds.
+    pub allowed: (u64, Arc<[bool]>),
+    /// An earlier server may have started tasks of it without a record.
+    pub is_inherited: bool,
+    /// The clients that wait for the end of these tasks, or of all.
+    pub waiters: Vec<(Option<Indices>, Client)>,
+    /// The client whose allocation this is.
+    pub holder: Option<Client>,
+}
+
+impl From<Stored> for Job {
+    fn from(Stored { record, program, tasks }: Stored) -> Job {
+        let mut job = Job {
+            waiting: record.indices(),
+            record,
+            program,
+            blocked: Indices::default(),
+            live: BTreeMap::new(),
+            completed: Indices::default(),
+            failed: Indices::default(),
+            saved: BTreeMap::new(),
+            obstacle: None,
+            wait: None,
+            unfit: BTreeSet::new(),
+            allowed: (0, Arc::default()),
+            is_inherited: false,
+            waiters: Vec::new(),
+            holder: None,
+        };
+        for index in job.record.cancelled.iter().flat_map(|cancelled| cancelled.indices.iter()) {
+            job.waiting.remove(index);
+            job.failed.insert(index);
+        }
+        for (index, task) in tasks {
+            job.waiting.remove(index);
+            match task.state {
+                State::Completed => job.completed.insert(index),
+                state if state.has_ended() => {
+                    job.failed.insert(index);
+                    job.saved.extend(task.is_saved.then_some((index, task)));
+                }
+                _ => drop(job.live.insert(index, task)),
+            }
+        }
+        job
+    }
+}
+
+impl Job {
+    /// Whether a task is still to run, or runs.
+    pub fn has_work(&self) -> bool {
+        !(self.waiting.is_empty() && self.blocked.is_empty() && self.live.is_empty())
+    }
+
+    /// Whether the ends of all its tasks are on disk.
+    pub fn is_over(&self) -> bool {
+        self.completed.len() + self.failed.len() == self.record.spec.array.as_ref().map_or(1, |array| array.indices.len())
+    }
+
+    pub fn has_task(&self, index: u32) -> bool {
+        self.record.spec.array.as_ref().is_some_and(|array| array.indices.contains(index))
+    }
+
+    pub fn has_ended(&self, index: u32) -> bool {
+        self.completed.contains(index) || self.failed.contains(index)
+    }
+
+    /// The tasks with a record that wait for room.
+    pub fn returning(&self) -> impl Iterator<Item = (u32, &TaskRecord)> {
+        self.live.iter().filter(|(_, task)| task.state != State::Running).map(|(index, task)| (*index, task))
+    }
+
+    /// How many more tasks the limit of its array lets run.
+    pub fn free_places(&self) -> u64 {
+        let running = || self.live.values().filter(|task| task.state == State::Running).count() as u64;
+        let limit = self.record.spec.array.as_ref().and_then(|array| array.at_once);
+        limit.map_or(u64::MAX, |most| u64::from(most).saturating_sub(running()))
+    }
+
+    /// Whether a dependency on this job has come true.
+    pub fn verdict(&self, Dependency { condition, on }: Dependency) -> Verdict {
+        let (is_over, has_failed, has_started) = match on.index {
+            None => (self.is_over(), !self.failed.is_empty(), self.waiting.is_empty() && self.blocked.is_empty()),
+            Some(index) => (
+                self.has_ended(index),
+                self.failed.contains(index),
+                !self.waiting.contains(index) && !self.blocked.contains(index),
+            ),
+        };
+        match (condition, is_over, has_failed) {
+            (Condition::Started, ..) if has_started => Verdict::Met,
+            (Condition::Ok | Condition::SameIndexOk, _, true) | (Condition::NotOk, true, false) => Verdict::Never,
+            (_, true, _) => Verdict::Met,
+            _ => Verdict::NotYet,
+        }
+    }
+
+    /// Why its tasks wait, and when the first should start.
+    fn reason(&self) -> (Reason, Option<u64>) {
+        match (self.obstacle, self.wait) {
+            (Some(Reason::BeginTime), _) => (Reason::BeginTime, self.record.spec.begin_ms),
+            (Some(reason), _) => (reason, None),
+            _ if self.free_places() == 0 => (Reason::ArrayLimit, None),
+            (_, Some(Wait::Room(at_ms))) => (Reason::Resources, at_ms),
+            (_, Some(Wait::Limit)) => (Reason::Limit, None),
+            (_, Some(Wait::Nodes)) => (Reason::NodesDown, None),
+            (_, Some(Wait::Order) | None) => (Reason::Priority, None),
+        }
+    }
+
+    /// Adds the entries of those `wanted` tasks that have not ended. `of_blocked`: the reason of the blocked ones.
+    pub fn list(&self, wanted: &[Option<&Indices>], of_blocked: Reason, now_ms: u64, entries: &mut Vec<Entry>) {
+        let (reason, expected_ms) = self.reason();
+        for (indices, reason, expected_ms) in [(&self.waiting, reason, expected_ms), (&self.blocked, of_blocked, None)] {
+            let indices = chosen_indices(indices, wanted);
+            if !indices.is_empty() {
+                entries.push(Entry { reason: Some(reason), expected_ms, ..self.record.entry(&indices) });
+            }
+        }
+        let is_wanted = |index: u32| wanted.iter().any(|some| some.is_none_or(|some| some.contains(index)));
+        for (index, task) in self.live.iter().filter(|(index, _)| is_wanted(**index)) {
+            let reason = (task.state != State::Running).then_some(reason);
+            entries.push(Entry { reason, ..self.record.entry_of(*index, task, now_ms) });
+        }
+    }
+
+    /// What it takes of its user's limit on the server's memory, bytes. An environment counts as if no other job shared it, but at a
+    /// part of its size.
+    pub fn weight(&self) -> u64 {
+        weight(&self.record, &self.program)
+    }
+}
+
+/// See [`Job::weight`].
+pub fn weight(record: &JobRecord, program: &Program) -> u64 {
+    let bytes = |words: &[queue_api::Text]| words.iter().map(|word| word.0.len() + size_of_val(word)).sum::<usize>();
+    let own = match &program.launch.program {
+        queue_api::Program::Allocation => 0,
+        queue_api::Program::Command(words) => bytes(words),
+        queue_api::Program::Script { text, arguments, .. } => text.0.len() + bytes(arguments),
+    };
+    (size_of::<Job>() + own + size_of_val(&record.spec.after[..]) + bytes(&program.environment.variables) / 4) as u64
+}

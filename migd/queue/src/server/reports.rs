@@ -1,0 +1,157 @@
+//! What launchers tell, and what follows from the silence of one.
+
+use super::Server;
+use super::disk::Then;
+use crate::link::{Cause, End, Held, Order, Report, RunOrder, RunReport, Serial};
+use queue_api::State;
+
+impl Server {
+    pub(super) fn hear(&mut self, node: usize, report: Report) {
+        match report {
+            Report::Hello(offer, held) => {
+                self.nodes.set_offer(node, offer);
+                self.compare(node, held);
+                self.has_news = true;
+            }
+            Report::Alive(offer, used) => {
+                self.nodes.set_offer(node, offer);
+                for (serial, bytes) in used {
+                    self.note_used(serial, bytes);
+                }
+            }
+            Report::Run(serial, RunReport::Ended(end)) if self.runs.contains_key(&serial) => self.end_part(serial, node, end),
+            Report::Run(serial, RunReport::Ended(_)) => self.disk.then(Then::Forget(node, serial)),
+            Report::Run(serial, RunReport::Outgrown(bytes)) => self.grow(serial, node, bytes),
+            Report::Run(serial, RunReport::Moved(to, failure)) => self.note_move(serial, &to, failure),
+            Report::Run(serial, RunReport::NotSaved(why)) => {
+                self.runs.entry(serial).and_modify(|run| (run.can_park, run.is_ending) = (false, false));
+                self.change_task(serial, |task| task.note = Some(format!("it cannot be saved: {why}")));
+            }
+        }
+    }
+
+    /// Changes the record of a running task.
+    pub(super) fn change_task(&mut self, serial: Serial, change: impl FnOnce(&mut crate::store::records::TaskRecord)) {
+        let Some(run) = self.runs.get(&serial) else { return };
+        if let Some(task) = self.jobs.get_mut(run.job).and_then(|job| job.live.get_mut(&run.index)) {
+            change(task);
+            self.disk.batch.tasks.insert((run.job, run.index), Some(task.clone()));
+        }
+        self.has_news = true;
+    }
+
+    pub(super) fn note_used(&mut self, serial: Serial, bytes: u64) {
+        let Some(run) = self.runs.get_mut(&serial) else { return };
+        run.used_bytes = bytes;
+        // This reaches the disk with the next change.
+        if let Some(task) = self.jobs.get_mut(run.job).and_then(|job| job.live.get_mut(&run.index)) {
+            task.peak_bytes = task.peak_bytes.max(bytes);
+        }
+    }
+
+    /// Notes where a run's program is: after a move, or as it has had to come home.
+    fn note_move(&mut self, serial: Serial, to: &str, failure: Option<String>) {
+        let node = self.nodes.place(to, self.now_ms);
+        let Some(run) = self.runs.get_mut(&serial) else { return };
+        if std::mem::take(&mut run.is_moving) {
+            let target = run.shares.pop().filter(|target| target.node == node);
+            run.shares[0] = target.unwrap_or(run.shares[0]);
+        }
+        run.shares[0].node = node;
+        run.can_move &= failure.is_none();
+        let memory = run.shares[0].amount.memory;
+        self.nodes[run.parts[0].0].send(Order::Run(serial, RunOrder::Memory(Some(memory))));
+        self.change_task(serial, |task| {
+            (task.shares[0].node, task.shares[0].memory) = (to.into(), memory);
+            task.note = failure.map(|why| format!("it cannot be moved: {why}")).or(task.note.take());
+        });
+    }
+
+    /// Makes the server's runs on a node those that its launcher has.
+    fn compare(&mut self, node: usize, held: Vec<Held>) {
+        let is_missing = |run: &&super::runs::Run| {
+            run.parts.iter().any(|(own, end)| *own == node && end.is_none()) && held.iter().all(|one| one.part.serial != run.serial)
+        };
+        for serial in Vec::from_iter(self.runs.values().filter(is_missing).map(|run| run.serial)) {
+            self.lose(serial, node);
+        }
+        for one in held {
+            let serial = one.part.serial;
+            if self.is_unrecorded(&one) {
+                self.adopt(node, &one);
+            }
+            match (self.runs.contains_key(&serial), one.end) {
+                (true, None) => self.repeat_orders(node, &one.part, one.is_moving),
+                (false, None) => self.nodes[node].send(Order::Run(serial, RunOrder::Stop { at_once: true })),
+                (_, Some(end)) => self.hear(node, Report::Run(serial, RunReport::Ended(end))),
+            }
+        }
+        self.nodes[node].is_accounted_for = true;
+        if self.disk.meta.nodes.insert(self.nodes[node].name.clone()) {
+            self.disk.batch.meta = Some(self.disk.meta.clone());
+            self.disk.hurry();
+        }
+    }
+
+    /// Whether an earlier server has started a run, and has died before that was on disk.
+    fn is_unrecorded(&self, Held { part, .. }: &Held) -> bool {
+        let index = part.placement.task.index.unwrap_or(0);
+        let job = self.jobs.get(part.placement.task.job).filter(|job| job.is_inherited && job.record.reruns <= part.placement.restarts);
+        job.is_some_and(|job| match job.live.get(&index) {
+            Some(task) => task.serial < part.serial,
+            None => job.waiting.contains(index) || job.blocked.contains(index),
+        })
+    }
+
+    fn adopt(&mut self, node: usize, Held { part, ran_ms, .. }: &Held) {
+        let home = if part.share == 0 { &self.nodes[node].name } else { &part.placement.shares[0].node };
+        self.record_start(part, home.clone(), self.now_ms.saturating_sub(*ran_ms));
+        // Those that have said hello without their part have never got it, or have lost it.
+        let others = self.runs.get(&part.serial).into_iter().flat_map(|run| &run.parts).map(|(other, _)| *other);
+        for other in Vec::from_iter(others.filter(|other| *other != node && self.nodes[*other].is_accounted_for)) {
+            self.lose(part.serial, other);
+        }
+    }
+
+    /// Tells a launcher again what it may have missed, and takes in what the server has.
+    fn repeat_orders(&mut self, node: usize, part: &crate::link::Part, is_moving: bool) {
+        let (serial, now) = (part.serial, &part.placement.shares[part.share]);
+        let Some(run) = self.runs.get_mut(&serial) else { return };
+        let Some(share) = run.shares.get_mut(part.share) else { return };
+        share.amount.memory = share.amount.memory.max(now.memory);
+        let (id, index, is_first_over) = (run.job, run.index, run.parts.iter().any(|(_, end)| end.is_some()));
+        run.order(&self.nodes, &RunOrder::Limit(run.limit_ms));
+        let Some((job, task)) = self.jobs.get(id).and_then(|job| Some((job, job.live.get(&index)?))) else { return };
+        run.is_ending = false;
+        if task.state == State::Running && (task.cancelled_by.is_some() || task.is_requeued || task.exit.is_some() || is_first_over) {
+            run.order(&self.nodes, &RunOrder::Stop { at_once: is_first_over });
+        }
+        if job.record.is_allocation && job.holder.is_none() {
+            self.abandon(id, self.rules.node_timeout_ms);
+        }
+        if part.share == 0 && !is_moving {
+            self.note_move(serial, &now.node, None);
+        } else {
+            self.nodes[node].send(Order::Run(serial, RunOrder::Memory(Some(now.memory))));
+        }
+    }
+
+    fn lose(&mut self, serial: Serial, node: usize) {
+        let ran_ms = self.runs.get(&serial).map_or(0, |run| self.nodes[node].seen_ms.saturating_sub(run.since_ms));
+        let note = Some(format!("it was lost with {}", self.nodes[node].name));
+        self.end_part(serial, node, End { cause: Cause::Lost, ran_ms, note, ..End::default() });
+    }
+
+    /// Ends the runs of a node that has been silent for so long that it has paused them, if it lives.
+    pub(super) fn give_up(&mut self, node: usize) {
+        self.nodes[node].is_accounted_for = true;
+        let has_part = |run: &&super::runs::Run| run.parts.iter().any(|(own, end)| *own == node && end.is_none());
+        for serial in Vec::from_iter(self.runs.values().filter(has_part).map(|run| run.serial)) {
+            self.lose(serial, node);
+        }
+        if self.disk.meta.nodes.remove(&self.nodes[node].name) {
+            tracing::warn!(node = self.nodes[node].name, "the queue gives a silent node up");
+            self.disk.batch.meta = Some(self.disk.meta.clone());
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! Answers users' requests. Those that change jobs are in `actions` and `admission`.
+
+use super::disk::Then;
+use super::job::Job;
+use super::{Answer, Client, Server};
+use crate::error;
+use crate::store::is_chosen;
+use api::{ApiError, ErrorKind};
+use queue_api::{
+    Action, Change, Condition, Dependency, Details, Entry, Filter, Indices, Launch, NodeEntry, Overview, QueueEntry, Request, Response,
+    Target, TaskId,
+};
+use std::collections::{BTreeMap, HashMap};
+
+pub fn not_on_disk(why: &str) -> Response {
+    let next = "the change holds, and is written as soon as that works; a restart of the queue before then undoes it";
+    Response::Error(error(ErrorKind::Failed, "the change is not on disk", why, next))
+}
+
+pub fn unreadable(why: &str) -> Response {
+    Response::Error(error(ErrorKind::Failed, "the queue's database cannot be read", why, "see the log of migd on the queue's node"))
+}
+
+fn unknown(target: &Target) -> ApiError {
+    error(ErrorKind::Usage, format!("there is no job {target}"), "no job or task has that number", "see `mosq list`")
+}
+
+/// The jobs that a request names.
+fn named(request: &mut Request) -> (&mut [Target], &mut [Dependency]) {
+    match request {
+        Request::Submit(spec, _) | Request::Check(spec, _) => (&mut [], &mut spec.after),
+        Request::List(filter) => (&mut filter.targets, &mut []),
+        Request::Show(target) | Request::Wait(target) => (std::slice::from_mut(target), &mut []),
+        Request::Act(Action::Update(Change { after: Some(after), .. }), targets) => (targets, after),
+        Request::Act(_, targets) => (targets, &mut []),
+        Request::Finish(_) | Request::Usage(..) | Request::Overview => (&mut [], &mut []),
+    }
+}
+
+/// Replaces the own numbers of arrays' tasks by their jobs and indices.
+pub fn resolved(mut request: Request, tasks: &HashMap<u64, (u64, u32)>) -> Request {
+    let (targets, after) = named(&mut request);
+    for target in targets {
+        if let Some(&(job, index)) = tasks.get(&target.job) {
+            *target = Target { job, indices: Some([index].into_iter().collect()) };
+        }
+    }
+    for one in after {
+        one.on = tasks.get(&one.on.job).map_or(one.on, |&(job, index)| TaskId { job, index: Some(index) });
+    }
+    request
+}
+
+impl Server {
+    /// Carries a request out, when the jobs that it names have been read.
+    pub(super) fn receive(&mut self, client: Client, mut request: Request) {
+        let (targets, after) = named(&mut request);
+        let on_jobs = after.iter().filter(|one| one.condition != Condition::Singleton).map(|one| one.on.job);
+        let numbers: Vec<u64> = targets.iter().map(|target| target.job).chain(on_jobs).collect();
+        if numbers.iter().all(|number| self.jobs.get(*number).is_some()) {
+            return self.carry_out(client, request);
+        }
+        // A job that is there now may have ended and left when the others have been read.
+        let may_leave = |number: &u64| self.jobs.get(*number).is_none_or(|job| !job.has_work());
+        let wanted = numbers.into_iter().filter(may_leave).collect();
+        self.disk.then(Then::Retry(client, request, wanted));
+    }
+
+    /// The job of a target, if it has one of the target's tasks.
+    pub(super) fn job_of(&self, target: &Target) -> Option<&Job> {
+        let has_any = |job: &&Job| target.indices.as_ref().is_none_or(|indices| indices.iter().any(|index| job.has_task(index)));
+        self.jobs.get(target.job).filter(has_any)
+    }
+
+    pub(super) fn carry_out(&mut self, client: Client, request: Request) {
+        let outcome = match request {
+            Request::Submit(spec, launch) => self.submit(&client, *spec, *launch),
+            Request::Check(spec, launch) => self.examine(&client, *spec, &launch).map(|_| client.say(Response::Done)),
+            Request::Finish(exit) => Ok(self.finish(&client, exit)),
+            Request::List(filter) => Ok(self.list(&client, filter)),
+            Request::Show(target) => self.show(&client, target),
+            Request::Wait(target) => self.wait(&client, target),
+            Request::Act(action, targets) => {
+                let outcomes = targets.iter().map(|target| self.apply(&client, &action, target)).collect();
+                Ok(self.disk.then(Then::Answer(client.clone(), Answer::Whole(Response::Outcomes(outcomes)))))
+            }
+            // The client's task reads the sums when all so far is on disk.
+            Request::Usage(..) => Ok(self.disk.then(Then::Answer(client.clone(), Answer::List(Vec::new(), Filter::default())))),
+            Request::Overview => Ok(client.say(Response::Overview(self.overview()))),
+        };
+        outcome.unwrap_or_else(|error| client.say(Response::Error(error)));
+    }
+
+    /// The entries of the tasks that have not ended.
+    fn entries(&self, filter: &Filter) -> Vec<Entry> {
+        let mut wanted = BTreeMap::<u64, Vec<Option<&Indices>>>::new();
+        filter.targets.iter().for_each(|target| wanted.entry(target.job).or_default().push(target.indices.as_ref()));
+        let named = wanted.iter().filter_map(|(id, indices)| Some((self.jobs.get(*id)?, &indices[..])));
+        let all = wanted.is_empty().then(|| self.jobs.iter().map(|job| (job, &[None][..])));
+        let mut entries = Vec::new();
+        for (job, indices) in named.chain(all.into_iter().flatten()).filter(|(job, _)| is_chosen(filter, &job.record)) {
+            job.list(indices, self.jobs.reason_of_blocked(job), self.now_ms, &mut entries);
+        }
+        entries.retain(|entry| filter.states.is_empty() || filter.states.contains(&entry.state));
+        entries
+    }
+
+    fn list(&mut self, client: &Client, filter: Filter) {
+        let needs_disk = filter.ended_since_ms.is_some();
+        let answer = Answer::List(self.entries(&filter), filter);
+        if needs_disk { self.disk.then(Then::Answer(client.clone(), answer)) } else { client.answer(answer) }
+    }
+
+    fn show(&mut self, client: &Client, target: Target) -> Result<(), ApiError> {
+        let job = self.job_of(&target).ok_or_else(|| unknown(&target))?;
+        let launch = || Launch { environment: job.program.environment.variables.clone(), ..job.program.launch.clone() };
+        let details = Details {
+            spec: job.record.spec.clone(),
+            launch: (client.is_root() || client.owner.uid == job.record.owner.uid).then(launch),
+            submit_node: job.record.submit_node.clone(),
+            gid: job.record.owner.gid,
+            entries: self.entries(&Filter { targets: vec![target.clone()], ..Filter::default() }),
+        };
+        self.disk.then(Then::Answer(client.clone(), Answer::Details(Box::new(details), target)));
+        Ok(())
+    }
+
+    fn wait(&mut self, client: &Client, target: Target) -> Result<(), ApiError> {
+        let job = self.job_of(&target).ok_or_else(|| unknown(&target))?;
+        let indices = target.indices.map(|indices| indices.iter().filter(|index| job.has_task(*index)).collect());
+        self.jobs.get_mut(target.job).into_iter().for_each(|job| job.waiters.push((indices.clone(), client.clone())));
+        self.wake_waiters(target.job);
+        Ok(())
+    }
+
+    /// Answers those who wait for tasks of a job that have ended.
+    pub(super) fn wake_waiters(&mut self, id: u64) {
+        let Some(job) = self.jobs.get_mut(id) else { return };
+        let mut waiters = std::mem::take(&mut job.waiters);
+        waiters.extend(job.is_over().then(|| job.holder.take()).flatten().map(|holder| (None, holder)));
+        waiters.retain(|(indices, client)| {
+            let have_ended = indices.as_ref().map_or(job.is_over(), |indices| indices.iter().all(|index| job.has_ended(index)));
+            if have_ended {
+                let is_wanted = |index: &u32| indices.as_ref().is_none_or(|indices| indices.contains(*index));
+                let mut telling: Indices = job.failed.iter().filter(is_wanted).collect();
+                if telling.is_empty() {
+                    telling = job.completed.iter().filter(is_wanted).take(1).collect();
+                }
+                client.answer(Answer::Ended(Target { job: id, indices: Some(telling) }));
+            }
+            !have_ended && !client.answers.is_closed()
+        });
+        job.waiters = waiters;
+    }
+
+    fn overview(&self) -> Overview {
+        let mut queues: BTreeMap<&str, QueueEntry> = BTreeMap::new();
+        for (name, queue) in &self.rules.queues {
+            let mut nodes: Vec<String> = self.nodes.iter().filter(|node| node.is_in(queue)).map(|node| node.name.clone()).collect();
+            nodes.sort();
+            let entry = QueueEntry {
+                name: name.clone(),
+                is_default: *name == self.rules.default_queue,
+                nodes,
+                default_time_secs: queue.default_time.map(|time| time.as_secs()),
+                max_time_secs: queue.max_time.map(|time| time.as_secs()),
+                priority: queue.priority,
+                ..QueueEntry::default()
+            };
+            queues.insert(name, entry);
+        }
+        for job in self.jobs.iter() {
+            let (Some(queue), returning) = (queues.get_mut(job.record.queue()), job.returning().count() as u64) else { continue };
+            queue.pending += job.waiting.len() + job.blocked.len() + returning;
+            queue.running += job.live.len() as u64 - returning;
+        }
+        let mut nodes: Vec<NodeEntry> = (self.nodes.iter().zip(self.reserved()))
+            .map(|(node, reserved)| {
+                let offer = node.offer.clone().unwrap_or_default();
+                let of_kind = |name: &String| self.nodes.named(&reserved).find(|(kind, _)| *kind == name).map_or(0, |(_, count)| count);
+                NodeEntry {
+                    name: node.name.clone(),
+                    is_up: node.is_linked(),
+                    is_draining: offer.is_draining,
+                    cpus: (reserved.cpus, offer.cpus),
+                    memory: (reserved.memory + offer.declared, offer.memory),
+                    counted: offer.counted.iter().map(|(name, count)| (name.clone(), (of_kind(name), *count))).collect(),
+                    classes: offer.classes,
+                }
+            })
+            .collect();
+        nodes.sort_by(|one, other| one.name.cmp(&other.name));
+        Overview { server: self.rules.node.clone(), queues: queues.into_values().collect(), nodes }
+    }
+}

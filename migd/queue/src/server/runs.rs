@@ -1,0 +1,265 @@
+//! Tasks that hold resources, from their start to their end.
+
+use super::Server;
+use super::disk::Then;
+use super::nodes::Nodes;
+use crate::link::{Cause, End, Order, Part, RunOrder, Serial, Work};
+use crate::store::records::{JobRecord, TaskRecord};
+use loadsched::queue::{self as order, Amount};
+use queue_api::{Exit, Launch, Placement, Response, Share, State, Sum};
+use std::collections::BTreeMap;
+
+/// How often a task is started again after the loss of a node. It may be the cause.
+const MOST_RESTARTS: u32 = 20;
+
+/// One start of a task.
+pub struct Run {
+    pub job: u64,
+    pub index: u32,
+    pub serial: Serial,
+    /// While it moves, the one on its target is the second.
+    pub shares: Vec<order::Share>,
+    /// The nodes whose launchers have a part of it, with the ends of these. The first has its program.
+    pub parts: Vec<(usize, Option<End>)>,
+    pub since_ms: u64,
+    pub limit_ms: Option<u64>,
+    pub is_moving: bool,
+    pub is_ending: bool,
+    pub can_move: bool,
+    pub can_park: bool,
+    pub used_bytes: u64,
+}
+
+/// How long a task may still run.
+pub fn limit_ms(job: &JobRecord, task: &TaskRecord) -> Option<u64> {
+    Some((task.time_secs.or(job.spec.resources.time_secs)? * 1000).saturating_sub(task.elapsed_ms))
+}
+
+impl Run {
+    /// The run that a record tells of.
+    fn of(job: &JobRecord, index: u32, task: &TaskRecord, nodes: &mut Nodes, now_ms: u64) -> Run {
+        let mut share = |share: &Share| {
+            share.counted.keys().for_each(|kind| nodes.learn_kind(kind));
+            let counted = nodes.counted(share.counted.iter().map(|(kind, numbers)| (kind, numbers.len() as u32)));
+            let amount = Amount { cpus: share.cpus, memory: share.memory, counted: counted.unwrap_or_default() };
+            order::Share { node: nodes.place(&share.node, now_ms), ranks: share.ranks, amount }
+        };
+        let shares: Vec<_> = task.shares.iter().map(&mut share).collect();
+        let others = shares.iter().skip(1).filter(|_| job.is_shared).map(|share| share.node);
+        let parts = [nodes.place(&task.home, now_ms)].into_iter().chain(others).map(|node| (node, None)).collect();
+        let is_plain = shares.len() == 1 && !job.is_allocation && job.spec.resources.counted.is_empty();
+        Run {
+            job: job.id,
+            index,
+            serial: task.serial,
+            shares,
+            parts,
+            since_ms: task.running_since_ms,
+            limit_ms: limit_ms(job, task),
+            is_moving: false,
+            is_ending: task.cancelled_by.is_some() || task.is_requeued,
+            // A process that was restored has namespaces of its own.
+            can_move: is_plain && !job.spec.resources.exclusive && task.elapsed_ms == 0,
+            can_park: is_plain,
+            used_bytes: 0,
+        }
+    }
+
+    /// Gives an order to the launchers of the parts that have not ended.
+    pub fn order(&mut self, nodes: &Nodes, order: &RunOrder) {
+        self.is_ending |= matches!(order, RunOrder::Stop { .. } | RunOrder::Park);
+        let parts = self.parts.iter().filter(|(_, end)| end.is_none());
+        parts.for_each(|(node, _)| nodes[*node].send(Order::Run(self.serial, order.clone())));
+    }
+
+    /// The end of the whole, if all parts have ended.
+    fn end(&self) -> Option<End> {
+        let ends: Vec<&End> = self.parts.iter().map(|(_, end)| end.as_ref()).collect::<Option<_>>()?;
+        let is_fault = |end: &&&End| !matches!(end.cause, Cause::Exited | Cause::Stopped);
+        let telling = ends.iter().find(is_fault).filter(|_| ends[0].cause == Cause::Stopped).unwrap_or(&ends[0]);
+        Some(End {
+            cause: telling.cause,
+            note: telling.note.clone(),
+            cpu_ms: ends.iter().map(|end| end.cpu_ms).sum(),
+            peak_bytes: ends.iter().map(|end| end.peak_bytes).sum(),
+            ..ends[0].clone()
+        })
+    }
+}
+
+impl Server {
+    /// What the runs hold of each node.
+    pub(super) fn reserved(&self) -> Vec<Amount> {
+        let mut reserved = vec![Amount::default(); self.nodes.len()];
+        self.runs.values().flat_map(|run| &run.shares).for_each(|share| reserved[share.node] += share.amount);
+        reserved
+    }
+
+    /// Makes the runs of a job that an earlier server has started.
+    pub(super) fn inherit_runs(&mut self, id: u64) {
+        let Some(job) = self.jobs.get(id) else { return };
+        for (index, task) in job.live.iter().filter(|(_, task)| task.state == State::Running) {
+            self.runs.insert(task.serial, Run::of(&job.record, *index, task, &mut self.nodes, self.now_ms));
+        }
+    }
+
+    /// A share with its node's name, and with the lowest free numbers of its counted resources.
+    fn named_share(&self, share: &order::Share) -> Share {
+        let node = &self.nodes[share.node].name;
+        let free = |(kind, count): (&String, u32)| {
+            let tasks = self.runs.values().filter_map(|run| self.jobs.get(run.job)?.live.get(&run.index));
+            let here = tasks.flat_map(|task| &task.shares).filter(|other| other.node == *node);
+            let taken: Vec<u32> = here.filter_map(|other| other.counted.get(kind)).flatten().copied().collect();
+            (kind.clone(), (0..).filter(|number| !taken.contains(number)).take(count as usize).collect())
+        };
+        let counted: BTreeMap<_, _> = self.nodes.named(&share.amount).map(free).collect();
+        Share { node: node.clone(), ranks: share.ranks, cpus: share.amount.cpus, memory: share.amount.memory, counted }
+    }
+
+    /// Starts a task: the one of this index, which has a record, or else the first that waits.
+    pub(super) fn start(&mut self, id: u64, index: Option<u32>, shares: &[order::Share]) -> Option<()> {
+        let shares: Vec<Share> = shares.iter().map(|share| self.named_share(share)).collect();
+        let job = self.jobs.get_mut(id)?;
+        let index = index.or_else(|| job.waiting.iter().next())?;
+        let earlier = match job.live.get(&index) {
+            Some(task) => task.clone(),
+            None => {
+                let is_last = job.waiting.len() == 1 && job.blocked.is_empty() && (job.record.reruns == 0 || job.record.spec.array.is_none());
+                let number = if is_last { id } else { self.disk.task_number()? };
+                TaskRecord { number, restarts: job.record.reruns, ..TaskRecord::default() }
+            }
+        };
+        let placement = Placement {
+            task: job.record.task_id(index),
+            number: earlier.number,
+            restarts: earlier.restarts,
+            shares,
+            submit_node: job.record.submit_node.clone(),
+            is_shared: job.record.is_shared,
+            user: (job.record.owner.uid, job.record.owner.name.clone()),
+        };
+        self.next_serial += 1;
+        let part = Part { serial: self.next_serial, placement, share: 0, limit_ms: limit_ms(&job.record, &earlier), resumes: earlier.is_saved };
+        let home = if job.record.is_shared { &part.placement.shares[0].node } else { &job.record.submit_node }.clone();
+        job.holder.iter().for_each(|holder| holder.say(Response::Granted(Box::new(part.placement.clone()), Box::new(job.record.spec.clone()))));
+        self.record_start(&part, home, self.now_ms);
+        let job = self.jobs.get(id)?;
+        for (share, (node, _)) in self.runs.get(&part.serial)?.parts.iter().enumerate() {
+            let node = &mut self.nodes[*node];
+            if node.work.replace(id) != Some(id) {
+                let launch = Launch { environment: job.program.environment.variables.clone(), ..job.program.launch.clone() };
+                node.send(Order::Work(Box::new(Work { spec: job.record.spec.clone(), launch, owner: job.record.owner.clone() })));
+            }
+            node.send(Order::Start(Box::new(Part { share, ..part.clone() })));
+        }
+        Some(())
+    }
+
+    /// Notes that a task runs. `home`: the node of the launcher that has its program.
+    pub(super) fn record_start(&mut self, part: &Part, home: String, since_ms: u64) {
+        let (id, index) = (part.placement.task.job, part.placement.task.index.unwrap_or(0));
+        let Some(job) = self.jobs.get_mut(id) else { return };
+        job.waiting.remove(index);
+        job.blocked.remove(index);
+        let earlier = job.live.remove(&index).unwrap_or_default();
+        self.runs.remove(&earlier.serial);
+        let task = TaskRecord {
+            number: part.placement.number,
+            serial: part.serial,
+            state: State::Running,
+            restarts: part.placement.restarts,
+            shares: part.placement.shares.clone(),
+            home,
+            started_ms: earlier.started_ms.or(Some(since_ms)),
+            running_since_ms: since_ms,
+            is_saved: false,
+            ..earlier
+        };
+        self.runs.insert(part.serial, Run::of(&job.record, index, &task, &mut self.nodes, self.now_ms));
+        self.disk.batch.tasks.insert((id, index), Some(task.clone()));
+        job.live.insert(index, task);
+        if job.waiting.is_empty() || job.free_places() == 0 {
+            self.jobs.refresh(id, self.now_ms);
+        }
+        self.jobs.announce(id, &[], self.now_ms);
+    }
+
+    /// Takes the end of one part of a run. The others are stopped, and the task ends with the last.
+    pub(super) fn end_part(&mut self, serial: Serial, node: usize, end: End) {
+        let Some(run) = self.runs.get_mut(&serial) else { return };
+        let Some(at) = run.parts.iter().position(|(own, end)| *own == node && end.is_none()) else { return };
+        if let (Cause::Unfit, Some(job)) = (end.cause, self.jobs.get_mut(run.job)) {
+            let refuser = if job.record.is_shared { node } else { run.shares[0].node };
+            job.unfit.insert(self.nodes[refuser].name.clone());
+            job.allowed.0 = 0;
+        }
+        let is_over = at == 0 || end.cause != Cause::Stopped;
+        run.parts[at].1 = Some(end);
+        match run.end() {
+            Some(end) => self.end_run(serial, end),
+            None if is_over => run.order(&self.nodes, &RunOrder::Stop { at_once: true }),
+            None => {}
+        }
+    }
+
+    fn end_run(&mut self, serial: Serial, end: End) {
+        let Some(run) = self.runs.remove(&serial) else { return };
+        run.parts.iter().for_each(|(node, _)| self.disk.then(Then::Forget(*node, serial)));
+        let Some(job) = self.jobs.get_mut(run.job) else { return };
+        let Some(mut task) = job.live.remove(&run.index) else { return };
+        let (record, reserved_cpu_ms) = (&job.record, task.shares.iter().map(|share| u64::from(share.cpus) * end.ran_ms).sum());
+        task.elapsed_ms += end.ran_ms;
+        task.cpu_ms += end.cpu_ms;
+        task.peak_bytes = task.peak_bytes.max(end.peak_bytes);
+        (task.exit, task.is_saved, task.note) = (task.exit.or(end.exit), end.is_saved, end.note.or(task.note));
+        let can_wait = !record.is_allocation;
+        task.state = match end.cause {
+            _ if task.cancelled_by.is_some() && end.cause != Cause::Exited => State::Cancelled,
+            _ if task.is_requeued => State::Pending,
+            Cause::Lost if can_wait && !record.spec.no_requeue && task.restarts < MOST_RESTARTS => State::Pending,
+            Cause::Lost => State::NodeFail,
+            Cause::Unfit if can_wait && self.nodes.could_take(record, self.rules.queue(record.queue()), &job.unfit) => State::Pending,
+            Cause::Parked => State::Parked,
+            Cause::TimeLimit => State::Timeout,
+            Cause::OutOfMemory => State::OutOfMemory,
+            _ if task.exit == Some(Exit::Code(0)) => State::Completed,
+            _ => State::Failed,
+        };
+        let sum = Sum {
+            user: record.owner.name.clone(),
+            account: record.spec.account.clone(),
+            tasks: task.state.has_ended().into(),
+            reserved_cpu_ms,
+            cpu_ms: end.cpu_ms,
+            peak_bytes: end.peak_bytes,
+        };
+        self.usage.add(record.owner.uid, reserved_cpu_ms as f64, self.now_ms);
+        self.disk.batch.add_usage(self.now_ms, record.owner.uid, sum);
+        if matches!(task.state, State::Cancelled | State::Pending) {
+            self.discard_image(&mut task);
+        }
+        if task.state.has_ended() {
+            let cancelled_by = task.cancelled_by.filter(|_| task.state == State::Cancelled);
+            return self.end_task(run.job, run.index, TaskRecord { cancelled_by, ..task });
+        }
+        if task.state == State::Pending {
+            let TaskRecord { number, serial, cpu_ms, note, .. } = task;
+            let restarts = task.restarts + u32::from(end.cause != Cause::Unfit);
+            task = TaskRecord { number, serial, restarts, cpu_ms, note, ..TaskRecord::default() };
+        }
+        self.disk.batch.tasks.insert((run.job, run.index), Some(task.clone()));
+        self.jobs.get_mut(run.job).map(|job| job.live.insert(run.index, task));
+        self.changed(run.job, false);
+    }
+
+    /// Has the end of a task written, which is no longer among its job's live ones.
+    pub(super) fn end_task(&mut self, id: u64, index: u32, task: TaskRecord) {
+        let task = TaskRecord { ended_ms: Some(self.now_ms), ..task };
+        self.disk.then(Then::Settle(id, vec![index], task.state == State::Completed));
+        if let Some(job) = self.jobs.get_mut(id).filter(|_| task.is_saved) {
+            job.saved.insert(index, task.clone());
+        }
+        self.disk.batch.tasks.insert((id, index), Some(task));
+        self.changed(id, false);
+    }
+}

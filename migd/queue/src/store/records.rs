@@ -1,0 +1,175 @@
+//! The records of the database. They are stored as JSON, so their fields keep their names.
+
+use crate::link::{Owner, Serial};
+use queue_api::{Array, Entry, Exit, Indices, Launch, Share, Spec, State, TaskId, Tasks, Text};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// The state of the whole queue.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Meta {
+    /// The format of the database.
+    pub format: u32,
+    /// Counts the starts of servers.
+    pub epoch: u64,
+    /// No number from this one on has been used.
+    pub numbers_below: u64,
+    /// The nodes that may run tasks.
+    pub nodes: BTreeSet<String>,
+}
+
+/// A job, without its script and its environment.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct JobRecord {
+    pub id: u64,
+    pub owner: Owner,
+    /// With the defaults of its queue.
+    pub spec: Spec,
+    pub submit_node: String,
+    pub submitted_ms: u64,
+    pub ended_ms: Option<u64>,
+    /// See [`queue_api::Placement`].
+    pub is_shared: bool,
+    pub is_allocation: bool,
+    pub is_held_by_root: bool,
+    /// How often tasks of it were run again by hand.
+    pub reruns: u32,
+    /// The tasks that were cancelled before their first start, which have no records.
+    pub cancelled: Vec<Cancelled>,
+}
+
+/// Tasks that were cancelled together.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Cancelled {
+    pub indices: Indices,
+    pub at_ms: u64,
+    /// Absent: the queue has cancelled them, for the reason in `note`.
+    pub by: Option<u32>,
+    pub note: Option<String>,
+}
+
+/// A job's [`Launch`], whose environment it may share with other jobs.
+#[derive(Debug, Clone, Default)]
+pub struct Program {
+    /// Without its environment.
+    pub launch: Launch,
+    pub environment: Arc<Environment>,
+}
+
+/// The variables of jobs.
+#[derive(Debug, Default)]
+pub struct Environment {
+    pub hash: String,
+    pub variables: Vec<Text>,
+}
+
+/// A task that has been started. See [`Entry`] for most fields.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TaskRecord {
+    pub number: u64,
+    /// That of its last start.
+    pub serial: Serial,
+    pub state: State,
+    pub restarts: u32,
+    pub shares: Vec<Share>,
+    /// The node whose launcher has its program, or its image.
+    pub home: String,
+    pub started_ms: Option<u64>,
+    /// The beginning of its present run, which is later than its start if it has been on disk.
+    pub running_since_ms: u64,
+    pub ended_ms: Option<u64>,
+    /// Of the runs that have ended.
+    pub elapsed_ms: u64,
+    /// Its time limit, if it has been resumed. Otherwise it has the job's.
+    pub time_secs: Option<u64>,
+    pub cpu_ms: u64,
+    pub peak_bytes: u64,
+    pub exit: Option<Exit>,
+    pub cancelled_by: Option<u32>,
+    /// It starts again when its run has ended.
+    pub is_requeued: bool,
+    pub is_saved: bool,
+    pub note: Option<String>,
+}
+
+impl JobRecord {
+    /// The indices of its tasks. A job that is no array has the index 0.
+    pub fn indices(&self) -> Indices {
+        self.spec.array.as_ref().map_or_else(|| [0].into_iter().collect(), |array| array.indices.clone())
+    }
+
+    pub fn task_id(&self, index: u32) -> TaskId {
+        TaskId { job: self.id, index: self.spec.array.as_ref().map(|_| index) }
+    }
+
+    pub fn queue(&self) -> &str {
+        self.spec.queue.as_deref().unwrap_or_default()
+    }
+
+    /// The entry of tasks that wait for their first start.
+    pub fn entry(&self, indices: &Indices) -> Entry {
+        let (spec, resources) = (&self.spec, &self.spec.resources);
+        let per_node = |ranks: u32| Some(ranks.div_ceil(resources.ranks_per_node?));
+        let nodes = resources.nodes.map_or(1, |(least, _)| least).max(resources.ranks.and_then(per_node).unwrap_or(1));
+        let ranks = resources.ranks.unwrap_or(nodes.saturating_mul(resources.ranks_per_node.unwrap_or(1)));
+        Entry {
+            job: self.id,
+            tasks: match (&spec.array, indices.bounds()) {
+                (Some(array), Some(_)) => Tasks::Many(Array { indices: indices.clone(), at_once: array.at_once }),
+                _ => Tasks::Only,
+            },
+            number: self.id,
+            uid: self.owner.uid,
+            user: self.owner.name.clone(),
+            name: spec.name.clone(),
+            queue: self.queue().into(),
+            account: spec.account.clone(),
+            comment: spec.comment.clone(),
+            cpus: ranks.saturating_mul(resources.cpus_per_rank.unwrap_or(1)),
+            nodes,
+            memory: resources.memory,
+            time_secs: resources.time_secs,
+            submitted_ms: self.submitted_ms,
+            restarts: self.reruns,
+            ..Entry::default()
+        }
+    }
+
+    /// The entry of those among `indices` that were cancelled together.
+    pub fn entry_of_cancelled(&self, cancelled: &Cancelled, indices: &Indices) -> Entry {
+        let Cancelled { at_ms, by, note, .. } = cancelled.clone();
+        Entry { state: State::Cancelled, ended_ms: Some(at_ms), cancelled_by: by, note, ..self.entry(indices) }
+    }
+
+    /// The entry of a task that has been started.
+    pub fn entry_of(&self, index: u32, task: &TaskRecord, now_ms: u64) -> Entry {
+        let usual = self.entry(&Indices::default());
+        let running_ms = if task.state == State::Running { now_ms.saturating_sub(task.running_since_ms) } else { 0 };
+        let shares = if task.state == State::Pending { Vec::new() } else { task.shares.clone() };
+        Entry {
+            tasks: self.task_id(index).index.map_or(Tasks::Only, Tasks::One),
+            number: task.number,
+            state: task.state,
+            cpus: shares.iter().map(|share| share.cpus).reduce(u32::saturating_add).unwrap_or(usual.cpus),
+            nodes: if shares.is_empty() { usual.nodes } else { shares.len() as u32 },
+            time_secs: task.time_secs.or(usual.time_secs),
+            shares,
+            started_ms: task.started_ms,
+            ended_ms: task.ended_ms,
+            elapsed_ms: task.elapsed_ms + running_ms,
+            cpu_ms: task.cpu_ms,
+            peak_bytes: task.peak_bytes,
+            exit: task.exit,
+            cancelled_by: task.cancelled_by,
+            restarts: task.restarts,
+            is_saved: task.is_saved,
+            note: task.note.clone(),
+            ..usual
+        }
+    }
+}
