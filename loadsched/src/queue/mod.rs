@@ -1,23 +1,22 @@
 //! The order of the batch queue: a pure function from what waits and runs to what starts, moves or is parked.
+//!
+//! [`decide`] takes tasks in the order of fair share, and starts those that fit. One that does not is promised room
+//! that is being freed, or room is made for it. The first for which neither is possible gets a reservation, and those
+//! behind it are backfilled. `docs/internals/queue-order.md` has the rules.
 
+mod amount;
+mod decide;
+mod grow;
+mod ledger;
+mod limits;
+mod make_room;
+mod order;
+mod place;
+mod reservation;
 mod view;
 
+pub use decide::decide;
+pub use grow::grow;
+pub use make_room::move_ms;
+pub use place::place;
 pub use view::*;
-
-/// Decides what happens now.
-pub fn decide(view: &View<'_>) -> Plan {
-    let _ = view;
-    Plan::default()
-}
-
-/// Decides how the task with this place in [`View::running`] gets `more` bytes on `node`.
-pub fn grow(view: &View<'_>, task: usize, node: usize, more: u64) -> Growth {
-    let _ = (view, task, node, more);
-    Growth::Never
-}
-
-/// Places one task on nodes with this much room each. `None`: it does not fit.
-pub fn place(shape: &Shape, nodes: &[Node], room: &[Amount], allowed: &[bool]) -> Option<Vec<Share>> {
-    let _ = (shape, nodes, room, allowed);
-    None
-}
