@@ -13,6 +13,8 @@ mod make_room;
 mod order;
 mod place;
 mod reservation;
+#[cfg(test)]
+mod tests;
 mod view;
 
 pub use decide::decide;
