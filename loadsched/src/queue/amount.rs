@@ -27,6 +27,11 @@ impl Amount {
     }
 }
 
+/// The CPUs of all rooms.
+pub fn cpus(rooms: &[Amount]) -> u64 {
+    rooms.iter().map(|room| u64::from(room.cpus)).sum()
+}
+
 impl AddAssign for Amount {
     fn add_assign(&mut self, other: Amount) {
         self.cpus = self.cpus.saturating_add(other.cpus);

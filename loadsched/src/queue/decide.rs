@@ -1,15 +1,17 @@
 //! One pass over the waiting tasks.
 
+use super::amount::cpus;
 use super::ledger::Ledger;
 use super::limits::{self, Limits};
 use super::make_room::make_room;
 use super::order::Order;
-use super::place::Demand;
+use super::place::{Demand, equal_runs};
 use super::reservation::Reservation;
 use super::{Amount, Plan, Share, View, Wait, Waiting};
+use std::ops::Range;
 
 /// One plan makes room for so many tasks at most. The next plan goes on.
-const MOST_CLEARINGS: usize = 16;
+const MOST_CLEARINGS: usize = 4;
 
 /// Decides what happens now.
 pub fn decide(view: &View<'_>) -> Plan {
@@ -42,6 +44,7 @@ struct Pass<'a> {
     view: &'a View<'a>,
     ledger: Ledger<'a>,
     limits: Limits,
+    runs: Vec<Range<usize>>,
     /// Present once a task could not be served: all further ones are backfill.
     reservation: Option<Reservation>,
     /// No more CPUs than these are free. It spares the search for most tasks on a full cluster.
@@ -53,12 +56,13 @@ struct Pass<'a> {
 impl<'a> Pass<'a> {
     fn new(view: &'a View<'a>) -> Pass<'a> {
         let ledger = Ledger::new(view);
-        let free_cpus = ledger.free().iter().map(|room| u64::from(room.cpus)).sum();
+        let free_cpus = cpus(ledger.free());
         let plan = Plan { waits: vec![None; view.waiting.len()], ..Plan::default() };
         Pass {
             view,
             ledger,
             limits: Limits::new(view.limits),
+            runs: equal_runs(view.nodes),
             reservation: None,
             free_cpus,
             clearings: 0,
@@ -109,6 +113,9 @@ impl<'a> Pass<'a> {
         if demand.least().0 > self.free_cpus || !is_allowed(demand.least()) {
             return None;
         }
+        if outlasted.is_some_and(|reservation| demand.least().0 > reservation.spare_cpus) {
+            return None;
+        }
         let room = outlasted.map_or(self.ledger.free(), |reservation| &reservation.spare);
         let shares = fit(demand, room, self.ledger.free(), is_allowed)?;
         let sum = limits::sum(&shares);
@@ -123,8 +130,7 @@ impl<'a> Pass<'a> {
 
     /// Fails if more room would not let a task start.
     fn check(&self, waiting: &Waiting<'_>, demand: &Demand<'_>) -> Result<(), Wait> {
-        let totals = || self.view.nodes.iter().map(|node| node.total);
-        if !demand.fits(totals()) {
+        if !demand.fits_empty(&self.runs) {
             return Err(Wait::Nodes);
         }
         let is_allowed = |sum| self.limits.allow(waiting.limits, sum);
@@ -133,7 +139,7 @@ impl<'a> Pass<'a> {
         }
         // What a task takes may depend on its nodes. That is worth a placement only before room is kept for it.
         if self.reservation.is_none() && !waiting.limits.is_empty() {
-            let totals: Vec<Amount> = totals().collect();
+            let totals: Vec<Amount> = self.view.nodes.iter().map(|node| node.total).collect();
             fit(demand, &totals, &totals, is_allowed).ok_or(Wait::Limit)?;
         }
         Ok(())

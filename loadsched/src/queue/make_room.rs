@@ -3,6 +3,7 @@
 //! This is a covering problem and a packing problem at once, so the search is greedy: nodes are cleared in the order of
 //! their cost for each rank that they gain. Nothing is ordered unless the whole task fits in the end.
 
+use super::amount::cpus;
 use super::ledger::Ledger;
 use super::place::{Demand, Tally};
 use super::{Amount, Running, View};
@@ -47,10 +48,12 @@ pub fn make_room(
     demand: &Demand<'_>,
     is_urgent: bool,
 ) -> Option<Clearing> {
-    // Moves free no CPUs in the sum.
-    let cpus: u64 = ledger.soon().iter().map(|room| u64::from(room.cpus)).sum();
     let search = |may_park| Search::new(view, ledger, demand).run(&candidates(ledger, may_park));
-    (cpus >= demand.least().0).then(|| search(false)).flatten().or_else(|| is_urgent.then(|| search(true))?)
+    // Moves free no CPUs in the sum.
+    (cpus(ledger.soon()) >= demand.least().0)
+        .then(|| search(false))
+        .flatten()
+        .or_else(|| is_urgent.then(|| search(true))?)
 }
 
 /// The node of `among` to which a task with this amount moves: best fit, after what `harm` says of the node.

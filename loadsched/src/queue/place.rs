@@ -2,10 +2,22 @@
 
 use super::{Amount, Node, Shape, Share};
 use std::cmp::Reverse;
+use std::ops::Range;
 
 /// Places one task on the open nodes, with this much room each. `None`: it does not fit.
 pub fn place(shape: &Shape, nodes: &[Node], room: &[Amount], allowed: &[bool]) -> Option<Vec<Share>> {
     Demand::new(shape, nodes, allowed).place(room, room)
+}
+
+/// The runs of neighbouring nodes that are equal when empty. Most clusters have few.
+pub fn equal_runs(nodes: &[Node]) -> Vec<Range<usize>> {
+    let mut end = 0;
+    let runs = nodes.chunk_by(|one, other| (one.total, one.is_open) == (other.total, other.is_open));
+    runs.map(|run| {
+        end += run.len();
+        end - run.len()..end
+    })
+    .collect()
 }
 
 /// A shape with its defaults filled in, and the nodes that it may use.
@@ -109,6 +121,19 @@ impl<'a> Demand<'a> {
         })
     }
 
+    /// Whether it fits if nothing runs. `runs` are those of [`equal_runs`].
+    pub fn fits_empty(&self, runs: &[Range<usize>]) -> bool {
+        let mut tally = self.tally(&[]);
+        runs.iter().any(|run| {
+            let allowed = self.allowed.get(run.start..run.end.min(self.allowed.len())).unwrap_or_default();
+            let Some(first) = allowed.iter().position(|&is_allowed| is_allowed) else { return false };
+            let node = run.start + first;
+            let count = allowed.iter().map(|&is_allowed| i32::from(is_allowed)).sum();
+            tally.count(self.capacity(node, &self.nodes[node].total), count);
+            tally.suffices()
+        })
+    }
+
     /// Counts the capacities of nodes with this much room each.
     pub fn tally(&self, room: &[Amount]) -> Tally {
         let Demand { ranks, least_nodes, most_nodes, .. } = *self;
@@ -175,6 +200,12 @@ impl<'a> Demand<'a> {
                 let best = enough.min_by_key(|&other| free[usable[other].0].size())?;
                 usable.swap(next, best);
                 usable[next].1 = most;
+                let rest = &mut usable[next + 1..];
+                if next + 1 < count {
+                    rest.sort_by_cached_key(|&(node, _)| free[node].size());
+                    rest.iter_mut().for_each(|(_, ranks)| *ranks = 1);
+                }
+                break;
             }
             left -= usable[next].1;
         }
@@ -196,14 +227,17 @@ impl Tally {
     /// Notes that a node's capacity has changed.
     #[inline]
     pub fn change(&mut self, from: u32, to: u32) {
-        if from == to {
-            return;
+        if from != to {
+            self.count(from, -1);
+            self.count(to, 1);
         }
-        for (capacity, step) in [(from, -1), (to, 1)].into_iter().filter(|&(capacity, _)| capacity > 0) {
-            match self.counts.binary_search_by(|(other, _)| capacity.cmp(other)) {
-                Ok(at) => self.counts[at].1 = self.counts[at].1.saturating_add_signed(step),
-                Err(at) => self.counts.insert(at, (capacity, 1)),
-            }
+    }
+
+    fn count(&mut self, capacity: u32, more: i32) {
+        match self.counts.binary_search_by(|(other, _)| capacity.cmp(other)) {
+            Ok(at) => self.counts[at].1 = self.counts[at].1.saturating_add_signed(more),
+            Err(at) if capacity > 0 => self.counts.insert(at, (capacity, more.unsigned_abs())),
+            Err(_) => {}
         }
     }
 

@@ -1,5 +1,6 @@
 //! The room that is kept for the first task that cannot start, so that backfill does not delay it.
 
+use super::amount::cpus;
 use super::ledger::Ledger;
 use super::limits::{self, Limits};
 use super::place::Demand;
@@ -13,6 +14,8 @@ pub struct Reservation {
     pub at_ms: Option<u64>,
     /// The room that is free now, and that the first task will not need.
     pub spare: Vec<Amount>,
+    /// No more CPUs than these are spare.
+    pub spare_cpus: u64,
     /// What the limits allow beside the first task.
     pub limits: Limits,
 }
@@ -39,13 +42,13 @@ impl Reservation {
             if !which.is_empty() {
                 limits.charge(which, limits::sum(&demand.place(&usable, &usable).unwrap_or_default()));
             }
-            return Reservation { at_ms: None, spare, limits };
+            return Reservation { at_ms: None, spare_cpus: cpus(&spare), spare, limits };
         };
         for share in &shares {
             spare[share.node] = spare[share.node].min(room[share.node] - share.amount);
         }
         limits.charge(which, limits::sum(&shares));
-        Reservation { at_ms: Some(at_ms), spare, limits }
+        Reservation { at_ms: Some(at_ms), spare_cpus: cpus(&spare), spare, limits }
     }
 
     /// Whether a task that ends at this time may still run when the first one has room.
