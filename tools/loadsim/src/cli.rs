@@ -5,7 +5,7 @@ use crate::cluster::Hardware;
 use crate::daemon::Known;
 use crate::families::Family;
 use crate::rivals::Rule;
-use crate::{chart, scale::scale, single::single, trace};
+use crate::{chart, queue, scale::scale, single::single, trace};
 use anyhow::{Result, bail};
 use api::ErrorKind;
 use api::advice::{self, advised};
@@ -87,6 +87,8 @@ enum Command {
         #[arg(long, default_value_t = 60)]
         seconds: u64,
     },
+    /// Batch jobs through the queue's decisions, with moves and without.
+    Queue(queue::Options),
 }
 
 /// Entry point of `loadsim`.
@@ -155,6 +157,12 @@ fn run(arguments: &Arguments) -> Result<()> {
             let report = bench_telling(&families, traces, compared, arguments.seed, &settings, &|step| {
                 progress.set(step)
             });
+            drop(progress);
+            print(arguments, &report, || report.table())
+        }
+        Command::Queue(options) => {
+            let progress = Progress::begin("simulating the queue");
+            let report = queue::compare(options, arguments.seed, &settings)?;
             drop(progress);
             print(arguments, &report, || report.table())
         }

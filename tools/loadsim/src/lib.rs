@@ -16,6 +16,7 @@ pub mod engine;
 pub mod families;
 pub mod ideal;
 pub mod optimum;
+pub mod queue;
 pub mod relatives;
 pub mod returning;
 pub mod rivals;
