@@ -37,9 +37,42 @@ pub fn expand(list: &str) -> Result<Vec<String>, String> {
     Ok(words)
 }
 
+/// The list that [`expand`] turns into these names, in their order.
+pub fn compress<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
+    let split = |name: &'a str| {
+        let (stem, digits) =
+            name.split_at(name.trim_end_matches(|letter: char| letter.is_ascii_digit()).len());
+        (stem, digits, digits.parse::<u32>().ok())
+    };
+    let names: Vec<_> = names.into_iter().map(split).collect();
+    let groups = names.chunk_by(|one, next| one.0 == next.0 && one.2.is_some() && next.2.is_some());
+    let words = groups.map(|group| {
+        if let [(stem, digits, _)] = group {
+            return format!("{stem}{digits}");
+        }
+        let runs = group.chunk_by(|one, next| {
+            let following = u64::from(one.2.unwrap_or_default()) + 1;
+            next.1 == format!("{following:0width$}", width = one.1.len())
+        });
+        let ranges = runs.map(|run| match run {
+            [first, .., last] => format!("{}-{}", first.1, last.1),
+            _ => run[0].1.into(),
+        });
+        format!("{}[{}]", group[0].0, Vec::from_iter(ranges).join(","))
+    });
+    Vec::from_iter(words).join(",")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn names_are_put_into_brackets_in_their_order() {
+        for list in ["", "a", "n1", "n[08-10,3],gpu,r1n[9-11]", "n[2,1],n,n[1,02]", "n99999999999,n1"] {
+            assert_eq!(compress(expand(list).expect("read").iter().map(String::as_str)), list);
+        }
+    }
 
     #[test]
     fn brackets_are_written_out() {
