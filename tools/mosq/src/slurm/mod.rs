@@ -1,0 +1,4 @@
+//! Slurm's commands.
+
+pub mod job;
+pub mod sbatch;
