@@ -82,9 +82,9 @@ pub fn main() -> ExitCode {
         return shelves::main(verb);
     }
     if let Some(Role::Queue(Queue::Gate { command })) = &cli.command {
-return queue::launcher::gate(command);
-}
-let wanted = std::env::var("MIGD_LOG").ok().and_then(|text| text.parse().ok());
+        return queue::launcher::gate(command);
+    }
+    let wanted = std::env::var("MIGD_LOG").ok().and_then(|text| text.parse().ok());
     let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false);
     let wanted = wanted.unwrap_or_else(|| Targets::new().with_default(tracing::Level::INFO));
     tracing_subscriber::registry().with(log).with(wanted).init();
@@ -94,7 +94,9 @@ let wanted = std::env::var("MIGD_LOG").ok().and_then(|text| text.parse().ok());
     let is_daemon = cli.command.is_none();
     let result = match cli.command {
         Some(Role::Queue(Queue::Launcher(args))) => launcher(args),
-None | Some(Role::Shelf(_) | Role::Queue(Queue::Gate { .. })) => crate::daemon::main(cli.settings, cli.config),
+        None | Some(Role::Shelf(_) | Role::Queue(Queue::Gate { .. })) => {
+            crate::daemon::main(cli.settings, cli.config)
+        }
         Some(Role::Shepherd(Shepherd::ForkServer(_))) => ready().and_then(|()| fork_server::main()),
         Some(Role::Shepherd(Shepherd::GuestInit)) => take_name().and_then(|()| sandbox::main()),
         Some(Role::Shepherd(Shepherd::Guard(args))) => ready().and_then(|()| watchdog::main(&args)),

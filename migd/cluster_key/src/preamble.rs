@@ -51,7 +51,7 @@ impl Preamble {
             PreambleKind::Lane => 2,
             PreambleKind::Withdrawn => 3,
             PreambleKind::Join => 4,
-PreambleKind::Queue => 5,
+            PreambleKind::Queue => 5,
         };
         out[8..].copy_from_slice(&self.token);
         out
@@ -68,7 +68,7 @@ PreambleKind::Queue => 5,
             2 => PreambleKind::Lane,
             3 => PreambleKind::Withdrawn,
             4 => PreambleKind::Join,
-5 => PreambleKind::Queue,
+            5 => PreambleKind::Queue,
             _ => return None,
         };
         let mut token = [0; 16];

@@ -53,10 +53,13 @@ pub struct Gateway {
 impl Gateway {
     /// Takes up what the queue has had on this node.
     pub fn start(config: Config, cluster: Arc<dyn Cluster>) -> Arc<Gateway> {
-        let remembered = std::fs::read_to_string(config.state_dir.join("queue/server")).ok().filter(|name| !name.is_empty());
+        let remembered = std::fs::read_to_string(config.state_dir.join("queue/server"))
+            .ok()
+            .filter(|name| !name.is_empty());
         let server = config.queue.node.clone().filter(|_| config.queue.database.is_none()).or(remembered);
         let launcher = LauncherLink::new(&config, Arc::clone(&cluster));
-        let gateway = Arc::new(Gateway { config, cluster, launcher, service: Mutex::default(), server: server.into() });
+        let gateway =
+            Arc::new(Gateway { config, cluster, launcher, service: Mutex::default(), server: server.into() });
         tokio::spawn(Arc::clone(&gateway).resume());
         gateway
     }
@@ -106,7 +109,9 @@ impl Gateway {
         if !service.as_ref().is_some_and(Service::lives) {
             let location = match &self.config.queue.database {
                 Some(url) => Location::Postgres(url.clone()),
-                None if self.is_server() => self.remember(&self.config.name).map(|()| Location::File(self.file()))?,
+                None if self.is_server() => {
+                    self.remember(&self.config.name).map(|()| Location::File(self.file()))?
+                }
                 None => return Ok(None),
             };
             *service = Service::start(self, location).await?;
@@ -118,8 +123,10 @@ impl Gateway {
     /// Connects to another daemon. Returns also its answer.
     async fn hail(&self, node: &str, hail: &Hail) -> Result<(Stream, String)> {
         let members = self.cluster.members();
-        let (_, address) = members.up.iter().find(|(name, _)| name == node).with_context(|| format!("{node} is down"))?;
-        let mut stream = self.cluster.dial(*address).await.with_context(|| format!("{node} cannot be reached"))?;
+        let (_, address) =
+            members.up.iter().find(|(name, _)| name == node).with_context(|| format!("{node} is down"))?;
+        let mut stream =
+            self.cluster.dial(*address).await.with_context(|| format!("{node} cannot be reached"))?;
         link::write(&mut stream, hail).await?;
         let answer: Result<String, String> = timeout(SERVER_LIMIT, link::read(&mut stream)).await??;
         Ok((stream, answer.map_err(|why| anyhow!("{node}: {why}"))?))
@@ -141,7 +148,11 @@ impl Gateway {
         }
         answers.into_iter().try_for_each(|answer| answer.map(drop))?;
         if members.up.len() * 2 <= members.known {
-            bail!("this node sees {} of {} nodes, and one of the others may have the queue", members.up.len(), members.known);
+            bail!(
+                "this node sees {} of {} nodes, and one of the others may have the queue",
+                members.up.len(),
+                members.known
+            );
         }
         Ok(members.up.into_iter().map(|(name, _)| name).min().unwrap_or_default())
     }
@@ -152,7 +163,8 @@ impl Gateway {
         if name != self.config.name {
             return Ok(self.hail(&name, &Hail::Client(owner.clone(), self.config.name.clone())).await?.0);
         }
-        let (service, owner) = (self.service().await?.context("another node is taking the queue over")?, owner.clone());
+        let (service, owner) =
+            (self.service().await?.context("another node is taking the queue over")?, owner.clone());
         let (ours, theirs) = tokio::io::duplex(256 << 10);
         tokio::spawn(async move { service.serve(Box::new(theirs), owner, &name).await });
         Ok(Box::new(ours))
@@ -170,7 +182,9 @@ impl Gateway {
     pub async fn serve_user(self: &Arc<Self>, mut stream: Stream, owner: Owner) -> Result<()> {
         let deadline = Instant::now() + SERVER_LIMIT;
         let (opened, what) = match timeout(ANSWER_LIMIT, link::read(&mut stream)).await?? {
-            Opening::Launcher(node) => (self.to_launcher(&node, Caller::Step(owner)).await, "the step was not started"),
+            Opening::Launcher(node) => {
+                (self.to_launcher(&node, Caller::Step(owner)).await, "the step was not started")
+            }
             Opening::Server => loop {
                 match self.connect(&owner).await {
                     Err(_) if Instant::now() < deadline => sleep(PAUSE).await,
@@ -178,7 +192,14 @@ impl Gateway {
                 }
             },
         };
-        let failed = |why: &anyhow::Error| error(ErrorKind::NodeDown, what, format!("{why:#}"), "see `mosctl nodes`, and try again; jobs that run go on");
+        let failed = |why: &anyhow::Error| {
+            error(
+                ErrorKind::NodeDown,
+                what,
+                format!("{why:#}"),
+                "see `mosctl nodes`, and try again; jobs that run go on",
+            )
+        };
         link::write(&mut stream, &opened.as_ref().map(drop).map_err(failed) as &Result<(), ApiError>).await?;
         tokio::io::copy_bidirectional_with_sizes(&mut stream, &mut opened?, 64 << 10, 64 << 10).await?;
         Ok(())
@@ -187,14 +208,17 @@ impl Gateway {
     /// Serves another daemon.
     pub async fn serve_peer(self: &Arc<Self>, mut stream: Stream) -> Result<()> {
         let hail = timeout(ANSWER_LIMIT, link::read(&mut stream)).await??;
-        let mut answer = async |outcome: Result<String, &anyhow::Error>| link::write(&mut stream, &outcome.map_err(|why| format!("{why:#}"))).await;
+        let mut answer = async |outcome: Result<String, &anyhow::Error>| {
+            link::write(&mut stream, &outcome.map_err(|why| format!("{why:#}"))).await
+        };
         match hail {
             Hail::Who => {
                 let name = self.server.lock().clone();
                 answer(Ok(name.unwrap_or_default())).await?;
             }
             Hail::Client(owner, node) => {
-                let service = self.service().await.and_then(|service| service.context("it does not serve the queue"));
+                let service =
+                    self.service().await.and_then(|service| service.context("it does not serve the queue"));
                 answer(service.as_ref().map(|_| String::new())).await?;
                 service?.serve(stream, owner, &node).await?;
             }
@@ -205,7 +229,8 @@ impl Gateway {
                 };
                 let launcher = launcher.await;
                 answer(launcher.as_ref().map(|_| String::new())).await?;
-                tokio::io::copy_bidirectional_with_sizes(&mut stream, &mut launcher?, 64 << 10, 64 << 10).await?;
+                tokio::io::copy_bidirectional_with_sizes(&mut stream, &mut launcher?, 64 << 10, 64 << 10)
+                    .await?;
             }
         }
         Ok(())
@@ -214,9 +239,12 @@ impl Gateway {
     /// Fails if a server calls while this node belongs to the queue of another one.
     fn admit(&self, caller: &Caller, node: &str) -> Result<()> {
         let Caller::Server { .. } = caller else { return Ok(()) };
-        let own = self.server.lock().clone().filter(|own| own != node && self.config.queue.database.is_none());
+        let own =
+            self.server.lock().clone().filter(|own| own != node && self.config.queue.database.is_none());
         match own.filter(|own| self.config.queue.node.is_some() || *own == self.config.name) {
-            Some(own) => bail!("it belongs to the queue of {own}; name one node in `queue.node` on all nodes"),
+            Some(own) => {
+                bail!("it belongs to the queue of {own}; name one node in `queue.node` on all nodes")
+            }
             None => Ok(self.remember(node)?),
         }
     }

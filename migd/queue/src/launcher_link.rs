@@ -40,7 +40,10 @@ impl LauncherLink {
     /// Takes up the launcher of an earlier daemon, if there is one.
     pub async fn find_again(&self) {
         if let Ok(stream) = UnixStream::connect(&self.socket).await {
-            self.pulses.lock().await.get_or_insert_with(|| tokio::spawn(serve(Arc::clone(&self.cluster), stream)));
+            self.pulses
+                .lock()
+                .await
+                .get_or_insert_with(|| tokio::spawn(serve(Arc::clone(&self.cluster), stream)));
         }
     }
 
@@ -66,7 +69,10 @@ impl LauncherLink {
             if let Ok(stream) = UnixStream::connect(&self.socket).await {
                 return Ok(stream);
             }
-            ensure!(Instant::now() < deadline, "its launcher has not started; the log of its daemon says why");
+            ensure!(
+                Instant::now() < deadline,
+                "its launcher has not started; the log of its daemon says why"
+            );
         }
     }
 }

@@ -140,11 +140,17 @@ pub enum Order {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum RunOrder {
     /// Ends it: at once, or with `SIGTERM` and a grace.
-    Stop { at_once: bool },
+    Stop {
+        at_once: bool,
+    },
     /// Saves and ends it.
     Park,
     Move(String),
-    Signal { signal: i32, to_script: bool, to_ranks: bool },
+    Signal {
+        signal: i32,
+        to_script: bool,
+        to_ranks: bool,
+    },
     /// An allocation has lost its command. It ends when no step has run in it for so many ms.
     Abandon(u64),
     /// A new [`Part::limit_ms`].

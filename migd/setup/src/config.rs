@@ -184,9 +184,9 @@ impl Config {
             ("file_cache", self.file_cache_bytes != other.file_cache_bytes),
             ("web", self.web != other.web),
             ("event_hook", self.event_hook != other.event_hook),
-("shared", self.shared != other.shared),
-("job_group", self.job_group != other.job_group),
-("queue", self.queue != other.queue),
+            ("shared", self.shared != other.shared),
+            ("job_group", self.job_group != other.job_group),
+            ("queue", self.queue != other.queue),
         ];
         all.into_iter().filter_map(|(name, differs)| differs.then_some(name)).collect()
     }
@@ -283,7 +283,11 @@ impl Settings {
         if let Some(folder) = self.shared.iter().find(|folder| !folder.is_absolute()) {
             return wrong("shared", &folder.to_string_lossy(), "an absolute path");
         }
-        if let Some(name) = self.job_group.as_deref().filter(|name| name.is_empty() || name.contains('/') || name.starts_with('.')) {
+        if let Some(name) = self
+            .job_group
+            .as_deref()
+            .filter(|name| name.is_empty() || name.contains('/') || name.starts_with('.'))
+        {
             return wrong("job_group", name, "a name for a folder");
         }
         if let Some(QueueSettings { default: Some(name), named, .. }) = &self.queue
@@ -319,9 +323,9 @@ impl Settings {
             web_key: self.web_key.or(below.web_key),
             metrics_token: self.metrics_token.or(below.metrics_token),
             event_hook: self.event_hook.or(below.event_hook),
-shared: self.shared,
-job_group: self.job_group.or(below.job_group),
-queue: self.queue.or(below.queue),
+            shared: self.shared,
+            job_group: self.job_group.or(below.job_group),
+            queue: self.queue.or(below.queue),
             policy: below
                 .policy
                 .into_iter()
@@ -375,10 +379,10 @@ queue: self.queue.or(below.queue),
             file_cache_bytes: self.file_cache.as_deref().and_then(parse_size).unwrap_or(2 << 30),
             web,
             event_hook: self.event_hook,
-shared: self.shared,
-job_group: self.job_group.unwrap_or_else(|| "mosq".into()),
-queue: self.queue.unwrap_or_default(),
-policy,
+            shared: self.shared,
+            job_group: self.job_group.unwrap_or_else(|| "mosq".into()),
+            queue: self.queue.unwrap_or_default(),
+            policy,
         })
     }
 }

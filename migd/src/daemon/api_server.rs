@@ -115,8 +115,7 @@ pub async fn run(daemon: Arc<Daemon>, listener: UnixListener) {
         if seat.is_none() && place.is_none() {
             continue;
         }
-        let (daemon, seats, long_lines) =
-            (Arc::clone(&daemon), Arc::clone(&seats), Arc::clone(&long_lines));
+        let (daemon, seats, long_lines) = (Arc::clone(&daemon), Arc::clone(&seats), Arc::clone(&long_lines));
         tokio::spawn(async move {
             let seat = match seat {
                 Some(seat) => Some(seat),

@@ -20,14 +20,17 @@ use std::time::{Duration, Instant};
 use tokio::net::{UnixListener, UnixStream};
 
 /// The limits of a user's command that its jobs get too. Others, such as that on CPU time, are meant for the login.
-const PASSED_LIMITS: [u32; 4] = [libc::RLIMIT_STACK, libc::RLIMIT_NOFILE, libc::RLIMIT_CORE, libc::RLIMIT_MEMLOCK];
+const PASSED_LIMITS: [u32; 4] =
+    [libc::RLIMIT_STACK, libc::RLIMIT_NOFILE, libc::RLIMIT_CORE, libc::RLIMIT_MEMLOCK];
 /// How long a user's name and groups are used again.
 const ACCOUNT_KEPT: Duration = Duration::from_secs(10);
 
 /// Starts the queue's part of the daemon.
 pub fn start(daemon: &Arc<Daemon>) -> anyhow::Result<()> {
     let listener = api_server::bind(&queue_api::client::socket_beside(&daemon.config.socket))?;
-    let gateway = daemon.queue.get_or_init(|| Gateway::start(daemon.config.clone(), Arc::new(Link(Arc::clone(daemon)))));
+    let gateway = daemon
+        .queue
+        .get_or_init(|| Gateway::start(daemon.config.clone(), Arc::new(Link(Arc::clone(daemon)))));
     tokio::spawn(accept(Arc::clone(gateway), listener));
     Ok(())
 }
@@ -63,9 +66,24 @@ impl Accounts {
         let known = self.0.lock().get(&(uid, gid)).map(|(owner, _)| owner.clone());
         let look_up = move || {
             let user = User::from_uid(uid.into())?;
-            let groups = user.as_ref().map(|user| anyhow::Ok(getgrouplist(&CString::new(&*user.name)?, user.gid)?)).transpose()?;
-            let groups = groups.into_iter().flatten().map(Gid::as_raw).filter(|group| *group != gid).chain([gid]).collect();
-            anyhow::Ok(Owner { uid, gid, name: user.map_or(uid.to_string(), |user| user.name), groups, limits: Vec::new() })
+            let groups = user
+                .as_ref()
+                .map(|user| anyhow::Ok(getgrouplist(&CString::new(&*user.name)?, user.gid)?))
+                .transpose()?;
+            let groups = groups
+                .into_iter()
+                .flatten()
+                .map(Gid::as_raw)
+                .filter(|group| *group != gid)
+                .chain([gid])
+                .collect();
+            anyhow::Ok(Owner {
+                uid,
+                gid,
+                name: user.map_or(uid.to_string(), |user| user.name),
+                groups,
+                limits: Vec::new(),
+            })
         };
         let owner = match known {
             Some(owner) => owner,
@@ -75,8 +93,15 @@ impl Accounts {
                 owner
             }
         };
-        let limits = peer.pid().and_then(|pid| linux::proc::limits::read(pid).ok()).unwrap_or_default();
-        let soft = |resource: u32| Some((resource, limits.get(resource as usize)?.0));
+        // prlimit(2) would need `CAP_SYS_RESOURCE`. The file has a line for each resource, with the soft limit from column 26 on.
+        let limits = peer
+            .pid()
+            .and_then(|pid| std::fs::read_to_string(format!("/proc/{pid}/limits")).ok())
+            .unwrap_or_default();
+        let soft = |resource: u32| {
+            let word = limits.lines().nth(resource as usize + 1)?.get(26..)?.split(' ').next()?;
+            Some((resource, word.parse().unwrap_or(libc::RLIM_INFINITY)))
+        };
         Ok(Owner { limits: PASSED_LIMITS.into_iter().filter_map(soft).collect(), ..owner })
     }
 }
@@ -86,10 +111,12 @@ struct Link(Arc<Daemon>);
 /// The control groups below which the queue makes its own, one in each hierarchy. Jobs have the limits that guests have.
 fn parent_groups(guest_group: Option<&PathBuf>) -> Vec<PathBuf> {
     let of_version_1 = |controller| {
-        let chosen = guest_group.filter(|group| machine::group_root(controller).is_some_and(|root| group.starts_with(root)));
+        let chosen = guest_group
+            .filter(|group| machine::group_root(controller).is_some_and(|root| group.starts_with(root)));
         chosen.cloned().or_else(|| machine::own_group(controller))
     };
-    let mut groups: Vec<PathBuf> = ["cpu", "cpuacct", "memory"].into_iter().filter_map(of_version_1).collect();
+    let mut groups: Vec<PathBuf> =
+        ["cpu", "cpuacct", "memory"].into_iter().filter_map(of_version_1).collect();
     groups.sort();
     groups.dedup();
     // In version 2, a group that has processes cannot have limits below it.
@@ -111,22 +138,32 @@ impl Cluster for Link {
         let up: Vec<_> = others.chain([(daemon.config.name.clone(), daemon.address)]).collect();
         let down = state.known_names.iter().filter(|known| up.iter().all(|(name, _)| name != *known)).count();
         // A node that has never met the one that it is to join is not a cluster of its own.
-        let is_joining = state.known_names.is_empty() && up.len() == 1 && state.seeds.iter().any(|seed| *seed != daemon.address.to_string());
+        let is_joining = state.known_names.is_empty()
+            && up.len() == 1
+            && state.seeds.iter().any(|seed| *seed != daemon.address.to_string());
         Members { known: up.len() + down + usize::from(is_joining), up }
     }
 
     fn dial(&self, address: SocketAddr) -> Later<'_, io::Result<Stream>> {
-        Box::pin(async move { Ok(Box::new(self.0.peers.dial(address, PreambleKind::Queue).await?) as Stream) })
+        Box::pin(
+            async move { Ok(Box::new(self.0.peers.dial(address, PreambleKind::Queue).await?) as Stream) },
+        )
     }
 
     fn start_launcher(&self, arguments: &[String]) -> io::Result<()> {
         let config = &self.0.config;
         let groups = parent_groups(config.guest_group.as_ref());
-        let groups: Vec<String> = groups.iter().map(|parent| format!("--group={}", parent.join(&config.job_group).display())).collect();
+        let groups: Vec<String> = groups
+            .iter()
+            .map(|parent| format!("--group={}", parent.join(&config.job_group).display()))
+            .collect();
         if groups.is_empty() {
             return Err(io::Error::other("it has no control groups, which the queue's jobs need"));
         }
-        let words: Vec<&str> = ["migd", "queue", "launcher"].into_iter().chain(arguments.iter().chain(&groups).map(String::as_str)).collect();
+        let words: Vec<&str> = ["migd", "queue", "launcher"]
+            .into_iter()
+            .chain(arguments.iter().chain(&groups).map(String::as_str))
+            .collect();
         shepherds::spawn(&words, None).map(drop)
     }
 
@@ -170,7 +207,9 @@ impl Cluster for Link {
             // A pin whose move fails is taken back. The first one stays.
             verbs::answer_once(daemon, root, Request::Pin { what: what.clone(), node: None }).await;
             match verbs::answer_once(daemon, root, Request::Pin { what, node: Some(node) }).await {
-                Response::Error(error) => Err(error.blockers.first().map_or(error.why, |blocker| blocker.what.clone())),
+                Response::Error(error) => {
+                    Err(error.blockers.first().map_or(error.why, |blocker| blocker.what.clone()))
+                }
                 _ => Ok(()),
             }
         })

@@ -129,8 +129,8 @@ pub struct Daemon {
     wills: wills::Wills,
     views: cluster_view::Views,
     /// The batch queue's part of this daemon.
-queue: OnceLock<Arc<queue::Gateway>>,
-/// The web page, if it is served.
+    queue: OnceLock<Arc<queue::Gateway>>,
+    /// The web page, if it is served.
     site: OnceLock<web::Site>,
     /// Reads flags and file again.
     read_settings: ReadSettings,
@@ -222,7 +222,7 @@ async fn serve(config: Config, read_settings: ReadSettings) -> anyhow::Result<()
         wills: wills::Wills::default(),
         views: cluster_view::Views::default(),
         queue: OnceLock::new(),
-site: OnceLock::new(),
+        site: OnceLock::new(),
         read_settings,
         config,
     });
@@ -233,7 +233,7 @@ site: OnceLock::new(),
     registry::restore(&daemon);
     sampler::start(&daemon)?;
     shepherds::find_again(&daemon);
-batch::start(&daemon)?;
+    batch::start(&daemon)?;
     tokio::spawn(listener::run(Arc::clone(&daemon), listener, key.server_config()?.into(), key.welcome()?));
     tokio::spawn(membership::run(Arc::clone(&daemon), inputs));
     tokio::spawn(seeds::run(Arc::clone(&daemon)));
@@ -285,7 +285,7 @@ async fn stop(daemon: &Arc<Daemon>) {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let _ = fs::remove_file(&daemon.config.socket);
-let _ = fs::remove_file(queue_api::client::socket_beside(&daemon.config.socket));
+    let _ = fs::remove_file(queue_api::client::socket_beside(&daemon.config.socket));
 }
 
 fn make_folder(path: &Path, mode: u32) -> anyhow::Result<()> {

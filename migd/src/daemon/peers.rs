@@ -197,7 +197,11 @@ impl Peers {
     }
 
     /// Opens a connection to a service of another daemon.
-    pub async fn dial(&self, address: SocketAddr, kind: PreambleKind) -> io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
+    pub async fn dial(
+        &self,
+        address: SocketAddr,
+        kind: PreambleKind,
+    ) -> io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
         let dialling = async {
             let mut stream = TcpStream::connect(address).await?;
             if kind == PreambleKind::Peer { tune(&stream) } else { tune_for_queue(&stream) }?;
@@ -214,7 +218,7 @@ impl Peers {
         waiting: &Waiting,
     ) -> io::Result<()> {
         let stream = match self.dial(address, PreambleKind::Peer).await {
-Ok(stream) => stream,
+            Ok(stream) => stream,
             Err(error) => {
                 self.troubles.handshake_failed(address.ip(), &error);
                 self.dial_failed(address, &error);

@@ -119,8 +119,8 @@ pub struct State {
     /// The switches of `mosctl`.
     pub switches: Switches,
     /// The CPUs and the bytes of this node that the batch queue has reserved.
-pub reserved: (u32, u64),
-/// The owner's limits on guests.
+    pub reserved: (u32, u64),
+    /// The owner's limits on guests.
     pub limits: Limits,
     /// Whether guests run only when no other process wants to: this is wanted, and in force.
     pub guests_yield: bool,
@@ -189,7 +189,7 @@ impl State {
             measured: Instant::now(),
             switches: orders.switches,
             reserved: (0, 0),
-limits: Limits::default(),
+            limits: Limits::default(),
             guests_yield: false,
             misplaced: None,
             jobs: Jobs::default(),

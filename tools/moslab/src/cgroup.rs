@@ -154,7 +154,9 @@ pub fn job_group(lab: &str, node: &str) -> String {
 
 /// The groups of the batch jobs of a lab's nodes.
 pub fn job_groups(lab: &str) -> Vec<PathBuf> {
-    let is_labs = |dir: &PathBuf| dir.file_name().is_some_and(|name| name.to_string_lossy().starts_with(&job_group(lab, "")));
+    let is_labs = |dir: &PathBuf| {
+        dir.file_name().is_some_and(|name| name.to_string_lossy().starts_with(&job_group(lab, "")))
+    };
     tree(Path::new("/sys/fs/cgroup")).into_iter().filter(is_labs).collect()
 }
 

@@ -225,8 +225,9 @@ fn run(verb: Verb) -> Result<u8> {
             bandwidth,
             round_trip,
             settings,
-shared,
-json, } => up(
+            shared,
+            json,
+        } => up(
             &Place::new(&lab.name)?,
             &Wishes { nodes, cpus_per_node, own_cpus, mem_per_node, settings, shared, bandwidth, round_trip },
             json,

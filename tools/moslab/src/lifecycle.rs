@@ -80,7 +80,7 @@ pub fn up(place: &Place, wishes: &Wishes, signals: Option<&SignalFd>) -> Result<
         own_cpus: if wishes.own_cpus { divide(&linux::sched::allowed(), wishes.nodes)? } else { Vec::new() },
         mem: memories(wishes)?,
         settings: settings(wishes)?,
-shared: wishes.shared.iter().map(|folder| super::mounts::shareable(folder)).collect::<Result<_>>()?,
+        shared: wishes.shared.iter().map(|folder| super::mounts::shareable(folder)).collect::<Result<_>>()?,
         bandwidth: wishes.bandwidth.clone(),
         round_trip: wishes.round_trip,
         binaries: binaries::folder()?,

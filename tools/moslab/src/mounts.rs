@@ -55,7 +55,11 @@ pub fn build(config: &NodeConfig) -> Result<()> {
 /// Checks that a folder can be shared without a change of the machine's files.
 pub fn shareable(folder: &Path) -> Result<PathBuf> {
     let top: PathBuf = folder.components().take(2).collect();
-    let is_own = PRIVATE.iter().map(|(name, _)| *name).chain(["", "run", "proc", "dev", "var"]).any(|name| top == Path::new("/").join(name));
+    let is_own = PRIVATE
+        .iter()
+        .map(|(name, _)| *name)
+        .chain(["", "run", "proc", "dev", "var"])
+        .any(|name| top == Path::new("/").join(name));
     let is_plain = folder.is_absolute() && folder.components().all(|part| part != Component::ParentDir);
     if !is_plain || is_own || (top.exists() && !folder.is_dir()) {
         bail!(advised(

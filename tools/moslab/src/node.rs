@@ -195,7 +195,12 @@ impl Node {
         command
             .args(["--name", &self.config.name, "--listen", &address, "--advertise", &address])
             .args(["--speed", &speed, "--job-group", &self.config.job_group])
-            .args(self.config.shared.iter().flat_map(|(_, folder)| [OsStr::new("--shared"), folder.as_os_str()]))
+            .args(
+                self.config
+                    .shared
+                    .iter()
+                    .flat_map(|(_, folder)| [OsStr::new("--shared"), folder.as_os_str()]),
+            )
             .args(cpus.iter().flat_map(|cpus| ["--cpus", cpus]))
             .args(self.config.mem.iter().flat_map(|mem| ["--mem", mem]))
             .args(

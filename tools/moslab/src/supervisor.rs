@@ -222,7 +222,12 @@ impl Keeper {
             own_cpus: node.own_cpus.clone(),
             mem: self.options.mem.get(index).cloned(),
             settings: self.options.settings.clone(),
-            shared: self.options.shared.iter().map(|folder| (self.place.shared_dir(folder), folder.clone())).collect(),
+            shared: self
+                .options
+                .shared
+                .iter()
+                .map(|folder| (self.place.shared_dir(folder), folder.clone()))
+                .collect(),
             job_group: cgroup::job_group(self.place.name(), &node.name),
         })
     }

@@ -31,7 +31,17 @@ fn remove_trees(paths: &[&Path]) {
     command.args(["-rf", "--one-file-system", "--"]).args(paths);
     let streams = [Stream::null(), Stream::null(), Stream::null()];
     let (owner, folder) = (&Owner::default(), Path::new("/"));
-    let plan = Plan { owner, group: None, command, folder, is_folder_closed: false, umask: 0o077, streams, has_terminal: false, makes: Vec::new() };
+    let plan = Plan {
+        owner,
+        group: None,
+        command,
+        folder,
+        is_folder_closed: false,
+        umask: 0o077,
+        streams,
+        has_terminal: false,
+        makes: Vec::new(),
+    };
     match plan.spawn() {
         Ok(mut child) => drop(tokio::task::spawn_local(async move { child.wait().await })),
         Err(error) => tracing::warn!(%error, ?paths, "temporary files stay"),
@@ -79,10 +89,20 @@ impl Images {
     }
 
     /// Starts `migckpt` in a task's folder.
-    fn migckpt(&self, number: u64, owner: &Owner, group: Option<&Group>, arguments: &[&str]) -> io::Result<Child> {
+    fn migckpt(
+        &self,
+        number: u64,
+        owner: &Owner,
+        group: Option<&Group>,
+        arguments: &[&str],
+    ) -> io::Result<Child> {
         let program = api::beside("migckpt");
-        let words: Vec<&OsStr> = [program.as_os_str()].into_iter().chain(arguments.iter().map(OsStr::new)).collect();
-        let said = Stream::File(format!("{}.said", arguments[0]).into(), OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_TRUNC);
+        let words: Vec<&OsStr> =
+            [program.as_os_str()].into_iter().chain(arguments.iter().map(OsStr::new)).collect();
+        let said = Stream::File(
+            format!("{}.said", arguments[0]).into(),
+            OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_TRUNC,
+        );
         let plan = Plan {
             owner,
             group,
@@ -101,7 +121,10 @@ impl Images {
     fn said(&self, number: u64, verb: &str) -> String {
         let mut bytes = Vec::new();
         let mut options = fs::File::options();
-        let file = options.read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(self.folder(number).join(format!("{verb}.said")));
+        let file = options
+            .read(true)
+            .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)
+            .open(self.folder(number).join(format!("{verb}.said")));
         let _ = file.and_then(|file| file.take(MOST_TOLD).read_to_end(&mut bytes));
         let text = String::from_utf8_lossy(&bytes);
         text.split("next:").next().unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" ")
@@ -116,10 +139,17 @@ impl Images {
                 std::os::unix::fs::lchown(&folder, Some(owner.uid), Some(owner.gid))?;
                 std::os::unix::fs::symlink(&scratch.folder, folder.with_extension("scratch"))?;
             }
-            self.migckpt(number, owner, None, &["dump", &pid.to_string(), "--tree", "--replace", "--to", "image"])
+            self.migckpt(
+                number,
+                owner,
+                None,
+                &["dump", &pid.to_string(), "--tree", "--replace", "--to", "image"],
+            )
         };
         let end = begin().map_err(|error| format!("{}: {error}", folder.display()))?.wait().await;
-        (end.exit.status() == 0).then_some(()).ok_or_else(|| end.failure.unwrap_or_else(|| self.said(number, "dump")))
+        (end.exit.status() == 0)
+            .then_some(())
+            .ok_or_else(|| end.failure.unwrap_or_else(|| self.said(number, "dump")))
     }
 
     /// Starts the process that restores a task, and has its exit status.
@@ -153,6 +183,8 @@ impl Images {
             saved.is_ok_and(|saved| saved.elapsed().is_ok_and(|age| age > KEPT_FOR))
         };
         let old = fs::read_dir(&self.0).into_iter().flatten().flatten().filter(is_old);
-        old.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(|number| !runs(*number)).for_each(|number| self.remove(number));
+        old.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+            .filter(|number| !runs(*number))
+            .for_each(|number| self.remove(number));
     }
 }

@@ -62,10 +62,18 @@ impl Groups {
     /// Makes the top groups. Runs that a killed launcher has left there are ended, as nobody could tell of their ends.
     pub async fn open(tops: Vec<PathBuf>) -> io::Result<Groups> {
         for top in &tops {
-            fs::create_dir_all(top).map_err(|error| io::Error::other(format!("the control group {}: {error}", top.display())))?;
-            for above in Vec::from_iter(top.ancestors()).iter().rev().map(|folder| folder.join("cgroup.subtree_control")) {
+            fs::create_dir_all(top)
+                .map_err(|error| io::Error::other(format!("the control group {}: {error}", top.display())))?;
+            for above in Vec::from_iter(top.ancestors())
+                .iter()
+                .rev()
+                .map(|folder| folder.join("cgroup.subtree_control"))
+            {
                 // Version 1 has no such files, and a controller may be missing.
-                ["+cpu", "+memory"].iter().filter(|_| above.exists()).for_each(|controller| _ = fs::write(&above, controller));
+                ["+cpu", "+memory"]
+                    .iter()
+                    .filter(|_| above.exists())
+                    .for_each(|controller| _ = fs::write(&above, controller));
             }
             for left in fs::read_dir(top)?.flatten().map(|entry| entry.path()).filter(|path| path.is_dir()) {
                 empty(&left).await;
@@ -84,12 +92,16 @@ impl Groups {
         let name = self.made.replace(self.made.get() + 1).to_string();
         let folders: Vec<PathBuf> = self.tops.iter().map(|top| top.join(&name)).collect();
         folders.iter().try_for_each(fs::create_dir_all)?;
-        let either = |folder: &PathBuf, names: [&str; 2]| names.map(|name| folder.join(name)).into_iter().find(|file| file.exists());
+        let either = |folder: &PathBuf, names: [&str; 2]| {
+            names.map(|name| folder.join(name)).into_iter().find(|file| file.exists())
+        };
         // Moving one thread takes no lock on all forks of the machine (`cgroup_procs_write_start` in kernel/cgroup/cgroup.c).
         let entrances = folders.iter().filter_map(|folder| either(folder, ["tasks", "cgroup.procs"]));
-        let entrances = entrances.map(|file| File::options().write(true).open(file)).collect::<io::Result<_>>()?;
+        let entrances =
+            entrances.map(|file| File::options().write(true).open(file)).collect::<io::Result<_>>()?;
         let has_clock = |folder: &&PathBuf| either(folder, ["cpuacct.usage", "cgroup.controllers"]).is_some();
-        let clock = folders.iter().find(has_clock).and_then(|folder| either(folder, ["cpuacct.usage", "cpu.stat"]));
+        let clock =
+            folders.iter().find(has_clock).and_then(|folder| either(folder, ["cpuacct.usage", "cpu.stat"]));
         let clock = File::open(clock.ok_or_else(|| io::Error::other("no control group counts CPU time"))?)?;
         let group = Group { folders, entrances, clock: (clock, 0), limits: Cell::new(None) };
         group.write("memory.oom_control", "1");
@@ -130,9 +142,16 @@ impl Group {
         if self.limits.replace(limits) == limits {
             return;
         }
-        let figures = limits.map(|(cpus, bytes)| (u64::from(cpus) * PERIOD_US, bytes.saturating_add(BRAKE_ABOVE)));
-        let texts = |none: &str| figures.map_or((none.into(), none.into()), |(quota, brake)| (quota.to_string(), brake.to_string()));
-        for ((quota, brake), names) in [(texts("-1"), ["cpu.cfs_quota_us", "memory.limit_in_bytes"]), (texts("max"), ["cpu.max", "memory.high"])] {
+        let figures =
+            limits.map(|(cpus, bytes)| (u64::from(cpus) * PERIOD_US, bytes.saturating_add(BRAKE_ABOVE)));
+        let texts = |none: &str| {
+            figures
+                .map_or((none.into(), none.into()), |(quota, brake)| (quota.to_string(), brake.to_string()))
+        };
+        for ((quota, brake), names) in [
+            (texts("-1"), ["cpu.cfs_quota_us", "memory.limit_in_bytes"]),
+            (texts("max"), ["cpu.max", "memory.high"]),
+        ] {
             self.write(names[0], &quota);
             self.write(names[1], &brake);
         }
@@ -167,7 +186,11 @@ impl Group {
 
     /// The memory that no file on a disk backs, bytes.
     pub fn memory(&self) -> u64 {
-        let text = self.folders.iter().find_map(|folder| fs::read_to_string(folder.join("memory.stat")).ok()).unwrap_or_default();
+        let text = self
+            .folders
+            .iter()
+            .find_map(|folder| fs::read_to_string(folder.join("memory.stat")).ok())
+            .unwrap_or_default();
         ["rss", "anon", "shmem"].iter().filter_map(|name| figure(&text, name)).sum()
     }
 }

@@ -17,7 +17,10 @@ mod tree;
 
 pub use spawn::gate;
 
-use crate::link::{self, Caller, Cause, End, Followed, FromDaemon, Held, Order, Owner, Part, Pulse, Report, RunOrder, RunReport};
+use crate::link::{
+    self, Caller, Cause, End, Followed, FromDaemon, Held, Order, Owner, Part, Pulse, Report, RunOrder,
+    RunReport,
+};
 use crate::link::{Serial, ToDaemon, Work};
 use files::Images;
 use group::Groups;
@@ -103,7 +106,8 @@ pub fn main(arguments: Arguments) -> anyhow::Result<()> {
     tokio::task::LocalSet::new().block_on(&runtime, async {
         // Whoever has this lock has the groups.
         let lock = std::fs::File::create(arguments.socket.with_extension("lock"))?;
-        let _lock = nix::fcntl::Flock::lock(lock, nix::fcntl::FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| errno)?;
+        let _lock = nix::fcntl::Flock::lock(lock, nix::fcntl::FlockArg::LockExclusiveNonblock)
+            .map_err(|(_, errno)| errno)?;
         let launcher = Rc::new(Launcher {
             node: arguments.node,
             groups: Groups::open(arguments.group).await?,
@@ -148,11 +152,16 @@ impl Launcher {
     async fn keep_house(&self) {
         for second in 0u64.. {
             if second.is_multiple_of(3600) {
-                self.images.expire(|number| self.runs.borrow().values().any(|slot| slot.held.part.placement.number == number));
+                self.images.expire(|number| {
+                    self.runs.borrow().values().any(|slot| slot.held.part.placement.number == number)
+                });
             }
             sleep(Duration::from_secs(1)).await;
             self.groups.tidy();
-            if second > 0 && self.runs.borrow().is_empty() && self.daemon.borrow().as_ref().is_none_or(|daemon| daemon.is_closed()) {
+            if second > 0
+                && self.runs.borrow().is_empty()
+                && self.daemon.borrow().as_ref().is_none_or(|daemon| daemon.is_closed())
+            {
                 return;
             }
         }
@@ -163,7 +172,9 @@ impl Launcher {
         self.daemon.replace(Some(daemon));
         let ended = link::exchange(stream, outgoing, |message| match message {
             FromDaemon::Pulse(pulse) => self.take_pulse(pulse),
-            FromDaemon::Moved(pid, outcome) => drop(self.moves.borrow_mut().remove(&pid).map(|waiter| waiter.send(outcome))),
+            FromDaemon::Moved(pid, outcome) => {
+                drop(self.moves.borrow_mut().remove(&pid).map(|waiter| waiter.send(outcome)))
+            }
         });
         let ended = ended.await;
         self.moves.take();
@@ -195,13 +206,16 @@ impl Launcher {
             pulsed.await;
         };
         let (server, outgoing) = mpsc::unbounded_channel();
-        let is_deposed = |(newest, link): &(u64, Option<mpsc::UnboundedSender<Report>>)| epoch < *newest && link.as_ref().is_some_and(|it| !it.is_closed());
+        let is_deposed = |(newest, link): &(u64, Option<mpsc::UnboundedSender<Report>>)| {
+            epoch < *newest && link.as_ref().is_some_and(|it| !it.is_closed())
+        };
         if is_deposed(&self.server.borrow()) {
             return Ok(());
         }
         let is_current = server.downgrade();
         self.server.replace((epoch, Some(server)));
-        let held = |slot: &Slot| Held { ran_ms: slot.begun.elapsed().as_millis() as u64, ..slot.held.clone() };
+        let held =
+            |slot: &Slot| Held { ran_ms: slot.begun.elapsed().as_millis() as u64, ..slot.held.clone() };
         self.send(Report::Hello(offer, self.runs.borrow().values().map(held).collect()));
         let mut work = None;
         link::exchange(stream, outgoing, |order| {
@@ -217,12 +231,21 @@ impl Launcher {
         match order {
             Order::Work(new) => *work = Some(Rc::from(new)),
             Order::Start(part) => work.iter().for_each(|work| self.start((*part).clone(), Rc::clone(work))),
-            Order::Run(serial, order) => drop(self.runs.borrow().get(&serial).map(|slot| slot.messages.send(Message::Order(order)))),
-            Order::Forget(serial) => self.runs.borrow_mut().extract_if(serial..=serial, |_, slot| slot.held.end.is_some()).for_each(drop),
+            Order::Run(serial, order) => {
+                drop(self.runs.borrow().get(&serial).map(|slot| slot.messages.send(Message::Order(order))))
+            }
+            Order::Forget(serial) => self
+                .runs
+                .borrow_mut()
+                .extract_if(serial..=serial, |_, slot| slot.held.end.is_some())
+                .for_each(drop),
             Order::Discard(number) => self.images.remove(number),
             Order::Reserved(cpus, bytes) => {
                 self.assured.set(Instant::now());
-                self.daemon.borrow().iter().for_each(|daemon| drop(daemon.send(ToDaemon::Reserved(cpus, bytes))));
+                self.daemon
+                    .borrow()
+                    .iter()
+                    .for_each(|daemon| drop(daemon.send(ToDaemon::Reserved(cpus, bytes))));
             }
         }
     }
@@ -250,12 +273,15 @@ impl Launcher {
         let step: Step = link::read(&mut stream).await?;
         let is_meant = |slot: &&Slot| {
             let (placement, user) = (&slot.held.part.placement, &slot.held.part.placement.user);
-            placement.number == step.number && slot.held.end.is_none() && (owner.uid == 0 || (owner.uid, &owner.name) == (user.0, &user.1))
+            placement.number == step.number
+                && slot.held.end.is_none()
+                && (owner.uid == 0 || (owner.uid, &owner.name) == (user.0, &user.1))
         };
         let found = async {
             loop {
                 let started = self.started.notified();
-                let messages = self.runs.borrow().values().rev().find(is_meant).map(|slot| slot.messages.clone());
+                let messages =
+                    self.runs.borrow().values().rev().find(is_meant).map(|slot| slot.messages.clone());
                 match messages {
                     Some(messages) => return messages,
                     None => started.await,
@@ -264,7 +290,13 @@ impl Launcher {
         };
         match timeout(STEP_WAITS, found).await {
             Ok(messages) => Ok(drop(messages.send(Message::Step(Box::new(step), stream)))),
-            Err(_) => link::write(&mut stream, &FromRanks::Refused(format!("no job {} of yours runs on {}", step.number, self.node))).await,
+            Err(_) => {
+                link::write(
+                    &mut stream,
+                    &FromRanks::Refused(format!("no job {} of yours runs on {}", step.number, self.node)),
+                )
+                .await
+            }
         }
     }
 
@@ -279,7 +311,10 @@ impl Launcher {
 
     /// Notes the present state of a run, for the next server.
     fn note(&self, part: &Part, is_moving: bool) {
-        self.runs.borrow_mut().entry(part.serial).and_modify(|slot| (slot.held.part, slot.held.is_moving) = (part.clone(), is_moving));
+        self.runs
+            .borrow_mut()
+            .entry(part.serial)
+            .and_modify(|slot| (slot.held.part, slot.held.is_moving) = (part.clone(), is_moving));
     }
 
     fn note_use(&self, serial: Serial, bytes: u64) {
@@ -292,25 +327,41 @@ impl Launcher {
 
     /// What the daemon knows of these processes.
     fn followed(&self, pids: &[i32]) -> Vec<Followed> {
-        self.pulse.borrow().iter().flat_map(|pulse| &pulse.processes).filter(|process| pids.contains(&process.pid)).cloned().collect()
+        self.pulse
+            .borrow()
+            .iter()
+            .flat_map(|pulse| &pulse.processes)
+            .filter(|process| pids.contains(&process.pid))
+            .cloned()
+            .collect()
     }
 
     /// Fails unless a user of another node is the same person here.
     fn check_account(&self, owner: &Owner, node: &str) -> io::Result<()> {
         let (mut found, key) = (self.accounts.borrow_mut(), (owner.uid, owner.name.clone()));
-        if owner.uid == 0 || node == self.node || found.get(&key).is_some_and(|at| at.elapsed() < ACCOUNT_KEPT) {
+        if owner.uid == 0
+            || node == self.node
+            || found.get(&key).is_some_and(|at| at.elapsed() < ACCOUNT_KEPT)
+        {
             return Ok(());
         }
         match nix::unistd::User::from_uid(owner.uid.into())? {
             Some(user) if user.name == owner.name => Ok(_ = found.insert(key, Instant::now())),
-            _ => Err(io::Error::other(format!("it has no user {} with the number {}", owner.name, owner.uid))),
+            _ => {
+                Err(io::Error::other(format!("it has no user {} with the number {}", owner.name, owner.uid)))
+            }
         }
     }
 
     /// Has the daemon move a process with its descendants, and hold them there.
     async fn move_process(&self, pid: i32, node: &str) -> Result<(), String> {
         let (tell, told) = oneshot::channel();
-        if self.daemon.borrow().as_ref().is_some_and(|daemon| daemon.send(ToDaemon::Move(pid, node.into())).is_ok()) {
+        if self
+            .daemon
+            .borrow()
+            .as_ref()
+            .is_some_and(|daemon| daemon.send(ToDaemon::Move(pid, node.into())).is_ok())
+        {
             self.moves.borrow_mut().insert(pid, tell);
         } else {
             drop(tell);

@@ -34,9 +34,12 @@ pub fn own_variables(scratch: &Scratch, share: &Share, has_gpus: bool) -> Vec<Te
     let list = |numbers: &Vec<u32>| numbers.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
     let gpus = share.counted.get("gpu").map(list).or(has_gpus.then(String::new));
     let name = |kind: &str| kind.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_").to_uppercase();
-    let counted = share.counted.iter().map(|(kind, numbers)| format!("MOSQ_RESOURCE_{}={}", name(kind), list(numbers)));
+    let counted =
+        share.counted.iter().map(|(kind, numbers)| format!("MOSQ_RESOURCE_{}={}", name(kind), list(numbers)));
     let all = counted.chain(gpus.map(|gpus| format!("CUDA_VISIBLE_DEVICES={gpus}")));
-    all.map(Text::from).chain([Text([b"TMPDIR=", scratch.folder.as_os_str().as_encoded_bytes()].concat())]).collect()
+    all.map(Text::from)
+        .chain([Text([b"TMPDIR=", scratch.folder.as_os_str().as_encoded_bytes()].concat())])
+        .collect()
 }
 
 pub struct Run {
@@ -100,7 +103,15 @@ impl Run {
     fn path_of(&self, name: &Text) -> PathBuf {
         let (placement, work) = (&self.part.placement, &self.place.work);
         let (task, number, node) = (placement.task, placement.number, (self.share().node.as_str(), 0));
-        let values = pattern::Values { task, number, name: &work.spec.name, user: &work.owner.name, node, step: None, rank: 0 };
+        let values = pattern::Values {
+            task,
+            number,
+            name: &work.spec.name,
+            user: &work.owner.name,
+            node,
+            step: None,
+            rank: 0,
+        };
         pattern::expand(name, &values).path().into()
     }
 
@@ -108,30 +119,56 @@ impl Run {
         let Place { work, group, scratch, .. } = &*self.place;
         let (launch, placement) = (&work.launch, &self.part.placement);
         let (script, host_file) = (Text::from(scratch.script()), Text::from(scratch.host_file()));
-        let hosts = (launch.dialect == Dialect::GridEngine).then(|| variables::host_file(placement, &work.spec));
+        let hosts =
+            (launch.dialect == Dialect::GridEngine).then(|| variables::host_file(placement, &work.spec));
         let (words, text): (Vec<&Text>, _) = match &launch.program {
-            Program::Script { interpreter, text, arguments, .. } => (interpreter.iter().chain([&script]).chain(arguments).collect(), Some(text)),
+            Program::Script { interpreter, text, arguments, .. } => {
+                (interpreter.iter().chain([&script]).chain(arguments).collect(), Some(text))
+            }
             Program::Command(words) => (words.iter().collect(), None),
             Program::Allocation => Default::default(),
         };
-        let told = variables::of_task(placement, &work.spec, launch, Some(0), text.map(|_| &script), hosts.as_ref().map(|_| &host_file));
+        let told = variables::of_task(
+            placement,
+            &work.spec,
+            launch,
+            Some(0),
+            text.map(|_| &script),
+            hosts.as_ref().map(|_| &host_file),
+        );
         let own = own_variables(scratch, self.share(), self.launcher.has_gpus());
         let words: Vec<&OsStr> = words.into_iter().map(Text::os).collect();
-        let files = [(script.path(), text.map(|text| &text.0[..])), (host_file.path(), hosts.as_ref().map(String::as_bytes))];
-        let writes = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_APPEND | if launch.append { OFlag::empty() } else { OFlag::O_TRUNC };
-        let (stdout, stderr) = (self.path_of(&launch.stdout), launch.stderr.as_ref().map(|name| self.path_of(name)));
-        let stderr = stderr.filter(|stderr| *stderr != stdout).map_or(Stream::Same, |stderr| Stream::File(stderr, writes));
+        let files = [
+            (script.path(), text.map(|text| &text.0[..])),
+            (host_file.path(), hosts.as_ref().map(String::as_bytes)),
+        ];
+        let writes = OFlag::O_WRONLY
+            | OFlag::O_CREAT
+            | OFlag::O_APPEND
+            | if launch.append { OFlag::empty() } else { OFlag::O_TRUNC };
+        let (stdout, stderr) =
+            (self.path_of(&launch.stdout), launch.stderr.as_ref().map(|name| self.path_of(name)));
+        let stderr = stderr
+            .filter(|stderr| *stderr != stdout)
+            .map_or(Stream::Same, |stderr| Stream::File(stderr, writes));
         let stdin = launch.stdin.as_ref().map_or("/dev/null".into(), |name| self.path_of(name));
         let plan = Plan {
             owner: &work.owner,
             group: Some(group),
-            command: spawn::command(&words, launch.environment.iter().chain(&told).chain(&own), self.is_away()),
+            command: spawn::command(
+                &words,
+                launch.environment.iter().chain(&told).chain(&own),
+                self.is_away(),
+            ),
             folder: launch.folder.path(),
             is_folder_closed: false,
             umask: launch.umask,
             streams: [Stream::File(stdin, OFlag::O_RDONLY), Stream::File(stdout, writes), stderr],
             has_terminal: false,
-            makes: [(&*scratch.folder, None)].into_iter().chain(files.into_iter().filter(|(_, bytes)| bytes.is_some())).collect(),
+            makes: [(&*scratch.folder, None)]
+                .into_iter()
+                .chain(files.into_iter().filter(|(_, bytes)| bytes.is_some()))
+                .collect(),
         };
         plan.spawn()
     }
@@ -172,7 +209,8 @@ impl Run {
     }
 
     fn cause_of(&mut self, end: &ChildEnd) -> Cause {
-        let refusal = self.part.resumes.then(|| self.launcher.images.refusal(self.part.placement.number)).flatten();
+        let refusal =
+            self.part.resumes.then(|| self.launcher.images.refusal(self.part.placement.number)).flatten();
         self.end.is_saved = refusal.is_some();
         self.end.note = end.failure.clone().or(refusal);
         if end.exit == Exit::Code(api::LOST) && self.is_away() {
@@ -194,7 +232,9 @@ impl Run {
                 self.report(RunReport::Moved(self.share().node.clone(), failure));
             }
             RunOrder::Signal { signal, to_script, to_ranks } => self.signal(signal, to_script, to_ranks),
-            RunOrder::Abandon(grace_ms) if self.part.share == 0 => self.abandoned = Some((Duration::from_millis(grace_ms), Instant::now())),
+            RunOrder::Abandon(grace_ms) if self.part.share == 0 => {
+                self.abandoned = Some((Duration::from_millis(grace_ms), Instant::now()))
+            }
             RunOrder::Abandon(_) => {}
             RunOrder::Limit(limit_ms) => {
                 self.is_warned &= limit_ms <= self.part.limit_ms && limit_ms.is_some();
@@ -206,7 +246,10 @@ impl Run {
                 self.launcher.note(&self.part, false);
             }
             RunOrder::Memory(None) => {
-                let why = format!("it has needed more than {}, and no more was free for it", quantity::bytes(self.share().memory));
+                let why = format!(
+                    "it has needed more than {}, and no more was free for it",
+                    quantity::bytes(self.share().memory)
+                );
                 self.end.note = Some(why);
                 return Some(self.stop(Cause::OutOfMemory, true).await);
             }
@@ -243,7 +286,8 @@ impl Run {
 
     /// The first process, if all others are its descendants.
     fn whole_tree(&self) -> Result<i32, String> {
-        let pid = self.child.as_ref().filter(|_| self.part.placement.shares.len() == 1).map(|child| child.pid);
+        let pid =
+            self.child.as_ref().filter(|_| self.part.placement.shares.len() == 1).map(|child| child.pid);
         let pid = pid.ok_or("it runs in the foreground, or on several nodes")?;
         match tree::stray(&self.place.group.members(), pid) {
             Some(stray) => Err(format!("its process {stray} has lost its parent")),
@@ -293,13 +337,16 @@ impl Run {
         if let Some((grace, idle_since)) = &mut self.abandoned {
             *idle_since = if self.place.steps.leaders().is_empty() { *idle_since } else { Instant::now() };
             if idle_since.elapsed() > *grace + LOOK_EVERY / 2 {
-                (self.end.exit, self.end.note) = (self.place.steps.last_exit(), Some("its command has lost the queue".into()));
+                (self.end.exit, self.end.note) =
+                    (self.place.steps.last_exit(), Some("its command has lost the queue".into()));
                 return Some(Cause::Exited);
             }
         }
         let (limit, warning) = (Duration::from_millis(self.part.limit_ms?), self.place.work.spec.warning);
         let left = limit.saturating_sub(self.begun.elapsed());
-        if let Some(warning) = warning.filter(|warning| !self.is_warned && left.as_secs() < warning.before_secs) {
+        if let Some(warning) =
+            warning.filter(|warning| !self.is_warned && left.as_secs() < warning.before_secs)
+        {
             self.is_warned = true;
             self.signal(warning.signal, warning.to_script, !warning.to_script);
         }
@@ -321,14 +368,20 @@ impl Run {
             let followed = self.launcher.followed(&self.place.group.members());
             let away = followed.iter().filter(|process| process.node != self.launcher.node);
             used += away.map(|process| process.rss_bytes).sum::<u64>();
-            self.end.cpu_ms = followed.iter().map(|process| process.job_cpu_ms).fold(self.end.cpu_ms, u64::max);
-            let first = followed.iter().find(|process| Some(process.pid) == self.child.as_ref().map(|child| child.pid));
+            self.end.cpu_ms =
+                followed.iter().map(|process| process.job_cpu_ms).fold(self.end.cpu_ms, u64::max);
+            let first = followed
+                .iter()
+                .find(|process| Some(process.pid) == self.child.as_ref().map(|child| child.pid));
             self.look_at_node(first.map(|process| &process.node));
         }
         self.end.peak_bytes = self.end.peak_bytes.max(used);
         self.launcher.note_use(self.part.serial, used);
         let is_alone = self.part.placement.is_shared || self.part.placement.shares.len() == 1;
-        if is_alone && used > self.share().memory && self.asked.is_none_or(|asked| asked.elapsed() > 5 * LOOK_EVERY) {
+        if is_alone
+            && used > self.share().memory
+            && self.asked.is_none_or(|asked| asked.elapsed() > 5 * LOOK_EVERY)
+        {
             self.asked = Some(Instant::now());
             self.report(RunReport::Outgrown(used));
         }
@@ -336,7 +389,9 @@ impl Run {
 
     /// Tells the server if the program stays on another node than its own: it has had to come home, or its node was drained.
     fn look_at_node(&mut self, found_on: Option<&String>) {
-        let Some(node) = found_on.filter(|node| **node != self.share().node) else { return self.astray_since = None };
+        let Some(node) = found_on.filter(|node| **node != self.share().node) else {
+            return self.astray_since = None;
+        };
         if self.astray_since.get_or_insert_with(Instant::now).elapsed() > ASTRAY_FOR {
             self.part.placement.shares[0].node.clone_from(node);
             self.launcher.note(&self.part, false);
@@ -382,9 +437,23 @@ impl Run {
         let mut command = std::process::Command::new("/bin/echo");
         command.arg(format!("mosq: job {} {what}{why}", self.part.placement.task));
         let errors = self.path_of(launch.stderr.as_ref().unwrap_or(&launch.stdout));
-        let streams = [Stream::null(), Stream::File(errors, OFlag::O_WRONLY | OFlag::O_APPEND | OFlag::O_NONBLOCK), Stream::null()];
+        let streams = [
+            Stream::null(),
+            Stream::File(errors, OFlag::O_WRONLY | OFlag::O_APPEND | OFlag::O_NONBLOCK),
+            Stream::null(),
+        ];
         let (group, folder) = (Some(&self.place.group), launch.folder.path());
-        let plan = Plan { owner, group, command, folder, is_folder_closed: false, umask: 0, streams, has_terminal: false, makes: Vec::new() };
+        let plan = Plan {
+            owner,
+            group,
+            command,
+            folder,
+            is_folder_closed: false,
+            umask: 0,
+            streams,
+            has_terminal: false,
+            makes: Vec::new(),
+        };
         if let Ok(mut child) = plan.spawn() {
             child.wait().await;
         }

@@ -19,7 +19,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, ExitStatus};
-use tokio::io::unix::AsyncFd;
+use tokio::net::unix::pipe::Receiver;
 
 /// The descriptor on which a new process tells why it has not got to its program.
 const FAILURES: i32 = 3;
@@ -60,7 +60,11 @@ pub struct Plan<'a> {
 /// A command with these words and only these variables, of which later ones count. `is_gated`: see [`gate`].
 pub fn command<'a>(words: &[&OsStr], variables: impl Iterator<Item = &'a Text>, is_gated: bool) -> Command {
     let gate = ["queue", "gate", "--"].iter().filter(|_| is_gated);
-    let mut command = Command::new(if is_gated { api::beside("migd").into_os_string() } else { words.first().copied().unwrap_or_default().into() });
+    let mut command = Command::new(if is_gated {
+        api::beside("migd").into_os_string()
+    } else {
+        words.first().copied().unwrap_or_default().into()
+    });
     command.args(gate).args(words.iter().skip((!is_gated).into())).env_clear();
     for variable in variables {
         if let Some(at) = variable.0.iter().position(|byte| *byte == b'=') {
@@ -74,7 +78,10 @@ pub fn command<'a>(words: &[&OsStr], variables: impl Iterator<Item = &'a Text>, 
 pub fn gate(words: &[OsString]) -> ExitCode {
     let signals = SigSet::from(GO);
     // The launcher takes the stop for the sign that the signal can be sent.
-    let waited = signals.thread_block().and_then(|()| nix::sys::signal::raise(Signal::SIGSTOP)).and_then(|()| signals.wait());
+    let waited = signals
+        .thread_block()
+        .and_then(|()| nix::sys::signal::raise(Signal::SIGSTOP))
+        .and_then(|()| signals.wait());
     let error = match waited.and_then(|_| signals.thread_unblock()) {
         Ok(()) => Command::new(&words[0]).args(&words[1..]).exec(),
         Err(errno) => errno.into(),
@@ -99,8 +106,12 @@ impl Plan<'_> {
         match fork(0, None)? {
             Side::Child => self.become_it(&writer),
             Side::Parent(pid) => {
-                let ended = linux::fd::pidfd_open(pid).map_err(io::Error::from).and_then(AsyncFd::new);
-                let give_up = |_: &io::Error| _ = linux::wait::kill(pid, libc::SIGKILL).and_then(|()| linux::wait::child(pid));
+                let ended = linux::fd::pidfd_open(pid)
+                    .map_err(io::Error::from)
+                    .and_then(Receiver::from_owned_fd_unchecked);
+                let give_up = |_: &io::Error| {
+                    _ = linux::wait::kill(pid, libc::SIGKILL).and_then(|()| linux::wait::child(pid))
+                };
                 Ok(Child { pid, ended: ended.inspect_err(give_up)?, failures: failures.into(), end: None })
             }
         }
@@ -109,16 +120,21 @@ impl Plan<'_> {
     /// The child's side. Nothing is dropped, as its descriptors are closed by their numbers.
     fn become_it(self, failures: &OwnedFd) -> ! {
         let mut plan = std::mem::ManuallyDrop::new(self);
-        let (why, status, fd) = match because(plan.leave_root(failures), || "cannot become a process of its user".into()) {
-            Err(why) => (why, 1, failures.as_raw_fd()),
-            Ok(()) => match plan.open_files() {
-                Err(why) => (why, 1, FAILURES),
-                Ok(()) => {
-                    let error = plan.command.exec();
-                    (format!("cannot run {}: {error}", plan.command.get_program().display()), status_after(&error), FAILURES)
-                }
-            },
-        };
+        let (why, status, fd) =
+            match because(plan.leave_root(failures), || "cannot become a process of its user".into()) {
+                Err(why) => (why, 1, failures.as_raw_fd()),
+                Ok(()) => match plan.open_files() {
+                    Err(why) => (why, 1, FAILURES),
+                    Ok(()) => {
+                        let error = plan.command.exec();
+                        (
+                            format!("cannot run {}: {error}", plan.command.get_program().display()),
+                            status_after(&error),
+                            FAILURES,
+                        )
+                    }
+                },
+            };
         let _ = File::from(linux::fd::own(fd)).write_all(why.as_bytes());
         let _ = writeln!(io::stderr(), "mosq: {why}");
         exit_now(status.into())
@@ -127,7 +143,7 @@ impl Plan<'_> {
     fn leave_root(&self, failures: &OwnedFd) -> io::Result<()> {
         self.group.map(Group::enter).transpose()?;
         nix::unistd::setsid()?;
-        linux::sched::set_nice(0)?;
+        linux::sched::set_nice(0, 0)?;
         for (number, stream) in (0..).zip(&self.streams) {
             if let Stream::Open(open) = stream {
                 place(open.as_raw_fd(), number, false)?;
@@ -154,12 +170,19 @@ impl Plan<'_> {
 
     fn open_files(&self) -> Result<(), String> {
         if !self.is_folder_closed {
-            because(std::env::set_current_dir(self.folder), || format!("cannot enter {}", self.folder.display()))?;
+            because(std::env::set_current_dir(self.folder), || {
+                format!("cannot enter {}", self.folder.display())
+            })?;
         }
         for &(path, contents) in &self.makes {
             let made = match contents {
                 None => DirBuilder::new().mode(0o700).create(path),
-                Some(bytes) => File::options().write(true).create_new(true).mode(0o700).open(path).and_then(|mut file| file.write_all(bytes)),
+                Some(bytes) => File::options()
+                    .write(true)
+                    .create_new(true)
+                    .mode(0o700)
+                    .open(path)
+                    .and_then(|mut file| file.write_all(bytes)),
             };
             because(made, || format!("cannot make {}", path.display()))?;
         }
@@ -170,8 +193,13 @@ impl Plan<'_> {
                 Stream::Open(_) => Ok(()),
                 Stream::Same => place(number - 1, number, false),
                 Stream::File(path, flags) => {
-                    let opened = nix::fcntl::open(path, *flags | OFlag::O_NOCTTY, Mode::from_bits_truncate(0o666));
-                    place(because(opened, || format!("cannot open {}", path.display()))?.as_raw_fd(), number, false)
+                    let opened =
+                        nix::fcntl::open(path, *flags | OFlag::O_NOCTTY, Mode::from_bits_truncate(0o666));
+                    place(
+                        because(opened, || format!("cannot open {}", path.display()))?.as_raw_fd(),
+                        number,
+                        false,
+                    )
                 }
             };
             because(placed, || "cannot set its streams".into())?;
@@ -183,7 +211,8 @@ impl Plan<'_> {
 /// A process that was started. It has to be waited for.
 pub struct Child {
     pub pid: i32,
-    ended: AsyncFd<OwnedFd>,
+    /// Its pidfd, of which only the readiness is used.
+    ended: Receiver,
     failures: File,
     end: Option<ChildEnd>,
 }
@@ -207,12 +236,16 @@ impl Child {
         let _ = self.ended.readable().await;
         let (status, peak_bytes) = linux::wait::ended_child(self.pid).unwrap_or((libc::SIGKILL, 0));
         let status = ExitStatus::from_raw(status);
-        let exit = status.code().map_or_else(|| Exit::Signal(status.signal().unwrap_or(0) as u8), |code| Exit::Code(code as u8));
+        let exit = status
+            .code()
+            .map_or_else(|| Exit::Signal(status.signal().unwrap_or(0) as u8), |code| Exit::Code(code as u8));
         let mut failure = String::new();
         if !status.success() {
             let _ = self.failures.read_to_string(&mut failure);
         }
-        self.end.insert(ChildEnd { exit, peak_bytes, failure: Some(failure).filter(|why| !why.is_empty()) }).clone()
+        self.end
+            .insert(ChildEnd { exit, peak_bytes, failure: Some(failure).filter(|why| !why.is_empty()) })
+            .clone()
     }
 
     /// Signals it, unless it has been waited for.
@@ -223,11 +256,16 @@ impl Child {
     /// Waits until it stands at the [`gate`]. Returns whether it has got there.
     pub async fn reach_gate(&self) -> bool {
         use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
-        let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
+        let flags =
+            WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
         for round in 1.. {
             match waitid(Id::PIDFd(self.ended.as_fd()), flags) {
-                Ok(WaitStatus::StillAlive) => tokio::time::sleep(std::time::Duration::from_millis(round.min(100))).await,
-                Ok(WaitStatus::Stopped(..)) => return linux::fd::pidfd_send_signal(self.ended.as_fd(), libc::SIGCONT).is_ok(),
+                Ok(WaitStatus::StillAlive) => {
+                    tokio::time::sleep(std::time::Duration::from_millis(round.min(100))).await
+                }
+                Ok(WaitStatus::Stopped(..)) => {
+                    return linux::fd::pidfd_send_signal(self.ended.as_fd(), libc::SIGCONT).is_ok();
+                }
                 _ => break,
             }
         }

@@ -12,9 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
+use tokio::net::unix::pipe::{Receiver, Sender};
 use tokio::sync::mpsc;
 use tokio::task::spawn_local;
 
@@ -31,48 +31,45 @@ pub struct Steps {
     last_exit: Cell<Option<Exit>>,
 }
 
-/// The launcher's end of a pipe or a terminal.
-struct End(AsyncFd<OwnedFd>);
+/// The launcher's end of a pipe or a terminal must not block.
+fn unblocked(fd: impl Into<OwnedFd>) -> io::Result<OwnedFd> {
+    let fd = fd.into();
+    fcntl(&fd, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
+    Ok(fd)
+}
 
-impl End {
-    fn new(fd: OwnedFd) -> io::Result<Rc<End>> {
-        fcntl(&fd, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
-        Ok(Rc::new(End(AsyncFd::new(fd)?)))
-    }
-
-    async fn write_all(&self, mut bytes: &[u8]) -> io::Result<()> {
-        while !bytes.is_empty() {
-            bytes = &bytes[self.0.async_io(Interest::WRITABLE, |fd| Ok(nix::unistd::write(fd, bytes)?)).await?..];
+/// Passes on what can be read until the end, or until nothing more is there when `over` has come.
+async fn pass_on(
+    mut from: Receiver,
+    over: impl Future,
+    to: &mpsc::Sender<FromRanks>,
+    frame: impl Fn(Text) -> FromRanks,
+) {
+    let (mut buffer, mut over) = (vec![0; PIECE], std::pin::pin!(over));
+    let send = async |bytes: &[u8]| drop(to.send(frame(Text(bytes.to_vec()))).await);
+    loop {
+        tokio::select! {
+            read = from.read(&mut buffer) => match read {
+                Ok(length @ 1..) => send(&buffer[..length]).await,
+                _ => return,
+            },
+            _ = &mut over => break,
         }
-        Ok(())
     }
-
-    /// Passes on what can be read until the end, or until nothing more is there when `over` has come.
-    async fn pass_on(&self, over: impl Future<Output = ()>, to: &mpsc::Sender<FromRanks>, frame: impl Fn(Text) -> FromRanks) {
-        let (mut buffer, mut over, mut left) = (vec![0; PIECE], std::pin::pin!(over), None);
-        while left != Some(0) {
-            let read = tokio::select! {
-                read = self.0.async_io(Interest::READABLE, |fd| Ok(nix::unistd::read(fd, &mut buffer)?)), if left.is_none() => read,
-                // A pipe holds 1 MiB at most. A descendant that the rank has left may write for ever.
-                () = &mut over, if left.is_none() => {
-                    left = Some(4 * PIECES);
-                    continue;
-                }
-                else => nix::unistd::read(&self.0, &mut buffer).map_err(io::Error::from),
-            };
-            let Ok(length @ 1..) = read else { return };
-            left = left.map(|left| left - 1);
-            let _ = to.send(frame(Text(buffer[..length].to_vec()))).await;
-        }
+    // A pipe holds 1 MiB at most. A descendant that the rank has left may write for ever.
+    for _ in 0..4 * PIECES {
+        let Ok(length @ 1..) = nix::unistd::read(&from, &mut buffer) else { return };
+        send(&buffer[..length]).await;
     }
 }
 
 /// A rank that was started.
 struct Rank {
     child: Child,
-    input: Rc<End>,
-    output: Rc<End>,
-    errors: Option<Rc<End>>,
+    input: Sender,
+    output: Receiver,
+    /// Absent: it has a terminal.
+    errors: Option<Receiver>,
 }
 
 fn resize(terminal: &impl AsFd, (rows, columns): (u16, u16)) {
@@ -88,22 +85,30 @@ impl Rank {
                 let master = nix::pty::posix_openpt(OFlag::O_RDWR | OFlag::O_NOCTTY | OFlag::O_CLOEXEC)?;
                 nix::pty::unlockpt(&master)?;
                 resize(&master, size);
-                let terminal = linux::pty::peer(master.as_fd(), libc::O_RDWR | libc::O_NOCTTY | libc::O_CLOEXEC)?;
-                let master = End::new(master.into())?;
-                ([terminal.try_clone()?, terminal.try_clone()?, terminal], Rc::clone(&master), master, None)
+                let terminal =
+                    linux::pty::peer(master.as_fd(), libc::O_RDWR | libc::O_NOCTTY | libc::O_CLOEXEC)?;
+                let master = unblocked(master)?;
+                ([terminal.try_clone()?, terminal.try_clone()?, terminal], master.try_clone()?, master, None)
             }
             None => {
-                let ((stdin, input), (output, stdout), (errors, stderr)) = (io::pipe()?, io::pipe()?, io::pipe()?);
+                let ((stdin, input), (output, stdout), (errors, stderr)) =
+                    (io::pipe()?, io::pipe()?, io::pipe()?);
                 let theirs: [OwnedFd; 3] = [stdin.into(), stdout.into(), stderr.into()];
                 // A program may open `/dev/stdout`.
-                theirs.iter().try_for_each(|pipe| nix::unistd::fchown(pipe, Some(place.work.owner.uid.into()), None))?;
-                (theirs, End::new(input.into())?, End::new(output.into())?, Some(End::new(errors.into())?))
+                theirs.iter().try_for_each(|pipe| {
+                    nix::unistd::fchown(pipe, Some(place.work.owner.uid.into()), None)
+                })?;
+                (theirs, unblocked(input)?, unblocked(output)?, Some(unblocked(errors)?))
             }
         };
         let plan = Plan {
             owner: &place.work.owner,
             group: Some(&place.group),
-            command: spawn::command(&Vec::from_iter(step.command.iter().map(Text::os)), variables.iter().copied().flatten(), is_gated),
+            command: spawn::command(
+                &Vec::from_iter(step.command.iter().map(Text::os)),
+                variables.iter().copied().flatten(),
+                is_gated,
+            ),
             folder: step.folder.path(),
             is_folder_closed: false,
             umask: step.umask,
@@ -111,17 +116,25 @@ impl Rank {
             has_terminal: step.terminal.is_some(),
             makes: Vec::new(),
         };
+        let (input, output) =
+            (Sender::from_owned_fd_unchecked(input)?, Receiver::from_owned_fd_unchecked(output)?);
+        let errors = errors.map(Receiver::from_owned_fd_unchecked).transpose()?;
         Ok(Rank { child: plan.spawn()?, input, output, errors })
     }
 }
 
 /// Sends a rank's output, and then its end.
-async fn follow(place: Rc<Place>, number: u32, mut child: Child, outputs: [Option<Rc<End>>; 2], to: mpsc::Sender<FromRanks>) {
+async fn follow(
+    place: Rc<Place>,
+    number: u32,
+    mut child: Child,
+    [output, errors]: [Option<Receiver>; 2],
+    to: mpsc::Sender<FromRanks>,
+) {
     let (tell, told) = tokio::sync::watch::channel(false);
-    let pass_on = async |end: &Option<Rc<End>>, frame: fn(u32, Text) -> FromRanks| {
-        let mut told = told.clone();
-        let Some(end) = end else { return };
-        end.pass_on(async move { drop(told.changed().await) }, &to, |bytes| frame(number, bytes)).await;
+    let carry = async |from: Option<Receiver>, frame: fn(u32, Text) -> FromRanks| {
+        let (mut told, Some(from)) = (told.clone(), from) else { return };
+        pass_on(from, told.changed(), &to, |bytes| frame(number, bytes)).await;
     };
     let ending = async {
         let exit = child.wait().await.exit;
@@ -130,7 +143,8 @@ async fn follow(place: Rc<Place>, number: u32, mut child: Child, outputs: [Optio
         tell.send_replace(true);
         exit
     };
-    let (exit, (), ()) = tokio::join!(ending, pass_on(&outputs[0], FromRanks::Output), pass_on(&outputs[1], FromRanks::Errors));
+    let (exit, (), ()) =
+        tokio::join!(ending, carry(output, FromRanks::Output), carry(errors, FromRanks::Errors));
     let _ = to.send(FromRanks::Ended(number, exit)).await;
 }
 
@@ -152,7 +166,9 @@ impl Steps {
     /// Starts the ranks of a step, and a task that serves them.
     pub fn start(run: &Run, launcher: &Rc<Launcher>, step: Step, mut stream: UnixStream) {
         let (place, launcher, placement) = (Rc::clone(&run.place), Rc::clone(launcher), &run.part.placement);
-        let is_ours = |(at, share): &(usize, &Share)| share.node == step.node && (!placement.is_shared || *at == run.part.share);
+        let is_ours = |(at, share): &(usize, &Share)| {
+            share.node == step.node && (!placement.is_shared || *at == run.part.share)
+        };
         let mut ranks = BTreeMap::new();
         let started = match placement.shares.iter().enumerate().find(is_ours) {
             None => Err(format!("the job has no share of {}", step.node)),
@@ -161,9 +177,15 @@ impl Steps {
             }
             Some((_, share)) => {
                 let own = own_variables(&place.scratch, share, launcher.has_gpus());
-                let unique: BTreeMap<_, _> = step.ranks.iter().map(|(number, variables)| (*number, variables)).collect();
+                let unique: BTreeMap<_, _> =
+                    step.ranks.iter().map(|(number, variables)| (*number, variables)).collect();
                 unique.into_iter().try_for_each(|(number, variables)| {
-                    let rank = Rank::start(&place, &step, &[&step.environment, variables, &own], step.node != launcher.node);
+                    let rank = Rank::start(
+                        &place,
+                        &step,
+                        &[&step.environment, variables, &own],
+                        step.node != launcher.node,
+                    );
                     let rank = rank.map_err(|error| error.to_string())?;
                     place.steps.leaders.borrow_mut().insert(rank.child.pid);
                     Ok(drop(ranks.insert(number, rank)))
@@ -180,7 +202,7 @@ impl Steps {
             let pids: Vec<i32> = ranks.values().map(|rank| rank.child.pid).collect();
             if let Err(why) = started {
                 let _ = link::write(&mut stream, &FromRanks::Refused(why)).await;
-                let _ = tokio::io::AsyncWriteExt::shutdown(&mut stream).await;
+                let _ = stream.shutdown().await;
                 place.steps.signal(&pids, libc::SIGKILL);
             }
             let _ = serve(&place, ranks, stream).await;
@@ -200,10 +222,11 @@ impl Steps {
 /// Serves ranks until the last has ended, or their command has.
 async fn serve(place: &Rc<Place>, ranks: BTreeMap<u32, Rank>, mut stream: UnixStream) -> io::Result<()> {
     let ((to, mut outgoing), (mut reader, mut writer)) = (mpsc::channel(PIECES), stream.split());
-    let (mut inputs, mut terminals, mut pids, mut running) = (BTreeMap::new(), Vec::new(), Vec::new(), ranks.len());
-    for (number, Rank { child, input, output, errors }) in ranks {
+    let (mut inputs, mut terminals, mut pids, mut running) =
+        (BTreeMap::new(), Vec::new(), Vec::new(), ranks.len());
+    for (number, Rank { child, mut input, output, errors }) in ranks {
         let ((pieces, mut to_write), taken) = (mpsc::channel::<Text>(1), to.clone());
-        terminals.extend(errors.is_none().then(|| Rc::clone(&input)));
+        terminals.extend(errors.is_none().then(|| input.as_fd().try_clone_to_owned().ok()).flatten());
         inputs.insert(number, pieces);
         pids.push(child.pid);
         spawn_local(follow(Rc::clone(place), number, child, [Some(output), errors], to.clone()));
@@ -221,7 +244,9 @@ async fn serve(place: &Rc<Place>, ranks: BTreeMap<u32, Rank>, mut stream: UnixSt
                 ToRanks::Input(number, piece) => drop(inputs.get(&number).map(|input| input.try_send(piece))),
                 ToRanks::InputEnds(number) => drop(inputs.remove(&number)),
                 ToRanks::Signal(signal) => place.steps.signal(&pids, signal),
-                ToRanks::Resize(rows, columns) => terminals.iter().for_each(|terminal| resize(&terminal.0, (rows, columns))),
+                ToRanks::Resize(rows, columns) => {
+                    terminals.iter().for_each(|terminal| resize(terminal, (rows, columns)))
+                }
             }
         }
     };

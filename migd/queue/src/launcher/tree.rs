@@ -17,7 +17,8 @@ pub fn ranks(members: &[i32], leaders: &[i32]) -> Vec<i32> {
     let is_step = |pid: i32| linux::proc::read(pid, "comm").is_ok_and(|name| name == STEP);
     let is_rank = |pid: &i32| {
         let mut line = std::iter::successors(Some(*pid), |pid| parents.get(pid).copied()).take(members.len());
-        !is_step(*pid) && line.any(|above| leaders.contains(&above) || (parents.contains_key(&above) && is_step(above)))
+        !is_step(*pid)
+            && line.any(|above| leaders.contains(&above) || (parents.contains_key(&above) && is_step(above)))
     };
     members.iter().copied().filter(is_rank).collect()
 }
@@ -25,5 +26,8 @@ pub fn ranks(members: &[i32], leaders: &[i32]) -> Vec<i32> {
 /// A process of a run that does not descend from its first one.
 pub fn stray(members: &[i32], first: i32) -> Option<i32> {
     // A parent that was born after the list was made is not in it, and neither is its child.
-    parents(members).into_iter().find(|(pid, parent)| *pid != first && !members.contains(parent)).map(|(pid, _)| pid)
+    parents(members)
+        .into_iter()
+        .find(|(pid, parent)| *pid != first && !members.contains(parent))
+        .map(|(pid, _)| pid)
 }

@@ -22,8 +22,13 @@ fn state_of(job: &Job, wanted: Option<&Indices>) -> State {
     }
 }
 
-fn among<'a, T>(tasks: impl Iterator<Item = (&'a u32, T)>, wanted: Option<&Indices>) -> impl Iterator<Item = (u32, T)> {
-    tasks.filter(move |(index, _)| wanted.is_none_or(|wanted| wanted.contains(**index))).map(|(index, task)| (*index, task))
+fn among<'a, T>(
+    tasks: impl Iterator<Item = (&'a u32, T)>,
+    wanted: Option<&Indices>,
+) -> impl Iterator<Item = (u32, T)> {
+    tasks
+        .filter(move |(index, _)| wanted.is_none_or(|wanted| wanted.contains(**index)))
+        .map(|(index, task)| (*index, task))
 }
 
 impl Server {
@@ -35,7 +40,12 @@ impl Server {
         let (id, wanted) = (target.job, target.indices.as_ref());
         if wanted.is_some() && matches!(action, Action::Hold | Action::Release | Action::Update(_)) {
             let next = format!("name the job alone: {id}");
-            return Outcome::Refused(error(ErrorKind::Usage, "nothing was changed", "that holds for all tasks of an array", &next));
+            return Outcome::Refused(error(
+                ErrorKind::Usage,
+                "nothing was changed",
+                "that holds for all tasks of an array",
+                &next,
+            ));
         }
         let state = state_of(job, wanted);
         let changed = match action {
@@ -56,11 +66,19 @@ impl Server {
     }
 
     /// Changes the records of running tasks, and gives their launchers an order. Returns their number.
-    fn order_running(&mut self, id: u64, wanted: Option<&Indices>, change: impl Fn(&mut TaskRecord), order: &RunOrder) -> u64 {
+    fn order_running(
+        &mut self,
+        id: u64,
+        wanted: Option<&Indices>,
+        change: impl Fn(&mut TaskRecord),
+        order: &RunOrder,
+    ) -> u64 {
         let Some(job) = self.jobs.get_mut(id) else { return 0 };
         let mut count = 0;
         for (index, task) in among(job.live.iter_mut(), wanted) {
-            let Some(run) = self.runs.get_mut(&task.serial).filter(|_| task.state == State::Running) else { continue };
+            let Some(run) = self.runs.get_mut(&task.serial).filter(|_| task.state == State::Running) else {
+                continue;
+            };
             change(task);
             self.disk.batch.tasks.insert((id, index), Some(task.clone()));
             run.order(&self.nodes, order);
@@ -70,10 +88,20 @@ impl Server {
     }
 
     fn cancel(&mut self, id: u64, wanted: Option<&Indices>, by: u32) -> u64 {
-        let running = self.order_running(id, wanted, |task| task.cancelled_by = Some(by), &RunOrder::Stop { at_once: false });
+        let running = self.order_running(
+            id,
+            wanted,
+            |task| task.cancelled_by = Some(by),
+            &RunOrder::Stop { at_once: false },
+        );
         let Some(job) = self.jobs.get_mut(id) else { return 0 };
-        let returning: Vec<u32> = job.returning().map(|(index, _)| index).filter(|index| wanted.is_none_or(|it| it.contains(*index))).collect();
-        let saved: Vec<_> = job.saved.extract_if(.., |index, _| wanted.is_none_or(|it| it.contains(*index))).collect();
+        let returning: Vec<u32> = job
+            .returning()
+            .map(|(index, _)| index)
+            .filter(|index| wanted.is_none_or(|it| it.contains(*index)))
+            .collect();
+        let saved: Vec<_> =
+            job.saved.extract_if(.., |index, _| wanted.is_none_or(|it| it.contains(*index))).collect();
         let returning: Vec<_> = returning.iter().filter_map(|index| job.live.remove_entry(index)).collect();
         let count = running + (saved.len() + returning.len()) as u64;
         for (index, mut task) in saved {
@@ -93,7 +121,13 @@ impl Server {
     }
 
     /// Cancels tasks that have no records. Returns their number.
-    pub(super) fn cancel_unstarted(&mut self, id: u64, wanted: Option<&Indices>, by: Option<u32>, note: Option<&str>) -> u64 {
+    pub(super) fn cancel_unstarted(
+        &mut self,
+        id: u64,
+        wanted: Option<&Indices>,
+        by: Option<u32>,
+        note: Option<&str>,
+    ) -> u64 {
         let Some(job) = self.jobs.get_mut(id) else { return 0 };
         let mut count = 0;
         for unstarted in [&mut job.waiting, &mut job.blocked] {
@@ -102,7 +136,12 @@ impl Server {
                 indices.iter().for_each(|index| _ = unstarted.remove(index));
                 count += indices.len();
                 self.disk.then(Then::Settle(id, indices.iter().collect(), false));
-                job.record.cancelled.push(Cancelled { indices, at_ms: self.now_ms, by, note: note.map(String::from) });
+                job.record.cancelled.push(Cancelled {
+                    indices,
+                    at_ms: self.now_ms,
+                    by,
+                    note: note.map(String::from),
+                });
             }
         }
         self.changed(id, count > 0);
@@ -116,7 +155,8 @@ impl Server {
             return Err(Outcome::Forbidden("root holds it".into()));
         }
         if count > 0 {
-            (job.record.spec.hold, job.record.is_held_by_root) = (is_held, is_held && client.owner.uid != job.record.owner.uid);
+            (job.record.spec.hold, job.record.is_held_by_root) =
+                (is_held, is_held && client.owner.uid != job.record.owner.uid);
             self.changed(id, true);
         }
         Ok(count)
@@ -126,7 +166,11 @@ impl Server {
         let Some(job) = self.jobs.get(id).filter(|job| job.has_work()) else { return Ok(0) };
         let runs = job.live.values().any(|task| task.state == State::Running || task.is_saved);
         let is_of_start = change.queue.is_some() || change.memory.is_some() || change.cpus_per_rank.is_some();
-        let is_of_start = is_of_start || change.ranks.is_some() || change.nodes.is_some() || change.after.is_some() || change.begin_ms.is_some();
+        let is_of_start = is_of_start
+            || change.ranks.is_some()
+            || change.nodes.is_some()
+            || change.after.is_some()
+            || change.begin_ms.is_some();
         if is_of_start && job.waiting.is_empty() && job.blocked.is_empty() && runs {
             return Ok(0);
         }
@@ -135,7 +179,9 @@ impl Server {
         if let (Some(secs), true) = (change.time_secs, runs && !client.is_root())
             && secs.unwrap_or(u64::MAX) > before.resources.time_secs.unwrap_or(u64::MAX)
         {
-            return Err(Outcome::Forbidden("only root may give a running job more time; at its limit, `mosq resume` goes on".into()));
+            return Err(Outcome::Forbidden(
+                "only root may give a running job more time; at its limit, `mosq resume` goes on".into(),
+            ));
         }
         spec.name = change.name.unwrap_or_else(|| before.name.clone());
         spec.queue = change.queue.or(spec.queue.take());
@@ -180,16 +226,32 @@ impl Server {
         }
     }
 
-    fn rerun(&mut self, id: u64, wanted: Option<&Indices>, only_failed: bool, also_running: bool) -> Result<u64, Outcome> {
+    fn rerun(
+        &mut self,
+        id: u64,
+        wanted: Option<&Indices>,
+        only_failed: bool,
+        also_running: bool,
+    ) -> Result<u64, Outcome> {
         if self.jobs.get(id).is_some_and(|job| job.record.is_allocation) {
             let why = "it has run in the foreground, and the queue has no command of it";
-            return Err(Outcome::Refused(error(ErrorKind::Usage, "the job was not run again", why, "start it again by hand")));
+            return Err(Outcome::Refused(error(
+                ErrorKind::Usage,
+                "the job was not run again",
+                why,
+                "start it again by hand",
+            )));
         }
         let stop = RunOrder::Stop { at_once: false };
-        let running = if also_running { self.order_running(id, wanted, |task| task.is_requeued = true, &stop) } else { 0 };
+        let running = if also_running {
+            self.order_running(id, wanted, |task| task.is_requeued = true, &stop)
+        } else {
+            0
+        };
         let Some(job) = self.jobs.get_mut(id) else { return Ok(0) };
         let ended = [Some(&job.failed), (!only_failed).then_some(&job.completed)].into_iter().flatten();
-        let again: Vec<u32> = ended.flat_map(|indices| Vec::from_iter(chosen_indices(indices, &[wanted]).iter())).collect();
+        let again: Vec<u32> =
+            ended.flat_map(|indices| Vec::from_iter(chosen_indices(indices, &[wanted]).iter())).collect();
         if again.is_empty() {
             return Ok(running);
         }
@@ -213,26 +275,50 @@ impl Server {
     /// Lets a job start again whose tasks had ended. Its dependencies count only as far as their jobs are still there.
     fn revive(&mut self, id: u64) {
         let Some(mut after) = self.jobs.get(id).map(|job| job.record.spec.after.clone()) else { return };
-        after.retain(|one| one.condition == queue_api::Condition::Singleton || self.jobs.get(one.on.job).is_some());
-        self.jobs.get_mut(id).into_iter().for_each(|job| (job.record.spec.after, job.allowed.0) = (after.clone(), 0));
+        after.retain(|one| {
+            one.condition == queue_api::Condition::Singleton || self.jobs.get(one.on.job).is_some()
+        });
+        self.jobs
+            .get_mut(id)
+            .into_iter()
+            .for_each(|job| (job.record.spec.after, job.allowed.0) = (after.clone(), 0));
         self.jobs.connect(id, self.now_ms);
         self.jobs.announce(id, &[], self.now_ms);
         self.changed(id, true);
     }
 
-    fn resume(&mut self, client: &Client, id: u64, wanted: Option<&Indices>, secs: Option<u64>) -> Result<u64, Outcome> {
+    fn resume(
+        &mut self,
+        client: &Client,
+        id: u64,
+        wanted: Option<&Indices>,
+        secs: Option<u64>,
+    ) -> Result<u64, Outcome> {
         let Some(job) = self.jobs.get_mut(id) else { return Ok(0) };
         let secs = secs.or(job.record.spec.resources.time_secs);
-        let most = self.rules.queue(job.record.queue()).max_time.filter(|_| !client.is_root()).map_or(MAX_SECS, |most| most.as_secs());
+        let most = self
+            .rules
+            .queue(job.record.queue())
+            .max_time
+            .filter(|_| !client.is_root())
+            .map_or(MAX_SECS, |most| most.as_secs());
         if secs > Some(most) {
             return Err(Outcome::Forbidden(format!("jobs of its queue run for {most} s at a time at most")));
         }
-        let is_wanted = |index: u32| wanted.is_none_or(|wanted| wanted.contains(index)) && job.failed.contains(index);
+        let is_wanted =
+            |index: u32| wanted.is_none_or(|wanted| wanted.contains(index)) && job.failed.contains(index);
         let saved: Vec<_> = job.saved.extract_if(.., |index, _| is_wanted(*index)).collect();
         let count = saved.len() as u64;
         for (index, task) in saved {
             let time_secs = secs.map(|secs| secs + task.elapsed_ms.div_ceil(1000));
-            let task = TaskRecord { state: State::Pending, time_secs, ended_ms: None, exit: None, note: None, ..task };
+            let task = TaskRecord {
+                state: State::Pending,
+                time_secs,
+                ended_ms: None,
+                exit: None,
+                note: None,
+                ..task
+            };
             job.failed.remove(index);
             job.live.insert(index, task.clone());
             self.disk.batch.tasks.insert((id, index), Some(task));
@@ -245,8 +331,11 @@ impl Server {
 
     /// Ends the allocation of a client.
     pub(super) fn finish(&mut self, client: &Client, exit: Exit) {
-        let is_its = |job: &&Job| job.holder.as_ref().is_some_and(|holder| holder.answers.same_channel(&client.answers));
-        let found = self.runs.values().filter_map(|run| self.jobs.get(run.job)).find(is_its).map(|job| job.record.id);
+        let is_its = |job: &&Job| {
+            job.holder.as_ref().is_some_and(|holder| holder.answers.same_channel(&client.answers))
+        };
+        let found =
+            self.runs.values().filter_map(|run| self.jobs.get(run.job)).find(is_its).map(|job| job.record.id);
         if let Some(id) = found {
             self.order_running(id, None, |task| task.exit = Some(exit), &RunOrder::Stop { at_once: true });
         }

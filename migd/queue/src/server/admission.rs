@@ -38,20 +38,44 @@ fn refused(why: String, next: &str) -> ApiError {
 fn check_sizes(spec: &Spec) -> Result<(), ApiError> {
     let resources = &spec.resources;
     let texts = [&spec.account, &spec.comment].into_iter().flatten().chain([&spec.name]);
-    let mut texts = texts.chain(&resources.classes).chain(&resources.on).chain(&resources.not_on).chain(resources.counted.keys());
+    let mut texts = texts
+        .chain(&resources.classes)
+        .chain(&resources.on)
+        .chain(&resources.not_on)
+        .chain(resources.counted.keys());
     if texts.any(|text| text.len() > MAX_TEXT || text.contains(char::is_control)) {
-        return Err(wrong(format!("a name, an account or a comment has control characters, or more than {MAX_TEXT} bytes"), "shorten it"));
+        return Err(wrong(
+            format!("a name, an account or a comment has control characters, or more than {MAX_TEXT} bytes"),
+            "shorten it",
+        ));
     }
-    if spec.after.len() + resources.classes.len() + resources.on.len() + resources.not_on.len() + resources.counted.len() > MAX_NAMED {
-        return Err(refused(format!("it names more than {MAX_NAMED} jobs and nodes"), "let it wait for an array"));
+    if spec.after.len()
+        + resources.classes.len()
+        + resources.on.len()
+        + resources.not_on.len()
+        + resources.counted.len()
+        > MAX_NAMED
+    {
+        return Err(refused(
+            format!("it names more than {MAX_NAMED} jobs and nodes"),
+            "let it wait for an array",
+        ));
     }
     let (least, most) = resources.nodes.unwrap_or((1, 1));
     let counts = [resources.ranks, resources.ranks_per_node, resources.cpus_per_rank, Some(least)];
     if counts.contains(&Some(0)) || least > most || resources.ranks.is_some_and(|ranks| ranks < least) {
-        return Err(wrong("its numbers of tasks, CPUs and nodes do not fit together".into(), "each is 1 at least, and each node needs a task"));
+        return Err(wrong(
+            "its numbers of tasks, CPUs and nodes do not fit together".into(),
+            "each is 1 at least, and each node needs a task",
+        ));
     }
-    if spec.array.as_ref().is_some_and(|array| array.indices.is_empty()) || resources.time_secs > Some(MAX_SECS) {
-        return Err(wrong("its array is empty, or its time limit is over a hundred years".into(), "leave that out"));
+    if spec.array.as_ref().is_some_and(|array| array.indices.is_empty())
+        || resources.time_secs > Some(MAX_SECS)
+    {
+        return Err(wrong(
+            "its array is empty, or its time limit is over a hundred years".into(),
+            "leave that out",
+        ));
     }
     Ok(())
 }
@@ -59,7 +83,10 @@ fn check_sizes(spec: &Spec) -> Result<(), ApiError> {
 fn check_launch(spec: &Spec, launch: &Launch) -> Result<(), ApiError> {
     let (words, script): (Vec<&Text>, _) = match &launch.program {
         queue_api::Program::Allocation if spec.array.is_some() => {
-            return Err(wrong("a job in the foreground cannot be an array".into(), "submit it with `mosq submit`"));
+            return Err(wrong(
+                "a job in the foreground cannot be an array".into(),
+                "submit it with `mosq submit`",
+            ));
         }
         queue_api::Program::Allocation => (Vec::new(), 0),
         queue_api::Program::Command(words) => (words.iter().collect(), 0),
@@ -67,14 +94,23 @@ fn check_launch(spec: &Spec, launch: &Launch) -> Result<(), ApiError> {
             (interpreter.iter().chain(arguments).chain(origin).collect(), text.0.len())
         }
     };
-    let paths = [&launch.folder, &launch.submit_folder, &launch.stdout].into_iter().chain(&launch.stdin).chain(&launch.stderr);
+    let paths = [&launch.folder, &launch.submit_folder, &launch.stdout]
+        .into_iter()
+        .chain(&launch.stdin)
+        .chain(&launch.stderr);
     let all: Vec<&Text> = words.into_iter().chain(&launch.environment).chain(paths).collect();
     if script > MAX_SCRIPT || all.iter().map(|word| word.0.len() + 8).sum::<usize>() > MAX_WORDS {
         let [script, words] = [MAX_SCRIPT, MAX_WORDS].map(|bytes| quantity::bytes(bytes as u64));
-        return Err(refused(format!("a script has {script} at most, and variables and arguments {words}"), "keep data in files"));
+        return Err(refused(
+            format!("a script has {script} at most, and variables and arguments {words}"),
+            "keep data in files",
+        ));
     }
     if all.iter().any(|word| word.0.contains(&0)) || !launch.folder.path().is_absolute() {
-        return Err(wrong("a word of it has a NUL byte, or its folder is no absolute path".into(), "correct that"));
+        return Err(wrong(
+            "a word of it has a NUL byte, or its folder is no absolute path".into(),
+            "correct that",
+        ));
     }
     Ok(())
 }
@@ -97,7 +133,10 @@ impl Server {
         let name = job.spec.queue.get_or_insert_with(|| self.rules.default_queue.clone()).clone();
         let Some(queue) = self.rules.queues.get(&name) else {
             let all = Vec::from_iter(self.rules.queues.keys().map(String::as_str)).join(", ");
-            return Err(wrong(format!("there is no queue `{}`", api::files::shortened(&name)), &format!("name one of these: {all}")));
+            return Err(wrong(
+                format!("there is no queue `{}`", api::files::shortened(&name)),
+                &format!("name one of these: {all}"),
+            ));
         };
         let spec = &mut job.spec;
         if !may_use(client, queue) {
@@ -107,19 +146,30 @@ impl Server {
             return Err(refused("only root may put a job before others".into(), "ask the administrator"));
         }
         let resources = &mut spec.resources;
-        resources.time_secs = resources.time_secs.or(queue.default_time.or(queue.max_time).map(|time| time.as_secs()));
+        resources.time_secs =
+            resources.time_secs.or(queue.default_time.or(queue.max_time).map(|time| time.as_secs()));
         resources.memory.get_or_insert(Memory::PerCpu(queue.default_mem_per_cpu.unwrap_or(USUAL_MEMORY)));
-        if let Some(most) = queue.max_time.filter(|most| resources.time_secs > Some(most.as_secs()) && !client.is_root()) {
-            let why = format!("jobs of the queue {name} run for {} at most", quantity::millis(most.as_millis() as f64));
+        if let Some(most) =
+            queue.max_time.filter(|most| resources.time_secs > Some(most.as_secs()) && !client.is_root())
+        {
+            let why = format!(
+                "jobs of the queue {name} run for {} at most",
+                quantity::millis(most.as_millis() as f64)
+            );
             return Err(refused(why, "ask for less: at its limit a job is saved, and `mosq resume` goes on"));
         }
         if let Some(node) = resources.on.iter().find(|node| self.nodes.find(node).is_none()) {
             return Err(wrong(format!("there is no node `{node}`"), "see `mosq nodes`"));
         }
-        let is_known = |on: queue_api::TaskId| self.jobs.get(on.job).is_some_and(|it| on.index.is_none_or(|index| it.has_task(index)));
+        let is_known = |on: queue_api::TaskId| {
+            self.jobs.get(on.job).is_some_and(|it| on.index.is_none_or(|index| it.has_task(index)))
+        };
         let mut on_jobs = spec.after.iter().filter(|one| one.condition != queue_api::Condition::Singleton);
         if let Some(one) = on_jobs.find(|one| !is_known(one.on) || one.on.job == job.id) {
-            return Err(wrong(format!("it is to wait for job {}, and there is no such other job", one.on), "see `mosq list`"));
+            return Err(wrong(
+                format!("it is to wait for job {}, and there is no such other job", one.on),
+                "see `mosq list`",
+            ));
         }
         self.check_room(job, queue)
     }
@@ -132,22 +182,41 @@ impl Server {
             None => 0,
         };
         let needs = format!("{} CPUs and {} on {} nodes", least.cpus, quantity::bytes(memory), least.nodes);
-        let exceeds = |quota: &setup::config::Quota| quota.cpus.is_some_and(|most| u64::from(least.cpus) > most) || quota.mem.is_some_and(|most| memory > most);
+        let exceeds = |quota: &setup::config::Quota| {
+            quota.cpus.is_some_and(|most| u64::from(least.cpus) > most)
+                || quota.mem.is_some_and(|most| memory > most)
+        };
         if [queue.per_user, queue.per_group].iter().any(exceeds) {
-            return Err(refused(format!("{needs} are more than the queue {} gives to one user or group", job.queue()), "ask for less"));
+            return Err(refused(
+                format!("{needs} are more than the queue {} gives to one user or group", job.queue()),
+                "ask for less",
+            ));
         }
         if self.nodes.could_take(job, queue, &BTreeSet::new()) {
             return Ok(());
         }
-        let would_if_shared = !job.is_shared && self.nodes.could_take(&JobRecord { is_shared: true, ..job.clone() }, queue, &BTreeSet::new());
+        let would_if_shared = !job.is_shared
+            && self.nodes.could_take(&JobRecord { is_shared: true, ..job.clone() }, queue, &BTreeSet::new());
         Err(match would_if_shared {
             true => refused(
-                format!("it needs devices of another node than {}, and its folder is not shared", job.submit_node),
+                format!(
+                    "it needs devices of another node than {}, and its folder is not shared",
+                    job.submit_node
+                ),
                 "submit it on that node, or in a folder that the setting `shared` names",
             ),
             false => {
-                let counted = job.spec.resources.counted.iter().map(|(name, count)| format!(", {name}:{count}")).collect::<String>();
-                refused(format!("the nodes that it may use cannot give it {needs}{counted}"), "see `mosq nodes`, and ask for less")
+                let counted = job
+                    .spec
+                    .resources
+                    .counted
+                    .iter()
+                    .map(|(name, count)| format!(", {name}:{count}"))
+                    .collect::<String>();
+                refused(
+                    format!("the nodes that it may use cannot give it {needs}{counted}"),
+                    "see `mosq nodes`, and ask for less",
+                )
             }
         })
     }
@@ -155,16 +224,26 @@ impl Server {
     /// Whether a job finds its folder and its files on every node.
     fn is_shared(&self, launch: &Launch) -> bool {
         let files = [&launch.stdin, &launch.stderr].into_iter().flatten().chain([&launch.stdout]);
-        let mut paths = files.filter(|file| file.0 != b"/dev/null").map(|file| launch.folder.path().join(file.path())).chain([launch.folder.path().into()]);
+        let mut paths = files
+            .filter(|file| file.0 != b"/dev/null")
+            .map(|file| launch.folder.path().join(file.path()))
+            .chain([launch.folder.path().into()]);
         paths.all(|path| {
             let mut plain = std::path::PathBuf::new();
-            path.components().for_each(|part| if part == Component::ParentDir { _ = plain.pop() } else { plain.push(part) });
+            path.components().for_each(|part| {
+                if part == Component::ParentDir { _ = plain.pop() } else { plain.push(part) }
+            });
             self.rules.shared.iter().any(|folder| plain.starts_with(folder))
         })
     }
 
     /// The record of a job that can be taken, without its number.
-    pub(super) fn examine(&self, client: &Client, spec: Spec, launch: &Launch) -> Result<JobRecord, ApiError> {
+    pub(super) fn examine(
+        &self,
+        client: &Client,
+        spec: Spec,
+        launch: &Launch,
+    ) -> Result<JobRecord, ApiError> {
         check_launch(&spec, launch)?;
         let mut record = JobRecord {
             owner: (*client.owner).clone(),
@@ -181,9 +260,13 @@ impl Server {
     /// Has a job written. [`Server::accept`] follows.
     pub(super) fn submit(&mut self, client: &Client, spec: Spec, mut launch: Launch) -> Result<(), ApiError> {
         let record = self.examine(client, spec, &launch)?;
-        let program = Program { environment: self.environment(std::mem::take(&mut launch.environment)), launch };
+        let program =
+            Program { environment: self.environment(std::mem::take(&mut launch.environment)), launch };
         if self.jobs.weight_of(client.owner.uid) + job::weight(&record, &program) > MAX_WEIGHT {
-            let why = format!("your jobs that have not ended would take more than {} of the queue's memory", quantity::bytes(MAX_WEIGHT));
+            let why = format!(
+                "your jobs that have not ended would take more than {} of the queue's memory",
+                quantity::bytes(MAX_WEIGHT)
+            );
             return Err(refused(why, "wait for some of them; an array takes no more than one job"));
         }
         let record = JobRecord { id: self.disk.job_number(), ..record };
@@ -215,7 +298,12 @@ impl Server {
         if let Some(why) = failure {
             self.jobs.release_targets(id, &stored.record.spec.after);
             let next = format!("see that the disk of {} has room, and submit it again", self.rules.node);
-            return client.say(Response::Error(error(ErrorKind::Failed, WHAT, format!("it cannot be stored: {why}"), &next)));
+            return client.say(Response::Error(error(
+                ErrorKind::Failed,
+                WHAT,
+                format!("it cannot be stored: {why}"),
+                &next,
+            )));
         }
         debug_assert!(jobs::targets(&stored.record.spec.after).all(|target| self.jobs.get(target).is_some()));
         let holder = stored.record.is_allocation.then(|| client.clone());

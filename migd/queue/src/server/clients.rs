@@ -15,7 +15,10 @@ const MOST_ENDED: usize = 1_000_000;
 
 /// Removes what only the owner and root may read.
 fn hide(entries: &mut [Entry], reader: &Owner) {
-    entries.iter_mut().filter(|entry| reader.uid != 0 && entry.uid != reader.uid).for_each(|entry| entry.note = None);
+    entries
+        .iter_mut()
+        .filter(|entry| reader.uid != 0 && entry.uid != reader.uid)
+        .for_each(|entry| entry.note = None);
 }
 
 fn all_of(target: Target) -> Filter {
@@ -25,7 +28,8 @@ fn all_of(target: Target) -> Filter {
 impl Service {
     /// Serves a user of a node until either side ends.
     pub async fn serve(&self, stream: Stream, owner: Owner, node: &str) -> io::Result<()> {
-        let ((answers, mut answered), (reader, mut writer)) = (mpsc::unbounded_channel(), tokio::io::split(stream));
+        let ((answers, mut answered), (reader, mut writer)) =
+            (mpsc::unbounded_channel(), tokio::io::split(stream));
         let client = Client { owner: Arc::new(owner), node: node.into(), answers };
         let ((requests, mut asked), mut allocation) = (mpsc::channel(1), None);
         let reading = async {
@@ -82,13 +86,18 @@ impl Service {
             let most = entries.len() + MOST_ENDED;
             store.history(&filter, |entry| {
                 let covers = |tasks: &queue_api::Tasks| match (tasks, &entry.tasks) {
-                    (queue_api::Tasks::Many(array), queue_api::Tasks::One(index)) => array.indices.contains(*index),
+                    (queue_api::Tasks::Many(array), queue_api::Tasks::One(index)) => {
+                        array.indices.contains(*index)
+                    }
                     (tasks, other) => tasks == other,
                 };
                 if !live.get(&entry.job).is_some_and(|all| all.iter().any(covers)) {
                     entries.push(entry);
                 }
-                anyhow::ensure!(entries.len() <= most, "more than {MOST_ENDED} tasks are asked for; name a later time, or use `mosq usage`");
+                anyhow::ensure!(
+                    entries.len() <= most,
+                    "more than {MOST_ENDED} tasks are asked for; name a later time, or use `mosq usage`"
+                );
                 Ok(())
             })?;
             Ok(entries)
@@ -97,7 +106,12 @@ impl Service {
     }
 
     /// Sends all of an answer but its last frame, which is returned.
-    async fn complete(&self, answer: Answer, reader: &Owner, to: &mut (impl AsyncWrite + Unpin)) -> anyhow::Result<Response> {
+    async fn complete(
+        &self,
+        answer: Answer,
+        reader: &Owner,
+        to: &mut (impl AsyncWrite + Unpin),
+    ) -> anyhow::Result<Response> {
         Ok(match answer {
             Answer::Whole(response) => response,
             Answer::List(entries, filter) => {
@@ -119,10 +133,21 @@ impl Service {
             Answer::Ended(target) => {
                 let mut entries = self.with_history(Vec::new(), all_of(target)).await?;
                 hide(&mut entries, reader);
-                let badness = |entry: &Entry| (entry.state != State::Completed, entry.exit.map(|exit| exit.status()));
+                let badness =
+                    |entry: &Entry| (entry.state != State::Completed, entry.exit.map(|exit| exit.status()));
                 // A task that was run again in this moment has left no entry.
-                let again = || crate::error(api::ErrorKind::NodeDown, "the job has ended", "it runs again already", "wait for it again");
-                entries.into_iter().max_by_key(badness).map_or_else(|| Response::Error(again()), |entry| Response::Ended(Box::new(entry)))
+                let again = || {
+                    crate::error(
+                        api::ErrorKind::NodeDown,
+                        "the job has ended",
+                        "it runs again already",
+                        "wait for it again",
+                    )
+                };
+                entries
+                    .into_iter()
+                    .max_by_key(badness)
+                    .map_or_else(|| Response::Error(again()), |entry| Response::Ended(Box::new(entry)))
             }
         })
     }

@@ -73,12 +73,20 @@ fn load(store: &mut Store, numbers: Vec<u64>) -> anyhow::Result<Loaded> {
 
 impl Disk {
     /// Writes batches until the server ends, or until it is no longer sure to be the only one. This blocks.
-    pub fn write_all(mut store: Store, batches: &mpsc::Receiver<(Batch, Vec<u64>)>, events: &UnboundedSender<Event>) {
+    pub fn write_all(
+        mut store: Store,
+        batches: &mpsc::Receiver<(Batch, Vec<u64>)>,
+        events: &UnboundedSender<Event>,
+    ) {
         loop {
             let (batch, numbers) = match batches.recv_timeout(std::time::Duration::from_secs(2)) {
                 Ok(asked) => asked,
                 // A connection that is not used loses its lock.
-                Err(mpsc::RecvTimeoutError::Timeout) if store.outlives_errors() || store.resolve(0).is_ok() => continue,
+                Err(mpsc::RecvTimeoutError::Timeout)
+                    if store.outlives_errors() || store.resolve(0).is_ok() =>
+                {
+                    continue;
+                }
                 Err(_) => break,
             };
             let outcome = if batch.is_empty() { Ok(()) } else { store.commit(&batch) };
@@ -89,7 +97,11 @@ impl Disk {
                 }
             }
             let in_words = |error| format!("{error:#}");
-            let written = Written { batch, outcome: outcome.map_err(in_words), loaded: load(&mut store, numbers).map_err(in_words) };
+            let written = Written {
+                batch,
+                outcome: outcome.map_err(in_words),
+                loaded: load(&mut store, numbers).map_err(in_words),
+            };
             let _ = events.send(Event::Written(Box::new(written)));
         }
         let _ = events.send(Event::Deposed);
@@ -138,7 +150,9 @@ impl Disk {
 
     /// Hands the batch to the thread if it is due. Returns in how many ms it is, otherwise.
     pub fn flush(&mut self, now_ms: u64) -> Option<u64> {
-        if self.under_way.is_some() || (self.due_ms.is_none() && self.batch.is_empty() && self.then.is_empty()) {
+        if self.under_way.is_some()
+            || (self.due_ms.is_none() && self.batch.is_empty() && self.then.is_empty())
+        {
             return None;
         }
         let due_ms = (*self.due_ms.get_or_insert(now_ms + LINGER_MS)).max(self.not_before_ms);
@@ -149,7 +163,10 @@ impl Disk {
             self.meta.numbers_below = self.next_number + NUMBERS_AHEAD;
             self.batch.meta = Some(self.meta.clone());
         }
-        let wanted = self.then.iter().flat_map(|then| if let Then::Retry(.., numbers) = then { &numbers[..] } else { &[] });
+        let wanted = self
+            .then
+            .iter()
+            .flat_map(|then| if let Then::Retry(.., numbers) = then { &numbers[..] } else { &[] });
         let _ = self.thread.send((std::mem::take(&mut self.batch), wanted.copied().collect()));
         (self.under_way, self.due_ms) = (Some(std::mem::take(&mut self.then)), None);
         None
@@ -161,7 +178,8 @@ impl Disk {
         if has_failed {
             batch.submitted.clear();
             self.batch.add_earlier(batch);
-            self.then.splice(0..0, all.extract_if(.., |then| matches!(then, Then::Settle(..) | Then::Forget(..))));
+            self.then
+                .splice(0..0, all.extract_if(.., |then| matches!(then, Then::Settle(..) | Then::Forget(..))));
             self.not_before_ms = now_ms + RETRY_MS;
         } else if let Some(meta) = batch.meta {
             self.numbers_below = meta.numbers_below;

@@ -93,7 +93,8 @@ impl Job {
 
     /// Whether the ends of all its tasks are on disk.
     pub fn is_over(&self) -> bool {
-        self.completed.len() + self.failed.len() == self.record.spec.array.as_ref().map_or(1, |array| array.indices.len())
+        self.completed.len() + self.failed.len()
+            == self.record.spec.array.as_ref().map_or(1, |array| array.indices.len())
     }
 
     pub fn has_task(&self, index: u32) -> bool {
@@ -119,7 +120,9 @@ impl Job {
     /// Whether a dependency on this job has come true.
     pub fn verdict(&self, Dependency { condition, on }: Dependency) -> Verdict {
         let (is_over, has_failed, has_started) = match on.index {
-            None => (self.is_over(), !self.failed.is_empty(), self.waiting.is_empty() && self.blocked.is_empty()),
+            None => {
+                (self.is_over(), !self.failed.is_empty(), self.waiting.is_empty() && self.blocked.is_empty())
+            }
             Some(index) => (
                 self.has_ended(index),
                 self.failed.contains(index),
@@ -128,7 +131,9 @@ impl Job {
         };
         match (condition, is_over, has_failed) {
             (Condition::Started, ..) if has_started => Verdict::Met,
-            (Condition::Ok | Condition::SameIndexOk, _, true) | (Condition::NotOk, true, false) => Verdict::Never,
+            (Condition::Ok | Condition::SameIndexOk, _, true) | (Condition::NotOk, true, false) => {
+                Verdict::Never
+            }
             (_, true, _) => Verdict::Met,
             _ => Verdict::NotYet,
         }
@@ -148,9 +153,17 @@ impl Job {
     }
 
     /// Adds the entries of those `wanted` tasks that have not ended. `of_blocked`: the reason of the blocked ones.
-    pub fn list(&self, wanted: &[Option<&Indices>], of_blocked: Reason, now_ms: u64, entries: &mut Vec<Entry>) {
+    pub fn list(
+        &self,
+        wanted: &[Option<&Indices>],
+        of_blocked: Reason,
+        now_ms: u64,
+        entries: &mut Vec<Entry>,
+    ) {
         let (reason, expected_ms) = self.reason();
-        for (indices, reason, expected_ms) in [(&self.waiting, reason, expected_ms), (&self.blocked, of_blocked, None)] {
+        for (indices, reason, expected_ms) in
+            [(&self.waiting, reason, expected_ms), (&self.blocked, of_blocked, None)]
+        {
             let indices = chosen_indices(indices, wanted);
             if !indices.is_empty() {
                 entries.push(Entry { reason: Some(reason), expected_ms, ..self.record.entry(&indices) });
@@ -172,11 +185,13 @@ impl Job {
 
 /// See [`Job::weight`].
 pub fn weight(record: &JobRecord, program: &Program) -> u64 {
-    let bytes = |words: &[queue_api::Text]| words.iter().map(|word| word.0.len() + size_of_val(word)).sum::<usize>();
+    let bytes =
+        |words: &[queue_api::Text]| words.iter().map(|word| word.0.len() + size_of_val(word)).sum::<usize>();
     let own = match &program.launch.program {
         queue_api::Program::Allocation => 0,
         queue_api::Program::Command(words) => bytes(words),
         queue_api::Program::Script { text, arguments, .. } => text.0.len() + bytes(arguments),
     };
-    (size_of::<Job>() + own + size_of_val(&record.spec.after[..]) + bytes(&program.environment.variables) / 4) as u64
+    (size_of::<Job>() + own + size_of_val(&record.spec.after[..]) + bytes(&program.environment.variables) / 4)
+        as u64
 }

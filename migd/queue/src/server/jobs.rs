@@ -80,11 +80,15 @@ impl Jobs {
     pub fn connect(&mut self, id: u64, now_ms: u64) {
         let Some(job) = self.all.get(&id).filter(|job| !job.is_over()) else { return };
         let after = job.record.spec.after.clone();
-        let is_by_index = job.record.spec.array.is_some() && after.iter().any(|one| one.condition == Condition::SameIndexOk);
+        let is_by_index = job.record.spec.array.is_some()
+            && after.iter().any(|one| one.condition == Condition::SameIndexOk);
         if is_by_index || !job.blocked.is_empty() {
             let unstarted = job.waiting.iter().chain(job.blocked.iter());
-            let (waiting, blocked): (Vec<_>, Vec<_>) = unstarted.partition(|index| self.verdict_of_index(job, *index) == Verdict::Met);
-            self.all.entry(id).and_modify(|job| (job.waiting, job.blocked) = (Indices::from_iter(waiting), Indices::from_iter(blocked)));
+            let (waiting, blocked): (Vec<_>, Vec<_>) =
+                unstarted.partition(|index| self.verdict_of_index(job, *index) == Verdict::Met);
+            self.all.entry(id).and_modify(|job| {
+                (job.waiting, job.blocked) = (Indices::from_iter(waiting), Indices::from_iter(blocked))
+            });
         }
         self.hold_targets(id, &after);
         self.singletons.extend(after.iter().any(|one| one.condition == Condition::Singleton).then_some(id));
@@ -112,10 +116,15 @@ impl Jobs {
 
     fn verdict(&self, job: &Job) -> Verdict {
         let (record, spec) = (&job.record, &job.record.spec);
-        let is_rival = |other: &Job| (other.record.owner.uid, &other.record.spec.name) == (record.owner.uid, &spec.name) && !other.is_over();
+        let is_rival = |other: &Job| {
+            (other.record.owner.uid, &other.record.spec.name) == (record.owner.uid, &spec.name)
+                && !other.is_over()
+        };
         let verdicts = spec.after.iter().map(|one| match one.condition {
             Condition::SameIndexOk if spec.array.is_some() => Verdict::Met,
-            Condition::Singleton if self.all.range(..record.id).rev().any(|(_, other)| is_rival(other)) => Verdict::NotYet,
+            Condition::Singleton if self.all.range(..record.id).rev().any(|(_, other)| is_rival(other)) => {
+                Verdict::NotYet
+            }
             Condition::Singleton => Verdict::Met,
             _ => self.all.get(&one.on.job).map_or(Verdict::NotYet, |target| target.verdict(*one)),
         });
@@ -142,14 +151,20 @@ impl Jobs {
         let spec = &job.record.spec;
         match obstacle {
             Some(Reason::BeginTime) => self.begins.extend(spec.begin_ms.map(|at_ms| (at_ms, id))),
-            Some(Reason::DependencyNever) if spec.cancel_if_never && !job.waiting.is_empty() => self.doomed.push(id),
+            Some(Reason::DependencyNever) if spec.cancel_if_never && !job.waiting.is_empty() => {
+                self.doomed.push(id)
+            }
             _ => {}
         }
         if let Some((line, place)) = self.places.remove(&id) {
             self.ready.get_mut(&line).map(|places| places.remove(&place));
         }
-        if obstacle.is_none() && (!job.waiting.is_empty() || job.returning().next().is_some()) && job.free_places() > 0 {
-            let (line, place) = ((job.record.owner.uid, job.record.queue().to_string()), (!spec.urgent, spec.nice, id));
+        if obstacle.is_none()
+            && (!job.waiting.is_empty() || job.returning().next().is_some())
+            && job.free_places() > 0
+        {
+            let (line, place) =
+                ((job.record.owner.uid, job.record.queue().to_string()), (!spec.urgent, spec.nice, id));
             self.ready.entry(line.clone()).or_default().insert(place);
             self.places.insert(id, (line, place));
         }
@@ -177,13 +192,20 @@ impl Jobs {
     pub fn announce(&mut self, id: u64, ended: &[u32], now_ms: u64) {
         let Some(job) = self.all.get(&id) else { return };
         let is_over = job.is_over();
-        let is_namesake = |other: &Job| (other.record.owner.uid, &other.record.spec.name) == (job.record.owner.uid, &job.record.spec.name);
-        let mut namesakes = self.singletons.iter().filter(|other| **other != id && self.all.get(other).is_some_and(is_namesake));
+        let is_namesake = |other: &Job| {
+            (other.record.owner.uid, &other.record.spec.name) == (job.record.owner.uid, &job.record.spec.name)
+        };
+        let mut namesakes = self
+            .singletons
+            .iter()
+            .filter(|other| **other != id && self.all.get(other).is_some_and(is_namesake));
         let next = is_over.then(|| namesakes.next().copied()).flatten();
         for dependent in Vec::from_iter(self.dependents_of(id).chain(next)) {
             let Some(job) = self.all.get(&dependent) else { continue };
             let candidates: Vec<u32> = if is_over { job.blocked.iter().collect() } else { ended.to_vec() };
-            let is_freed = |index: &u32| job.blocked.contains(*index) && self.verdict_of_index(job, *index) == Verdict::Met;
+            let is_freed = |index: &u32| {
+                job.blocked.contains(*index) && self.verdict_of_index(job, *index) == Verdict::Met
+            };
             for index in Vec::from_iter(candidates.into_iter().filter(is_freed)) {
                 self.all.entry(dependent).and_modify(|job| {
                     job.blocked.remove(index);
@@ -201,7 +223,9 @@ impl Jobs {
         if self.dependents_of(id).next().is_none()
             && let Some(job) = self.all.remove(&id)
         {
-            self.weights.entry(job.record.owner.uid).and_modify(|weight| *weight = weight.saturating_sub(job.weight()));
+            self.weights
+                .entry(job.record.owner.uid)
+                .and_modify(|weight| *weight = weight.saturating_sub(job.weight()));
         }
     }
 

@@ -103,9 +103,16 @@ impl Rules {
     fn new(node: &str, shared: &[PathBuf], settings: &QueueSettings) -> Rules {
         let mut queues = settings.named.clone();
         let first = queues.keys().next().filter(|_| !queues.contains_key(DEFAULT_QUEUE));
-        let default_queue = settings.default.as_ref().or(first).map_or(DEFAULT_QUEUE, String::as_str).to_string();
+        let default_queue =
+            settings.default.as_ref().or(first).map_or(DEFAULT_QUEUE, String::as_str).to_string();
         queues.entry(default_queue.clone()).or_default();
-        Rules { node: node.into(), shared: shared.into(), queues, default_queue, node_timeout_ms: settings.node_timeout.as_millis() as u64 }
+        Rules {
+            node: node.into(),
+            shared: shared.into(),
+            queues,
+            default_queue,
+            node_timeout_ms: settings.node_timeout.as_millis() as u64,
+        }
     }
 
     /// The jobs of a queue that is no longer in the settings follow the rules of the default one.
@@ -177,8 +184,8 @@ impl Server {
             Event::Link(name, link) => {
                 let node = self.nodes.place(&name, now_ms);
                 let (link, hello) = link.unzip();
-self.nodes.set_link(node, link);
-hello.into_iter().for_each(|hello| self.hear(node, hello));
+                self.nodes.set_link(node, link);
+                hello.into_iter().for_each(|hello| self.hear(node, hello));
             }
             Event::Report(name, report) => {
                 let node = self.nodes.place(&name, now_ms);
@@ -195,14 +202,23 @@ hello.into_iter().for_each(|hello| self.hear(node, hello));
         self.now_ms = now_ms;
         let are_there = || !self.nodes.is_empty() && self.nodes.iter().all(|node| node.offer.is_some());
         if self.early.is_some() && (are_there() || now_ms.abs_diff(self.started_ms) > OPENING_MS) {
-            self.early.take().into_iter().flatten().for_each(|(client, request)| self.receive(client, request));
+            self.early
+                .take()
+                .into_iter()
+                .flatten()
+                .for_each(|(client, request)| self.receive(client, request));
         }
         if self.jobs.is_recovering && self.has_recovered() {
             self.jobs.end_recovery(now_ms);
             self.has_news = true;
         }
         while let Some(id) = self.jobs.doomed.pop() {
-            self.cancel_unstarted(id, None, None, Some("the jobs for which it waited have ended otherwise than it needs"));
+            self.cancel_unstarted(
+                id,
+                None,
+                None,
+                Some("the jobs for which it waited have ended otherwise than it needs"),
+            );
         }
         if std::mem::take(&mut self.has_news) {
             self.schedule();
@@ -212,8 +228,10 @@ hello.into_iter().for_each(|hello| self.hear(node, hello));
 
     /// Whether all nodes that ran tasks for an earlier server have told of them, or have had the time to pause them.
     fn has_recovered(&self) -> bool {
-        let is_accounted_for = |name: &String| self.nodes.find(name).is_some_and(|node| self.nodes[node].is_accounted_for);
-        self.disk.meta.nodes.iter().all(is_accounted_for) || self.now_ms > self.started_ms + self.rules.node_timeout_ms
+        let is_accounted_for =
+            |name: &String| self.nodes.find(name).is_some_and(|node| self.nodes[node].is_accounted_for);
+        self.disk.meta.nodes.iter().all(is_accounted_for)
+            || self.now_ms > self.started_ms + self.rules.node_timeout_ms
     }
 
     fn count_members(&mut self, names: &[String], is_majority: bool) {
@@ -237,13 +255,18 @@ hello.into_iter().for_each(|hello| self.hear(node, hello));
 
     /// Does what has waited for a batch.
     fn follow(&mut self, Written { mut batch, outcome, loaded }: Written) {
-        let mut submitted: BTreeMap<u64, _> = batch.submitted.drain(..).map(|(record, program)| (record.id, (record, program))).collect();
+        let mut submitted: BTreeMap<u64, _> =
+            batch.submitted.drain(..).map(|(record, program)| (record.id, (record, program))).collect();
         let (mut touched, mut retries) = (BTreeSet::new(), Vec::new());
         for then in self.disk.written(batch, outcome.is_err(), self.now_ms) {
             match (then, &outcome) {
                 (Then::Accept(id, client), _) => {
                     let Some((record, program)) = submitted.remove(&id) else { continue };
-                    self.accept(&client, Stored { record, program, tasks: Vec::new() }, outcome.as_ref().err());
+                    self.accept(
+                        &client,
+                        Stored { record, program, tasks: Vec::new() },
+                        outcome.as_ref().err(),
+                    );
                 }
                 (Then::Answer(client, Answer::Whole(_)), Err(why)) => client.say(requests::not_on_disk(why)),
                 (Then::Answer(client, answer), _) => client.answer(answer),
@@ -262,7 +285,9 @@ hello.into_iter().for_each(|hello| self.hear(node, hello));
                 // One that has not ended is in memory, or was when it was read.
                 let ended = loaded.jobs.into_iter().filter(|job| job.record.ended_ms.is_some());
                 ended.for_each(|job| self.jobs.insert(job.into()));
-                retries.into_iter().for_each(|(client, request)| self.carry_out(client, requests::resolved(request, &loaded.tasks)));
+                retries.into_iter().for_each(|(client, request)| {
+                    self.carry_out(client, requests::resolved(request, &loaded.tasks))
+                });
             }
             Err(why) => retries.into_iter().for_each(|(client, _)| client.say(requests::unreadable(&why))),
         }
@@ -273,7 +298,9 @@ hello.into_iter().for_each(|hello| self.hear(node, hello));
     /// Tells of ends that are on disk.
     fn settle(&mut self, id: u64, indices: &[u32], has_completed: bool) {
         let Some(job) = self.jobs.get_mut(id) else { return };
-        indices.iter().for_each(|index| if has_completed { &mut job.completed } else { &mut job.failed }.insert(*index));
+        indices.iter().for_each(|index| {
+            if has_completed { &mut job.completed } else { &mut job.failed }.insert(*index)
+        });
         self.jobs.announce(id, indices, self.now_ms);
     }
 

@@ -69,7 +69,8 @@ impl Node {
     pub fn suits(&self, job: &JobRecord, queue: &NamedQueue) -> bool {
         let Resources { classes, on, not_on, counted, .. } = &job.spec.resources;
         // A guest that opens a device comes home.
-        let has_its_files = job.is_shared || self.name == job.submit_node || counted.values().all(|count| *count == 0);
+        let has_its_files =
+            job.is_shared || self.name == job.submit_node || counted.values().all(|count| *count == 0);
         self.is_in(queue)
             && has_its_files
             && classes.iter().all(|class| self.has_class(class))
@@ -103,7 +104,9 @@ impl Nodes {
             self.learn_kind(kind);
         }
         let before = self.all[node].offer.as_ref();
-        self.version += u64::from(before.is_none_or(|it| (&it.classes, it.takes_guests) != (&offer.classes, offer.takes_guests)));
+        self.version += u64::from(
+            before.is_none_or(|it| (&it.classes, it.takes_guests) != (&offer.classes, offer.takes_guests)),
+        );
         self.all[node].offer = Some(offer);
     }
 
@@ -153,19 +156,27 @@ impl Nodes {
             total: Amount {
                 cpus: offer.cpus,
                 memory: offer.memory,
-                counted: std::array::from_fn(|at| self.kinds.get(at).and_then(|kind| offer.counted.get(kind)).map_or(0, |count| *count)),
+                counted: std::array::from_fn(|at| {
+                    self.kinds.get(at).and_then(|kind| offer.counted.get(kind)).map_or(0, |count| *count)
+                }),
             },
             outside: Amount { memory: offer.declared, ..Amount::default() },
             is_open: node.is_linked() && !offer.is_draining,
         };
-        self.all.iter().map(|node| node.offer.as_ref().map(|offer| of_offer(node, offer)).unwrap_or_default()).collect()
+        self.all
+            .iter()
+            .map(|node| node.offer.as_ref().map(|offer| of_offer(node, offer)).unwrap_or_default())
+            .collect()
     }
 
     /// For each node, whether a job can start there now.
     pub fn allowed(&self, job: &JobRecord, queue: &NamedQueue, unfit: &BTreeSet<String>) -> Vec<bool> {
-        let has_home = job.is_shared || self.find(&job.submit_node).is_some_and(|home| self.all[home].is_linked());
+        let has_home =
+            job.is_shared || self.find(&job.submit_node).is_some_and(|home| self.all[home].is_linked());
         let is_allowed = |node: &Node| {
-            let takes_it = job.is_shared || node.name == job.submit_node || node.offer.as_ref().is_some_and(|offer| offer.takes_guests);
+            let takes_it = job.is_shared
+                || node.name == job.submit_node
+                || node.offer.as_ref().is_some_and(|offer| offer.takes_guests);
             has_home && takes_it && node.suits(job, queue) && !unfit.contains(&node.name)
         };
         self.all.iter().map(is_allowed).collect()
@@ -173,10 +184,17 @@ impl Nodes {
 
     /// Whether a job would fit if nothing else ran. It may, as long as a node has not told what it has.
     pub fn could_take(&self, job: &JobRecord, queue: &NamedQueue, unfit: &BTreeSet<String>) -> bool {
-        let nodes: Vec<_> = self.view().into_iter().map(|node| order::Node { is_open: true, outside: Amount::default(), ..node }).collect();
+        let nodes: Vec<_> = self
+            .view()
+            .into_iter()
+            .map(|node| order::Node { is_open: true, outside: Amount::default(), ..node })
+            .collect();
         let room: Vec<_> = nodes.iter().map(|node| node.total).collect();
-        let allowed: Vec<_> = self.all.iter().map(|node| node.suits(job, queue) && !unfit.contains(&node.name)).collect();
+        let allowed: Vec<_> =
+            self.all.iter().map(|node| node.suits(job, queue) && !unfit.contains(&node.name)).collect();
         self.all.iter().any(|node| node.offer.is_none() && !node.is_accounted_for)
-            || self.shape(&job.spec.resources).is_some_and(|shape| order::place(&shape, &nodes, &room, &allowed).is_some())
+            || self
+                .shape(&job.spec.resources)
+                .is_some_and(|shape| order::place(&shape, &nodes, &room, &allowed).is_some())
     }
 }

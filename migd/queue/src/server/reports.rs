@@ -19,7 +19,9 @@ impl Server {
                     self.note_used(serial, bytes);
                 }
             }
-            Report::Run(serial, RunReport::Ended(end)) if self.runs.contains_key(&serial) => self.end_part(serial, node, end),
+            Report::Run(serial, RunReport::Ended(end)) if self.runs.contains_key(&serial) => {
+                self.end_part(serial, node, end)
+            }
             Report::Run(serial, RunReport::Ended(_)) => self.disk.then(Then::Forget(node, serial)),
             Report::Run(serial, RunReport::Outgrown(bytes)) => self.grow(serial, node, bytes),
             Report::Run(serial, RunReport::Moved(to, failure)) => self.note_move(serial, &to, failure),
@@ -31,7 +33,11 @@ impl Server {
     }
 
     /// Changes the record of a running task.
-    pub(super) fn change_task(&mut self, serial: Serial, change: impl FnOnce(&mut crate::store::records::TaskRecord)) {
+    pub(super) fn change_task(
+        &mut self,
+        serial: Serial,
+        change: impl FnOnce(&mut crate::store::records::TaskRecord),
+    ) {
         let Some(run) = self.runs.get(&serial) else { return };
         if let Some(task) = self.jobs.get_mut(run.job).and_then(|job| job.live.get_mut(&run.index)) {
             change(task);
@@ -70,7 +76,8 @@ impl Server {
     /// Makes the server's runs on a node those that its launcher has.
     fn compare(&mut self, node: usize, held: Vec<Held>) {
         let is_missing = |run: &&super::runs::Run| {
-            run.parts.iter().any(|(own, end)| *own == node && end.is_none()) && held.iter().all(|one| one.part.serial != run.serial)
+            run.parts.iter().any(|(own, end)| *own == node && end.is_none())
+                && held.iter().all(|one| one.part.serial != run.serial)
         };
         for serial in Vec::from_iter(self.runs.values().filter(is_missing).map(|run| run.serial)) {
             self.lose(serial, node);
@@ -96,7 +103,10 @@ impl Server {
     /// Whether an earlier server has started a run, and has died before that was on disk.
     fn is_unrecorded(&self, Held { part, .. }: &Held) -> bool {
         let index = part.placement.task.index.unwrap_or(0);
-        let job = self.jobs.get(part.placement.task.job).filter(|job| job.is_inherited && job.record.reruns <= part.placement.restarts);
+        let job = self
+            .jobs
+            .get(part.placement.task.job)
+            .filter(|job| job.is_inherited && job.record.reruns <= part.placement.restarts);
         job.is_some_and(|job| match job.live.get(&index) {
             Some(task) => task.serial < part.serial,
             None => job.waiting.contains(index) || job.blocked.contains(index),
@@ -107,8 +117,11 @@ impl Server {
         let home = if part.share == 0 { &self.nodes[node].name } else { &part.placement.shares[0].node };
         self.record_start(part, home.clone(), self.now_ms.saturating_sub(*ran_ms));
         // Those that have said hello without their part have never got it, or have lost it.
-        let others = self.runs.get(&part.serial).into_iter().flat_map(|run| &run.parts).map(|(other, _)| *other);
-        for other in Vec::from_iter(others.filter(|other| *other != node && self.nodes[*other].is_accounted_for)) {
+        let others =
+            self.runs.get(&part.serial).into_iter().flat_map(|run| &run.parts).map(|(other, _)| *other);
+        for other in
+            Vec::from_iter(others.filter(|other| *other != node && self.nodes[*other].is_accounted_for))
+        {
             self.lose(part.serial, other);
         }
     }
@@ -121,9 +134,13 @@ impl Server {
         share.amount.memory = share.amount.memory.max(now.memory);
         let (id, index, is_first_over) = (run.job, run.index, run.parts.iter().any(|(_, end)| end.is_some()));
         run.order(&self.nodes, &RunOrder::Limit(run.limit_ms));
-        let Some((job, task)) = self.jobs.get(id).and_then(|job| Some((job, job.live.get(&index)?))) else { return };
+        let Some((job, task)) = self.jobs.get(id).and_then(|job| Some((job, job.live.get(&index)?))) else {
+            return;
+        };
         run.is_ending = false;
-        if task.state == State::Running && (task.cancelled_by.is_some() || task.is_requeued || task.exit.is_some() || is_first_over) {
+        if task.state == State::Running
+            && (task.cancelled_by.is_some() || task.is_requeued || task.exit.is_some() || is_first_over)
+        {
             run.order(&self.nodes, &RunOrder::Stop { at_once: is_first_over });
         }
         if job.record.is_allocation && job.holder.is_none() {
@@ -137,7 +154,8 @@ impl Server {
     }
 
     fn lose(&mut self, serial: Serial, node: usize) {
-        let ran_ms = self.runs.get(&serial).map_or(0, |run| self.nodes[node].seen_ms.saturating_sub(run.since_ms));
+        let ran_ms =
+            self.runs.get(&serial).map_or(0, |run| self.nodes[node].seen_ms.saturating_sub(run.since_ms));
         let note = Some(format!("it was lost with {}", self.nodes[node].name));
         self.end_part(serial, node, End { cause: Cause::Lost, ran_ms, note, ..End::default() });
     }
@@ -145,7 +163,8 @@ impl Server {
     /// Ends the runs of a node that has been silent for so long that it has paused them, if it lives.
     pub(super) fn give_up(&mut self, node: usize) {
         self.nodes[node].is_accounted_for = true;
-        let has_part = |run: &&super::runs::Run| run.parts.iter().any(|(own, end)| *own == node && end.is_none());
+        let has_part =
+            |run: &&super::runs::Run| run.parts.iter().any(|(own, end)| *own == node && end.is_none());
         for serial in Vec::from_iter(self.runs.values().filter(has_part).map(|run| run.serial)) {
             self.lose(serial, node);
         }

@@ -7,8 +7,8 @@ use crate::error;
 use crate::store::is_chosen;
 use api::{ApiError, ErrorKind};
 use queue_api::{
-    Action, Change, Condition, Dependency, Details, Entry, Filter, Indices, Launch, NodeEntry, Overview, QueueEntry, Request, Response,
-    Target, TaskId,
+    Action, Change, Condition, Dependency, Details, Entry, Filter, Indices, Launch, NodeEntry, Overview,
+    QueueEntry, Request, Response, Target, TaskId,
 };
 use std::collections::{BTreeMap, HashMap};
 
@@ -18,11 +18,21 @@ pub fn not_on_disk(why: &str) -> Response {
 }
 
 pub fn unreadable(why: &str) -> Response {
-    Response::Error(error(ErrorKind::Failed, "the queue's database cannot be read", why, "see the log of migd on the queue's node"))
+    Response::Error(error(
+        ErrorKind::Failed,
+        "the queue's database cannot be read",
+        why,
+        "see the log of migd on the queue's node",
+    ))
 }
 
 fn unknown(target: &Target) -> ApiError {
-    error(ErrorKind::Usage, format!("there is no job {target}"), "no job or task has that number", "see `mosq list`")
+    error(
+        ErrorKind::Usage,
+        format!("there is no job {target}"),
+        "no job or task has that number",
+        "see `mosq list`",
+    )
 }
 
 /// The jobs that a request names.
@@ -68,14 +78,18 @@ impl Server {
 
     /// The job of a target, if it has one of the target's tasks.
     pub(super) fn job_of(&self, target: &Target) -> Option<&Job> {
-        let has_any = |job: &&Job| target.indices.as_ref().is_none_or(|indices| indices.iter().any(|index| job.has_task(index)));
+        let has_any = |job: &&Job| {
+            target.indices.as_ref().is_none_or(|indices| indices.iter().any(|index| job.has_task(index)))
+        };
         self.jobs.get(target.job).filter(has_any)
     }
 
     pub(super) fn carry_out(&mut self, client: Client, request: Request) {
         let outcome = match request {
             Request::Submit(spec, launch) => self.submit(&client, *spec, *launch),
-            Request::Check(spec, launch) => self.examine(&client, *spec, &launch).map(|_| client.say(Response::Done)),
+            Request::Check(spec, launch) => {
+                self.examine(&client, *spec, &launch).map(|_| client.say(Response::Done))
+            }
             Request::Finish(exit) => Ok(self.finish(&client, exit)),
             Request::List(filter) => Ok(self.list(&client, filter)),
             Request::Show(target) => self.show(&client, target),
@@ -85,7 +99,9 @@ impl Server {
                 Ok(self.disk.then(Then::Answer(client.clone(), Answer::Whole(Response::Outcomes(outcomes)))))
             }
             // The client's task reads the sums when all so far is on disk.
-            Request::Usage(..) => Ok(self.disk.then(Then::Answer(client.clone(), Answer::List(Vec::new(), Filter::default())))),
+            Request::Usage(..) => {
+                Ok(self.disk.then(Then::Answer(client.clone(), Answer::List(Vec::new(), Filter::default()))))
+            }
             Request::Overview => Ok(client.say(Response::Overview(self.overview()))),
         };
         outcome.unwrap_or_else(|error| client.say(Response::Error(error)));
@@ -94,11 +110,16 @@ impl Server {
     /// The entries of the tasks that have not ended.
     fn entries(&self, filter: &Filter) -> Vec<Entry> {
         let mut wanted = BTreeMap::<u64, Vec<Option<&Indices>>>::new();
-        filter.targets.iter().for_each(|target| wanted.entry(target.job).or_default().push(target.indices.as_ref()));
+        filter
+            .targets
+            .iter()
+            .for_each(|target| wanted.entry(target.job).or_default().push(target.indices.as_ref()));
         let named = wanted.iter().filter_map(|(id, indices)| Some((self.jobs.get(*id)?, &indices[..])));
         let all = wanted.is_empty().then(|| self.jobs.iter().map(|job| (job, &[None][..])));
         let mut entries = Vec::new();
-        for (job, indices) in named.chain(all.into_iter().flatten()).filter(|(job, _)| is_chosen(filter, &job.record)) {
+        for (job, indices) in
+            named.chain(all.into_iter().flatten()).filter(|(job, _)| is_chosen(filter, &job.record))
+        {
             job.list(indices, self.jobs.reason_of_blocked(job), self.now_ms, &mut entries);
         }
         entries.retain(|entry| filter.states.is_empty() || filter.states.contains(&entry.state));
@@ -113,7 +134,10 @@ impl Server {
 
     fn show(&mut self, client: &Client, target: Target) -> Result<(), ApiError> {
         let job = self.job_of(&target).ok_or_else(|| unknown(&target))?;
-        let launch = || Launch { environment: job.program.environment.variables.clone(), ..job.program.launch.clone() };
+        let launch = || Launch {
+            environment: job.program.environment.variables.clone(),
+            ..job.program.launch.clone()
+        };
         let details = Details {
             spec: job.record.spec.clone(),
             launch: (client.is_root() || client.owner.uid == job.record.owner.uid).then(launch),
@@ -127,8 +151,12 @@ impl Server {
 
     fn wait(&mut self, client: &Client, target: Target) -> Result<(), ApiError> {
         let job = self.job_of(&target).ok_or_else(|| unknown(&target))?;
-        let indices = target.indices.map(|indices| indices.iter().filter(|index| job.has_task(*index)).collect());
-        self.jobs.get_mut(target.job).into_iter().for_each(|job| job.waiters.push((indices.clone(), client.clone())));
+        let indices =
+            target.indices.map(|indices| indices.iter().filter(|index| job.has_task(*index)).collect());
+        self.jobs
+            .get_mut(target.job)
+            .into_iter()
+            .for_each(|job| job.waiters.push((indices.clone(), client.clone())));
         self.wake_waiters(target.job);
         Ok(())
     }
@@ -139,7 +167,9 @@ impl Server {
         let mut waiters = std::mem::take(&mut job.waiters);
         waiters.extend(job.is_over().then(|| job.holder.take()).flatten().map(|holder| (None, holder)));
         waiters.retain(|(indices, client)| {
-            let have_ended = indices.as_ref().map_or(job.is_over(), |indices| indices.iter().all(|index| job.has_ended(index)));
+            let have_ended = indices
+                .as_ref()
+                .map_or(job.is_over(), |indices| indices.iter().all(|index| job.has_ended(index)));
             if have_ended {
                 let is_wanted = |index: &u32| indices.as_ref().is_none_or(|indices| indices.contains(*index));
                 let mut telling: Indices = job.failed.iter().filter(is_wanted).collect();
@@ -156,7 +186,8 @@ impl Server {
     fn overview(&self) -> Overview {
         let mut queues: BTreeMap<&str, QueueEntry> = BTreeMap::new();
         for (name, queue) in &self.rules.queues {
-            let mut nodes: Vec<String> = self.nodes.iter().filter(|node| node.is_in(queue)).map(|node| node.name.clone()).collect();
+            let mut nodes: Vec<String> =
+                self.nodes.iter().filter(|node| node.is_in(queue)).map(|node| node.name.clone()).collect();
             nodes.sort();
             let entry = QueueEntry {
                 name: name.clone(),
@@ -170,21 +201,31 @@ impl Server {
             queues.insert(name, entry);
         }
         for job in self.jobs.iter() {
-            let (Some(queue), returning) = (queues.get_mut(job.record.queue()), job.returning().count() as u64) else { continue };
+            let (Some(queue), returning) =
+                (queues.get_mut(job.record.queue()), job.returning().count() as u64)
+            else {
+                continue;
+            };
             queue.pending += job.waiting.len() + job.blocked.len() + returning;
             queue.running += job.live.len() as u64 - returning;
         }
         let mut nodes: Vec<NodeEntry> = (self.nodes.iter().zip(self.reserved()))
             .map(|(node, reserved)| {
                 let offer = node.offer.clone().unwrap_or_default();
-                let of_kind = |name: &String| self.nodes.named(&reserved).find(|(kind, _)| *kind == name).map_or(0, |(_, count)| count);
+                let of_kind = |name: &String| {
+                    self.nodes.named(&reserved).find(|(kind, _)| *kind == name).map_or(0, |(_, count)| count)
+                };
                 NodeEntry {
                     name: node.name.clone(),
                     is_up: node.is_linked(),
                     is_draining: offer.is_draining,
                     cpus: (reserved.cpus, offer.cpus),
                     memory: (reserved.memory + offer.declared, offer.memory),
-                    counted: offer.counted.iter().map(|(name, count)| (name.clone(), (of_kind(name), *count))).collect(),
+                    counted: offer
+                        .counted
+                        .iter()
+                        .map(|(name, count)| (name.clone(), (of_kind(name), *count)))
+                        .collect(),
                     classes: offer.classes,
                 }
             })

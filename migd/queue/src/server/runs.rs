@@ -40,13 +40,16 @@ impl Run {
     fn of(job: &JobRecord, index: u32, task: &TaskRecord, nodes: &mut Nodes, now_ms: u64) -> Run {
         let mut share = |share: &Share| {
             share.counted.keys().for_each(|kind| nodes.learn_kind(kind));
-            let counted = nodes.counted(share.counted.iter().map(|(kind, numbers)| (kind, numbers.len() as u32)));
-            let amount = Amount { cpus: share.cpus, memory: share.memory, counted: counted.unwrap_or_default() };
+            let counted =
+                nodes.counted(share.counted.iter().map(|(kind, numbers)| (kind, numbers.len() as u32)));
+            let amount =
+                Amount { cpus: share.cpus, memory: share.memory, counted: counted.unwrap_or_default() };
             order::Share { node: nodes.place(&share.node, now_ms), ranks: share.ranks, amount }
         };
         let shares: Vec<_> = task.shares.iter().map(&mut share).collect();
         let others = shares.iter().skip(1).filter(|_| job.is_shared).map(|share| share.node);
-        let parts = [nodes.place(&task.home, now_ms)].into_iter().chain(others).map(|node| (node, None)).collect();
+        let parts =
+            [nodes.place(&task.home, now_ms)].into_iter().chain(others).map(|node| (node, None)).collect();
         let is_plain = shares.len() == 1 && !job.is_allocation && job.spec.resources.counted.is_empty();
         Run {
             job: job.id,
@@ -76,7 +79,8 @@ impl Run {
     fn end(&self) -> Option<End> {
         let ends: Vec<&End> = self.parts.iter().map(|(_, end)| end.as_ref()).collect::<Option<_>>()?;
         let is_fault = |end: &&&End| !matches!(end.cause, Cause::Exited | Cause::Stopped);
-        let telling = ends.iter().find(is_fault).filter(|_| ends[0].cause == Cause::Stopped).unwrap_or(&ends[0]);
+        let telling =
+            ends.iter().find(is_fault).filter(|_| ends[0].cause == Cause::Stopped).unwrap_or(&ends[0]);
         Some(End {
             cause: telling.cause,
             note: telling.note.clone(),
@@ -109,11 +113,18 @@ impl Server {
         let free = |(kind, count): (&String, u32)| {
             let tasks = self.runs.values().filter_map(|run| self.jobs.get(run.job)?.live.get(&run.index));
             let here = tasks.flat_map(|task| &task.shares).filter(|other| other.node == *node);
-            let taken: Vec<u32> = here.filter_map(|other| other.counted.get(kind)).flatten().copied().collect();
+            let taken: Vec<u32> =
+                here.filter_map(|other| other.counted.get(kind)).flatten().copied().collect();
             (kind.clone(), (0..).filter(|number| !taken.contains(number)).take(count as usize).collect())
         };
         let counted: BTreeMap<_, _> = self.nodes.named(&share.amount).map(free).collect();
-        Share { node: node.clone(), ranks: share.ranks, cpus: share.amount.cpus, memory: share.amount.memory, counted }
+        Share {
+            node: node.clone(),
+            ranks: share.ranks,
+            cpus: share.amount.cpus,
+            memory: share.amount.memory,
+            counted,
+        }
     }
 
     /// Starts a task: the one of this index, which has a record, or else the first that waits.
@@ -124,7 +135,9 @@ impl Server {
         let earlier = match job.live.get(&index) {
             Some(task) => task.clone(),
             None => {
-                let is_last = job.waiting.len() == 1 && job.blocked.is_empty() && (job.record.reruns == 0 || job.record.spec.array.is_none());
+                let is_last = job.waiting.len() == 1
+                    && job.blocked.is_empty()
+                    && (job.record.reruns == 0 || job.record.spec.array.is_none());
                 let number = if is_last { id } else { self.disk.task_number()? };
                 TaskRecord { number, restarts: job.record.reruns, ..TaskRecord::default() }
             }
@@ -139,16 +152,33 @@ impl Server {
             user: (job.record.owner.uid, job.record.owner.name.clone()),
         };
         self.next_serial += 1;
-        let part = Part { serial: self.next_serial, placement, share: 0, limit_ms: limit_ms(&job.record, &earlier), resumes: earlier.is_saved };
-        let home = if job.record.is_shared { &part.placement.shares[0].node } else { &job.record.submit_node }.clone();
-        job.holder.iter().for_each(|holder| holder.say(Response::Granted(Box::new(part.placement.clone()), Box::new(job.record.spec.clone()))));
+        let part = Part {
+            serial: self.next_serial,
+            placement,
+            share: 0,
+            limit_ms: limit_ms(&job.record, &earlier),
+            resumes: earlier.is_saved,
+        };
+        let home =
+            if job.record.is_shared { &part.placement.shares[0].node } else { &job.record.submit_node }
+                .clone();
+        job.holder.iter().for_each(|holder| {
+            holder.say(Response::Granted(Box::new(part.placement.clone()), Box::new(job.record.spec.clone())))
+        });
         self.record_start(&part, home, self.now_ms);
         let job = self.jobs.get(id)?;
         for (share, (node, _)) in self.runs.get(&part.serial)?.parts.iter().enumerate() {
             let node = &mut self.nodes[*node];
             if node.work.replace(id) != Some(id) {
-                let launch = Launch { environment: job.program.environment.variables.clone(), ..job.program.launch.clone() };
-                node.send(Order::Work(Box::new(Work { spec: job.record.spec.clone(), launch, owner: job.record.owner.clone() })));
+                let launch = Launch {
+                    environment: job.program.environment.variables.clone(),
+                    ..job.program.launch.clone()
+                };
+                node.send(Order::Work(Box::new(Work {
+                    spec: job.record.spec.clone(),
+                    launch,
+                    owner: job.record.owner.clone(),
+                })));
             }
             node.send(Order::Start(Box::new(Part { share, ..part.clone() })));
         }
@@ -207,18 +237,27 @@ impl Server {
         run.parts.iter().for_each(|(node, _)| self.disk.then(Then::Forget(*node, serial)));
         let Some(job) = self.jobs.get_mut(run.job) else { return };
         let Some(mut task) = job.live.remove(&run.index) else { return };
-        let (record, reserved_cpu_ms) = (&job.record, task.shares.iter().map(|share| u64::from(share.cpus) * end.ran_ms).sum());
+        let (record, reserved_cpu_ms) =
+            (&job.record, task.shares.iter().map(|share| u64::from(share.cpus) * end.ran_ms).sum());
         task.elapsed_ms += end.ran_ms;
         task.cpu_ms += end.cpu_ms;
         task.peak_bytes = task.peak_bytes.max(end.peak_bytes);
-        (task.exit, task.is_saved, task.note) = (task.exit.or(end.exit), end.is_saved, end.note.or(task.note));
+        (task.exit, task.is_saved, task.note) =
+            (task.exit.or(end.exit), end.is_saved, end.note.or(task.note));
         let can_wait = !record.is_allocation;
         task.state = match end.cause {
             _ if task.cancelled_by.is_some() && end.cause != Cause::Exited => State::Cancelled,
             _ if task.is_requeued => State::Pending,
-            Cause::Lost if can_wait && !record.spec.no_requeue && task.restarts < MOST_RESTARTS => State::Pending,
+            Cause::Lost if can_wait && !record.spec.no_requeue && task.restarts < MOST_RESTARTS => {
+                State::Pending
+            }
             Cause::Lost => State::NodeFail,
-            Cause::Unfit if can_wait && self.nodes.could_take(record, self.rules.queue(record.queue()), &job.unfit) => State::Pending,
+            Cause::Unfit
+                if can_wait
+                    && self.nodes.could_take(record, self.rules.queue(record.queue()), &job.unfit) =>
+            {
+                State::Pending
+            }
             Cause::Parked => State::Parked,
             Cause::TimeLimit => State::Timeout,
             Cause::OutOfMemory => State::OutOfMemory,

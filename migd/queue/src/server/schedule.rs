@@ -4,7 +4,9 @@ use super::Server;
 use super::job::Job;
 use super::runs::Run;
 use crate::link::{Order, RunOrder, Serial};
-use loadsched::queue::{self as order, Amount, Growth, Limit, Plan, Running, Shape, Share, View, Wait, Waiting};
+use loadsched::queue::{
+    self as order, Amount, Growth, Limit, Plan, Running, Shape, Share, View, Wait, Waiting,
+};
 use setup::config::Quota;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,7 +29,8 @@ impl<'a> Limits<'a> {
         let quotas = [(queue.per_user, false, owner.uid), (queue.per_group, true, owner.gid)].into_iter();
         let place = |(quota, is_group, who): (Quota, bool, u32)| {
             *self.places.entry((job.record.queue(), is_group, who)).or_insert_with(|| {
-                let [tasks, cpus, memory] = [quota.jobs, quota.cpus, quota.mem].map(|most| most.unwrap_or(u64::MAX));
+                let [tasks, cpus, memory] =
+                    [quota.jobs, quota.cpus, quota.mem].map(|most| most.unwrap_or(u64::MAX));
                 self.left.push(Limit { tasks, cpus, memory });
                 self.left.len() - 1
             })
@@ -72,10 +75,19 @@ impl Server {
             let Some(job) = self.jobs.get_mut(id) else { continue };
             let resources = &job.record.spec.resources;
             job.wait = Some(Wait::Nodes);
-            let (Some(shape), mut places) = (self.nodes.shape(resources), job.free_places()) else { continue };
+            let (Some(shape), mut places) = (self.nodes.shape(resources), job.free_places()) else {
+                continue;
+            };
             for (index, task) in job.returning().take(places.min(DEPTH as u64) as usize) {
                 let time_ms = super::runs::limit_ms(&job.record, task);
-                let mut one = Candidate { job: id, index: Some(index), count: 1, shape, allowed: Arc::clone(&job.allowed.1), time_ms };
+                let mut one = Candidate {
+                    job: id,
+                    index: Some(index),
+                    count: 1,
+                    shape,
+                    allowed: Arc::clone(&job.allowed.1),
+                    time_ms,
+                };
                 // It goes on where its image is, with the memory that it had.
                 if let Some(had) = task.shares.first().filter(|_| task.is_saved) {
                     one.allowed = self.nodes.iter().map(|node| node.name == task.home).collect();
@@ -84,15 +96,25 @@ impl Server {
                 all.push(one);
                 places -= 1;
             }
-            let (count, time_ms) = (job.waiting.len().min(places), resources.time_secs.map(|secs| secs * 1000));
-            all.extend((count > 0).then(|| Candidate { job: id, index: None, count, shape, allowed: Arc::clone(&job.allowed.1), time_ms }));
+            let (count, time_ms) =
+                (job.waiting.len().min(places), resources.time_secs.map(|secs| secs * 1000));
+            all.extend((count > 0).then(|| Candidate {
+                job: id,
+                index: None,
+                count,
+                shape,
+                allowed: Arc::clone(&job.allowed.1),
+                time_ms,
+            }));
         }
         all
     }
 
     /// Has a decision made. Running tasks are in the order of `runs`.
     fn consult<T>(&mut self, candidates: &[Candidate], decide: impl FnOnce(&View<'_>) -> T) -> T {
-        Vec::from_iter(self.runs.values().map(|run| run.job)).into_iter().for_each(|id| self.refresh_allowed(id));
+        Vec::from_iter(self.runs.values().map(|run| run.job))
+            .into_iter()
+            .for_each(|id| self.refresh_allowed(id));
         let job = |id: u64| self.jobs.get(id).expect("a job stays as long as it has work");
         let priority = |job: &Job| self.rules.queue(job.record.queue()).priority;
         let mut limits = Limits::default();
@@ -141,7 +163,8 @@ impl Server {
         if candidates.is_empty() {
             return;
         }
-        let (mut plan, serials) = (self.consult(&candidates, order::decide), Vec::from_iter(self.runs.keys().copied()));
+        let (mut plan, serials) =
+            (self.consult(&candidates, order::decide), Vec::from_iter(self.runs.keys().copied()));
         if plan.waits.iter().all(Option::is_none) {
             self.prefer_homes(&candidates, &mut plan);
         }
@@ -154,7 +177,8 @@ impl Server {
         }
         for (one, shares) in plan.starts {
             // Jobs beyond those that were looked at may fit too.
-            self.has_news |= self.start(candidates[one].job, candidates[one].index, &shares).is_some() && candidates.len() >= DEPTH;
+            self.has_news |= self.start(candidates[one].job, candidates[one].index, &shares).is_some()
+                && candidates.len() >= DEPTH;
         }
     }
 
@@ -165,7 +189,12 @@ impl Server {
         for (one, shares) in &mut plan.starts {
             let (one, [share]) = (&candidates[*one], &mut shares[..]) else { continue };
             let job = self.jobs.get(one.job).filter(|job| !job.record.is_shared);
-            let Some(home) = job.and_then(|job| self.nodes.find(&job.record.submit_node)).filter(|home| *home != share.node) else { continue };
+            let Some(home) = job
+                .and_then(|job| self.nodes.find(&job.record.submit_node))
+                .filter(|home| *home != share.node)
+            else {
+                continue;
+            };
             let mut room = vec![Amount::default(); nodes.len()];
             room[home] = nodes[home].total - nodes[home].outside - held[home];
             if let Some(&[there]) = order::place(&one.shape, &nodes, &room, &one.allowed).as_deref() {
@@ -178,26 +207,40 @@ impl Server {
     fn order_move(&mut self, serial: Serial, node: usize, more_bytes: u64) {
         let Some(run) = self.runs.get_mut(&serial) else { return };
         let had = run.shares[0];
-        run.shares.push(Share { node, amount: Amount { memory: had.amount.memory + more_bytes, ..had.amount }, ..had });
+        run.shares.push(Share {
+            node,
+            amount: Amount { memory: had.amount.memory + more_bytes, ..had.amount },
+            ..had
+        });
         run.is_moving = true;
         run.order(&self.nodes, &RunOrder::Move(self.nodes[node].name.clone()));
     }
 
     /// Finds memory for the part of a run on a node, which uses more than it has: with some to spare, or else just enough.
     pub(super) fn grow(&mut self, serial: Serial, node: usize, used: u64) {
-        let Some((at, run)) = self.runs.values().enumerate().find(|(_, run)| run.serial == serial) else { return };
-        let Some(part) = run.parts.iter().position(|(own, _)| *own == node).filter(|_| !run.is_moving && !run.is_ending) else { return };
+        let Some((at, run)) = self.runs.values().enumerate().find(|(_, run)| run.serial == serial) else {
+            return;
+        };
+        let Some(part) =
+            run.parts.iter().position(|(own, _)| *own == node).filter(|_| !run.is_moving && !run.is_ending)
+        else {
+            return;
+        };
         let (had, serials) = (run.shares[part], Vec::from_iter(self.runs.keys().copied()));
         self.note_used(serial, used);
-        let wishes = [used + used / 2, used + used / 16, used].map(|wanted| wanted.saturating_sub(had.amount.memory));
+        let wishes =
+            [used + used / 2, used + used / 16, used].map(|wanted| wanted.saturating_sub(had.amount.memory));
         let ways = self.consult(&[], |view| wishes.map(|more| (more, order::grow(view, at, had.node, more))));
         let is_here = |(more, way): &&(u64, Growth)| *way == Growth::Here && *more > wishes[2];
-        let answer = match ways.iter().find(is_here).or_else(|| ways.iter().find(|(_, way)| *way != Growth::Never)) {
-            Some(&(more, Growth::Here)) => Some(had.amount.memory + more),
-            Some(&(more, Growth::Move(run, to))) => return self.order_move(serials[run], to, if run == at { more } else { 0 }),
-            Some(_) => return,
-            None => None,
-        };
+        let answer =
+            match ways.iter().find(is_here).or_else(|| ways.iter().find(|(_, way)| *way != Growth::Never)) {
+                Some(&(more, Growth::Here)) => Some(had.amount.memory + more),
+                Some(&(more, Growth::Move(run, to))) => {
+                    return self.order_move(serials[run], to, if run == at { more } else { 0 });
+                }
+                Some(_) => return,
+                None => None,
+            };
         if let Some(memory) = answer {
             self.runs.entry(serial).and_modify(|run| run.shares[part].amount.memory = memory);
             self.change_task(serial, |task| task.shares[part].memory = memory);

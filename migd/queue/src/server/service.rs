@@ -53,10 +53,13 @@ fn inherit(store: &mut Store) -> Result<Option<Inheritance>> {
 impl Service {
     /// Starts a server. `None`: another node has the database.
     pub async fn start(gateway: &Arc<Gateway>, location: Location) -> Result<Option<Service>> {
-        let ((events, arrivals), (batches, to_write)) = (mpsc::unbounded_channel(), std::sync::mpsc::channel());
+        let ((events, arrivals), (batches, to_write)) =
+            (mpsc::unbounded_channel(), std::sync::mpsc::channel());
         let ((tell, told), place, written) = (oneshot::channel(), location.clone(), events.clone());
         std::thread::Builder::new().name("queue-database".into()).spawn(move || {
-            match Store::open(&place).and_then(|mut store| Ok(inherit(&mut store)?.map(|found| (store, found)))) {
+            match Store::open(&place)
+                .and_then(|mut store| Ok(inherit(&mut store)?.map(|found| (store, found))))
+            {
                 Ok(Some((store, inheritance))) => {
                     drop(tell.send(Ok(Some(inheritance))));
                     Disk::write_all(store, &to_write, &written);
@@ -71,7 +74,9 @@ impl Service {
         let server = Server::new(rules, inheritance, |meta| Disk::new(meta, batches), now_ms());
         let service = Service { events, location, readers: Arc::new(Semaphore::new(READERS)) };
         let members = service.clone().follow_members(Arc::clone(gateway), epoch);
-        tokio::spawn(async move { tokio::select! { () = run(server, arrivals) => {}, () = members => {} } });
+        tokio::spawn(async move {
+            tokio::select! { () = run(server, arrivals) => {}, () = members => {} }
+        });
         Ok(Some(service))
     }
 
@@ -81,8 +86,12 @@ impl Service {
     }
 
     /// Reads the database on a connection and a thread of its own.
-    pub(super) async fn read<T: Send + 'static>(&self, read: impl FnOnce(&mut Store) -> Result<T> + Send + 'static) -> Result<T> {
-        let (permit, location, (tell, told)) = (Arc::clone(&self.readers).acquire_owned().await?, self.location.clone(), oneshot::channel());
+    pub(super) async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&mut Store) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let (permit, location, (tell, told)) =
+            (Arc::clone(&self.readers).acquire_owned().await?, self.location.clone(), oneshot::channel());
         // PostgreSQL's client has a runtime of its own.
         std::thread::Builder::new().name("queue-reader".into()).spawn(move || {
             drop((tell.send(Store::open(&location).and_then(|mut store| read(&mut store))), permit));
@@ -106,7 +115,10 @@ impl Service {
     async fn keep_link(self, gateway: Arc<Gateway>, node: Arc<str>, epoch: u64) {
         let mut last_failure = String::new();
         loop {
-            let failure = self.link(&gateway, &node, epoch).await.map_or_else(|error| format!("{error:#}"), |()| String::new());
+            let failure = self
+                .link(&gateway, &node, epoch)
+                .await
+                .map_or_else(|error| format!("{error:#}"), |()| String::new());
             if failure != last_failure {
                 tracing::warn!(%node, failure, "the queue has no link to this node");
             }

@@ -33,20 +33,29 @@ impl Store {
         let since_ms = filter.ended_since_ms.unwrap_or(u64::MAX);
         let mut ids: BTreeSet<u64> = filter.targets.iter().map(|target| target.job).collect();
         if ids.is_empty() {
-            let rows = self.sql.query("SELECT id, uid FROM jobs WHERE ended_ms >= $1", &[number(since_ms)])?;
+            let rows =
+                self.sql.query("SELECT id, uid FROM jobs WHERE ended_ms >= $1", &[number(since_ms)])?;
             let is_users = |uid: i64| filter.uids.is_empty() || filter.uids.contains(&(uid as u32));
-            ids = rows.iter().filter(|row| is_users(row.numbers[1])).map(|row| row.numbers[0] as u64).collect();
+            ids =
+                rows.iter().filter(|row| is_users(row.numbers[1])).map(|row| row.numbers[0] as u64).collect();
         }
-        let is_wanted = |state: State| state.has_ended() && (filter.states.is_empty() || filter.states.contains(&state));
+        let is_wanted =
+            |state: State| state.has_ended() && (filter.states.is_empty() || filter.states.contains(&state));
         for id in ids {
-            let Some(row) = self.sql.query("SELECT record FROM jobs WHERE id = $1", &[number(id)])?.pop() else { continue };
+            let Some(row) = self.sql.query("SELECT record FROM jobs WHERE id = $1", &[number(id)])?.pop()
+            else {
+                continue;
+            };
             let job: JobRecord = parse(&row, 0)?;
             if !is_chosen(filter, &job) {
                 continue;
             }
-            let mut wanted: Vec<_> = filter.targets.iter().filter(|it| it.job == id).map(|it| it.indices.as_ref()).collect();
+            let mut wanted: Vec<_> =
+                filter.targets.iter().filter(|it| it.job == id).map(|it| it.indices.as_ref()).collect();
             wanted.extend(wanted.is_empty().then_some(None));
-            for cancelled in job.cancelled.iter().filter(|it| it.at_ms >= since_ms && is_wanted(State::Cancelled)) {
+            for cancelled in
+                job.cancelled.iter().filter(|it| it.at_ms >= since_ms && is_wanted(State::Cancelled))
+            {
                 let indices = chosen_indices(&cancelled.indices, &wanted);
                 if !indices.is_empty() {
                     each(job.entry_of_cancelled(cancelled, &indices))?;
@@ -67,7 +76,8 @@ impl Store {
             GROUP BY user_name, account ORDER BY user_name, account";
         let rows = self.sql.query(statement, &[number(from_ms - from_ms % HOUR_MS), number(to_ms)])?;
         let sum = |row: &super::Row| {
-            let [tasks, reserved_cpu_ms, cpu_ms, peak_bytes] = std::array::from_fn(|at| row.numbers[at] as u64);
+            let [tasks, reserved_cpu_ms, cpu_ms, peak_bytes] =
+                std::array::from_fn(|at| row.numbers[at] as u64);
             let account = Some(row.texts[1].clone()).filter(|account| !account.is_empty());
             Sum { user: row.texts[0].clone(), account, tasks, reserved_cpu_ms, cpu_ms, peak_bytes }
         };
@@ -76,8 +86,12 @@ impl Store {
 
     /// What users have reserved since a time, oldest first: the hour, the user, and CPUs times ms.
     pub fn reservations(&mut self, from_ms: u64) -> Result<Vec<(u64, u32, u64)>> {
-        let statement = "SELECT hour_ms, uid, reserved_cpu_ms FROM usage WHERE hour_ms >= $1 ORDER BY hour_ms";
+        let statement =
+            "SELECT hour_ms, uid, reserved_cpu_ms FROM usage WHERE hour_ms >= $1 ORDER BY hour_ms";
         let rows = self.sql.query(statement, &[Number(from_ms as i64)])?;
-        Ok(rows.iter().map(|row| (row.numbers[0] as u64, row.numbers[1] as u32, row.numbers[2] as u64)).collect())
+        Ok(rows
+            .iter()
+            .map(|row| (row.numbers[0] as u64, row.numbers[1] as u32, row.numbers[2] as u64))
+            .collect())
     }
 }

@@ -4,7 +4,7 @@ mod history;
 pub mod records;
 mod sql;
 
-pub use history::{is_chosen, chosen_indices};
+pub use history::{chosen_indices, is_chosen};
 pub use sql::Location;
 
 use anyhow::{Context, Result, ensure};
@@ -36,13 +36,19 @@ pub struct Batch {
 
 impl Batch {
     pub fn is_empty(&self) -> bool {
-        self.meta.is_none() && self.submitted.is_empty() && self.jobs.is_empty() && self.tasks.is_empty() && self.usage.is_empty()
+        self.meta.is_none()
+            && self.submitted.is_empty()
+            && self.jobs.is_empty()
+            && self.tasks.is_empty()
+            && self.usage.is_empty()
     }
 
     /// Adds a run that has ended.
     pub fn add_usage(&mut self, now_ms: u64, uid: u32, more: Sum) {
         let hour_ms = now_ms - now_ms % HOUR_MS;
-        let is_same = |(hour, user, sum): &&mut (u64, u32, Sum)| (*hour, *user, &sum.account) == (hour_ms, uid, &more.account);
+        let is_same = |(hour, user, sum): &&mut (u64, u32, Sum)| {
+            (*hour, *user, &sum.account) == (hour_ms, uid, &more.account)
+        };
         match self.usage.iter_mut().find(is_same) {
             Some((.., sum)) => {
                 sum.tasks += more.tasks;
@@ -99,8 +105,13 @@ impl Store {
         }
         self.sql.run(include_str!("schema.sql"))?;
         let found = self.sql.query("SELECT body FROM meta WHERE name = 'queue'", &[])?;
-        let meta = found.first().map_or(Ok(Meta { format: FORMAT, ..Meta::default() }), |row| parse(row, 0))?;
-        ensure!(meta.format == FORMAT, "the database has format {}, and this version knows {FORMAT}", meta.format);
+        let meta =
+            found.first().map_or(Ok(Meta { format: FORMAT, ..Meta::default() }), |row| parse(row, 0))?;
+        ensure!(
+            meta.format == FORMAT,
+            "the database has format {}, and this version knows {FORMAT}",
+            meta.format
+        );
         let meta = Meta { epoch: meta.epoch + 1, ..meta };
         self.commit(&Batch { meta: Some(meta.clone()), ..Batch::default() })?;
         Ok(Some(meta))
@@ -122,16 +133,23 @@ impl Store {
     fn write(&mut self, batch: &Batch) -> Result<()> {
         let sql = &mut self.sql;
         if let Some(meta) = &batch.meta {
-            let statement = "INSERT INTO meta VALUES ('queue', $1) ON CONFLICT (name) DO UPDATE SET body = excluded.body";
+            let statement =
+                "INSERT INTO meta VALUES ('queue', $1) ON CONFLICT (name) DO UPDATE SET body = excluded.body";
             sql.query(statement, &[Text(&serde_json::to_string(meta)?)])?;
         }
         for (job, program) in &batch.submitted {
             let Environment { hash, variables } = &*program.environment;
             if sql.query("SELECT hash FROM environments WHERE hash = $1", &[Text(hash)])?.is_empty() {
-                sql.query("INSERT INTO environments VALUES ($1, $2)", &[Text(hash), Text(&serde_json::to_string(variables)?)])?;
+                sql.query(
+                    "INSERT INTO environments VALUES ($1, $2)",
+                    &[Text(hash), Text(&serde_json::to_string(variables)?)],
+                )?;
             }
             let body = serde_json::to_string(&program.launch)?;
-            sql.query("INSERT INTO launches VALUES ($1, $2, $3)", &[number(job.id), Text(hash), Text(&body)])?;
+            sql.query(
+                "INSERT INTO launches VALUES ($1, $2, $3)",
+                &[number(job.id), Text(hash), Text(&body)],
+            )?;
         }
         for job in batch.submitted.iter().map(|(job, _)| job).chain(batch.jobs.values()) {
             let statement = "INSERT INTO jobs VALUES ($1, $2, $3, $4) \
@@ -155,8 +173,16 @@ impl Store {
                 ON CONFLICT (hour_ms, uid, user_name, account) DO UPDATE SET tasks = usage.tasks + excluded.tasks, \
                 reserved_cpu_ms = usage.reserved_cpu_ms + excluded.reserved_cpu_ms, cpu_ms = usage.cpu_ms + excluded.cpu_ms, \
                 peak_bytes = CASE WHEN usage.peak_bytes > excluded.peak_bytes THEN usage.peak_bytes ELSE excluded.peak_bytes END";
-            let who = [number(*hour_ms), Number((*uid).into()), Text(&sum.user), Text(sum.account.as_deref().unwrap_or(""))];
-            sql.query(statement, &[who, [sum.tasks, sum.reserved_cpu_ms, sum.cpu_ms, sum.peak_bytes].map(number)].concat())?;
+            let who = [
+                number(*hour_ms),
+                Number((*uid).into()),
+                Text(&sum.user),
+                Text(sum.account.as_deref().unwrap_or("")),
+            ];
+            sql.query(
+                statement,
+                &[who, [sum.tasks, sum.reserved_cpu_ms, sum.cpu_ms, sum.peak_bytes].map(number)].concat(),
+            )?;
         }
         Ok(())
     }
@@ -169,7 +195,9 @@ impl Store {
 
     /// The job of a number, and the index if the number is that of a task of its array.
     pub fn resolve(&mut self, wanted: u64) -> Result<(u64, Option<u32>)> {
-        let rows = self.sql.query("SELECT job, idx FROM tasks WHERE number = $1 AND job <> $1", &[number(wanted)])?;
+        let rows = self
+            .sql
+            .query("SELECT job, idx FROM tasks WHERE number = $1 AND job <> $1", &[number(wanted)])?;
         Ok(rows.first().map_or((wanted, None), |row| (row.numbers[0] as u64, Some(row.numbers[1] as u32))))
     }
 
@@ -188,18 +216,26 @@ impl Store {
             return Ok(known);
         }
         let row = self.sql.query("SELECT body FROM environments WHERE hash = $1", &[Text(hash)])?.pop();
-        let found = Arc::new(Environment { hash: hash.into(), variables: parse(&row.unwrap_or_default(), 0)? });
+        let found =
+            Arc::new(Environment { hash: hash.into(), variables: parse(&row.unwrap_or_default(), 0)? });
         self.environments.insert(hash.into(), Arc::downgrade(&found));
         Ok(found)
     }
 
     /// Reads the tasks of a job that have not ended before a time, a page at a time.
-    fn each_task(&mut self, job: u64, since_ms: u64, mut each: impl FnMut(u32, TaskRecord) -> Result<()>) -> Result<()> {
+    fn each_task(
+        &mut self,
+        job: u64,
+        since_ms: u64,
+        mut each: impl FnMut(u32, TaskRecord) -> Result<()>,
+    ) -> Result<()> {
         const PAGE: usize = 4096;
         let mut after = -1;
         loop {
             let statement = "SELECT idx, record FROM tasks WHERE job = $1 AND idx > $2 AND ended_ms >= $3 ORDER BY idx LIMIT $4";
-            let rows = self.sql.query(statement, &[number(job), Number(after), number(since_ms), Number(PAGE as i64)])?;
+            let rows = self
+                .sql
+                .query(statement, &[number(job), Number(after), number(since_ms), Number(PAGE as i64)])?;
             for row in &rows {
                 after = row.numbers[0];
                 each(after as u32, parse(row, 0)?)?;

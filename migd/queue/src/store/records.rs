@@ -115,12 +115,17 @@ impl JobRecord {
     pub fn entry(&self, indices: &Indices) -> Entry {
         let (spec, resources) = (&self.spec, &self.spec.resources);
         let per_node = |ranks: u32| Some(ranks.div_ceil(resources.ranks_per_node?));
-        let nodes = resources.nodes.map_or(1, |(least, _)| least).max(resources.ranks.and_then(per_node).unwrap_or(1));
+        let nodes = resources
+            .nodes
+            .map_or(1, |(least, _)| least)
+            .max(resources.ranks.and_then(per_node).unwrap_or(1));
         let ranks = resources.ranks.unwrap_or(nodes.saturating_mul(resources.ranks_per_node.unwrap_or(1)));
         Entry {
             job: self.id,
             tasks: match (&spec.array, indices.bounds()) {
-                (Some(array), Some(_)) => Tasks::Many(Array { indices: indices.clone(), at_once: array.at_once }),
+                (Some(array), Some(_)) => {
+                    Tasks::Many(Array { indices: indices.clone(), at_once: array.at_once })
+                }
                 _ => Tasks::Only,
             },
             number: self.id,
@@ -143,13 +148,20 @@ impl JobRecord {
     /// The entry of those among `indices` that were cancelled together.
     pub fn entry_of_cancelled(&self, cancelled: &Cancelled, indices: &Indices) -> Entry {
         let Cancelled { at_ms, by, note, .. } = cancelled.clone();
-        Entry { state: State::Cancelled, ended_ms: Some(at_ms), cancelled_by: by, note, ..self.entry(indices) }
+        Entry {
+            state: State::Cancelled,
+            ended_ms: Some(at_ms),
+            cancelled_by: by,
+            note,
+            ..self.entry(indices)
+        }
     }
 
     /// The entry of a task that has been started.
     pub fn entry_of(&self, index: u32, task: &TaskRecord, now_ms: u64) -> Entry {
         let usual = self.entry(&Indices::default());
-        let running_ms = if task.state == State::Running { now_ms.saturating_sub(task.running_since_ms) } else { 0 };
+        let running_ms =
+            if task.state == State::Running { now_ms.saturating_sub(task.running_since_ms) } else { 0 };
         let shares = if task.state == State::Pending { Vec::new() } else { task.shares.clone() };
         Entry {
             tasks: self.task_id(index).index.map_or(Tasks::Only, Tasks::One),

@@ -59,7 +59,11 @@ impl Sql {
             Location::Postgres(url) => {
                 let mut config: postgres::Config = url.parse().context("the setting `queue.database`")?;
                 let limit = std::time::Duration::from_secs(10);
-                let client = config.connect_timeout(limit).tcp_user_timeout(limit).keepalives_idle(limit).connect(postgres::NoTls)?;
+                let client = config
+                    .connect_timeout(limit)
+                    .tcp_user_timeout(limit)
+                    .keepalives_idle(limit)
+                    .connect(postgres::NoTls)?;
                 Ok(Sql::Postgres(Box::new(client), HashMap::new()))
             }
         }
@@ -68,7 +72,9 @@ impl Sql {
     /// Becomes the only writer, for as long as the connection is used every few seconds. Returns whether that has worked.
     pub fn lead(&mut self) -> Result<bool> {
         let Sql::Postgres(client, _) = self else { return Ok(true) };
-        client.batch_execute("SET idle_session_timeout = '10s'; SET idle_in_transaction_session_timeout = '10s'")?;
+        client.batch_execute(
+            "SET idle_session_timeout = '10s'; SET idle_in_transaction_session_timeout = '10s'",
+        )?;
         // The key is "mosq" in ASCII.
         Ok(client.query_one("SELECT pg_try_advisory_lock(1836020593)", &[])?.try_get(0)?)
     }
@@ -108,16 +114,18 @@ impl Sql {
                     Value::Number(number) => number as &(dyn ToSql + Sync),
                     Value::Text(text) => text,
                 });
-                let rows = client.query(&prepared[statement], &values.collect::<Vec<_>>())?.into_iter().map(|found| {
-                    let mut row = Row::default();
-                    for (at, column) in found.columns().iter().enumerate() {
-                        match *column.type_() {
-                            Type::INT8 => row.numbers.push(found.try_get(at)?),
-                            _ => row.texts.push(found.try_get(at)?),
+                let rows = client.query(&prepared[statement], &values.collect::<Vec<_>>())?.into_iter().map(
+                    |found| {
+                        let mut row = Row::default();
+                        for (at, column) in found.columns().iter().enumerate() {
+                            match *column.type_() {
+                                Type::INT8 => row.numbers.push(found.try_get(at)?),
+                                _ => row.texts.push(found.try_get(at)?),
+                            }
                         }
-                    }
-                    Ok(row)
-                });
+                        Ok(row)
+                    },
+                );
                 rows.collect()
             }
         }

@@ -30,10 +30,10 @@ const KEYS: [&str; 24] = [
     "web_key",
     "metrics_token",
     "event_hook",
-"shared",
-"job_group",
-"queue",
-"policy",
+    "shared",
+    "job_group",
+    "queue",
+    "policy",
 ];
 
 /// The most characters of an error, which may repeat a value.
