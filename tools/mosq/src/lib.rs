@@ -12,6 +12,7 @@ mod native;
 mod server;
 mod shims;
 mod slurm;
+mod steps;
 mod stop;
 mod words;
 
@@ -28,6 +29,10 @@ pub fn main() -> ExitCode {
         Some(shim) => shim.run(words).into(),
         None => match native::run(command_line::arguments::parse()) {
             Ok(status) => status.into(),
+            Err(stop::Stop::Said(status, text)) => {
+                stop::tell(text);
+                status.into()
+            }
             Err(stop) => command_line::output::fail("mosq", &stop.in_three_parts()),
         },
     }

@@ -35,6 +35,9 @@ pub fn list(client: &mut Client, filter: Filter) -> Result<Vec<Entry>, ApiError>
 
 /// Does something with jobs. There is one outcome for each target.
 pub fn act(client: &mut Client, action: Action, targets: &[Target]) -> Result<Vec<Outcome>, ApiError> {
+    if targets.is_empty() {
+        return Ok(Vec::new());
+    }
     match client.call(&Request::Act(action, targets.to_vec()))? {
         Response::Outcomes(outcomes) => Ok(outcomes),
         other => Err(unexpected(&other)),
@@ -140,4 +143,13 @@ pub fn command_of(launch: &Launch) -> Option<String> {
         }
     };
     shlex::bytes::try_join(words.iter().map(|word| &word.0[..])).ok().map(|line| Text(line).to_string())
+}
+
+/// The memory that a task has asked for on all its nodes, bytes.
+pub fn memory_of(entry: &Entry) -> u64 {
+    match entry.memory {
+        Some(queue_api::Memory::PerNode(bytes @ 1..)) => bytes.saturating_mul(entry.nodes.into()),
+        Some(queue_api::Memory::PerCpu(bytes)) => bytes.saturating_mul(entry.cpus.into()),
+        _ => entry.shares.iter().map(|share| share.memory).sum(),
+    }
 }

@@ -1,8 +1,9 @@
 //! The commands of Slurm and Grid Engine. Each is a link to this program, which tells them apart by the name that it was called by.
 
+use crate::grid_engine::{control, qacct, qrsh, qstat, qsub};
 use crate::input::options::{Line, Syntax};
+use crate::slurm::{sacct, sbatch, scancel, scontrol, sinfo, squeue, srun};
 use crate::stop::{Ending, Stop, tell};
-use crate::{grid_engine, slurm};
 use api::{ApiError, ErrorKind};
 use command_line::output;
 use queue_api::variables::ARCHITECTURE;
@@ -21,8 +22,22 @@ const ROOT_OF_PACKAGE: &str = "/usr/lib/mosq/gridengine";
 pub struct Shim(pub &'static Syntax, fn(Line) -> Ending, u8);
 
 pub const ALL: &[Shim] = &[
-    Shim(&slurm::sbatch::SYNTAX, slurm::sbatch::main, 255),
-    Shim(&grid_engine::qsub::SYNTAX, grid_engine::qsub::main, 1),
+    Shim(&sbatch::SYNTAX, sbatch::main, 255),
+    Shim(&srun::SRUN, srun::srun, 255),
+    Shim(&srun::SALLOC, srun::salloc, 255),
+    Shim(&squeue::SYNTAX, squeue::main, 1),
+    Shim(&sacct::SYNTAX, sacct::main, 1),
+    Shim(&scancel::SYNTAX, scancel::main, 1),
+    Shim(&scontrol::SYNTAX, scontrol::main, 1),
+    Shim(&sinfo::SYNTAX, sinfo::main, 1),
+    Shim(&qsub::SYNTAX, qsub::main, 1),
+    Shim(&qstat::SYNTAX, qstat::main, 1),
+    Shim(&control::QDEL, control::qdel, 1),
+    Shim(&control::QHOLD, control::qhold, 1),
+    Shim(&control::QRLS, control::qrls, 1),
+    Shim(&control::QALTER, control::qalter, 1),
+    Shim(&qacct::SYNTAX, qacct::main, 1),
+    Shim(&qrsh::SYNTAX, qrsh::main, 1),
 ];
 
 impl Shim {

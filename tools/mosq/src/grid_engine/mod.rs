@@ -1,6 +1,10 @@
 //! Grid Engine's commands.
 
+pub mod control;
 pub mod job;
+pub mod qacct;
+pub mod qrsh;
+pub mod qstat;
 pub mod qsub;
 
 use crate::draft::Draft;

@@ -94,8 +94,7 @@ fn row(entry: Entry) -> Vec<String> {
     let memory = match entry.memory {
         None => "-".into(),
         Some(Memory::PerNode(0)) => "all".into(),
-        Some(Memory::PerNode(bytes)) => quantity::bytes_short(bytes.saturating_mul(entry.nodes.into())),
-        Some(Memory::PerCpu(bytes)) => quantity::bytes_short(bytes.saturating_mul(entry.cpus.into())),
+        Some(_) => quantity::bytes_short(server::memory_of(&entry)),
     };
     vec![
         server::id_of(&entry),

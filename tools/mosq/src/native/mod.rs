@@ -4,6 +4,7 @@ mod act;
 mod cluster;
 mod list;
 mod logs;
+mod run;
 mod show;
 mod submit;
 
@@ -37,6 +38,11 @@ enum Verb {
     /// A script is a file that begins with #!. The job runs it as it is now. Its #SBATCH or #$ lines are honoured, and the
     /// options here win over them.
     Submit(Box<submit::Submit>),
+    /// Run a command in the foreground, when the queue has room for it
+    ///
+    /// It has your terminal or your pipes, and this command ends with the highest status of its ranks. Inside a job, it is a step
+    /// on the job's nodes, and starts at once.
+    Run(Box<run::Run>),
     /// The jobs that wait or run
     #[command(alias = "ls")]
     List(list::List),
@@ -110,6 +116,7 @@ pub fn run(Args { verb, common }: Args) -> Ending {
     let common = &common;
     match verb {
         Verb::Submit(submit) => submit.run(common),
+        Verb::Run(run) => run.run(common),
         Verb::List(list) => list.run(common),
         Verb::Show { target } => show::show(common, &target),
         Verb::Why { target } => show::why(common, &target),

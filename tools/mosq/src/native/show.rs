@@ -63,7 +63,7 @@ pub fn show(common: &Common, target: &Target) -> Ending {
             "output",
             launch
                 .as_ref()
-                .filter(|launch| !launch.stdout.0.is_empty())
+                .filter(|launch| launch.program != queue_api::Program::Allocation)
                 .and_then(|launch| file(&launch.stdout)),
         ),
         ("errors", launch.as_ref().and_then(|launch| file(launch.stderr.as_ref()?))),

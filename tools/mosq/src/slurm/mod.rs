@@ -1,4 +1,13 @@
 //! Slurm's commands.
 
+mod columns;
 pub mod job;
+mod records;
+pub mod sacct;
 pub mod sbatch;
+pub mod scancel;
+pub mod scontrol;
+pub mod sinfo;
+pub mod squeue;
+pub mod srun;
+mod terms;
