@@ -27,6 +27,7 @@ use tokio::time::{Instant, sleep, timeout};
 const SERVER_LIMIT: Duration = Duration::from_secs(15);
 /// How long a node may take to answer, and a user to say what is wanted.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+const UNREACHED: &str = "the queue cannot be reached";
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// The first frame from another daemon. The answer is a `Result<String, String>`: a server's name, or why there is no connection.
@@ -185,10 +186,20 @@ impl Gateway {
             Opening::Launcher(node) => {
                 (self.to_launcher(&node, Caller::Step(owner)).await, "the step was not started")
             }
+            Opening::ServerIfUsed if !self.is_used() => {
+                let unused = error(
+                    ErrorKind::Usage,
+                    "there is no queue",
+                    "no job has been submitted yet",
+                    "see `mosq submit --help`",
+                );
+                return Ok(link::write(&mut stream, &Err::<(), _>(unused)).await?);
+            }
+            Opening::ServerIfUsed => (self.connect(&owner).await, UNREACHED),
             Opening::Server => loop {
                 match self.connect(&owner).await {
                     Err(_) if Instant::now() < deadline => sleep(PAUSE).await,
-                    opened => break (opened, "the queue cannot be reached"),
+                    opened => break (opened, UNREACHED),
                 }
             },
         };

@@ -8,7 +8,7 @@ use super::Daemon;
 use super::protocol::{Answer, Coming};
 use super::state::State;
 use setup::limits::Present;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::time::Instant;
 
 /// The most sessions that may be announced and not here yet.
@@ -32,7 +32,57 @@ pub struct Announced {
     pub bytes: u64,
 }
 
+/// What a home has told of a guest. See [`Coming`].
+#[derive(Debug, Clone, Copy)]
+pub struct Told {
+    pub worked_ms: u64,
+    declared: (u64, u64),
+}
+
 impl State {
+    /// The guests that are here or announced, by their PID at home and the home's name.
+    fn present(&self) -> HashSet<(i32, &str)> {
+        let at_home =
+            self.guests.values().flat_map(|guest| guest.processes()).filter_map(|(_, at_home)| at_home);
+        let announced = self.announced.values().filter(|one| one.at.elapsed() < super::moves::SESSION_LIMIT);
+        at_home
+            .map(|(pid, home)| (*pid, home.as_str()))
+            .chain(announced.map(|one| (one.pid, one.home.as_str())))
+            .collect()
+    }
+
+    /// The memory that the jobs of guests have declared, by their homes and their numbers there, bytes.
+    pub fn declared_by_guests(&self) -> HashMap<(&str, u64), u64> {
+        let present = self.present();
+        let told = self.told.iter().filter(|((pid, home), _)| present.contains(&(*pid, home.as_str())));
+        told.map(|((_, home), Told { declared: (job, bytes), .. })| ((home.as_str(), *job), *bytes)).collect()
+    }
+
+    /// Why the node's room is promised to others than a guest, if it is: to jobs that have declared memory, or to the batch queue.
+    fn is_promised(
+        &self,
+        home: &str,
+        (job, declared): (u64, u64),
+        bytes: u64,
+        by_balancer: bool,
+    ) -> Option<String> {
+        let (cpus, reserved) = self.reserved;
+        if by_balancer && cpus > 0 && f64::from(cpus) >= self.own.cpus.floor() {
+            return Some("the batch queue has reserved its CPUs".into());
+        }
+        let own = self.declared_by_guests().get(&(home, job)).copied().unwrap_or(0);
+        let promised = reserved + self.declared_here() - own;
+        let room = (self.own.mem_total_bytes + self.own.swap_total_bytes).saturating_sub(promised);
+        let needs = if by_balancer { bytes } else { declared };
+        (promised > 0 && needs > room).then(|| {
+            format!(
+                "it needs {} MiB, and all but {} MiB are promised to other jobs there",
+                needs >> 20,
+                room >> 20
+            )
+        })
+    }
+
     /// The memory that is retained for guests that have gone home, bytes.
     pub fn kept_bytes(&self) -> u64 {
         self.kept.values().map(|kept| kept.bytes).fold(0, u64::saturating_add)
@@ -41,7 +91,7 @@ impl State {
 
 /// Answers another daemon that wants to send a guest.
 pub async fn answer(daemon: &Daemon, from: &str, guest: Coming) -> Answer {
-    let Coming { token, home, pid, bytes, worked_ms, needs, is_named, by_balancer } = guest;
+    let Coming { token, home, pid, bytes, declared, worked_ms, needs, is_named, by_balancer } = guest;
     if home != from {
         return refused("policy", format!("{from} asked in the name of {home}"));
     }
@@ -73,6 +123,9 @@ pub async fn answer(daemon: &Daemon, from: &str, guest: Coming) -> Answer {
     if let Some(why) = state.limits.refuse(present, bytes, is_named) {
         return refused(LIMITED, why);
     }
+    if let Some(why) = state.is_promised(&home, declared, bytes, by_balancer) {
+        return refused(LIMITED, why);
+    }
     let keep = (state.own.mem_total_bytes as f64 * KEEP_FREE) as u64;
     let awaited = state.guests.values().map(|guest| guest.awaited_bytes).fold(coming, u64::saturating_add);
     let free = state.own.mem_available_bytes.saturating_sub(awaited).saturating_sub(keep);
@@ -88,7 +141,7 @@ pub async fn answer(daemon: &Daemon, from: &str, guest: Coming) -> Answer {
     if by_balancer && !is_first(&mut state, from) {
         return refused("policy", SOMEBODY_FIRST.into());
     }
-    remember(&mut state, (pid, home.clone()), worked_ms);
+    remember(&mut state, (pid, home.clone()), Told { worked_ms, declared });
     state.announced.insert(token, Announced { at: Instant::now(), home, pid, bytes });
     fits
 }
@@ -110,14 +163,13 @@ pub fn pass_gate(daemon: &Daemon, home: &str) -> Answer {
     }
 }
 
-/// Remembers how much CPU time a guest has used elsewhere, and forgets that of guests that are gone.
-fn remember(state: &mut State, who: (i32, String), worked_ms: u64) {
-    let State { worked_ms: all, guests, announced, .. } = state;
-    let mut present: HashSet<(i32, &str)> = announced.values().map(|a| (a.pid, a.home.as_str())).collect();
-    let at_home = guests.values().flat_map(|guest| guest.processes()).filter_map(|(_, at_home)| at_home);
-    present.extend(at_home.map(|(pid, home)| (*pid, home.as_str())));
+/// Remembers what was told of a guest, and forgets that of guests that are gone.
+fn remember(state: &mut State, who: (i32, String), told: Told) {
+    let mut all = std::mem::take(&mut state.told);
+    let present = state.present();
     all.retain(|(pid, home), _| present.contains(&(*pid, home.as_str())));
-    all.insert(who, worked_ms);
+    all.insert(who, told);
+    state.told = all;
 }
 
 fn refused(kind: &str, reason: String) -> Answer {

@@ -41,6 +41,7 @@ impl State {
     /// The memory that jobs of `mosrun` have declared on this node, bytes.
     pub fn declared_here(&self) -> u64 {
         self.promised().get(self.own.name.as_str()).copied().unwrap_or(0)
+            + self.declared_by_guests().values().sum::<u64>()
     }
 
     /// The nodes on which a new job may start. `None`: it starts here, or wherever the balancer likes.
@@ -76,7 +77,9 @@ impl State {
             ));
         }
         if let Some(bytes) = spec.mem_bytes {
-            let promised = self.promised();
+            // Of other nodes, only this home's part is known. They refuse a guest for whom they have no room.
+            let mut promised = self.promised();
+            promised.insert(&self.own.name, self.declared_here() + self.reserved.1);
             let room = |node: &NodeInfo| {
                 let all = node.mem_total_bytes.saturating_add(node.swap_total_bytes);
                 all.saturating_sub(promised.get(node.name.as_str()).copied().unwrap_or(0))

@@ -201,7 +201,11 @@ fn plan(state: &State, whereto: Whereto, left: Duration) -> (Vec<Order>, Vec<Str
             home: Some(home),
             demand: guest.demand(),
             mem_bytes: guest.rss_bytes(),
-            cpu_ms: guest.at_home.as_ref().and_then(|who| state.worked_ms.get(who)).copied().unwrap_or(0),
+            cpu_ms: guest
+                .at_home
+                .as_ref()
+                .and_then(|who| state.told.get(who))
+                .map_or(0, |told| told.worked_ms),
             allowed: if whereto == Whereto::Home { vec![home] } else { Vec::new() },
             ..Process::default()
         })

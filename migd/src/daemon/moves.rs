@@ -564,6 +564,7 @@ async fn prepare(daemon: &Arc<Daemon>, wish: &Wish, what: &str) -> Result<(Targe
         pid: wish.pid,
         // The memory that the owner has declared counts before the process uses it.
         bytes: bytes.max(wanted),
+        declared: (daemon.lock().jobs.processes.get(&wish.pid).map_or(0, |process| process.kept.job), wanted),
         worked_ms,
         needs,
         is_named,

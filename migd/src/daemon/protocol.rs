@@ -103,6 +103,8 @@ pub struct Coming {
     pub pid: i32,
     /// The guest's memory, bytes.
     pub bytes: u64,
+    /// The number of the guest's job at home, and the memory that the job has declared (`mosrun -m`), bytes.
+    pub declared: (u64, u64),
     /// CPU time that the guest has used so far, ms.
     pub worked_ms: u64,
     /// What the node must have in common with home.

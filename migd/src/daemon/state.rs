@@ -136,8 +136,8 @@ pub struct State {
     pub kept: HashMap<String, KeptMemory>,
     /// The sessions that were announced and may come, by token.
     pub announced: HashMap<[u8; 16], Announced>,
-    /// CPU time that guests had used before they came, ms, by their PID at home and the home's name.
-    pub worked_ms: HashMap<(i32, String), u64>,
+    /// What the homes have told of the guests, by their PID at home and the home's name.
+    pub told: HashMap<(i32, String), super::admission::Told>,
     /// The migrations under way, by number.
     pub migrations: BTreeMap<u64, InFlight>,
     /// The next migration's number.
@@ -197,7 +197,7 @@ impl State {
             guests: BTreeMap::new(),
             kept: HashMap::new(),
             announced: HashMap::new(),
-            worked_ms: HashMap::new(),
+            told: HashMap::new(),
             migrations: BTreeMap::new(),
             next_migration: history.last_id() + 1,
             history,
@@ -238,7 +238,7 @@ impl State {
     pub fn guest_processes(&self) -> impl Iterator<Item = (i32, u64)> {
         let processes = self.guests.values().flat_map(Guest::processes);
         processes.map(|(pid, at_home)| {
-            (pid, at_home.and_then(|at_home| self.worked_ms.get(at_home)).copied().unwrap_or(0))
+            (pid, at_home.and_then(|at_home| self.told.get(at_home)).map_or(0, |told| told.worked_ms))
         })
     }
 

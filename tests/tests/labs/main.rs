@@ -74,6 +74,7 @@ mod positions;
 mod posix_locks;
 mod precopy;
 mod programs;
+mod queue;
 mod queues;
 mod read_buffers;
 mod readme;

@@ -71,6 +71,16 @@ fn declared_memory_counts_before_it_is_used() {
 }
 
 #[test]
+fn two_homes_do_not_promise_the_same_memory() {
+    let lab = lab!(3, "--cpus-per-node", "0", "--mem-per-node", "1G");
+    let _job = lab.start("node1", "mosrun --on node3 -m 600M sleep 900");
+    await_nodes(&lab, "sleep", &["node3"]);
+    for home in ["node2", "node3"] {
+        assert_eq!(lab.sh(home, "mosrun --on node3 -m 600M true").status, 125, "{home}");
+    }
+}
+
+#[test]
 fn all_jobs_of_a_burst_get_a_node_of_their_list() {
     let lab = lab!(3, "--cpus-per-node", "1,0.1,0.1", "--round-trip", "10ms");
     lab.sh("node1", "mosctl policy set balance=off").ok();

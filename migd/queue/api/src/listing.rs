@@ -177,6 +177,8 @@ pub struct Filter {
     pub ended_since_ms: Option<u64>,
     /// Only jobs that were submitted before this time.
     pub submitted_before_ms: Option<u64>,
+    /// The most entries of tasks that have not ended. Those that run come first, then the oldest.
+    pub most: Option<u32>,
 }
 
 /// All about one job.

@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 pub enum Opening {
     /// [`Request`]s follow, one after the other.
     Server,
+    /// The same, for a viewer. It gets an error of the kind `Usage` if the cluster has never used the queue.
+    ServerIfUsed,
     /// A [`crate::step::Step`] follows, for the launcher of this node.
     Launcher(String),
 }

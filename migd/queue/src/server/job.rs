@@ -152,28 +152,30 @@ impl Job {
         }
     }
 
-    /// Adds the entries of those `wanted` tasks that have not ended. `of_blocked`: the reason of the blocked ones.
-    pub fn list(
+    /// The entries of those `wanted` tasks that have not ended. `of_blocked`: the reason of the blocked ones.
+    pub fn entries(
         &self,
         wanted: &[Option<&Indices>],
         of_blocked: Reason,
         now_ms: u64,
-        entries: &mut Vec<Entry>,
-    ) {
+    ) -> impl Iterator<Item = Entry> {
         let (reason, expected_ms) = self.reason();
-        for (indices, reason, expected_ms) in
-            [(&self.waiting, reason, expected_ms), (&self.blocked, of_blocked, None)]
-        {
+        let unstarted = [(&self.waiting, reason, expected_ms), (&self.blocked, of_blocked, None)].into_iter();
+        let unstarted = unstarted.filter_map(move |(indices, reason, expected_ms)| {
             let indices = chosen_indices(indices, wanted);
-            if !indices.is_empty() {
-                entries.push(Entry { reason: Some(reason), expected_ms, ..self.record.entry(&indices) });
-            }
-        }
+            (!indices.is_empty()).then(|| Entry {
+                reason: Some(reason),
+                expected_ms,
+                ..self.record.entry(&indices)
+            })
+        });
         let is_wanted = |index: u32| wanted.iter().any(|some| some.is_none_or(|some| some.contains(index)));
-        for (index, task) in self.live.iter().filter(|(index, _)| is_wanted(**index)) {
-            let reason = (task.state != State::Running).then_some(reason);
-            entries.push(Entry { reason, ..self.record.entry_of(*index, task, now_ms) });
-        }
+        unstarted.chain(self.live.iter().filter(move |(index, _)| is_wanted(**index)).map(
+            move |(index, task)| Entry {
+                reason: (task.state != State::Running).then_some(reason),
+                ..self.record.entry_of(*index, task, now_ms)
+            },
+        ))
     }
 
     /// What it takes of its user's limit on the server's memory, bytes. An environment counts as if no other job shared it, but at a

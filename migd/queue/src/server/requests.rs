@@ -116,13 +116,19 @@ impl Server {
             .for_each(|target| wanted.entry(target.job).or_default().push(target.indices.as_ref()));
         let named = wanted.iter().filter_map(|(id, indices)| Some((self.jobs.get(*id)?, &indices[..])));
         let all = wanted.is_empty().then(|| self.jobs.iter().map(|job| (job, &[None][..])));
-        let mut entries = Vec::new();
-        for (job, indices) in
-            named.chain(all.into_iter().flatten()).filter(|(job, _)| is_chosen(filter, &job.record))
-        {
-            job.list(indices, self.jobs.reason_of_blocked(job), self.now_ms, &mut entries);
+        let (mut entries, most) = (Vec::new(), filter.most.map_or(usize::MAX, |most| most as usize));
+        let is_wanted = |entry: &Entry| filter.states.is_empty() || filter.states.contains(&entry.state);
+        for (job, indices) in named.chain(all.into_iter().flatten()) {
+            if (entries.len() < most || !job.live.is_empty()) && is_chosen(filter, &job.record) {
+                entries.extend(
+                    job.entries(indices, self.jobs.reason_of_blocked(job), self.now_ms).filter(is_wanted),
+                );
+            }
         }
-        entries.retain(|entry| filter.states.is_empty() || filter.states.contains(&entry.state));
+        if entries.len() > most {
+            entries.sort_by_key(|entry| entry.state != queue_api::State::Running);
+            entries.truncate(most);
+        }
         entries
     }
 

@@ -40,17 +40,17 @@ pub fn under_way(state: &State, nodes: &[NodeInfo]) -> Vec<UnderWay> {
         from: usize::MAX,
         to: index(&state.own.name),
         demand: 1.0,
-        left_ms: state.worked_ms.get(&(announced.pid, announced.home.clone())).copied().unwrap_or(0),
+        left_ms: state.told.get(&(announced.pid, announced.home.clone())).map_or(0, |told| told.worked_ms),
         mem_bytes: announced.bytes,
         arrived_ms: None,
     });
     let came = state.guests.values().filter(|guest| guest.since.elapsed() < REMEMBER).map(|guest| {
-        let worked_ms = guest.at_home.as_ref().and_then(|who| state.worked_ms.get(who));
+        let told = guest.at_home.as_ref().and_then(|who| state.told.get(who));
         UnderWay {
             from: usize::MAX,
             to: index(&state.own.name),
             demand: 1.0,
-            left_ms: worked_ms.copied().unwrap_or(0),
+            left_ms: told.map_or(0, |told| told.worked_ms),
             mem_bytes: 0,
             arrived_ms: since(guest.since),
         }

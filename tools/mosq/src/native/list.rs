@@ -64,7 +64,7 @@ impl List {
             queues: self.queue,
             accounts: self.account,
             states: self.state,
-            submitted_before_ms: None,
+            ..Filter::default()
         };
         let entries = server::list(&mut super::connect(common)?, filter)?;
         if common.json {

@@ -1,0 +1,170 @@
+//! The queue under the loss of daemons, nodes, links, disks and its database.
+
+use super::{cluster, play};
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+use systest::lab::{Lab, Ran, wait_for};
+
+const SOON: &str = "queue.node_timeout=8s";
+
+#[test]
+fn jobs_do_not_notice_the_loss_of_daemons_or_of_the_queues_node() {
+    require_labs!();
+    let lab = cluster(&[]);
+    let id = play(&lab, &lab.user(), "start_counter /data --on node2");
+    lab.verb("restart", &["--daemon", "node2"]).ok();
+    lab.verb("restart", &["node1"]).ok();
+    play(&lab, &lab.user(), &format!("end_counter /data {id} 1"));
+}
+
+#[test]
+fn a_job_starts_again_when_its_node_is_lost_and_never_runs_twice() {
+    require_labs!();
+    let lab = cluster(&[SOON]);
+    let id = play(&lab, &lab.user(), "start_counter /data --not-on node1");
+    let node = lab.sh("node1", &format!("mosq list --json {id} | python3 -S /srv/field.py node")).ok();
+    lab.verb("partition", &[node.trim()]).ok();
+    wait_for("a second start", || (lab.sh("node1", "wc -l </data/starts").ok() == "2\n").then_some(()));
+    lab.verb("heal", &[]).ok();
+    wait_for("the end of the first", || {
+        (lab.sh(node.trim(), "pgrep -f '^sh -c echo'").status == 1).then_some(())
+    });
+    play(&lab, &lab.user(), &format!("end_counter /data {id} 2"));
+}
+
+#[test]
+fn a_guest_starts_again_when_its_host_is_lost() {
+    require_labs!();
+    let lab = cluster(&[SOON, "patience=2s"]);
+    let id = play(&lab, &lab.user(), "start_counter /srv --on node2");
+    lab.verb("restart", &["node2"]).ok();
+    play(&lab, &lab.user(), &format!("end_counter /srv {id} 2"));
+}
+
+#[test]
+fn a_full_disk_refuses_and_loses_nothing() {
+    require_labs!();
+    let lab = cluster(&[]);
+    lab.sh("node1", "mkdir /run/mos/state/queue && mount -t tmpfs -o size=4m none /run/mos/state/queue").ok();
+    play(&lab, "root", "a_full_disk_refuses_and_loses_nothing");
+}
+
+/// A server of PostgreSQL's that listens only in its folder, which all nodes see.
+struct Postgres {
+    folder: tempfile::TempDir,
+    programs: PathBuf,
+}
+
+impl Postgres {
+    fn start() -> Option<Postgres> {
+        let versions =
+            std::fs::read_dir("/usr/lib/postgresql").ok()?.flatten().map(|entry| entry.path().join("bin"));
+        let programs = versions.filter(|programs| programs.join("initdb").exists()).max()?;
+        let postgres = Postgres { folder: tempfile::tempdir_in("/var/tmp").expect("a folder"), programs };
+        Ran::of(Command::new("chown").arg("nobody").arg(postgres.folder.path())).ok();
+        postgres.run("initdb", &["--no-sync", "--auth=trust", "--username=mosq"]).ok();
+        postgres.restart();
+        Some(postgres)
+    }
+
+    fn run(&self, program: &str, arguments: &[&str]) -> Ran {
+        let mut command = Command::new("setpriv");
+        command
+            .args(["--reuid=nobody", "--regid=nogroup", "--clear-groups"])
+            .arg(self.programs.join(program));
+        Ran::of(command.args(["-D", "data"]).args(arguments).current_dir(self.folder.path()))
+    }
+
+    /// Ends it as a crash would, and starts it.
+    fn restart(&self) {
+        self.run("pg_ctl", &["stop", "-m", "immediate"]);
+        let options =
+            format!("-c listen_addresses= -c shared_buffers=4MB -k {}", self.folder.path().display());
+        self.run("pg_ctl", &["start", "-l", "log", "-o", &options]).ok();
+    }
+
+    fn setting(&self) -> String {
+        format!("queue.database=postgresql:///postgres?user=mosq&host={}", self.folder.path().display())
+    }
+}
+
+impl Drop for Postgres {
+    fn drop(&mut self) {
+        self.run("pg_ctl", &["stop", "-m", "immediate"]);
+    }
+}
+
+const NO_POSTGRES: &str = "needs PostgreSQL: run tests/setup";
+
+#[test]
+fn another_node_takes_the_queue_over_with_postgresql() {
+    require_labs!();
+    let Some(postgres) = Postgres::start() else { return skips::skip_this(NO_POSTGRES) };
+    let lab = cluster(&[SOON, &postgres.setting()]);
+    let server = lab.sh("node1", "mosq nodes | awk '/serves the queue/ { printf $1 }'").ok();
+    let other = if server == "node2" { "node3" } else { "node2" };
+    let as_root =
+        |situation: &str| lab.sh(other, &format!("bash /srv/situations.sh {situation} </dev/null")).ok();
+    let id = as_root(&format!("start_counter /data --on {other}"));
+    let next = lab.sh(other, &format!("cd /data; mosq submit --after ok:{} touch next", id.trim())).ok();
+    lab.verb("kill", &[&server]).ok();
+    as_root(&format!("end_counter /data {} 1", id.trim()));
+    lab.sh(other, &format!("mosq wait {} && test -e /data/next", next.trim())).ok();
+}
+
+fn number(variable: &str, default: u64) -> u64 {
+    std::env::var(variable).map_or(default, |text| text.parse().expect("a number"))
+}
+
+/// Kills daemons, nodes and the database at random while jobs with dependencies are submitted and run. `QUEUE_JOBS` and
+/// `QUEUE_SEED` choose the run.
+fn survive_kills(lab: &Lab, postgres: Option<&Postgres>) {
+    let (jobs, seed) = (number("QUEUE_JOBS", 150), number("QUEUE_SEED", 1));
+    let mut random = (0u64..).map(|step| {
+        let mut hasher = std::hash::DefaultHasher::new();
+        std::hash::Hash::hash(&(seed, step), &mut hasher);
+        std::hash::Hasher::finish(&hasher)
+    });
+    let mut pick = |below: u64| random.next().unwrap_or(0) % below;
+    lab.put("crowd.sh", include_str!("../../../programs/queue/crowd.sh"));
+    lab.sh("node1", "cp /srv/crowd.sh /data; touch /data/killed").ok();
+    let submit = || lab.start("node2", &format!("bash /data/crowd.sh submit {jobs} {seed}"));
+    let (mut submitter, mut kills) = (submit(), 0);
+    let is_done = "test -e /data/submitted && jobs=$(mosq list --json | python3 -S /srv/field.py job) && test -z \"$jobs\"";
+    while lab.sh("node3", is_done).status != 0 {
+        assert!(kills < 60 + jobs / 4, "the jobs do not end: {:?}", lab.sh("node3", "mosq list | head"));
+        std::thread::sleep(Duration::from_millis(300 + pick(2000)));
+        let node = format!("node{}", 1 + pick(3));
+        kills += 1;
+        match (pick(3), postgres) {
+            (0, Some(postgres)) => postgres.restart(),
+            (1, _) => {
+                lab.sh(&node, "bash /data/crowd.sh life >>/data/killed").ok();
+                lab.verb("restart", &[&node]).ok();
+                if node == "node2" {
+                    std::mem::replace(&mut submitter, submit()).end();
+                }
+            }
+            _ => drop(lab.verb("restart", &["--daemon", &node]).ok()),
+        }
+    }
+    eprintln!("{jobs} jobs, {kills} kills");
+    assert_eq!(
+        lab.sh("node3", &format!("bash /data/crowd.sh judge {jobs}")).ok(),
+        format!("{jobs} completed, {jobs} names\n")
+    );
+}
+
+#[test]
+fn no_job_is_lost_or_completed_twice_under_kills() {
+    require_labs!();
+    survive_kills(&cluster(&[]), None);
+}
+
+#[test]
+fn no_job_is_lost_or_completed_twice_under_kills_with_postgresql() {
+    require_labs!();
+    let Some(postgres) = Postgres::start() else { return skips::skip_this(NO_POSTGRES) };
+    survive_kills(&cluster(&[&postgres.setting()]), Some(&postgres));
+}

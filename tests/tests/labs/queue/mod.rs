@@ -1,0 +1,102 @@
+//! The batch queue as its users see it. The situations are functions of `programs/queue/situations.sh`.
+
+mod faults;
+
+use systest::lab::Lab;
+
+/// Three nodes of two CPUs that share `/data`, with these further settings.
+fn cluster(settings: &[&str]) -> Lab {
+    let mut options =
+        vec!["--cpus-per-node", "0", "--mem-per-node", "4G", "--shared", "/data", "--set", "cpus=2"];
+    options.extend(["queue.kill_wait=1s"].iter().chain(settings).flat_map(|setting| ["--set", setting]));
+    let lab = Lab::up_with(3, &options);
+    for node in ["node1", "node2", "node3"] {
+        let put = |name, text| std::fs::write(lab.srv(node, name), text).expect("written");
+        put("situations.sh", include_str!("../../../programs/queue/situations.sh"));
+        put("field.py", include_str!("../../../programs/queue/field.py"));
+    }
+    lab.sh("node1", "chmod 777 /data /srv").ok();
+    lab
+}
+
+#[track_caller]
+fn play(lab: &Lab, user: &str, situation: &str) -> String {
+    lab.sh_as(user, "node1", &format!("bash /srv/situations.sh {situation} </dev/null")).ok().trim().into()
+}
+
+/// Tests in which an ordinary user plays the situation of the test's name.
+macro_rules! situations {
+    ($($name:ident),* $(,)?) => {$(
+        #[test]
+        fn $name() {
+            require_labs!();
+            let lab = cluster(&[]);
+            play(&lab, &lab.user(), stringify!($name));
+        }
+    )*};
+}
+
+situations!(
+    cancel_ends_all_descendants,
+    failures_to_start_are_told,
+    arrays_depend_and_run_again,
+    cpus_are_enforced_and_counted,
+    memory_grows_moves_and_ends,
+    what_cannot_be_saved_is_told,
+    mosrun_and_the_queue_have_one_account,
+    steps_run_on_all_nodes,
+);
+
+#[test]
+fn time_limits_are_outlived_in_a_shared_folder_and_as_a_guest() {
+    require_labs!();
+    let lab = cluster(&[]);
+    for folder in ["/data", "/srv"] {
+        play(&lab, &lab.user(), &format!("time_limits_are_outlived {folder}"));
+    }
+}
+
+#[test]
+fn room_is_made_for_wide_and_urgent_jobs() {
+    require_labs!();
+    let lab = cluster(&["queue.named.main.urgent=true"]);
+    play(&lab, &lab.user(), "room_is_made_for_wide_and_urgent_jobs");
+}
+
+#[test]
+fn named_queues_and_gpus() {
+    require_labs!();
+    let lab = cluster(&[
+        "queue.resources.gpu=2",
+        "queue.named.main={}",
+        "queue.named.short={ nodes = 'node3', max_time = '1h', per_user.jobs = 1 }",
+        "queue.named.staff.groups=['root']",
+    ]);
+    play(&lab, &lab.user(), "named_queues_and_gpus");
+}
+
+#[test]
+fn others_jobs_are_theirs() {
+    require_labs!();
+    let lab = cluster(&[]);
+    play(&lab, "root", "submit_a_secret");
+    play(&lab, &lab.user(), "others_jobs_are_theirs");
+}
+
+#[test]
+fn the_database_of_format_1_opens() {
+    require_labs!();
+    let lab = cluster(&[]);
+    lab.put("queue.db.zst", include_bytes!("../../../../migd/queue/samples/format-1.db.zst"));
+    lab.sh(
+        "node1",
+        "mkdir -m 700 /run/mos/state/queue && zstd -q -d /srv/queue.db.zst -o /run/mos/state/queue/queue.db",
+    )
+    .ok();
+    let states = "mosq list --json 1 2 3 | python3 -S /srv/field.py state";
+    assert_eq!(lab.sh("node1", states).ok(), "failed completed cancelled pending\n");
+    assert_eq!(
+        lab.sh("node1", "mosq release 3 && mosq wait 3 && cat /data/mosq-3.out").ok().lines().last(),
+        Some("kept as stored")
+    );
+}
