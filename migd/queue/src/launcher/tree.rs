@@ -1,5 +1,6 @@
 //! Tells the processes of a run apart, by their parents.
 
+use checkpoint::deputy::WITNESS_NAME;
 use linux::proc::status::Stat;
 use std::collections::HashMap;
 
@@ -25,9 +26,12 @@ pub fn ranks(members: &[i32], leaders: &[i32]) -> Vec<i32> {
 
 /// A process of a run that does not descend from its first one.
 pub fn stray(members: &[i32], first: i32) -> Option<i32> {
-    // A parent that was born after the list was made is not in it, and neither is its child.
-    parents(members)
-        .into_iter()
-        .find(|(pid, parent)| *pid != first && !members.contains(parent))
+    // The witness of a process that has moved is no part of the job.
+    let is_own = |pid: i32| {
+        linux::proc::read(pid, "comm").is_ok_and(|name| name.trim_ascii_end() != WITNESS_NAME.as_bytes())
+    };
+    let mut parents = parents(members).into_iter();
+    parents
+        .find(|(pid, parent)| *pid != first && !members.contains(parent) && is_own(*pid))
         .map(|(pid, _)| pid)
 }

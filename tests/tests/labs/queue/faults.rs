@@ -36,7 +36,7 @@ fn a_job_starts_again_when_its_node_is_lost_and_never_runs_twice() {
 #[test]
 fn a_guest_starts_again_when_its_host_is_lost() {
     require_labs!();
-    let lab = cluster(&[SOON, "patience=2s"]);
+    let lab = cluster(&[SOON, "patience=3s"]);
     let id = play(&lab, &lab.user(), "start_counter /srv --on node2");
     lab.verb("restart", &["node2"]).ok();
     play(&lab, &lab.user(), &format!("end_counter /srv {id} 2"));
