@@ -2,7 +2,7 @@
 
 use crate::grid_engine::{control, qacct, qrsh, qstat, qsub};
 use crate::input::options::{Line, Syntax};
-use crate::slurm::{sacct, sbatch, scancel, scontrol, sinfo, squeue, srun};
+use crate::slurm::{accounts, sacct, sbatch, scancel, scontrol, sinfo, squeue, srun};
 use crate::stop::{Ending, Stop, tell};
 use api::{ApiError, ErrorKind};
 use command_line::output;
@@ -30,6 +30,8 @@ pub const ALL: &[Shim] = &[
     Shim(&scancel::SYNTAX, scancel::main, 1),
     Shim(&scontrol::SYNTAX, scontrol::main, 1),
     Shim(&sinfo::SYNTAX, sinfo::main, 1),
+    Shim(&accounts::SACCTMGR, accounts::main, 1),
+    Shim(&accounts::SSHARE, accounts::main, 1),
     Shim(&qsub::SYNTAX, qsub::main, 1),
     Shim(&qstat::SYNTAX, qstat::main, 1),
     Shim(&control::QDEL, control::qdel, 1),

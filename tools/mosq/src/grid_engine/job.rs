@@ -118,7 +118,8 @@ fn array(text: &str) -> Result<Array, String> {
 fn slots(text: &str, needs: &mut Resources) -> Result<(), String> {
     let (name, range) = text.split_once(' ').unwrap_or_default();
     let least = range.split('-').next().filter(|least| !least.is_empty()).map_or(Ok(1), values::count)?;
-    let name = name.to_ascii_lowercase().replace("ompi", "mpi");
+    // `openmpi` and `ompi` are no kinds of OpenMP.
+    let name = name.to_ascii_lowercase().replace("mpi", "");
     let is_one_node = OF_ONE_NODE.iter().any(|word| name.contains(word));
     (needs.ranks, needs.cpus_per_rank) = if is_one_node { (None, Some(least)) } else { (Some(least), None) };
     Ok(())

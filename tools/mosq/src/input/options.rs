@@ -95,6 +95,12 @@ impl Line {
         self.each(name, |word| Ok(word.into())).unwrap_or_default()
     }
 
+    /// Adds the options whose names were not given, for options whose lists add up.
+    pub fn fill_in(&mut self, mut defaults: Vec<Given>) {
+        defaults.retain(|given| !self.has(given.name));
+        self.put_behind(defaults);
+    }
+
     /// Puts options before these, so that these win.
     pub fn put_behind(&mut self, earlier: Vec<Given>) {
         self.given.splice(..0, earlier);

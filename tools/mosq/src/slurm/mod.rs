@@ -1,5 +1,6 @@
 //! Slurm's commands.
 
+pub mod accounts;
 mod columns;
 pub mod job;
 mod records;

@@ -34,9 +34,7 @@ const VARIABLES: &str =
 const FILTERS: [&str; 7] = ["account", "me", "name", "nodelist", "partition", "states", "user"];
 
 pub fn main(mut line: Line) -> Ending {
-    let mut defaults = SYNTAX.read_variables("SCANCEL_", VARIABLES)?;
-    defaults.retain(|given| !line.has(given.name));
-    line.put_behind(defaults);
+    line.fill_in(SYNTAX.read_variables("SCANCEL_", VARIABLES)?);
     let mut targets = Vec::new();
     for word in &line.operands {
         for item in values::items(&word.to_string()) {

@@ -133,9 +133,7 @@ fn usual(line: &Line) -> &'static str {
 }
 
 pub fn main(mut line: Line) -> Ending {
-    let mut defaults = SYNTAX.read_variables("SINFO_", "FORMAT:format PARTITION:partition SORT:sort")?;
-    defaults.retain(|given| !line.has(given.name));
-    line.put_behind(defaults);
+    line.fill_in(SYNTAX.read_variables("SINFO_", "FORMAT:format PARTITION:partition SORT:sort")?);
     line.each("clusters", super::job::cluster)?;
     let mut format = Format::of(&line, usual(&line), FIELDS)?;
     let (queues, names, states) = (line.words("partition"), terms::nodes(&line)?, line.words("states"));

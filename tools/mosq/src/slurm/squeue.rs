@@ -40,7 +40,7 @@ pub const SYNTAX: Syntax = Syntax {
     refused: &["iterate|i= json licenses|L= qos|q= reservation|R= steps|s? yaml"],
 };
 
-const VARIABLES: &str = "ACCOUNT:account ARRAY:array FORMAT:format FORMAT2:Format NAMES:name PARTITION:partition \
+const VARIABLES: &str = "ACCOUNT:account ARRAY:array NAMES:name PARTITION:partition \
     SORT:sort STATES:states USERS:user";
 const USUAL: &str = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R";
 const LONG: &str = "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R";
@@ -146,9 +146,10 @@ pub fn unknown_job() -> Stop {
 }
 
 pub fn main(mut line: Line) -> Ending {
-    let mut defaults = SYNTAX.read_variables("SQUEUE_", VARIABLES)?;
-    defaults.retain(|given| !line.has(given.name) && !(line.has("long") && given.name.ends_with("ormat")));
-    line.put_behind(defaults);
+    line.fill_in(SYNTAX.read_variables("SQUEUE_", VARIABLES)?);
+    if !line.has("long") && !line.has("start") {
+        line.fill_in(SYNTAX.read_variables("SQUEUE_", "FORMAT2:Format FORMAT:format")?);
+    }
     let usual = if line.has("start") {
         STARTS
     } else if line.has("long") {
