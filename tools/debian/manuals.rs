@@ -1,6 +1,7 @@
 //! Writes the man pages and shell completions of all commands, from the commands' own definitions.
 //!
-//! `manuals FOLDER` lays them out as in `/usr/share`, and prints the commands' names. `tools/debian/build` runs it.
+//! `manuals FOLDER` lays them out as in `/usr/share`, and prints the commands' names. `manuals FOLDER shims` does that with the
+//! man pages of the commands of Slurm and Grid Engine. `tools/debian/build` runs it.
 
 use clap::{Command, CommandFactory};
 use clap_complete::Shell;
@@ -9,7 +10,7 @@ use std::io;
 use std::path::Path;
 use std::process::ExitCode;
 
-fn commands() -> [Command; 9] {
+fn commands() -> [Command; 10] {
     [
         loadsim::cli::Arguments::command(),
         checkpoint::cli::Arguments::command(),
@@ -19,6 +20,7 @@ fn commands() -> [Command; 9] {
         moslab::cli::Cli::command(),
         mosmon::Args::command(),
         mosps::Args::command(),
+        mosq::Args::command(),
         mosrun::Args::command(),
     ]
 }
@@ -47,6 +49,11 @@ fn write(command: Command, share: &Path) -> io::Result<()> {
         let mut file = File::create(share.join(folder).join(file))?;
         clap_complete::generate(shell, &mut for_people(&command), &name, &mut file);
     }
+    write_page(command, share)
+}
+
+fn write_page(command: Command, share: &Path) -> io::Result<()> {
+    let name = command.get_name().to_string();
     fs::create_dir_all(share.join("man/man1"))?;
     clap_mangen::generate_to(command, share.join("man/man1"))?;
     println!("{name}");
@@ -55,10 +62,14 @@ fn write(command: Command, share: &Path) -> io::Result<()> {
 
 fn main() -> ExitCode {
     let Some(share) = std::env::args_os().nth(1) else {
-        eprintln!("usage: manuals FOLDER");
+        eprintln!("usage: manuals FOLDER [shims]");
         return ExitCode::from(2);
     };
-    match commands().into_iter().try_for_each(|command| write(command, share.as_ref())) {
+    let written = match std::env::args_os().nth(2).is_some_and(|word| word == "shims") {
+        true => mosq::shim_commands().try_for_each(|command| write_page(command, share.as_ref())),
+        false => commands().into_iter().try_for_each(|command| write(command, share.as_ref())),
+    };
+    match written {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("manuals: cannot write into {}: {error}", share.display());
