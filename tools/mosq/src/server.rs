@@ -89,6 +89,7 @@ pub fn id_of(entry: &Entry) -> String {
     match &entry.tasks {
         Tasks::Only => entry.job.to_string(),
         Tasks::One(index) => format!("{}_{index}", entry.job),
+        Tasks::Many(_) if entry.state.has_ended() => target_of(entry).to_string(),
         Tasks::Many(array) => format!("{}_[{array}]", entry.job),
     }
 }
@@ -106,7 +107,14 @@ pub fn one_by_one(entries: Vec<Entry>) -> impl Iterator<Item = Entry> {
 
 /// The nodes of an entry: `node[1-3]`.
 pub fn nodes_of(entry: &Entry) -> String {
-    api::node_list::compress(entry.shares.iter().map(|share| share.node.as_str()))
+    sorted_list(entry.shares.iter().map(|share| share.node.as_str()))
+}
+
+/// A list of nodes in the order of their names and numbers.
+pub fn sorted_list<'a>(names: impl Iterator<Item = &'a str>) -> String {
+    let mut names = Vec::from_iter(names);
+    names.sort_by_key(|name| (name.trim_end_matches(char::is_numeric), name.len(), *name));
+    api::node_list::compress(names)
 }
 
 /// The exit status that stands for a task's end. It is 0 only if the task has completed.

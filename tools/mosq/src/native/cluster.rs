@@ -3,7 +3,7 @@
 use super::list::past;
 use crate::stop::{Ending, unexpected};
 use crate::{clock, server};
-use api::{node_list, quantity};
+use api::quantity;
 use command_line::arguments::Common;
 use command_line::output;
 use queue_api::{NodeEntry, QueueEntry, Request, Response, Sum};
@@ -61,7 +61,7 @@ pub fn nodes(common: &Common) -> Ending {
             queue.default_time_secs.map_or("-".into(), clock::span),
             queue.max_time_secs.map_or("-".into(), clock::span),
             queue.priority.to_string(),
-            or_dash(node_list::compress(queue.nodes.iter().map(String::as_str))),
+            or_dash(server::sorted_list(queue.nodes.iter().map(String::as_str))),
         ]
     };
     let node = |node: &NodeEntry| {

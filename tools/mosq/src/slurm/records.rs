@@ -3,11 +3,11 @@
 use super::terms::{self, or_null};
 use crate::input::values;
 use crate::{clock, server};
-use api::node_list;
+
 use queue_api::{Details, Entry, Memory, NodeEntry, Overview, Program, QueueEntry, Tasks, Text};
 
 fn compressed(names: &[String]) -> String {
-    node_list::compress(names.iter().map(String::as_str))
+    server::sorted_list(names.iter().map(String::as_str))
 }
 
 pub fn job(details: &Details, entry: &Entry) -> Vec<String> {
@@ -153,6 +153,8 @@ pub fn node(node: &NodeEntry, overview: &Overview) -> Vec<String> {
         ),
         format!("State={state}{drain} ThreadsPerCore=1 TmpDisk=0 Weight=1 Owner=N/A MCS_label=N/A"),
         format!("Partitions={}", Vec::from_iter(queues).join(",")),
+        "BootTime=None SlurmdStartTime=None".into(),
+        "LastBusyTime=Unknown".into(),
         format!("CfgTRES=cpu={cpus},mem={memory}M,billing={cpus}"),
         format!("AllocTRES=cpu={taken},mem={reserved}M"),
     ]

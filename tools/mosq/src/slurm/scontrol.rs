@@ -106,13 +106,13 @@ fn show(what: &str, name: Option<&str>, is_one_line: bool) -> Ending {
             return lines(names(&list.ok_or(Stop::Usage("host list is empty".into()))?)?);
         }
         "hostlist" | "hostlistsorted" => {
-            let mut names = names(name.unwrap_or_default())?;
-            if what.ends_with("sorted") {
-                names.sort_by_key(|name| {
-                    (name.trim_end_matches(char::is_numeric).to_string(), name.len(), name.clone())
-                });
-            }
-            return lines(vec![node_list::compress(names.iter().map(String::as_str))]);
+            let names = names(name.unwrap_or_default())?;
+            let names = names.iter().map(String::as_str);
+            return lines(vec![if what == "hostlist" {
+                node_list::compress(names)
+            } else {
+                server::sorted_list(names)
+            }]);
         }
         "config" | "conf" => return lines(settings()),
         _ => return Err(unsupported(&format!("show {what}"))),

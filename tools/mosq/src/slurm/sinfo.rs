@@ -87,7 +87,7 @@ const FIELDS: &[Field<Source>] = &[
     Field('F', "NodeAIOT", "NODES(A/I/O/T)", |it| it.sums(whole).join("/")),
     Field('C', "CPUsState", "CPUS(A/I/O/T)", |it| it.sums(|node| node.cpus).join("/")),
     Field('N', "NodeList", "NODELIST", |it| {
-        api::node_list::compress(it.nodes.iter().map(|node| node.name.as_str()))
+        server::sorted_list(it.nodes.iter().map(|node| node.name.as_str()))
     }),
     Field('n', "NodeHost", "HOSTNAMES", |it| it.node().name.clone()),
     Field('o', "NodeAddr", "NODE_ADDR", |it| it.node().name.clone()),
