@@ -87,7 +87,7 @@ const FIELDS: &[Field<Source>] = &[
     Field('F', "NodeAIOT", "NODES(A/I/O/T)", |it| it.sums(whole).join("/")),
     Field('C', "CPUsState", "CPUS(A/I/O/T)", |it| it.sums(|node| node.cpus).join("/")),
     Field('N', "NodeList", "NODELIST", |it| {
-        api::node_list::compress(it.nodes.iter().map(|node| node.name.as_str()))
+        server::sorted_list(it.nodes.iter().map(|node| node.name.as_str()))
     }),
     Field('n', "NodeHost", "HOSTNAMES", |it| it.node().name.clone()),
     Field('o', "NodeAddr", "NODE_ADDR", |it| it.node().name.clone()),
@@ -133,9 +133,7 @@ fn usual(line: &Line) -> &'static str {
 }
 
 pub fn main(mut line: Line) -> Ending {
-    let mut defaults = SYNTAX.read_variables("SINFO_", "FORMAT:format PARTITION:partition SORT:sort")?;
-    defaults.retain(|given| !line.has(given.name));
-    line.put_behind(defaults);
+    line.fill_in(SYNTAX.read_variables("SINFO_", "FORMAT:format PARTITION:partition SORT:sort")?);
     line.each("clusters", super::job::cluster)?;
     let mut format = Format::of(&line, usual(&line), FIELDS)?;
     let (queues, names, states) = (line.words("partition"), terms::nodes(&line)?, line.words("states"));
