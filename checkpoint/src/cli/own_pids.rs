@@ -204,9 +204,11 @@ impl Namespaces {
         let signals = Held::hold().map_err(failed)?;
         // Only children get the new PID namespace, and the caller keeps its own namespaces: so it takes two forks.
         let inside = || {
-            let here = nix::unistd::getcwd().map_err(failed)?;
+            let (here, folder) = (nix::unistd::getcwd().map_err(failed)?, File::open("."));
             self.files.iter().try_for_each(|file| setns(file, CloneFlags::empty())).map_err(failed)?;
-            nix::unistd::chdir(&here).map_err(failed)?;
+            // The user may have no right to the path of the working directory.
+            let by_descriptor = |errno| folder.map_or(Err(errno), nix::unistd::fchdir);
+            nix::unistd::chdir(&here).or_else(by_descriptor).map_err(failed)?;
             in_child(&signals, || work(self.inner)).map(ExitCode::from)
         };
         in_child(&signals, inside)

@@ -5,7 +5,7 @@
 set -u
 cd /data || exit
 
-fail() { echo "line ${BASH_LINENO[-2]}: $*" >&2; mosq list --all >&2; exit 1; }
+fail() { echo "lines ${BASH_LINENO[*]}: $*" >&2; mosq list --all --json >&2; exit 1; }
 is() { [ "$1" = "$2" ] || fail "\`$1\` is not \`$2\`"; }
 has() { [[ $1 == *"$2"* ]] || fail "\`$1\` lacks \`$2\`"; }
 await() {
