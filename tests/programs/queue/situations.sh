@@ -76,7 +76,7 @@ cpus_are_enforced_and_counted() {
   has "$(mosq usage)" "$USER"
 }
 
-memory_grows_moves_and_ends() {
+memory_grows_by_moving_or_waiting() {
   neighbour=$(put --on node2 -m 3950M sleep 900)
   await shows "$neighbour" state running
   put --on node1 -c 2 sleep 900 >/dev/null
@@ -91,9 +91,13 @@ memory_grows_moves_and_ends() {
   is "$(status_of "$id") $(field "$id" restarts)" "0 0"
   [ "$(field "$id" peak_bytes)" -gt $((140 << 20)) ] || fail "a peak of $(field "$id" peak_bytes)"
   rm end
-  id=$(mosq submit -o said --on node2 -m 20M python3 -c "$eater" 200)
+  id=$(mosq submit -o said --on node2 -m 20M sh -c '(sleep 900 &); exec python3 -c "$0" 200' "$eater")
   is "$(status_of "$id") $(field "$id" state)" "137 out_of_memory"
   has "$(cat said)" "is out of memory"
+  id=$(put --on node2 -m 20M python3 -c "$eater" 200)
+  await shows "$id" state parked
+  mosq cancel "$neighbour" && touch end
+  is "$(status_of "$id") $(field "$id" restarts)" "0 0"
 }
 
 # $1: the folder. In one that is not shared, the job is a guest.

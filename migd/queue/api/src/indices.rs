@@ -133,15 +133,16 @@ impl FromStr for Indices {
             let (first, step) = (first?, step.filter(|step| *step > 0)?);
             Some(Run { first, last: first + last?.checked_sub(first)? / step * step, step })
         };
-        let runs: Option<VecDeque<Run>> = text.split_terminator(',').map(run).collect();
-        let runs = runs.ok_or("indices are numbers and rising ranges, such as 1-200, 0-90:10 or 1,5,9")?;
+        let runs: Option<Vec<Run>> = text.split_terminator(',').map(run).collect();
+        let mut runs = runs.ok_or("indices are numbers and rising ranges, such as 1-200, 0-90:10 or 1,5,9")?;
         let count = runs.iter().map(|run| run.count()).sum();
         if count > MAX_ARRAY {
             return Err(format!("that is {count} indices, and an array has {MAX_ARRAY} at most"));
         }
-        let is_sorted = runs.iter().zip(runs.iter().skip(1)).all(|(one, next)| one.last < next.first);
-        Ok(if is_sorted {
-            Indices { runs, count }
+        runs.sort_by_key(|run| run.first);
+let are_apart = runs.iter().zip(runs.iter().skip(1)).all(|(one, next)| one.last < next.first);
+        Ok(if are_apart {
+            Indices { runs: runs.into(), count }
         } else {
             runs.into_iter().flat_map(Run::indices).collect()
         })

@@ -1,6 +1,6 @@
 //! The launcher: one process for a node, the parent of the queue's jobs there. It keeps them to their time and their memory.
 //!
-//! The daemon starts it. It outlives daemons and servers, and ends when it has no run and no daemon. It has one thread, and so can fork.
+//! The daemon starts it. It outlives daemons and servers, and ends when it has no run and that daemon is gone. It has one thread, and so can fork.
 //!
 //! | file | what |
 //! |---|---|
@@ -85,12 +85,14 @@ struct Launcher {
     images: Images,
     kill_wait: Duration,
     runs: RefCell<BTreeMap<Serial, Slot>>,
-    /// A run has started.
-    started: Notify,
+    /// A run has started, or a pulse has come.
+started: Notify,
     /// The epoch of the newest server, and the way to it.
     server: RefCell<(u64, Option<mpsc::UnboundedSender<Report>>)>,
     daemon: RefCell<Option<mpsc::UnboundedSender<ToDaemon>>>,
-    pulse: RefCell<Option<Pulse>>,
+    /// A later daemon has come, which may have another version or other settings.
+is_outdated: Cell<bool>,
+pulse: RefCell<Option<Pulse>>,
     /// Those who wait for the end of a move, by PID.
     moves: RefCell<HashMap<i32, oneshot::Sender<Result<(), String>>>>,
     /// The runs are paused when the node has not been sure for so long that the server has not given it up.
@@ -117,7 +119,8 @@ pub fn main(arguments: Arguments) -> anyhow::Result<()> {
             started: Notify::new(),
             server: RefCell::default(),
             daemon: RefCell::default(),
-            pulse: RefCell::default(),
+            is_outdated: Cell::new(false),
+pulse: RefCell::default(),
             moves: RefCell::default(),
             patience: Duration::from_millis(arguments.node_timeout_ms / 2),
             assured: Cell::new(Instant::now()),
@@ -158,18 +161,16 @@ impl Launcher {
             }
             sleep(Duration::from_secs(1)).await;
             self.groups.tidy();
-            if second > 0
-                && self.runs.borrow().is_empty()
-                && self.daemon.borrow().as_ref().is_none_or(|daemon| daemon.is_closed())
-            {
-                return;
+            let is_left = self.daemon.borrow().as_ref().is_none_or(|daemon| daemon.is_closed());
+if second > 0 && self.runs.borrow().is_empty() && (is_left || self.is_outdated.get()) {
+return;
             }
         }
     }
 
     async fn serve_daemon(&self, stream: UnixStream) -> io::Result<()> {
         let (daemon, outgoing) = mpsc::unbounded_channel();
-        self.daemon.replace(Some(daemon));
+        self.is_outdated.set(self.daemon.replace(Some(daemon)).is_some());
         let ended = link::exchange(stream, outgoing, |message| match message {
             FromDaemon::Pulse(pulse) => self.take_pulse(pulse),
             FromDaemon::Moved(pid, outcome) => {
@@ -199,11 +200,10 @@ impl Launcher {
     async fn serve_server(self: Rc<Self>, epoch: u64, stream: UnixStream) -> io::Result<()> {
         let offer = loop {
             let pulsed = self.started.notified();
-            match self.pulse.borrow().as_ref().map(|pulse| pulse.offer.clone()) {
-                Some(offer) => break offer,
-                None => {}
-            }
-            pulsed.await;
+            if let Some(pulse) = &*self.pulse.borrow() {
+break pulse.offer.clone();
+}
+pulsed.await;
         };
         let (server, outgoing) = mpsc::unbounded_channel();
         let is_deposed = |(newest, link): &(u64, Option<mpsc::UnboundedSender<Report>>)| {

@@ -51,7 +51,7 @@ pub struct Run {
     begun: Instant,
     end: End,
     is_warned: bool,
-    is_paused: bool,
+    paused_since: Option<Instant>,
     /// It has been a guest, so only the daemon knows all of its CPU time.
     has_moved: bool,
     /// When the server was last told that it needs more memory.
@@ -77,7 +77,7 @@ impl Run {
             begun: Instant::now(),
             end: End::default(),
             is_warned: false,
-            is_paused: false,
+            paused_since: None,
             has_moved: false,
             asked: None,
             astray_since: None,
@@ -329,9 +329,14 @@ impl Run {
     }
 
     async fn look(&mut self) -> Option<Cause> {
-        if self.is_paused != self.launcher.must_pause() {
-            self.is_paused = !self.is_paused;
-            self.place.group.signal(if self.is_paused { libc::SIGSTOP } else { libc::SIGCONT });
+        if self.launcher.must_pause() {
+            self.paused_since.get_or_insert_with(Instant::now);
+            self.place.group.signal(libc::SIGSTOP);
+            return None;
+        }
+        if let Some(since) = self.paused_since.take() {
+            self.begun += since.elapsed();
+            self.place.group.signal(libc::SIGCONT);
         }
         self.look_at_memory();
         if let Some((grace, idle_since)) = &mut self.abandoned {

@@ -266,6 +266,7 @@ impl Server {
         }
         job.record.cancelled.retain(|cancelled| !cancelled.indices.is_empty());
         job.record.reruns += 1;
+job.record.rerun_after = self.next_serial;
         job.unfit.clear();
         images.iter_mut().for_each(|task| self.discard_image(task));
         self.revive(id);

@@ -169,7 +169,10 @@ impl Server {
         let ids: Vec<u64> = jobs.iter().map(|job| job.record.id).collect();
         jobs.into_iter().for_each(|job| server.jobs.insert(Job { is_inherited: true, ..job.into() }));
         ids.iter().for_each(|id| server.jobs.connect(*id, now_ms));
-        ids.into_iter().for_each(|id| server.inherit_runs(id));
+        for id in ids {
+server.inherit_runs(id);
+server.abandon(id, server.rules.node_timeout_ms);
+}
         server
     }
 

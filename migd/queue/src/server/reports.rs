@@ -106,7 +106,7 @@ impl Server {
         let job = self
             .jobs
             .get(part.placement.task.job)
-            .filter(|job| job.is_inherited && job.record.reruns <= part.placement.restarts);
+            .filter(|job| job.is_inherited && part.serial > job.record.rerun_after);
         job.is_some_and(|job| match job.live.get(&index) {
             Some(task) => task.serial < part.serial,
             None => job.waiting.contains(index) || job.blocked.contains(index),

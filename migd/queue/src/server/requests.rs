@@ -7,7 +7,7 @@ use crate::error;
 use crate::store::is_chosen;
 use api::{ApiError, ErrorKind};
 use queue_api::{
-    Action, Change, Condition, Dependency, Details, Entry, Filter, Indices, Launch, NodeEntry, Overview,
+    Action, Change, Condition, Dependency, Details, Entry, Filter, Indices, Launch, MAX_ARRAY, NodeEntry, Overview,
     QueueEntry, Request, Response, Target, TaskId,
 };
 use std::collections::{BTreeMap, HashMap};
@@ -65,7 +65,11 @@ impl Server {
     /// Carries a request out, when the jobs that it names have been read.
     pub(super) fn receive(&mut self, client: Client, mut request: Request) {
         let (targets, after) = named(&mut request);
-        let on_jobs = after.iter().filter(|one| one.condition != Condition::Singleton).map(|one| one.on.job);
+        if targets.iter().filter_map(|target| target.indices.as_ref()).map(Indices::len).sum::<u64>() > MAX_ARRAY {
+let why = format!("it names more than {MAX_ARRAY} tasks");
+return client.say(Response::Error(error(ErrorKind::Refused, "the request was not carried out", why, "name whole jobs")));
+}
+let on_jobs = after.iter().filter(|one| one.condition != Condition::Singleton).map(|one| one.on.job);
         let numbers: Vec<u64> = targets.iter().map(|target| target.job).chain(on_jobs).collect();
         if numbers.iter().all(|number| self.jobs.get(*number).is_some()) {
             return self.carry_out(client, request);

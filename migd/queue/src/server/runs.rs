@@ -28,6 +28,8 @@ pub struct Run {
     pub can_move: bool,
     pub can_park: bool,
     pub used_bytes: u64,
+/// It is being parked until there is so much memory for it, bytes.
+pub parked_for: Option<u64>,
 }
 
 /// How long a task may still run.
@@ -65,6 +67,7 @@ impl Run {
             can_move: is_plain && !job.spec.resources.exclusive && task.elapsed_ms == 0,
             can_park: is_plain,
             used_bytes: 0,
+parked_for: None,
         }
     }
 
@@ -244,7 +247,8 @@ impl Server {
         task.peak_bytes = task.peak_bytes.max(end.peak_bytes);
         (task.exit, task.is_saved, task.note) =
             (task.exit.or(end.exit), end.is_saved, end.note.or(task.note));
-        let can_wait = !record.is_allocation;
+        task.shares[0].memory = run.parked_for.filter(|_| end.is_saved).unwrap_or(task.shares[0].memory);
+let can_wait = !record.is_allocation;
         task.state = match end.cause {
             _ if task.cancelled_by.is_some() && end.cause != Cause::Exited => State::Cancelled,
             _ if task.is_requeued => State::Pending,

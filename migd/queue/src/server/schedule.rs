@@ -216,6 +216,19 @@ impl Server {
         run.order(&self.nodes, &RunOrder::Move(self.nodes[node].name.clone()));
     }
 
+    /// Has a run parked that has outgrown its memory, if its home and its limits could ever give it more.
+    fn park_for_memory(&mut self, serial: Serial, used: u64) -> bool {
+        let Some(run) = self.runs.get_mut(&serial).filter(|run| run.can_park) else { return false };
+        let queue = self.jobs.get(run.job).map(|job| self.rules.queue(job.record.queue()));
+        let quotas = queue.into_iter().flat_map(|queue| [queue.per_user.mem, queue.per_group.mem]).flatten();
+        let most = quotas.fold(self.nodes[run.parts[0].0].offer.as_ref().map_or(0, |offer| offer.memory), u64::min);
+        if used < most {
+            run.parked_for = Some((used + used / 2).min(most));
+            run.order(&self.nodes, &RunOrder::Park);
+        }
+        used < most
+    }
+
     /// Finds memory for the part of a run on a node, which uses more than it has: with some to spare, or else just enough.
     pub(super) fn grow(&mut self, serial: Serial, node: usize, used: u64) {
         let Some((at, run)) = self.runs.values().enumerate().find(|(_, run)| run.serial == serial) else {
@@ -239,8 +252,9 @@ impl Server {
                     return self.order_move(serials[run], to, if run == at { more } else { 0 });
                 }
                 Some(_) => return,
-                None => None,
-            };
+None if self.park_for_memory(serial, used) => return,
+None => None,
+};
         if let Some(memory) = answer {
             self.runs.entry(serial).and_modify(|run| run.shares[part].amount.memory = memory);
             self.change_task(serial, |task| task.shares[part].memory = memory);

@@ -37,6 +37,8 @@ pub struct JobRecord {
     pub is_held_by_root: bool,
     /// How often tasks of it were run again by hand.
     pub reruns: u32,
+/// The last start of any task before that.
+pub rerun_after: Serial,
     /// The tasks that were cancelled before their first start, which have no records.
     pub cancelled: Vec<Cancelled>,
 }

@@ -42,7 +42,7 @@ situations!(
     failures_to_start_are_told,
     arrays_depend_and_run_again,
     cpus_are_enforced_and_counted,
-    memory_grows_moves_and_ends,
+    memory_grows_by_moving_or_waiting,
     what_cannot_be_saved_is_told,
     mosrun_and_the_queue_have_one_account,
     steps_run_on_all_nodes,
