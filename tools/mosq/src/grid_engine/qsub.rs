@@ -65,10 +65,10 @@ pub fn main(mut line: Line) -> Ending {
         Program::Command(super::by_shell(line.last("S").map(|given| given.value.clone()), &operands))
     };
     super::begin_at_home(&line, &mut draft);
-    apply(&line, &mut draft)?;
     let first_word =
         operands.first().and_then(|word| word.0.split(|byte| *byte == b' ' && line.has("b")).next());
     draft.name_after(&first_word.map_or("STDIN".into(), |word| Text(word.into())));
+    apply(&line, &mut draft)?;
     if draft.launch.stdout.0.is_empty() {
         draft.launch.stdout = default_file('o', &draft);
     }
@@ -79,7 +79,7 @@ pub fn main(mut line: Line) -> Ending {
     submit(&line, draft)
 }
 
-/// Applies the options of a job, but for the jobs for which it waits.
+/// Applies the options of a job, but for the jobs for which it waits. It must have a name, as its files may depend on that.
 pub fn apply(line: &Line, draft: &mut Draft) -> Result<(), Stop> {
     job::apply(line, draft)?;
     job::export(line, draft);

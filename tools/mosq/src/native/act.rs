@@ -9,6 +9,24 @@ use command_line::arguments::Common;
 use command_line::{output, signal};
 use queue_api::{Action, Change, Filter, Outcome, Target};
 
+/// The options of which `mosq update` needs one.
+const CHANGES: [&str; 14] = [
+    "name",
+    "cpus",
+    "ranks",
+    "nodes",
+    "memory",
+    "memory_per_cpu",
+    "time",
+    "queue",
+    "account",
+    "comment",
+    "after",
+    "begin",
+    "nice",
+    "at_once",
+];
+
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("which").required(true))]
 pub struct Cancel {
@@ -37,6 +55,8 @@ impl Cancel {
 }
 
 #[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("changes").required(true).multiple(true).args(CHANGES))]
+#[command(override_usage = "mosq update <OPTIONS> <JOB>...")]
 pub struct Update {
     #[command(flatten)]
     new: Changeable,

@@ -182,6 +182,8 @@ impl Submit {
         let mut draft = Draft::of_new_job(Dialect::Native)?;
         let mut directives = Line::default();
         let is_piped = matches!(&words[0].0[..], b"-" | b"/dev/stdin");
+        draft.name_after(&if is_piped { "stdin".into() } else { words[0].clone() });
+        draft.spec.array = self.array.clone();
         if is_piped || script::is_script(&words[0]) {
             let bytes = script::bytes_of(words.first())
                 .map_err(|error| Stop::Usage(format!("{}: {error}", words[0])))?;
@@ -201,7 +203,7 @@ impl Submit {
         spec.hold |= self.hold;
         spec.no_requeue |= self.no_requeue;
         launch.stdin = self.input.map(Text::from).or(launch.stdin.take());
-        draft.name_after(&if is_piped { "stdin".into() } else { words[0].clone() });
+
         draft.output_by_default("mosq");
 
         let mut client = super::connect(common)?;
