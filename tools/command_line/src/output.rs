@@ -4,6 +4,7 @@
 //! name of a process must not be able to drive the user's terminal.
 
 use api::{ApiError, ErrorKind, Response};
+use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -93,12 +94,20 @@ fn unwritable(error: &io::Error) -> ! {
 
 /// The text with its control characters replaced.
 pub fn clean(text: &str) -> String {
+    if is_plain(text) {
+        return text.into();
+    }
     text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
+}
+
+/// Whether the text has only printable ASCII, so that each byte is one column.
+pub fn is_plain(text: &str) -> bool {
+    text.bytes().all(|byte| matches!(byte, b' '..=b'~'))
 }
 
 /// Columns that `text` takes on a terminal.
 fn width(text: &str) -> usize {
-    unicode_width::UnicodeWidthStr::width(text)
+    if is_plain(text) { text.len() } else { unicode_width::UnicodeWidthStr::width(text) }
 }
 
 /// Rows under headings, with aligned columns. Numbers are aligned to the right: their headings begin with a space.
@@ -111,7 +120,7 @@ pub fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
 /// A table of at most so many columns. Columns that say nothing go first, and then the ends of the rows.
 fn fitted(headings: &[&str], rows: &[Vec<String>], columns: usize) -> String {
     let whole = aligned(headings, rows);
-    if whole.lines().all(|line| width(line) <= columns) {
+    if columns == usize::MAX || whole.lines().all(|line| width(line) <= columns) {
         return whole;
     }
     let telling = Vec::from_iter(
@@ -135,26 +144,27 @@ fn fitted(headings: &[&str], rows: &[Vec<String>], columns: usize) -> String {
 }
 
 fn aligned(headings: &[&str], rows: &[Vec<String>]) -> String {
-    let heads = headings.iter().map(|h| h.trim_start().to_string()).collect();
-    let rows: Vec<Vec<String>> =
-        std::iter::once(heads).chain(rows.iter().map(|r| r.iter().map(|c| clean(c)).collect())).collect();
+    fn shown(cell: &str) -> Cow<'_, str> {
+        if is_plain(cell) { cell.into() } else { clean(cell).into() }
+    }
+    let heads = Vec::from_iter(headings.iter().map(|h| h.trim_start().to_string()));
+    let rows = || std::iter::once(&heads).chain(rows);
     let mut widths = vec![0; headings.len()];
-    for row in &rows {
+    for row in rows() {
         for (most, cell) in widths.iter_mut().zip(row) {
-            *most = width(cell).max(*most);
+            *most = width(&shown(cell)).max(*most);
         }
     }
-    let mut text = String::new();
-    for row in &rows {
-        let mut cells = String::new();
+    let (mut text, mut cells) = (String::new(), String::new());
+    let spaces = " ".repeat(widths.iter().copied().max().unwrap_or(0));
+    for row in rows() {
+        cells.clear();
         for ((cell, most), heading) in row.iter().zip(&widths).zip(headings) {
-            let space = " ".repeat(most - width(cell));
-            let (before, after) =
-                if heading.starts_with(' ') { (space, "".into()) } else { ("".into(), space) };
-            let _ = write!(cells, "{before}{cell}{after}  ");
+            let cell = shown(cell);
+            let space = &spaces[..most - width(&cell)];
+            cells.extend(if heading.starts_with(' ') { [space, &cell, "  "] } else { [&cell, space, "  "] });
         }
-        text.push_str(cells.trim_end());
-        text.push('\n');
+        text.extend([cells.trim_end(), "\n"]);
     }
     text
 }
