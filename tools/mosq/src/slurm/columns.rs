@@ -3,12 +3,18 @@
 use crate::input::options::Line;
 use crate::input::values;
 use crate::stop::Stop;
+use command_line::output;
+use std::borrow::Cow;
 use std::cmp::Ordering;
 
 /// The width of a column of `--Format` that names none.
 const USUAL_WIDTH: usize = 20;
 /// Wider columns are cut to this, so that a slip of the finger fills no memory.
 pub const MAX_WIDTH: usize = 4096;
+const SPACES: &str = match str::from_utf8(&[b' '; MAX_WIDTH]) {
+    Ok(spaces) => spaces,
+    Err(_) => unreachable!(),
+};
 
 /// What a column can show: its letter, its long name, its heading, and the function that gives its text.
 pub struct Field<F>(pub char, pub &'static str, pub &'static str, pub F);
@@ -92,7 +98,7 @@ impl<F> Format<F> {
     /// Makes the columns of a letter at least so wide, unless they have no width.
     pub fn widen(&mut self, letter: char, width: usize) {
         let columns = self.columns.iter_mut().filter(|column| column.field.0 == letter && column.width > 0);
-        columns.for_each(|column| column.width = column.width.max(width));
+        columns.for_each(|column| column.width = column.width.max(width).min(MAX_WIDTH));
     }
 
     /// Adds the headings, as far as the options want them.
@@ -118,17 +124,13 @@ impl<F> Format<F> {
 
 /// Adds a text that is filled or cut to a width, unless that is 0.
 pub fn cell(out: &mut String, text: &str, width: usize, is_right: bool) {
-    let cleaned = text.contains(char::is_control).then(|| command_line::output::clean(text));
-    let text = cleaned.as_deref().unwrap_or(text);
-    let text = text.char_indices().nth(width).filter(|_| width > 0).map_or(text, |(end, _)| &text[..end]);
-    let space = std::iter::repeat_n(' ', width.saturating_sub(text.chars().count()));
-    if is_right {
-        out.extend(space);
-        out.push_str(text);
-    } else {
-        out.push_str(text);
-        out.extend(space);
-    }
+    let most = if width == 0 { usize::MAX } else { width };
+    let (text, length) = match output::is_plain(text) {
+        true => (Cow::from(&text[..text.len().min(most)]), text.len().min(most)),
+        false => (output::clean(text).chars().take(most).collect(), text.chars().count().min(most)),
+    };
+    let space = &SPACES[..width.saturating_sub(length)];
+    out.extend(if is_right { [space, &text] } else { [&text, space] });
 }
 
 /// Sorts rows by the option `sort`: letters of fields, each falling if a `-` comes before it.

@@ -199,9 +199,9 @@ pub fn main(mut line: Line) -> Ending {
         Source::Details(text) => or_null(details.get(&entry.job).and_then(|details| text(details, entry))),
     };
     let mut rows = Vec::from_iter(&entries);
-    rows.sort_by_cached_key(|it| {
-        (&it.queue, terms::state(it.state).1, terms::is_held(it), server::order(it))
-    });
+    rows.sort_by_cached_key(|it| (terms::is_held(it), server::order(it)));
+    // Most neighbours are alike in these, so a second pass costs little.
+    rows.sort_by_key(|it| (&it.queue, terms::state(it.state).1));
     columns::sort(&line, FIELDS, &mut rows, text_of)?;
     rows.iter().for_each(|entry| format.row(&mut out, |field| text_of(&field.3, entry)));
     output::raw(&out);
