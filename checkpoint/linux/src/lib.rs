@@ -58,6 +58,7 @@ pub mod socket_address;
 pub mod socket_group;
 pub mod socket_message;
 pub mod soft_dirty;
+pub mod spawn;
 pub mod standstill;
 pub mod stat_board;
 pub mod statx;

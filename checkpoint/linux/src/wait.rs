@@ -43,13 +43,3 @@ pub fn kill(pid: i32, signal: i32) -> Result<(), Errno> {
     // SAFETY: no pointers.
     Errno::result(unsafe { libc::kill(pid, signal) }).map(drop)
 }
-
-/// Takes the end of a child that has ended. Returns its raw status, and the most resident memory that it or one of the descendants
-/// for which it has waited has had, bytes.
-pub fn ended_child(pid: i32) -> Result<(i32, u64), Errno> {
-    // SAFETY: all zero is a valid `rusage`.
-    let (mut status, mut usage) = (0, unsafe { std::mem::zeroed::<libc::rusage>() });
-    // SAFETY: `status` and `usage` outlive the call.
-    let got = unsafe { libc::wait4(pid, &raw mut status, libc::__WALL, &raw mut usage) };
-    Errno::result(got).map(|_| (status, usage.ru_maxrss as u64 * 1024))
-}

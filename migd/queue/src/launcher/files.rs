@@ -3,7 +3,7 @@
 //! An image is made and restored by `migckpt` with the rights of its user, in a folder that only its working directory leads to.
 
 use super::group::Group;
-use super::spawn::{self, Child, Plan, Stream};
+use super::spawn::{Child, Plan, Stream};
 use crate::link::Owner;
 use nix::fcntl::OFlag;
 use std::ffi::OsStr;
@@ -25,26 +25,12 @@ pub struct Scratch {
     pub folder: PathBuf,
 }
 
-/// Removes folders with all that is in them. That may take long, and needs nobody to wait for it.
-fn remove_trees(paths: &[&Path]) {
-    let mut command = std::process::Command::new("rm");
-    command.args(["-rf", "--one-file-system", "--"]).args(paths);
-    let streams = [Stream::null(), Stream::null(), Stream::null()];
-    let (owner, folder) = (&Owner::default(), Path::new("/"));
-    let plan = Plan {
-        owner,
-        group: None,
-        command,
-        folder,
-        is_folder_closed: false,
-        umask: 0o077,
-        streams,
-        has_terminal: false,
-        makes: Vec::new(),
-    };
-    match plan.spawn() {
-        Ok(mut child) => drop(tokio::task::spawn_local(async move { child.wait().await })),
-        Err(error) => tracing::warn!(%error, ?paths, "temporary files stay"),
+/// Removes a folder with all that is in it. That may take long, and needs nobody to wait for it.
+fn remove_tree(path: &Path) {
+    let words = ["rm", "-rf", "--one-file-system", "--"].map(OsStr::new).into_iter().chain([path.as_os_str()]);
+    match Plan::of(&Owner::default(), words, "/".as_ref()).spawn() {
+Ok(mut child) => drop(tokio::task::spawn_local(async move { child.wait().await })),
+        Err(error) => tracing::warn!(%error, ?path, "temporary files stay"),
     }
 }
 
@@ -70,7 +56,7 @@ impl Scratch {
     pub fn remove(&self) {
         let _ = [self.script(), self.host_file()].map(fs::remove_file);
         if fs::remove_dir(&self.folder).is_err_and(|error| error.kind() != io::ErrorKind::NotFound) {
-            remove_trees(&[&self.folder]);
+            remove_tree(&self.folder);
         }
     }
 }
@@ -97,24 +83,13 @@ impl Images {
         arguments: &[&str],
     ) -> io::Result<Child> {
         let program = api::beside("migckpt");
-        let words: Vec<&OsStr> =
-            [program.as_os_str()].into_iter().chain(arguments.iter().map(OsStr::new)).collect();
-        let said = Stream::File(
+        let words = [program.as_os_str()].into_iter().chain(arguments.iter().map(OsStr::new));
+let said = Stream::File(
             format!("{}.said", arguments[0]).into(),
             OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_TRUNC,
         );
-        let plan = Plan {
-            owner,
-            group,
-            command: spawn::command(&words, [].into_iter(), false),
-            folder: &self.folder(number),
-            is_folder_closed: true,
-            umask: 0o077,
-            streams: [Stream::null(), Stream::null(), said],
-            has_terminal: false,
-            makes: Vec::new(),
-        };
-        plan.spawn()
+        let streams = [Stream::Null, Stream::Null, said];
+        Plan { group, is_folder_closed: true, streams, ..Plan::of(owner, words, &self.folder(number)) }.spawn()
     }
 
     /// What `migckpt dump` or `migckpt restore` has said, on one line.
@@ -172,7 +147,7 @@ impl Images {
         // The task may be saved again before the removal is over.
         let aside = folder.with_extension(format!("{:x}", rand::random::<u64>()));
         if fs::rename(&folder, &aside).is_ok() {
-            remove_trees(&[&aside]);
+            remove_tree(&aside);
         }
     }
 

@@ -6,7 +6,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -31,7 +31,7 @@ pub struct Groups {
 pub struct Group {
     folders: Vec<PathBuf>,
     /// The files by which a process with one thread enters.
-    entrances: Vec<File>,
+    pub entrances: Vec<File>,
     /// The file with its CPU time, and that time when the run began, µs.
     clock: (File, u64),
     limits: Cell<Limits>,
@@ -155,11 +155,6 @@ impl Group {
             self.write(names[0], &quota);
             self.write(names[1], &brake);
         }
-    }
-
-    /// Moves the caller, which has one thread, into the group.
-    pub fn enter(&self) -> io::Result<()> {
-        self.entrances.iter().try_for_each(|mut entrance| entrance.write_all(b"0"))
     }
 
     pub fn members(&self) -> Vec<i32> {

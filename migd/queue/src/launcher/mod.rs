@@ -1,6 +1,6 @@
 //! The launcher: one process for a node, the parent of the queue's jobs there. It keeps them to their time and their memory.
 //!
-//! The daemon starts it. It outlives daemons and servers, and ends when it has no run and that daemon is gone. It has one thread, and so can fork.
+//! The daemon starts it. It outlives daemons and servers, and ends when it has no run and that daemon is gone. 
 //!
 //! | file | what |
 //! |---|---|

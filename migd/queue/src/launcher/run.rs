@@ -2,7 +2,7 @@
 
 use super::files::Scratch;
 use super::group::{Group, Limits};
-use super::spawn::{self, Child, ChildEnd, Plan, Stream};
+use super::spawn::{Child, ChildEnd, Plan, Stream};
 use super::steps::Steps;
 use super::{Launcher, Message, tree};
 use crate::link::{Cause, End, Part, RunOrder, RunReport, Work};
@@ -137,7 +137,7 @@ impl Run {
             hosts.as_ref().map(|_| &host_file),
         );
         let own = own_variables(scratch, self.share(), self.launcher.has_gpus());
-        let words: Vec<&OsStr> = words.into_iter().map(Text::os).collect();
+        
         let files = [
             (script.path(), text.map(|text| &text.0[..])),
             (host_file.path(), hosts.as_ref().map(String::as_bytes)),
@@ -153,24 +153,18 @@ impl Run {
             .map_or(Stream::Same, |stderr| Stream::File(stderr, writes));
         let stdin = launch.stdin.as_ref().map_or("/dev/null".into(), |name| self.path_of(name));
         let plan = Plan {
-            owner: &work.owner,
             group: Some(group),
-            command: spawn::command(
-                &words,
-                launch.environment.iter().chain(&told).chain(&own),
-                self.is_away(),
-            ),
-            folder: launch.folder.path(),
-            is_folder_closed: false,
-            umask: launch.umask,
+            variables: launch.environment.iter().chain(&told).chain(&own).collect(),
+is_gated: self.is_away(),
+umask: launch.umask,
             streams: [Stream::File(stdin, OFlag::O_RDONLY), Stream::File(stdout, writes), stderr],
-            has_terminal: false,
             makes: [(&*scratch.folder, None)]
                 .into_iter()
                 .chain(files.into_iter().filter(|(_, bytes)| bytes.is_some()))
                 .collect(),
-        };
-        plan.spawn()
+..Plan::of(&work.owner, words.into_iter().map(Text::os), launch.folder.path())
+};
+plan.spawn()
     }
 
     /// Follows the run to its end.
@@ -406,17 +400,17 @@ impl Run {
 
     /// Ends all processes, and removes what the run has had.
     async fn finish(mut self) -> End {
-        let ran = self.begun.elapsed();
+        let (ran, mut has_failed) = (self.begun.elapsed(), false);
         if let Some(child) = &mut self.child {
             // It may not have entered the group yet.
             child.signal(libc::SIGKILL);
             let end = child.wait().await;
             self.end.exit = (!self.end.is_saved || self.end.cause == Cause::Exited).then_some(end.exit);
-            self.end.peak_bytes = if self.end.peak_bytes == 0 { end.peak_bytes } else { self.end.peak_bytes };
-        }
-        self.place.steps.kill();
+            has_failed = end.failure.is_some();
+}
+self.place.steps.kill();
         self.place.group.empty().await;
-        self.tell_user().await;
+        self.tell_user(has_failed).await;
         let (number, cpu_us) = (self.part.placement.number, self.place.group.cpu_us());
         if !self.end.is_saved {
             self.place.scratch.remove();
@@ -430,35 +424,20 @@ impl Run {
         End { ran_ms: ran.as_millis() as u64, cpu_ms: self.end.cpu_ms.max(cpu_us / 1000), ..self.end }
     }
 
-    /// Adds a line to the job's errors if the queue has ended it for good.
-    async fn tell_user(&self) {
+    /// Adds a line to the job's errors if the queue has ended it for good, or has failed to start it.
+    async fn tell_user(&self, has_failed: bool) {
         let what = match self.end.cause {
             Cause::TimeLimit if !self.end.is_saved => "has reached its time limit",
             Cause::OutOfMemory => "is out of memory",
+Cause::Exited if has_failed => "was not started",
             _ => return,
         };
         let Some(Work { launch, owner, .. }) = self.child.as_ref().map(|_| &*self.place.work) else { return };
         let why = self.end.note.as_ref().map(|note| format!(": {note}")).unwrap_or_default();
-        let mut command = std::process::Command::new("/bin/echo");
-        command.arg(format!("mosq: job {} {what}{why}", self.part.placement.task));
-        let errors = self.path_of(launch.stderr.as_ref().unwrap_or(&launch.stdout));
-        let streams = [
-            Stream::null(),
-            Stream::File(errors, OFlag::O_WRONLY | OFlag::O_APPEND | OFlag::O_NONBLOCK),
-            Stream::null(),
-        ];
-        let (group, folder) = (Some(&self.place.group), launch.folder.path());
-        let plan = Plan {
-            owner,
-            group,
-            command,
-            folder,
-            is_folder_closed: false,
-            umask: 0,
-            streams,
-            has_terminal: false,
-            makes: Vec::new(),
-        };
+        let line = format!("mosq: job {} {what}{why}", self.part.placement.task);
+let errors = self.path_of(launch.stderr.as_ref().unwrap_or(&launch.stdout));
+        let streams = [Stream::Null, Stream::File(errors, OFlag::O_WRONLY | OFlag::O_APPEND | OFlag::O_NONBLOCK), Stream::Null];
+        let plan = Plan { streams, ..Plan::of(owner, ["echo", &line].map(OsStr::new), launch.folder.path()) };
         if let Ok(mut child) = plan.spawn() {
             child.wait().await;
         }

@@ -3,31 +3,27 @@
 
 use super::group::Group;
 use crate::link::Owner;
-use linux::close_range::{close_range, place};
-use linux::fork::{Side, exit_now, fork};
+use linux::spawn::{Spawn, Spawned};
 use nix::fcntl::OFlag;
 use nix::sys::signal::{SigSet, Signal};
-use nix::sys::stat::Mode;
-use nix::unistd::{Gid, Uid};
 use queue_api::{Exit, Text};
+use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
-use std::fs::{DirBuilder, File};
-use std::io::{self, Read, Write};
+use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, ExitStatus};
 use tokio::net::unix::pipe::Receiver;
 
-/// The descriptor on which a new process tells why it has not got to its program.
-const FAILURES: i32 = 3;
 /// The signal at which a process at the [`gate`] goes on.
 pub const GO: Signal = Signal::SIGUSR1;
 
 /// One of a process' standard streams.
+#[derive(Default)]
 pub enum Stream {
+    #[default]
+    Null,
     /// A file, which is opened with these flags.
     File(PathBuf, OFlag),
     Open(OwnedFd),
@@ -35,17 +31,15 @@ pub enum Stream {
     Same,
 }
 
-impl Stream {
-    pub fn null() -> Stream {
-        Stream::File("/dev/null".into(), OFlag::O_RDWR)
-    }
-}
-
 /// A process that is to be started.
 pub struct Plan<'a> {
     pub owner: &'a Owner,
     pub group: Option<&'a Group>,
-    pub command: Command,
+    pub words: Vec<&'a OsStr>,
+    /// Of several with one name, the last counts.
+    pub variables: Vec<&'a Text>,
+    /// It waits at the [`gate`] before it runs its words.
+    pub is_gated: bool,
     pub folder: &'a Path,
     /// The folder is entered with root's rights.
     pub is_folder_closed: bool,
@@ -55,23 +49,6 @@ pub struct Plan<'a> {
     pub has_terminal: bool,
     /// Files that it makes first: with these contents, or else as folders.
     pub makes: Vec<(&'a Path, Option<&'a [u8]>)>,
-}
-
-/// A command with these words and only these variables, of which later ones count. `is_gated`: see [`gate`].
-pub fn command<'a>(words: &[&OsStr], variables: impl Iterator<Item = &'a Text>, is_gated: bool) -> Command {
-    let gate = ["queue", "gate", "--"].iter().filter(|_| is_gated);
-    let mut command = Command::new(if is_gated {
-        api::beside("migd").into_os_string()
-    } else {
-        words.first().copied().unwrap_or_default().into()
-    });
-    command.args(gate).args(words.iter().skip((!is_gated).into())).env_clear();
-    for variable in variables {
-        if let Some(at) = variable.0.iter().position(|byte| *byte == b'=') {
-            command.env(OsStr::from_bytes(&variable.0[..at]), OsStr::from_bytes(&variable.0[at + 1..]));
-        }
-    }
-    command
 }
 
 /// Carries out `migd queue gate`: waits until this process has been moved to its node, and runs the command there.
@@ -87,124 +64,79 @@ pub fn gate(words: &[OsString]) -> ExitCode {
         Err(errno) => errno.into(),
     };
     eprintln!("mosq: cannot run {}: {error}", words[0].display());
-    status_after(&error).into()
+    if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 }.into()
 }
 
-/// The status of a shell that cannot run a program.
-fn status_after(error: &io::Error) -> u8 {
-    if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 }
-}
-
-fn because<T, E: Into<io::Error>>(result: Result<T, E>, what: impl FnOnce() -> String) -> Result<T, String> {
-    result.map_err(|error| format!("{}: {}", what(), error.into()))
-}
-
-impl Plan<'_> {
-    /// Starts the process. It leads a session.
-    pub fn spawn(self) -> io::Result<Child> {
-        let (failures, writer) = nix::unistd::pipe2(OFlag::O_CLOEXEC | OFlag::O_NONBLOCK)?;
-        match fork(0, None)? {
-            Side::Child => self.become_it(&writer),
-            Side::Parent(pid) => {
-                let ended = linux::fd::pidfd_open(pid)
-                    .map_err(io::Error::from)
-                    .and_then(Receiver::from_owned_fd_unchecked);
-                let give_up = |_: &io::Error| {
-                    _ = linux::wait::kill(pid, libc::SIGKILL).and_then(|()| linux::wait::child(pid))
-                };
-                Ok(Child { pid, ended: ended.inspect_err(give_up)?, failures: failures.into(), end: None })
-            }
+impl<'a> Plan<'a> {
+    /// A command without variables, input and output.
+    pub fn of(owner: &'a Owner, words: impl IntoIterator<Item = &'a OsStr>, folder: &'a Path) -> Plan<'a> {
+        Plan {
+            owner,
+            group: None,
+            words: words.into_iter().collect(),
+            variables: Vec::new(),
+            is_gated: false,
+            folder,
+            is_folder_closed: false,
+            umask: 0o077,
+            streams: Default::default(),
+            has_terminal: false,
+            makes: Vec::new(),
         }
     }
 
-    /// The child's side. Nothing is dropped, as its descriptors are closed by their numbers.
-    fn become_it(self, failures: &OwnedFd) -> ! {
-        let mut plan = std::mem::ManuallyDrop::new(self);
-        let (why, status, fd) =
-            match because(plan.leave_root(failures), || "cannot become a process of its user".into()) {
-                Err(why) => (why, 1, failures.as_raw_fd()),
-                Ok(()) => match plan.open_files() {
-                    Err(why) => (why, 1, FAILURES),
-                    Ok(()) => {
-                        let error = plan.command.exec();
-                        (
-                            format!("cannot run {}: {error}", plan.command.get_program().display()),
-                            status_after(&error),
-                            FAILURES,
-                        )
-                    }
-                },
-            };
-        let _ = File::from(linux::fd::own(fd)).write_all(why.as_bytes());
-        let _ = writeln!(io::stderr(), "mosq: {why}");
-        exit_now(status.into())
-    }
-
-    fn leave_root(&self, failures: &OwnedFd) -> io::Result<()> {
-        self.group.map(Group::enter).transpose()?;
-        nix::unistd::setsid()?;
-        linux::sched::set_nice(0, 0)?;
+    fn calls(&self) -> io::Result<Spawn> {
+        let mut calls = Spawn::default();
+        self.group.iter().flat_map(|group| &group.entrances).for_each(|file| _ = calls.enter_group(file.as_fd()));
+        calls.begin_session();
         for (number, stream) in (0..).zip(&self.streams) {
             if let Stream::Open(open) = stream {
-                place(open.as_raw_fd(), number, false)?;
+                // A program may open `/dev/stdout`.
+                nix::unistd::fchown(open, Some(self.owner.uid.into()), None)?;
+                calls.copy(open.as_raw_fd(), number);
             }
         }
         if self.has_terminal {
-            linux::pty::control(io::stdin().as_fd())?;
-            nix::unistd::fchown(io::stdin(), Some(self.owner.uid.into()), None)?;
+            calls.take_terminal();
         }
-        if self.is_folder_closed {
-            std::env::set_current_dir(self.folder)?;
-        }
-        place(failures.as_raw_fd(), FAILURES, true)?;
         for &(resource, soft) in &self.owner.limits {
             let (_, hard) = linux::rlimit::get(0, resource)?;
-            linux::rlimit::set(0, resource, soft.min(hard), hard)?;
+            calls.limit(resource, soft.min(hard), hard);
         }
-        let (uid, gid) = (Uid::from_raw(self.owner.uid), Gid::from_raw(self.owner.gid));
-        nix::unistd::setgroups(&self.owner.groups.iter().map(|gid| Gid::from_raw(*gid)).collect::<Vec<_>>())?;
-        nix::unistd::setresgid(gid, gid, gid)?;
-        nix::unistd::setresuid(uid, uid, uid)?;
-        Ok(close_range(FAILURES as u32 + 1, u32::MAX)?)
-    }
-
-    fn open_files(&self) -> Result<(), String> {
-        if !self.is_folder_closed {
-            because(std::env::set_current_dir(self.folder), || {
-                format!("cannot enter {}", self.folder.display())
-            })?;
-        }
-        for &(path, contents) in &self.makes {
-            let made = match contents {
-                None => DirBuilder::new().mode(0o700).create(path),
-                Some(bytes) => File::options()
-                    .write(true)
-                    .create_new(true)
-                    .mode(0o700)
-                    .open(path)
-                    .and_then(|mut file| file.write_all(bytes)),
-            };
-            because(made, || format!("cannot make {}", path.display()))?;
-        }
-        nix::sys::stat::umask(Mode::from_bits_truncate(self.umask));
+        let Owner { uid, gid, groups, .. } = self.owner;
+        match self.is_folder_closed {
+            true => calls.enter_folder(self.folder).become_user(*uid, *gid, groups),
+            false => calls.become_user(*uid, *gid, groups).enter_folder(self.folder),
+        };
+        self.makes.iter().for_each(|(path, contents)| _ = calls.make(path, *contents));
+        calls.umask(self.umask);
         // The outputs come first, so that they can tell of a missing input.
         for number in [1, 2, 0] {
-            let placed = match &self.streams[number as usize] {
-                Stream::Open(_) => Ok(()),
-                Stream::Same => place(number - 1, number, false),
-                Stream::File(path, flags) => {
-                    let opened =
-                        nix::fcntl::open(path, *flags | OFlag::O_NOCTTY, Mode::from_bits_truncate(0o666));
-                    place(
-                        because(opened, || format!("cannot open {}", path.display()))?.as_raw_fd(),
-                        number,
-                        false,
-                    )
-                }
+            match &self.streams[number as usize] {
+                Stream::Open(_) => continue,
+                Stream::Same => calls.copy(number - 1, number),
+                Stream::Null => calls.open("/dev/null".as_ref(), libc::O_RDWR, number),
+                Stream::File(path, flags) => calls.open(path, flags.bits(), number),
             };
-            because(placed, || "cannot set its streams".into())?;
         }
-        Ok(())
+        Ok(calls)
+    }
+
+    /// Starts the process. It leads a session.
+    pub fn spawn(self) -> io::Result<Child> {
+        let (mut names, migd) = (HashSet::with_capacity(self.variables.len()), self.is_gated.then(|| api::beside("migd")));
+        let variables = self.variables.iter().rev().map(|variable| &variable.0[..]);
+        let mut variables: Vec<&[u8]> = variables.filter(|variable| names.insert(variable.split(|byte| *byte == b'=').next())).collect();
+        variables.reverse();
+        let gate = migd.iter().flat_map(|migd| [migd.as_os_str(), "queue".as_ref(), "gate".as_ref(), "--".as_ref()]);
+        let (spawned, pidfd) = self.calls()?.start(&Vec::from_iter(gate.chain(self.words.iter().copied())), &variables)?;
+        match Receiver::from_owned_fd_unchecked(pidfd) {
+            Ok(ended) => Ok(Child { pid: spawned.pid, ended, spawned: Some(spawned), end: ChildEnd::KILLED }),
+            Err(error) => {
+                let _ = linux::wait::kill(spawned.pid, libc::SIGKILL).and_then(|()| spawned.wait());
+                Err(error)
+            }
+        }
     }
 }
 
@@ -213,39 +145,35 @@ pub struct Child {
     pub pid: i32,
     /// Its pidfd, of which only the readiness is used.
     ended: Receiver,
-    failures: File,
-    end: Option<ChildEnd>,
+    /// Absent: it has been waited for, and has had this end.
+    spawned: Option<Spawned>,
+    end: ChildEnd,
 }
 
 /// How a process has ended.
 #[derive(Debug, Clone)]
 pub struct ChildEnd {
     pub exit: Exit,
-    /// The peak of the largest process among it and its descendants, bytes.
-    pub peak_bytes: u64,
     /// Why it has not got to its program.
     pub failure: Option<String>,
+}
+
+impl ChildEnd {
+    const KILLED: ChildEnd = ChildEnd { exit: Exit::Signal(libc::SIGKILL as u8), failure: None };
 }
 
 impl Child {
     /// Waits for its end. This can be called again.
     pub async fn wait(&mut self) -> ChildEnd {
-        if let Some(end) = &self.end {
-            return end.clone();
+        if self.spawned.is_some() {
+            let _ = self.ended.readable().await;
         }
-        let _ = self.ended.readable().await;
-        let (status, peak_bytes) = linux::wait::ended_child(self.pid).unwrap_or((libc::SIGKILL, 0));
-        let status = ExitStatus::from_raw(status);
-        let exit = status
-            .code()
-            .map_or_else(|| Exit::Signal(status.signal().unwrap_or(0) as u8), |code| Exit::Code(code as u8));
-        let mut failure = String::new();
-        if !status.success() {
-            let _ = self.failures.read_to_string(&mut failure);
+        if let Some(Ok((status, failure))) = self.spawned.take().map(Spawned::wait) {
+            let status = ExitStatus::from_raw(status);
+            let exit = status.code().map_or_else(|| Exit::Signal(status.signal().unwrap_or(0) as u8), |code| Exit::Code(code as u8));
+            self.end = ChildEnd { exit, failure: failure.map(|failure| format!("{}: {}", failure.what, failure.errno.desc())) };
         }
-        self.end
-            .insert(ChildEnd { exit, peak_bytes, failure: Some(failure).filter(|why| !why.is_empty()) })
-            .clone()
+        self.end.clone()
     }
 
     /// Signals it, unless it has been waited for.

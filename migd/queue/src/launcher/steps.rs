@@ -2,7 +2,7 @@
 
 use super::Launcher;
 use super::run::{Place, Run, own_variables};
-use super::spawn::{self, Child, Plan, Stream};
+use super::spawn::{Child, Plan, Stream};
 use crate::link;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use queue_api::step::{FromRanks, Step, ToRanks};
@@ -94,27 +94,17 @@ impl Rank {
                 let ((stdin, input), (output, stdout), (errors, stderr)) =
                     (io::pipe()?, io::pipe()?, io::pipe()?);
                 let theirs: [OwnedFd; 3] = [stdin.into(), stdout.into(), stderr.into()];
-                // A program may open `/dev/stdout`.
-                theirs.iter().try_for_each(|pipe| {
-                    nix::unistd::fchown(pipe, Some(place.work.owner.uid.into()), None)
-                })?;
                 (theirs, unblocked(input)?, unblocked(output)?, Some(unblocked(errors)?))
             }
         };
         let plan = Plan {
-            owner: &place.work.owner,
             group: Some(&place.group),
-            command: spawn::command(
-                &Vec::from_iter(step.command.iter().map(Text::os)),
-                variables.iter().copied().flatten(),
-                is_gated,
-            ),
-            folder: step.folder.path(),
-            is_folder_closed: false,
-            umask: step.umask,
+variables: variables.iter().copied().flatten().collect(),
+is_gated,
+umask: step.umask,
             streams: streams.map(Stream::Open),
             has_terminal: step.terminal.is_some(),
-            makes: Vec::new(),
+            ..Plan::of(&place.work.owner, step.command.iter().map(Text::os), step.folder.path())
         };
         let (input, output) =
             (Sender::from_owned_fd_unchecked(input)?, Receiver::from_owned_fd_unchecked(output)?);
@@ -137,15 +127,18 @@ async fn follow(
         pass_on(from, told.changed(), &to, |bytes| frame(number, bytes)).await;
     };
     let ending = async {
-        let exit = child.wait().await.exit;
+        let end = child.wait().await;
         place.steps.leaders.borrow_mut().remove(&child.pid);
-        place.steps.last_exit.set(Some(exit));
-        tell.send_replace(true);
-        exit
+        place.steps.last_exit.set(Some(end.exit));
+tell.send_replace(true);
+end
     };
-    let (exit, (), ()) =
+    let (end, (), ()) =
         tokio::join!(ending, carry(output, FromRanks::Output), carry(errors, FromRanks::Errors));
-    let _ = to.send(FromRanks::Ended(number, exit)).await;
+    if let Some(why) = end.failure {
+        let _ = to.send(FromRanks::Errors(number, format!("mosq: {why}\n").into())).await;
+    }
+    let _ = to.send(FromRanks::Ended(number, end.exit)).await;
 }
 
 impl Steps {
@@ -257,7 +250,9 @@ async fn serve(place: &Rc<Place>, ranks: BTreeMap<u32, Rank>, mut stream: UnixSt
             running -= usize::from(matches!(frame, FromRanks::Ended(..)));
             link::write(&mut writer, &frame).await?;
         }
-        Ok(())
+        // The command closes first. Otherwise its last input would reset the connection, and take these frames with it.
+        writer.shutdown().await?;
+        std::future::pending().await
     };
     tokio::select! { ended = receiving => ended, ended = sending => ended }
 }

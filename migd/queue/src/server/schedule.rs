@@ -182,13 +182,13 @@ impl Server {
         }
     }
 
-    /// Starts tasks at their homes that would be guests elsewhere, as far as there is room. Nothing waits for that room.
+    /// Starts tasks on the nodes where they were submitted, as far as there is room: there, none is a guest. Nothing waits for that room.
     fn prefer_homes(&self, candidates: &[Candidate], plan: &mut Plan) {
         let (nodes, mut held) = (self.nodes.view(), self.reserved());
         plan.starts.iter().flat_map(|(_, shares)| shares).for_each(|share| held[share.node] += share.amount);
         for (one, shares) in &mut plan.starts {
             let (one, [share]) = (&candidates[*one], &mut shares[..]) else { continue };
-            let job = self.jobs.get(one.job).filter(|job| !job.record.is_shared);
+            let job = self.jobs.get(one.job);
             let Some(home) = job
                 .and_then(|job| self.nodes.find(&job.record.submit_node))
                 .filter(|home| *home != share.node)
@@ -199,6 +199,7 @@ impl Server {
             room[home] = nodes[home].total - nodes[home].outside - held[home];
             if let Some(&[there]) = order::place(&one.shape, &nodes, &room, &one.allowed).as_deref() {
                 held[home] += there.amount;
+held[share.node] -= share.amount;
                 *share = there;
             }
         }

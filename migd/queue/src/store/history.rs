@@ -27,6 +27,10 @@ pub fn chosen_indices<'a>(indices: &'a Indices, wanted: &[Option<&Indices>]) -> 
     Cow::Owned(wanted.filter(|index| indices.contains(*index)).collect())
 }
 
+/// The jobs of which a task may have ended since a time.
+const CANDIDATES: &str = "SELECT id, uid FROM jobs WHERE ended_ms >= $1 AND (ended_ms < 9223372036854775807 \
+                          OR EXISTS (SELECT job FROM tasks WHERE job = id) OR record NOT LIKE '%\"cancelled\":[]%')";
+
 impl Store {
     /// Hands over the entries of ended tasks that a filter chooses. Its targets are jobs' numbers.
     pub fn history(&mut self, filter: &Filter, mut each: impl FnMut(Entry) -> Result<()>) -> Result<()> {
@@ -34,7 +38,7 @@ impl Store {
         let mut ids: BTreeSet<u64> = filter.targets.iter().map(|target| target.job).collect();
         if ids.is_empty() {
             let rows =
-                self.sql.query("SELECT id, uid FROM jobs WHERE ended_ms >= $1", &[number(since_ms)])?;
+                self.sql.query(CANDIDATES, &[number(since_ms)])?;
             let is_users = |uid: i64| filter.uids.is_empty() || filter.uids.contains(&(uid as u32));
             ids =
                 rows.iter().filter(|row| is_users(row.numbers[1])).map(|row| row.numbers[0] as u64).collect();
