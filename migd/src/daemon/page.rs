@@ -6,10 +6,11 @@ use super::relay::STRANGER;
 use super::{Daemon, cluster_view, verbs};
 use api::cluster::Cluster;
 use api::{ApiError, ErrorKind, NodeInfo, Request, Response};
+use queue::{Gateway, Owner};
 use std::sync::Arc;
 use std::time::Duration;
 use web::metrics::Figures;
-use web::{Backend, Later, Site, User};
+use web::{Backend, Later, QueueAnswer, Site, User};
 
 /// How old a view of the cluster may be that another page of the same user has asked for.
 const SHARED: Duration = Duration::from_millis(200);
@@ -49,6 +50,40 @@ impl Backend for Page {
             processes: state.jobs.processes.len(),
             moving: state.migrations.len(),
             tally: state.events.tally.clone(),
+        }
+    }
+
+    fn has_queue(&self) -> bool {
+        self.0.queue.get().is_some_and(|gateway| gateway.is_used())
+    }
+
+    fn ask_queue(&self, user: Option<&User>, request: queue_api::Request) -> QueueAnswer<'_> {
+        // The page submits nothing, so groups and limits do not matter.
+        let (uid, name) = user.map_or((STRANGER, String::new()), |user| (user.uid, user.name.clone()));
+        let owner = Owner { uid, gid: STRANGER, name, ..Owner::default() };
+        Box::pin(async move {
+            let gateway = self.0.queue.get().ok_or("the daemon is starting")?;
+            call(Arc::clone(gateway), owner, &request).await.map_err(|why| format!("{why:#}"))
+        })
+    }
+}
+
+/// Puts one request to the queue's server, and joins the parts of a list.
+async fn call(
+    gateway: Arc<Gateway>,
+    owner: Owner,
+    request: &queue_api::Request,
+) -> anyhow::Result<queue_api::Response> {
+    use queue_api::Response::{Done, Entries};
+    // A task of its own, so that a caller who gives up leaves no server half started.
+    let mut stream = tokio::spawn(async move { gateway.connect(&owner).await }).await??;
+    queue::write_frame(&mut stream, request).await?;
+    let mut all = Vec::new();
+    loop {
+        match queue::read_frame(&mut stream).await? {
+            Entries(entries) => all.extend(entries),
+            Done => return Ok(Entries(all)),
+            other => return Ok(other),
         }
     }
 }

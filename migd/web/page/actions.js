@@ -30,10 +30,10 @@ export function choose(key) {
   state.redraw();
 }
 
-const owns = (process) => state.user !== null && (state.user.uid === 0 || state.user.uid === process.uid);
+export const owns = (process) => state.user !== null && (state.user.uid === 0 || state.user.uid === process.uid);
 
 /** Carries out `work`, which returns the sentence about its outcome. */
-async function attempt(process, work) {
+export async function attempt(process, work) {
   if (!state.user) return say("Log in first: run `mosctl web` on the node, and open its link.", true);
   if (process && !owns(process)) return say(`Process ${process.pid} is ${process.user}'s, not yours.`, true);
   if (process?.state === "lost") return say(`Process ${process.pid} is lost: ${process.cantmove}`, true);
@@ -46,11 +46,12 @@ async function attempt(process, work) {
 }
 
 /** Asks in a dialog. Returns the chosen value, or `true` if there are no choices; `null`: the user has cancelled. */
-function ask(title, text, verb, choices = []) {
+export function ask(title, text, verb, choices = []) {
   const dialog = byId("question");
   setText(byId("question-title"), title);
   setText(byId("question-text"), text);
   setText(byId("yes"), verb);
+  setText(byId("no"), verb.startsWith("Cancel") ? "Keep" : "Cancel");
   byId("target").replaceChildren(...choices.map(([value, name]) => Object.assign(element("option", "", name), { value })));
   show(byId("target"), choices.length > 0);
   dialog.returnValue = "";

@@ -26,6 +26,9 @@ export const request = (body) => post("api/request", body);
 export const about = (process, ask) =>
   request({ request: "at", node: process.home, ask: { what: String(process.pid), ...ask } });
 
+/** Cancels, holds or releases tasks of the batch queue. */
+export const changeJob = (action, target) => post("api/queue", { action, target });
+
 /** Logs in if the address is a link of `mosctl web`, and removes its code from the browser's history. */
 export async function logIn() {
   const code = new URLSearchParams(location.hash.slice(1)).get("login");

@@ -7,6 +7,7 @@ import * as daemon from "./daemon.js";
 import { byId, element, hue, keyOf, list, setAttribute, setText, show } from "./elements.js";
 import { drawNodes } from "./nodes.js";
 import { drawProcesses } from "./processes.js";
+import { drawQueue } from "./queue.js";
 
 const HOW_TO_LOG_IN = "run `mosctl web` on the node, and open its link.";
 const prefersDark = matchMedia("(prefers-color-scheme: dark)");
@@ -83,6 +84,7 @@ const handlers = {
     drawFinished(cluster, state.user);
     sample(cluster);
   },
+  queue: drawQueue,
   lost() {
     showLink("no connection", "bad");
     showNotices(["The daemon does not answer. The page shows what it heard last, and keeps trying."]);

@@ -3,9 +3,10 @@
 //! | path | answers |
 //! |---|---|
 //! | `GET /` | the page: the files of the folder `page`, which are compiled in as they are |
-//! | `GET /api/stream` | server-sent events: `hello`, `history`, and `cluster` again and again |
+//! | `GET /api/stream` | server-sent events: `hello`, `history`, and `cluster` and `queue` again and again |
 //! | `POST /api/login`, `/api/logout` | a token for the code of a link; the end of that token |
 //! | `POST /api/request` | a request of the daemon's API, for the user of the token |
+//! | `POST /api/queue` | cancels, holds or releases a job of the batch queue, for that user |
 //! | `GET /metrics` | Prometheus' text format |
 //!
 //! This crate knows the daemon only as a [`Backend`]. [`access`] says who may do what.
@@ -15,6 +16,7 @@
 mod access;
 mod history;
 pub mod metrics;
+mod queue;
 mod routes;
 pub mod seats;
 
@@ -44,6 +46,9 @@ const MIN_TOKEN: usize = 16;
 /// A result that is awaited. The server is not generic over its backend, so that it is compiled here, for size.
 pub type Later<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
+/// See [`Backend::ask_queue`].
+pub type QueueAnswer<'a> = Later<'a, Result<queue_api::Response, String>>;
+
 /// The source of what the page shows, and the executor of what its user asks for.
 pub trait Backend: Send + Sync + 'static {
     /// The whole cluster, as this user may see it; `None`: a visitor who has not logged in.
@@ -56,6 +61,15 @@ pub trait Backend: Send + Sync + 'static {
     fn nodes(&self) -> Vec<NodeInfo>;
     /// This node's figures for the metrics.
     fn figures(&self) -> metrics::Figures;
+    /// Whether the cluster has used its batch queue. Until then nothing is asked of that.
+    fn has_queue(&self) -> bool {
+        false
+    }
+    /// Asks the queue's server with the rights of this user, or of a visitor. A list comes as one answer. The error says why
+    /// there is none. The caller limits the time.
+    fn ask_queue(&self, _user: Option<&User>, _request: queue_api::Request) -> QueueAnswer<'_> {
+        Box::pin(async { Err("there is no queue".into()) })
+    }
 }
 
 /// Where and how to serve.
@@ -140,7 +154,12 @@ pub async fn serve(backend: Box<dyn Backend>, options: Options) -> Result<Site, 
     let address = listener.local_addr().map_err(cannot_listen)?;
     let gate =
         Arc::new(access::Gate::new(is_local, tls.is_some(), metrics_token.as_deref(), options.lifetimes));
-    let shared = Arc::new(routes::Shared { backend, gate: Arc::clone(&gate), history: Default::default() });
+    let shared = Arc::new(routes::Shared {
+        backend,
+        gate: Arc::clone(&gate),
+        history: Default::default(),
+        queue: Default::default(),
+    });
     tokio::spawn(history::run(Arc::clone(&shared)));
     tokio::spawn(accept(listener, tls, routes::router(shared)));
     Ok(Site { address, gate })

@@ -2,6 +2,7 @@
 
 use api::NodeInfo;
 use api::events::Event;
+use queue_api::{NodeEntry, Overview};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
@@ -87,8 +88,7 @@ impl Tally {
     }
 }
 
-/// Writes one metric. Each sample has the text that follows the name, and its value. All labels are constants of this
-/// module, so none needs escaping.
+/// Writes one metric. Each sample has the text that follows the name, and its value.
 fn family(
     text: &mut String,
     name: &str,
@@ -103,7 +103,13 @@ fn family(
 }
 
 fn labelled(label: &str, value: &str, number: f64) -> (String, f64) {
-    (format!("{{{label}=\"{value}\"}}"), number)
+    sample(&[(label, value)], number)
+}
+
+fn sample(labels: &[(&str, &str)], number: f64) -> (String, f64) {
+    let escaped = |value: &str| value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
+    let labels = labels.iter().map(|(label, value)| format!("{label}=\"{}\"", escaped(value)));
+    (format!("{{{}}}", Vec::from_iter(labels).join(",")), number)
 }
 
 /// The metrics as Prometheus reads them.
@@ -163,7 +169,7 @@ fn counters(text: &mut String, tally: &Tally) {
     let moves = CAUSES.into_iter().flat_map(|cause| {
         ["done", "failed"].map(|outcome| {
             let count = tally.moves.get(&(cause.into(), outcome.into())).copied().unwrap_or(0);
-            (format!("{{cause=\"{cause}\",outcome=\"{outcome}\"}}"), count as f64)
+            sample(&[("cause", cause), ("outcome", outcome)], count as f64)
         })
     });
     family(text, "migrations_total", "counter", "Moves of this home's processes.", moves);
@@ -176,6 +182,38 @@ fn counters(text: &mut String, tally: &Tally) {
         "Time of a whole move.",
         tally.durations.samples(),
     );
+}
+
+/// Adds the metrics of the batch queue, which are the whole cluster's. `None`: its server does not answer.
+pub(crate) fn add_queue(text: &mut String, overview: Option<&Overview>) {
+    let is_up = [(String::new(), u8::from(overview.is_some()).into())];
+    family(text, "queue_up", "gauge", "Whether the queue's server answers this node.", is_up);
+    let Some(Overview { queues, nodes, .. }) = overview else { return };
+    let tasks = queues.iter().flat_map(|queue| {
+        [("pending", queue.pending), ("running", queue.running)]
+            .map(|(state, count)| sample(&[("queue", &queue.name), ("state", state)], count as f64))
+    });
+    family(text, "queue_tasks", "gauge", "Tasks that wait or run.", tasks);
+    let mut of_nodes = |name, help, value: fn(&NodeEntry) -> f64| {
+        family(text, name, "gauge", help, nodes.iter().map(|node| labelled("node", &node.name, value(node))));
+    };
+    of_nodes("queue_node_available", "Whether a node takes jobs.", |node| {
+        u8::from(node.is_up && !node.is_draining).into()
+    });
+    of_nodes("queue_cpus", "CPUs that a node offers.", |node| node.cpus.1.into());
+    of_nodes("queue_cpus_reserved", "CPUs that are reserved.", |node| node.cpus.0.into());
+    of_nodes("queue_memory_bytes", "Memory that a node offers.", |node| node.memory.1 as f64);
+    of_nodes("queue_memory_reserved_bytes", "Memory that is reserved.", |node| node.memory.0 as f64);
+    let mut of_counted = |name, help, value: fn((u32, u32)) -> u32| {
+        let samples = nodes.iter().flat_map(|node| {
+            node.counted
+                .iter()
+                .map(|(kind, pair)| sample(&[("node", &node.name), ("resource", kind)], value(*pair).into()))
+        });
+        family(text, name, "gauge", help, samples);
+    };
+    of_counted("queue_resources", "Counted resources that a node offers.", |(_, all)| all);
+    of_counted("queue_resources_reserved", "Counted resources that are reserved.", |(reserved, _)| reserved);
 }
 
 #[cfg(test)]
@@ -208,6 +246,14 @@ mod tests {
         ] {
             assert!(text.lines().any(|line| line == wanted), "{wanted} is missing:\n{text}");
         }
+    }
+
+    #[test]
+    fn a_queues_name_cannot_break_a_line() {
+        let queue = queue_api::QueueEntry { name: "a\"b\\\n".into(), pending: 3, ..Default::default() };
+        let mut text = String::new();
+        add_queue(&mut text, Some(&Overview { queues: vec![queue], ..Overview::default() }));
+        assert!(text.contains(r#"migd_queue_tasks{queue="a\"b\\\n",state="pending"} 3"#), "{text}");
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use crate::access::{Gate, NoLogin};
 use crate::history::History;
+use crate::queue::{Change, Queue, Reader};
 use crate::{Backend, PATIENCE, metrics};
 use api::{ApiError, ErrorKind, MAX_TEXT, Request};
 use axum::extract::{self, State};
@@ -11,7 +12,7 @@ use axum::response::sse::{Event, Sse};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use futures_util::{StreamExt, stream};
+use futures_util::{Stream, StreamExt, stream};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::json;
@@ -20,7 +21,7 @@ use std::time::Duration;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 /// The files of the page: path, type and content.
-const FILES: [(&str, &str, &str); 11] = [
+const FILES: [(&str, &str, &str); 12] = [
     ("/", "text/html; charset=utf-8", include_str!("../page/index.html")),
     ("/icon.svg", "image/svg+xml", include_str!("../page/icon.svg")),
     ("/style.css", "text/css; charset=utf-8", include_str!("../page/style.css")),
@@ -32,6 +33,7 @@ const FILES: [(&str, &str, &str); 11] = [
     ("/elements.js", SCRIPT, include_str!("../page/elements.js")),
     ("/nodes.js", SCRIPT, include_str!("../page/nodes.js")),
     ("/processes.js", SCRIPT, include_str!("../page/processes.js")),
+    ("/queue.js", SCRIPT, include_str!("../page/queue.js")),
 ];
 /// Headers of every answer. The page runs only its own scripts, never makes elements of text, and is in no frame.
 const HEADERS: [(&str, &str); 5] = [
@@ -57,6 +59,7 @@ pub struct Shared {
     pub backend: Box<dyn Backend>,
     pub gate: Arc<Gate>,
     pub history: Mutex<History>,
+    pub queue: Queue,
 }
 
 type Site = State<Arc<Shared>>;
@@ -71,6 +74,7 @@ pub fn router(shared: Arc<Shared>) -> Router {
         .route("/api/login", post(log_in))
         .route("/api/logout", post(log_out))
         .route("/api/request", post(act))
+        .route("/api/queue", post(change_job))
         .route("/metrics", get(scrape))
         .layer(middleware::from_fn_with_state(Arc::clone(&shared.gate), guard))
         .with_state(shared)
@@ -159,11 +163,39 @@ async fn act(
     ))
 }
 
+async fn change_job(
+    State(site): Site,
+    headers: HeaderMap,
+    Json(change): Json<Change>,
+) -> Result<Response, NoLogin> {
+    let user = site.gate.viewer(&headers)?.ok_or(NoLogin)?;
+    Ok(match site.queue.act(&*site.backend, &user, change).await {
+        Ok(tasks) => Json(json!({ "tasks": tasks })).into_response(),
+        Err(error) => Json(api::Response::Error(error)).into_response(),
+    })
+}
+
+/// The views of the batch queue. They come at their own pace, so that a queue that is silent holds nothing else up.
+fn queue_views(site: Arc<Shared>, headers: HeaderMap) -> impl Stream<Item = Result<Event, axum::Error>> {
+    let views = stream::unfold((site, headers, false), async |(site, headers, has_looked)| {
+        if has_looked {
+            site.queue.pause().await;
+        }
+        let user = site.gate.viewer(&headers).ok()?;
+        let seen = site.queue.look(&*site.backend, Reader::Page(user.as_ref())).await;
+        let data =
+            seen.map(|seen| seen.map_or_else(|why| json!({ "why": why }), |view| json!({ "view": *view })));
+        Some((data.map(|data| Event::default().event("queue").json_data(data)), (site, headers, true)))
+    });
+    views.filter_map(std::future::ready)
+}
+
 async fn follow(State(site): Site, headers: HeaderMap) -> Result<Response, NoLogin> {
     let user = site.gate.viewer(&headers)?;
     let hello = Event::default().event("hello").json_data(json!({ "user": user }));
     let history = Event::default().event("history");
     let history = history.json_data(&*site.history.lock());
+    let of_queue = queue_views(Arc::clone(&site), headers.clone());
     let views =
         stream::unfold((site, headers, None), async |(site, headers, pause): (_, _, Option<Duration>)| {
             if let Some(pause) = pause {
@@ -180,7 +212,7 @@ async fn follow(State(site): Site, headers: HeaderMap) -> Result<Response, NoLog
             };
             Some((Event::default().event("cluster").json_data(&*cluster), (site, headers, Some(pause))))
         });
-    Ok(Sse::new(stream::iter([hello, history]).chain(views)).into_response())
+    Ok(Sse::new(stream::iter([hello, history]).chain(stream::select(views, of_queue))).into_response())
 }
 
 async fn scrape(State(site): Site, headers: HeaderMap) -> Response {
@@ -190,5 +222,9 @@ async fn scrape(State(site): Site, headers: HeaderMap) -> Response {
         return refusal(StatusCode::UNAUTHORIZED, "the metrics need their token", next);
     }
     let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
-    (kind, metrics::text(&site.backend.figures())).into_response()
+    let mut text = metrics::text(&site.backend.figures());
+    if let Some(seen) = site.queue.look(&*site.backend, Reader::Metrics).await {
+        metrics::add_queue(&mut text, seen.as_ref().ok().map(|view| &view.overview));
+    }
+    (kind, text).into_response()
 }
