@@ -1,12 +1,13 @@
 //! The monitor's connections to the daemon, on threads of their own: a stream of snapshots that is resumed when it
-//! breaks, and requests, one at a time.
+//! breaks, requests, one at a time, and views of the batch queue while that is shown.
 
+use crate::queue;
 use api::cluster::Cluster;
 use api::{ApiError, Request, Response, Snapshot};
 use command_line::arguments::Socket;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, TrySendError, channel, sync_channel};
 use std::time::Duration;
 
 /// Interval of the snapshots.
@@ -25,6 +26,8 @@ pub enum News {
     Snapshot(Box<Snapshot>),
     /// A new view of the jobs of all nodes.
     Cluster(Box<Cluster>),
+    /// A new view of the batch queue, or why there is none.
+    Queue(Box<Result<queue::View, ApiError>>),
     /// The stream broke, and is being resumed.
     Lost(ApiError),
     /// The answer to a request, with the request in words.
@@ -38,24 +41,34 @@ pub struct Feed {
     pub news: Receiver<News>,
     wishes: SyncSender<(Request, String)>,
     whole: Arc<AtomicBool>,
+    shows_queue: Sender<bool>,
 }
 
 impl Feed {
-    /// Starts both threads. `whole`: the jobs of all nodes are wanted.
+    /// Starts the threads. `whole`: the jobs of all nodes are wanted.
     pub fn start(socket: &Socket, whole: bool) -> std::io::Result<Feed> {
         let (tell, news) = sync_channel(NEWS);
         let (wishes, to_do) = sync_channel(WISHES);
         let (own, answers) = (socket.clone(), tell.clone());
         std::thread::Builder::new().name("wishes".into()).spawn(move || fulfil(&own, &to_do, &answers))?;
+        let ((shows_queue, switched), own, views) = (channel(), socket.clone(), tell.clone());
+        std::thread::Builder::new()
+            .name("queue".into())
+            .spawn(move || watch_queue(&own, &views, &switched))?;
         let whole = Arc::new(AtomicBool::new(whole));
         let (own, wanted) = (socket.clone(), Arc::clone(&whole));
         std::thread::Builder::new().name("watch".into()).spawn(move || watch(&own, &tell, &wanted))?;
-        Ok(Feed { news, wishes, whole })
+        Ok(Feed { news, wishes, whole, shows_queue })
     }
 
     /// Asks for the jobs of all nodes from the next snapshot on, or for those of this one.
     pub fn widen(&self, whole: bool) {
         self.whole.store(whole, Ordering::Relaxed);
+    }
+
+    /// Begins or ends the views of the batch queue.
+    pub fn follow_queue(&self, is_shown: bool) {
+        let _ = self.shows_queue.send(is_shown);
     }
 
     /// Sends a request to the daemon; `false`: too many are waiting already.
@@ -69,6 +82,22 @@ fn fulfil(socket: &Socket, wishes: &Receiver<(Request, String)>, answers: &SyncS
         let answer = socket.connect().and_then(|mut client| client.call(&request));
         if answers.send(News::Answer(doing, Box::new(answer))).is_err() {
             return;
+        }
+    }
+}
+
+fn watch_queue(socket: &Socket, tell: &SyncSender<News>, switched: &Receiver<bool>) {
+    while let Ok(mut is_shown) = switched.recv() {
+        let mut connection = None;
+        while switched.try_iter().last().unwrap_or(is_shown) {
+            let view = connection
+                .take()
+                .map_or_else(|| queue::connect(socket), Ok)
+                .and_then(|server| queue::View::ask(&server).inspect(|_| connection = Some(server)));
+            if tell.send(News::Queue(Box::new(view))).is_err() {
+                return;
+            }
+            is_shown = switched.recv_timeout(PERIOD).unwrap_or_else(|why| why == RecvTimeoutError::Timeout);
         }
     }
 }

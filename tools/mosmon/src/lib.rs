@@ -1,7 +1,7 @@
 //! `mosmon`: watches the cluster.
 //!
 //! [`monitor`] holds what is shown, and handles keys, without a terminal or a daemon. [`view`] draws it. [`feed`] talks
-//! to the daemon. [`screen`] owns the terminal, and [`signals`] handles the signals that end the program.
+//! to the daemon, and [`queue`] to the batch queue. [`screen`] owns the terminal, and [`signals`] handles the signals that end the program.
 
 #![forbid(unsafe_code)]
 
@@ -14,11 +14,12 @@ mod feed;
 mod measures;
 mod monitor;
 mod order;
+mod queue;
 mod screen;
 mod signals;
 mod view;
 
-/// Watch the cluster: nodes, processes, migrations
+/// Watch the cluster: nodes, processes, migrations, the batch queue
 #[derive(Debug, Parser)]
 #[command(name = "mosmon", version)]
 pub struct Args {
@@ -28,6 +29,9 @@ pub struct Args {
     /// The jobs and migrations of all nodes, not only of this one (the key `c`)
     #[arg(short = 'c', long)]
     cluster: bool,
+    /// The batch queue: what is reserved on each node, and the first jobs (the key `b`)
+    #[arg(short = 'b', long)]
+    queue: bool,
     #[command(flatten)]
     common: arguments::Common,
 }
@@ -39,12 +43,21 @@ pub fn main() -> ExitCode {
     let result = if args.once || args.common.json {
         once(&args)
     } else {
-        screen::run(&args.common.socket, args.cluster)
+        screen::run(&args.common.socket, args.cluster, args.queue)
     };
     output::end("mosmon", result)
 }
 
 fn once(args: &Args) -> Result<(), ApiError> {
+    if args.queue {
+        let view = queue::View::ask(&queue::connect(&args.common.socket)?)?;
+        if args.common.json {
+            output::json(&serde_json::json!({ "overview": view.overview, "entries": view.entries }));
+        } else {
+            output::raw(&view.text());
+        }
+        return Ok(());
+    }
     let mut client = args.common.socket.connect()?;
     if args.cluster {
         let found = cluster::look(&mut client)?;

@@ -2,6 +2,7 @@
 
 use crate::measures::{Bars, Past};
 use crate::order::{Listed, Order};
+use crate::queue;
 use api::cluster::{Cluster, Unanswered};
 use api::{MigrateRequest, MigrationInfo, NodeInfo, ProcessInfo, Request, Response, Snapshot};
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
@@ -18,6 +19,10 @@ pub enum Pane {
     Processes,
     /// The migrations.
     Migrations,
+    /// What the batch queue has reserved on each node.
+    Reserved,
+    /// The jobs of the batch queue.
+    Jobs,
 }
 
 /// The purpose of a prompt.
@@ -84,6 +89,8 @@ pub enum Wish {
     Suspend,
     /// From now on, snapshots are to be of the whole cluster, or of this node alone.
     Scope(bool),
+    /// From now on, views of the batch queue are needed, or no longer.
+    Queue(bool),
     /// A request goes to the daemon. The text says in words what is being done.
     Ask(Request, String),
 }
@@ -106,6 +113,8 @@ pub struct Monitor {
     pub whole: bool,
     /// The nodes whose jobs are missing then.
     pub unanswered: Vec<Unanswered>,
+    /// The last view of the batch queue, or why there is none. Absent until the first answer.
+    pub queue: Option<Result<queue::View, api::ApiError>>,
     /// The order of the processes.
     pub order: Order,
     /// Whether a graph over time stands in the place of the bars.
@@ -124,7 +133,7 @@ pub struct Monitor {
     pub totals: bool,
     /// Whether the bars stand (`v`) or lie (`w`).
     pub standing: bool,
-    /// Only processes that contain this text are shown.
+    /// Only processes and jobs that contain this text are shown.
     pub filter: String,
     /// The open prompt, and the text typed so far.
     pub prompt: Option<(Prompt, String)>,
@@ -134,8 +143,8 @@ pub struct Monitor {
     pub message: String,
     /// Home and PID of the chosen process, which stay the same when rows move.
     chosen: Option<(String, i32)>,
-    /// First visible row of the nodes and of the migrations.
-    pub scrolled: [usize; 2],
+    /// First visible row of the nodes, the migrations, the reservations and the jobs.
+    pub scrolled: [usize; 4],
 }
 
 impl Monitor {
@@ -145,6 +154,7 @@ impl Monitor {
             snapshot,
             whole: false,
             unanswered: Vec::new(),
+            queue: None,
             order: Order::default(),
             graph: false,
             past: Past::default(),
@@ -159,8 +169,18 @@ impl Monitor {
             popup: None,
             message: String::new(),
             chosen: None,
-            scrolled: [0, 0],
+            scrolled: [0; 4],
         }
+    }
+
+    /// Whether the batch queue stands in the place of the other panes.
+    pub fn shows_queue(&self) -> bool {
+        matches!(self.pane, Pane::Reserved | Pane::Jobs)
+    }
+
+    /// Turns to the batch queue, or back to the processes.
+    pub fn show_queue(&mut self, is_shown: bool) {
+        (self.pane, self.queue) = (if is_shown { Pane::Jobs } else { Pane::Processes }, None);
     }
 
     /// The nodes to show.
@@ -294,6 +314,10 @@ impl Monitor {
                 self.whole = !self.whole;
                 return Wish::Scope(self.whole);
             }
+            KeyCode::Char('b') => {
+                self.show_queue(!self.shows_queue());
+                return Wish::Queue(self.shows_queue());
+            }
             KeyCode::Char('?') => self.popup = Some(Popup::Help),
             KeyCode::Char('/') => self.prompt = Some((Prompt::Filter, self.filter.clone())),
             KeyCode::Esc => {
@@ -301,6 +325,7 @@ impl Monitor {
                 self.message.clear();
             }
             KeyCode::Tab => self.pane = next(self.pane),
+            KeyCode::BackTab if self.shows_queue() => self.pane = next(self.pane),
             KeyCode::BackTab => self.pane = next(next(self.pane)),
             KeyCode::Up | KeyCode::Char('k') => self.step(-1),
             KeyCode::Down | KeyCode::Char('j') => self.step(1),
@@ -315,6 +340,7 @@ impl Monitor {
     }
 
     fn step(&mut self, by: isize) {
+        let queue = self.queue.as_ref().and_then(|view| view.as_ref().ok());
         let (at, most) = match self.pane {
             Pane::Processes => {
                 let row = self.row().unwrap_or(0).saturating_add_signed(by);
@@ -322,12 +348,19 @@ impl Monitor {
             }
             Pane::Nodes => (0, self.nodes().len()),
             Pane::Migrations => (1, self.snapshot.migrations.len()),
+            Pane::Reserved => (2, queue.map_or(0, |view| view.overview.nodes.len())),
+            Pane::Jobs => (3, queue.map_or(0, |view| view.jobs(&self.filter).len())),
         };
         self.scrolled[at] = self.scrolled[at].saturating_add_signed(by).min(most.saturating_sub(1));
     }
 
     /// Handles a key that concerns the chosen process.
     fn act(&mut self, letter: char) -> Wish {
+        if self.shows_queue() {
+            self.message =
+                "that key is for processes, which `b` shows; `mosq` changes the queue's jobs".into();
+            return Wish::Draw;
+        }
         let Some(process) = self.process() else {
             self.message = "there is no process to act on".into();
             return Wish::Draw;
@@ -409,6 +442,8 @@ fn next(pane: Pane) -> Pane {
         Pane::Nodes => Pane::Processes,
         Pane::Processes => Pane::Migrations,
         Pane::Migrations => Pane::Nodes,
+        Pane::Reserved => Pane::Jobs,
+        Pane::Jobs => Pane::Reserved,
     }
 }
 

@@ -28,8 +28,9 @@ fn broken(error: io::Error) -> ApiError {
     output::error(ErrorKind::Failed, "the terminal failed", &error.to_string(), next)
 }
 
-/// Runs the monitor until `q` or a signal. `whole`: it begins with the jobs of all nodes.
-pub fn run(socket: &Socket, whole: bool) -> Result<(), ApiError> {
+/// Runs the monitor until `q` or a signal. `whole`: it begins with the jobs of all nodes. `queue`: it begins with the
+/// batch queue.
+pub fn run(socket: &Socket, whole: bool, queue: bool) -> Result<(), ApiError> {
     if !io::stdout().is_terminal() || !io::stdin().is_terminal() {
         let why = "standard input or output is not a terminal";
         return Err(output::error(ErrorKind::Failed, "nothing can be drawn", why, "use `mosmon --once`"));
@@ -45,6 +46,8 @@ pub fn run(socket: &Socket, whole: bool) -> Result<(), ApiError> {
     let mut terminal = ratatui::try_init().map_err(broken)?;
     let mut monitor = Monitor::new(snapshot);
     monitor.whole = whole;
+    monitor.show_queue(queue);
+    feed.follow_queue(queue);
     let result = show(&mut terminal, monitor, &feed, &signals);
     // `ratatui::restore` would panic if standard error has gone with the terminal.
     let _ = ratatui::try_restore();
@@ -100,6 +103,7 @@ fn show(
                 Wish::Quit => return Ok(None),
                 Wish::Suspend => suspend(terminal)?,
                 Wish::Scope(whole) => feed.widen(whole),
+                Wish::Queue(is_shown) => feed.follow_queue(is_shown),
                 Wish::Ask(request, doing) => {
                     monitor.message = format!("{doing} …");
                     if !feed.ask(request, doing) {
@@ -113,6 +117,7 @@ fn show(
             match news {
                 News::Snapshot(snapshot) => monitor.heard(*snapshot),
                 News::Cluster(cluster) => monitor.heard_of_all(*cluster),
+                News::Queue(view) => monitor.queue = Some(*view),
                 News::Lost(error) => monitor.link = Link::Lost(error.why),
                 News::Answer(doing, answer) => monitor.answered(&doing, *answer),
             }

@@ -12,9 +12,10 @@ mod graph;
 mod migrations;
 mod nodes;
 mod processes;
+mod queue;
 
 /// The list of keys that `?` shows.
-const KEYS: [(&str, &str); 24] = [
+const KEYS: [(&str, &str); 25] = [
     ("l s m u", "bars show load, speed, memory, utilisation"),
     ("v w", "bars stand, lie"),
     ("g", "a graph of the last ten minutes instead"),
@@ -31,6 +32,7 @@ const KEYS: [(&str, &str); 24] = [
     ("y", "why the balancer left or moved it"),
     ("", ""),
     ("c", "the jobs of the whole cluster, or of this node"),
+    ("b", "the batch queue, or the processes"),
     ("< > r", "sort by another column; reverse"),
     ("T", "tree"),
     ("/", "filter: what contains this (job, command, user, node)"),
@@ -105,9 +107,13 @@ pub fn draw(monitor: &Monitor, palette: &Palette, frame: &mut Frame<'_>) {
     ])
     .areas(area);
     frame.render_widget(Paragraph::new(headline(monitor, *palette)), head);
-    nodes::draw(monitor, *palette, frame, top);
-    processes::draw(monitor, *palette, frame, middle);
-    migrations::draw(monitor, *palette, frame, bottom);
+    if monitor.shows_queue() {
+        queue::draw(monitor, *palette, frame, top.union(bottom));
+    } else {
+        nodes::draw(monitor, *palette, frame, top);
+        processes::draw(monitor, *palette, frame, middle);
+        migrations::draw(monitor, *palette, frame, bottom);
+    }
     frame.render_widget(Paragraph::new(footline(monitor, *palette)), foot);
     if let Some(popup) = &monitor.popup {
         draw_popup(popup, *palette, frame);
@@ -178,6 +184,8 @@ fn footline(monitor: &Monitor, palette: Palette) -> Line<'static> {
             Line::from(Span::styled(format!(" {}", clean(&monitor.message)), palette.head()))
         }
         None => {
+            let of_queue =
+                [("q", "quit"), ("?", "keys"), ("Tab", "pane"), ("/", "filter"), ("b", "processes")];
             let keys = [
                 ("q", "quit"),
                 ("?", "keys"),
@@ -188,13 +196,15 @@ fn footline(monitor: &Monitor, palette: Palette) -> Line<'static> {
                 ("K", "signal"),
                 ("/", "filter"),
                 ("c", "cluster"),
+                ("b", "queue"),
                 ("T", "tree"),
                 ("<>", "sort"),
                 ("g", "graph"),
                 ("e", "explain"),
                 ("lsmu", "bars"),
             ];
-            let spans = keys.into_iter().flat_map(|(key, what)| {
+            let keys = if monitor.shows_queue() { &of_queue[..] } else { &keys };
+            let spans = keys.iter().flat_map(|&(key, what)| {
                 [Span::styled(format!(" {key} "), palette.head()), Span::styled(what, palette.faint())]
             });
             Line::from(spans.collect::<Vec<_>>())

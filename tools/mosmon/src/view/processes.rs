@@ -91,7 +91,8 @@ pub fn draw(monitor: &Monitor, palette: Palette, frame: &mut Frame<'_>, area: Re
     }
 }
 
-fn aligned(text: String, right: bool) -> Cell<'static> {
+/// A cell whose text stands at its left or right edge.
+pub fn aligned(text: String, right: bool) -> Cell<'static> {
     let line = Line::from(text);
     Cell::from(if right { line.alignment(Alignment::Right) } else { line })
 }

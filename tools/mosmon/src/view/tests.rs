@@ -119,6 +119,45 @@ fn any_size_and_any_content_is_drawn() {
 }
 
 #[test]
+fn the_queue_takes_the_place_of_the_processes() {
+    use queue_api::{Entry, NodeEntry, Overview, Reason, Tasks};
+    let mut monitor = Monitor::new(cluster());
+    press(&mut monitor, KeyCode::Char('b'));
+    assert!(drawn(&monitor, 100, 30).contains("asking the queue"));
+    let node = NodeEntry {
+        name: "node1".into(),
+        cpus: (3, 8),
+        counted: [("gpu".into(), (1, 2))].into(),
+        ..NodeEntry::default()
+    };
+    let entry = |job| Entry {
+        job,
+        name: format!("sweep{job}\u{1b}[2J"),
+        tasks: Tasks::Many("4-9".parse().expect("an array")),
+        reason: Some(Reason::Resources),
+        expected_ms: Some(66_000),
+        ..Entry::default()
+    };
+    let overview = Overview { nodes: vec![node], ..Overview::default() };
+    monitor.queue =
+        Some(Ok(crate::queue::View { overview, entries: (1..=99).map(entry).collect(), now_ms: 1000 }));
+    let text = drawn(&monitor, 100, 30);
+    for wanted in ["3/8", "gpu 1/2", "1_[4-9]", "resources · should start in 0:01:05"] {
+        assert!(text.contains(wanted), "{wanted} is missing:\n{text}");
+    }
+    assert!(!text.contains('\u{1b}') && !text.contains("xz -9") && !text.contains("sweep99"), "{text}");
+    press(&mut monitor, KeyCode::End);
+    assert!(drawn(&monitor, 100, 30).contains("sweep99"));
+    for (width, height) in [(1, 1), (2, 40), (5, 3), (20, 8), (400, 2)] {
+        drawn(&monitor, width, height);
+    }
+    let wish = press(&mut monitor, KeyCode::Char('H'));
+    assert!(matches!(wish, crate::monitor::Wish::Draw), "no key acts on a process that is not shown");
+    press(&mut monitor, KeyCode::Char('b'));
+    assert!(drawn(&monitor, 100, 30).contains("xz -9"));
+}
+
+#[test]
 fn nobodys_command_drives_the_terminal() {
     let mut snapshot = cluster();
     snapshot.processes[0].command = "evil \u{1b}[2J\u{7}".into();
