@@ -7,9 +7,9 @@ use std::fs;
 use std::process::Stdio;
 use systest::lab::{Ran, moslab, unique_name, wait_for};
 
-const MEASURES: [&str; 20] = [
+const MEASURES: [&str; 21] = [
     "freeze", "total", "heaps", "revisit", "slowdown", "cpu", "memory", "start", "families", "large", "cc",
-    "python", "walks", "files", "link", "balancer", "faults", "shares", "make", "spread",
+    "python", "walks", "files", "link", "balancer", "faults", "shares", "make", "spread", "queue",
 ];
 
 #[test]

@@ -77,7 +77,7 @@ impl Cluster {
     /// The moves that a job of node 1 has made.
     pub fn history_of(&self, job: &str) -> Result<Vec<api::MigrationInfo>> {
         let asked = Request::History { since_secs: None };
-        let response = Client::connect(Some(&daemon::socket(self.inits[0])))?.call(&asked)?;
+        let response = Client::connect(Some(&self.socket(1)))?.call(&asked)?;
         let Response::History { migrations } = response else { bail!("no history of moves") };
         Ok(migrations.into_iter().filter(|one| one.job == job && one.phase == "done").collect())
     }
@@ -119,6 +119,11 @@ impl Cluster {
         PathBuf::from(format!("/proc/{}/root/proc", self.inits[node - 1]))
     }
 
+    /// The socket of the daemon of node 1 or 2.
+    pub fn socket(&self, node: usize) -> PathBuf {
+        daemon::socket(self.inits[node - 1])
+    }
+
     /// A command that runs in node 1 or 2.
     pub fn exec(&self, node: usize) -> Command {
         let mut command = own_program();
@@ -134,7 +139,7 @@ impl Cluster {
 
     /// Waits until node 1 counts a node as up.
     pub fn await_up(&self, node: usize) -> Result<()> {
-        let mut client = Client::connect(Some(&daemon::socket(self.inits[0])))?;
+        let mut client = Client::connect(Some(&self.socket(1)))?;
         for _ in 0..UP_LOOKS {
             let Response::Snapshot(snapshot) = client.call(&Request::Snapshot)? else {
                 bail!("no list of nodes")
@@ -151,7 +156,7 @@ impl Cluster {
     pub fn checkpoint(&self, job: &str) -> Result<CheckpointInfo> {
         let request =
             Request::Checkpoint { what: format!("job:{job}"), folder: "/srv".into(), is_named: false };
-        match Client::connect(Some(&daemon::socket(self.inits[0])))?.call(&request)? {
+        match Client::connect(Some(&self.socket(1)))?.call(&request)? {
             Response::Checkpointed { mut checkpoints } => {
                 checkpoints.pop().context("no checkpoint was taken")
             }
@@ -170,7 +175,7 @@ impl Cluster {
             timeout_ms: Some(MOVE_PATIENCE_MS),
             progress: false,
         });
-        let mut client = Client::connect(Some(&daemon::socket(self.inits[0])))?;
+        let mut client = Client::connect(Some(&self.socket(1)))?;
         let (started, from_ns) = (Instant::now(), unix_ns());
         let response = client.call(&request).with_context(|| format!("the move of {job} to {to} failed"))?;
         let (ms, until_ns) = (started.elapsed().as_secs_f64() * 1e3, unix_ns());

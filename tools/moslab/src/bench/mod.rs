@@ -14,6 +14,7 @@ mod memory;
 mod moves;
 mod observe;
 mod plan;
+mod queues;
 mod raw;
 mod record;
 mod report;
@@ -97,6 +98,8 @@ pub fn main(arguments: &BenchArgs) -> Result<u8> {
         .copied()
         .filter(|topic| arguments.only.is_empty() || arguments.only.contains(topic))
         .collect();
+    let (queue, topics): (Vec<Topic>, Vec<Topic>) =
+        topics.into_iter().partition(|topic| *topic == Topic::Queue);
     let (slow, fast): (Vec<Topic>, Vec<Topic>) = topics.into_iter().partition(|topic| topic.on_slow_link());
     let (more, fast): (Vec<Topic>, Vec<Topic>) = fast.into_iter().partition(|topic| topic.nodes() > 2);
     let (limited, more): (Vec<Topic>, Vec<Topic>) =
@@ -112,6 +115,7 @@ pub fn main(arguments: &BenchArgs) -> Result<u8> {
     labs.run(&plan, &slow, Some(&arguments.bandwidth), &mut results)?;
     labs.run(&plan, &more, arguments.network.as_deref(), &mut results)?;
     labs.run(&plan, &limited, arguments.network.as_deref(), &mut results)?;
+    labs.run(&plan, &queue, arguments.network.as_deref(), &mut results)?;
     if arguments.json {
         println!("{}", serde_json::to_string_pretty(&results)?);
     } else if arguments.markdown {
@@ -152,6 +156,7 @@ impl Labs<'_> {
             own_cpus: self.own_cpus,
             bandwidth: bandwidth.map(str::to_string),
             round_trip: self.round_trip,
+            shared: Vec::from_iter(topics.contains(&Topic::Queue).then(|| queues::SHARED.into())),
             ..Wishes::default()
         };
         let lab = lifecycle::up(self.place, &wishes, self.signals.as_ref())?;

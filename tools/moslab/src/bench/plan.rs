@@ -53,6 +53,8 @@ pub enum Topic {
     Spread,
     /// The cost of checkpoints, and the time until a job goes on after a fault
     Faults,
+    /// The batch queue against Slurm and `xargs`: rates, the start of a job, lists, a million tasks
+    Queue,
 }
 
 impl Topic {

@@ -9,6 +9,7 @@ mod freeze;
 mod heaps;
 mod link;
 mod memory;
+mod queue;
 mod revisit;
 mod shares;
 mod slowdown;
@@ -58,6 +59,7 @@ impl Session<'_> {
             Topic::Make => spread::make(self),
             Topic::Spread => spread::measure(self),
             Topic::Faults => faults::measure(self),
+            Topic::Queue => queue::measure(self),
         }
     }
 
