@@ -104,7 +104,7 @@ export function drawProcesses() {
   setStyle(byId("rows"), "height", `${rows.length * ROW_PX}px`);
   setAttribute(tree, "aria-rowcount", rows.length + 1);
   show(byId("no-process"), rows.length === 0);
-  const why = state.processes.size > 0 ? "No process matches the filter." : "No job runs. Start one with: mosrun COMMAND";
+  const why = state.processes.size > 0 ? "No process matches the filter." : "No job of mosrun runs. Start one with: mosrun COMMAND";
   setText(byId("no-process"), why);
   drawRows();
 }

@@ -260,7 +260,13 @@ mod tests {
     fn the_dashboard_asks_only_for_metrics_that_exist() {
         let dashboard: serde_json::Value =
             serde_json::from_str(include_str!("../grafana.json")).expect("JSON");
-        let text = text(&Figures::default());
+        let mut text = text(&Figures::default());
+        let overview = Overview {
+            queues: vec![Default::default()],
+            nodes: vec![Default::default()],
+            ..Overview::default()
+        };
+        add_queue(&mut text, Some(&overview));
         let panels = dashboard["panels"].as_array().expect("panels");
         let queries = panels.iter().flat_map(|panel| panel["targets"].as_array().expect("targets"));
         let words = queries.flat_map(|query| {

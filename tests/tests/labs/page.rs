@@ -7,6 +7,7 @@
 mod browser;
 mod choices;
 mod large;
+mod queue;
 
 use browser::Browser;
 use large::{Large, MARKUP};

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 use systest::lab::{Lab, wait_for};
+use systest::pty::Terminal;
 
 fn parsed(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
@@ -137,4 +138,72 @@ compute(); stay('/srv/moved'); compute(); stay('/srv/counted'); sys.exit(3)";
     );
     let others = lab.sh_as(&lab.user(), "node1", "mosctl jobs --all --json").ok();
     assert!(others.contains("python3") && !others.contains("job.py") && !others.contains("/srv"), "{others}");
+}
+
+#[test]
+fn the_queue_is_in_the_metrics_and_in_mosmon_and_looking_does_not_start_it() {
+    require_labs!();
+    let lab = Lab::up_with(
+        2,
+        &[
+            "--cpus-per-node",
+            "0",
+            "--set",
+            "web=127.0.0.1:7780",
+            "--set",
+            "cpus=4",
+            "--set",
+            "queue.resources.gpu=2",
+        ],
+    );
+    let get = |path: &str| {
+        let request = format!(r"GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n");
+        format!("bash -c 'exec 3<>/dev/tcp/127.0.0.1/7780; printf \"{request}\" >&3; exec timeout 6 cat <&3'")
+    };
+    let metrics = || lab.sh("node2", &get("/metrics")).ok();
+    let shows = |lines: &[&str]| {
+        wait_for(&format!("{lines:?}"), || {
+            Some(metrics()).filter(|text| lines.iter().all(|line| text.contains(line)))
+        })
+    };
+    let mut mosmon = Terminal::run(&lab.command("node2", "stty rows 30 cols 120; exec mosmon"));
+    mosmon.expect("processes");
+    mosmon.press("b");
+    // Only changed characters are sent to the terminal, so the words are such as differ from those in their places before.
+    mosmon.expect("used;");
+    assert!(!metrics().contains("migd_queue"));
+    assert_eq!(lab.sh("node2", "mosmon --queue --once").status, 2);
+    assert!(["node1", "node2"].iter().all(|node| !lab.srv(node, "../state/queue/server").exists()));
+
+    let user = lab.user();
+    lab.sh_as(
+        &user,
+        "node1",
+        "cd /tmp; mosq submit -J SWEEP -a 1-5 -c 3 -m 64M --gres gpu:1 -o /dev/null sleep 600",
+    )
+    .ok();
+    let text = shows(&[
+        "migd_queue_up 1",
+        r#"migd_queue_tasks{queue="main",state="pending"} 3"#,
+        r#"migd_queue_tasks{queue="main",state="running"} 2"#,
+        r#"migd_queue_cpus{node="node1"} 4"#,
+        r#"migd_queue_cpus_reserved{node="node2"} 3"#,
+        r#"migd_queue_memory_reserved_bytes{node="node2"} 67108864"#,
+        r#"migd_queue_resources{node="node1",resource="gpu"} 2"#,
+        r#"migd_queue_resources_reserved{node="node1",resource="gpu"} 1"#,
+    ]);
+    assert!(!text.contains(&user) && !text.contains("SWEEP"), "{text}");
+    mosmon.expect("SWEEP");
+    let text = lab.sh("node2", "mosmon --queue --once").ok();
+    assert!(["2 running, 3 waiting", "gpu 1/2", "_[3-5]"].iter().all(|part| text.contains(part)), "{text}");
+
+    // The first node by name has the queue. A cut link is silent, unlike a node that is killed.
+    lab.verb("partition", &["node1"]).ok();
+    assert!(!shows(&["migd_queue_up 0", "migd_load"]).contains("migd_queue_tasks"));
+    mosmon.expect("trying");
+    let events = lab.sh("node2", &get("/api/stream")).stdout;
+    assert!(events.contains("event: cluster") && events.contains("event: queue\ndata: {\"why\""), "{events}");
+    lab.verb("heal", &[]).ok();
+    shows(&["migd_queue_up 1"]);
+    mosmon.expect("SWEEP");
 }

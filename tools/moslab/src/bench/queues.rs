@@ -11,6 +11,8 @@ use std::process::{Child, Stdio};
 
 /// The folder that the nodes share, in which the jobs run.
 pub const SHARED: &str = "/bench";
+/// Submits a job that does nothing.
+pub const SBATCH: &str = "sbatch -o /dev/null --wrap true";
 /// The connections that submit at once. They share the queue's writes to its disk.
 const SUBMITTERS: u64 = 32;
 
@@ -146,6 +148,8 @@ impl<'a> Slurm<'a> {
         let said = script.stdout.take().and_then(|said| BufReader::new(said).lines().next());
         let slurm = Slurm { timer: Timer { cluster, prelude }, script };
         ensure!(said.transpose()?.as_deref() == Some("ready"), "Slurm does not start");
+        // Its first job waits for seconds.
+        slurm.timer.ms("all", 1, SBATCH)?;
         Ok(slurm)
     }
 

@@ -1,7 +1,7 @@
 //! Measures the batch queue against Slurm and `xargs`. Slurm gets fewer jobs, so rates and times per job are compared.
 
 use super::super::plan::Topic;
-use super::super::queues::{Ours, Slurm, Timer};
+use super::super::queues::{Ours, SBATCH, Slurm, Timer};
 use super::super::results::{Measure, Row};
 use super::super::stats::{median, ratio};
 use super::{Session, balancer};
@@ -14,7 +14,6 @@ const MOST_RUNS: u32 = 3;
 const ARRAY: u64 = 1000;
 /// What is compared with Slurm.
 const AGAINST_SLURM: [&str; 4] = ["array", "start", "separate jobs", "list"];
-const SBATCH: &str = "sbatch -o /dev/null --wrap true";
 
 /// The amount of work. Of a pair, the first is ours and the second is Slurm's.
 struct Sizes {
@@ -28,8 +27,8 @@ struct Sizes {
 }
 
 const FULL: Sizes = Sizes {
-    array: (10_000, 300),
-    separate: (1000, 200),
+    array: (10_000, 500),
+    separate: (1000, 300),
     listed: (100_000, 3000),
     waiting: 1_000_000,
     samples: 21,
