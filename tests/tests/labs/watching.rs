@@ -146,6 +146,8 @@ fn the_queue_is_in_the_metrics_and_in_mosmon_and_looking_does_not_start_it() {
     let lab = Lab::up_with(
         2,
         &[
+            "--shared",
+            "/data",
             "--cpus-per-node",
             "0",
             "--set",
@@ -179,7 +181,7 @@ fn the_queue_is_in_the_metrics_and_in_mosmon_and_looking_does_not_start_it() {
     lab.sh_as(
         &user,
         "node1",
-        "cd /tmp; mosq submit -J SWEEP -a 1-5 -c 3 -m 64M --gres gpu:1 -o /dev/null sleep 600",
+        "cd /data; mosq submit -J SWEEP -a 1-5 -c 3 -m 64M --gres gpu:1 -o /dev/null sleep 600",
     )
     .ok();
     let text = shows(&[
