@@ -63,14 +63,28 @@ impl Spawn {
     }
 
     fn call(&mut self, what: &'static str, number: libc::c_long, arguments: &[usize]) -> &mut Spawn {
-        self.calls.push(Call { number, arguments: std::array::from_fn(|at| arguments.get(at).copied().unwrap_or(0)), what: (what, None) });
+        self.calls.push(Call {
+            number,
+            arguments: std::array::from_fn(|at| arguments.get(at).copied().unwrap_or(0)),
+            what: (what, None),
+        });
         self
     }
 
     /// A call whose first argument is a path.
-    fn call_on(&mut self, what: &'static str, number: libc::c_long, path: &Path, [second, third]: [usize; 2]) -> &mut Spawn {
+    fn call_on(
+        &mut self,
+        what: &'static str,
+        number: libc::c_long,
+        path: &Path,
+        [second, third]: [usize; 2],
+    ) -> &mut Spawn {
         let path = self.keep([path.as_os_str().as_bytes(), b"\0"].concat());
-        self.calls.push(Call { number, arguments: [path, second, third, 0], what: (what, Some(self.kept.len() - 1)) });
+        self.calls.push(Call {
+            number,
+            arguments: [path, second, third, 0],
+            what: (what, Some(self.kept.len() - 1)),
+        });
         self
     }
 
@@ -115,8 +129,16 @@ impl Spawn {
     pub fn become_user(&mut self, uid: u32, gid: u32, groups: &[u32]) -> &mut Spawn {
         const WHAT: &str = "cannot become its user";
         let list = self.keep(groups.iter().flat_map(|group| group.to_ne_bytes()).collect());
-        self.call(WHAT, libc::SYS_close_range, &[OPENED, u32::MAX as usize]).call(WHAT, libc::SYS_setgroups, &[groups.len(), list]);
-        self.call(WHAT, libc::SYS_setresgid, &[gid as usize; 3]).call(WHAT, libc::SYS_setresuid, &[uid as usize; 3])
+        self.call(WHAT, libc::SYS_close_range, &[OPENED, u32::MAX as usize]).call(
+            WHAT,
+            libc::SYS_setgroups,
+            &[groups.len(), list],
+        );
+        self.call(WHAT, libc::SYS_setresgid, &[gid as usize; 3]).call(
+            WHAT,
+            libc::SYS_setresuid,
+            &[uid as usize; 3],
+        )
     }
 
     /// See chdir(2).
@@ -127,8 +149,15 @@ impl Spawn {
     /// Makes a private file with these contents, or else a private folder. This follows [`Spawn::become_user`].
     pub fn make(&mut self, path: &Path, contents: Option<&[u8]>) -> &mut Spawn {
         const WHAT: &str = "cannot write a temporary file";
-        let Some(contents) = contents else { return self.call_on("cannot make", libc::SYS_mkdir, path, [0o700, 0]) };
-        self.call_on("cannot make", libc::SYS_open, path, [(libc::O_WRONLY | libc::O_CREAT | libc::O_EXCL) as usize, 0o700]);
+        let Some(contents) = contents else {
+            return self.call_on("cannot make", libc::SYS_mkdir, path, [0o700, 0]);
+        };
+        self.call_on(
+            "cannot make",
+            libc::SYS_open,
+            path,
+            [(libc::O_WRONLY | libc::O_CREAT | libc::O_EXCL) as usize, 0o700],
+        );
         self.write(WHAT, OPENED, contents).call(WHAT, libc::SYS_close, &[OPENED])
     }
 
@@ -158,23 +187,50 @@ impl Spawn {
         for signal in [libc::SIGPIPE, libc::SIGSEGV, libc::SIGBUS] {
             self.call("cannot reset its signals", libc::SYS_rt_sigaction, &[signal as usize, default, 0, 8]);
         }
-        self.call("cannot reset its signals", libc::SYS_rt_sigprocmask, &[libc::SIG_SETMASK as usize, none, 0, 8]);
-        let lists = [self.keep_list(words.iter().map(|word| word.as_bytes())), self.keep_list(variables.iter().copied())];
+        self.call(
+            "cannot reset its signals",
+            libc::SYS_rt_sigprocmask,
+            &[libc::SIG_SETMASK as usize, none, 0, 8],
+        );
+        let lists = [
+            self.keep_list(words.iter().map(|word| word.as_bytes())),
+            self.keep_list(variables.iter().copied()),
+        ];
         let program = words.first().copied().unwrap_or_default();
         self.keep([program.as_bytes(), b"\0"].concat());
-        let (named, path) = (self.kept.len() - 1, variables.iter().find_map(|variable| variable.strip_prefix(b"PATH=")));
-        let folders = if program.is_empty() || program.as_bytes().contains(&b'/') { b"" } else { path.unwrap_or(b"/usr/bin:/bin") };
+        let (named, path) =
+            (self.kept.len() - 1, variables.iter().find_map(|variable| variable.strip_prefix(b"PATH=")));
+        let folders = if program.is_empty() || program.as_bytes().contains(&b'/') {
+            b""
+        } else {
+            path.unwrap_or(b"/usr/bin:/bin")
+        };
         for folder in folders.split(|byte| *byte == b':') {
-            self.call_on("cannot run", libc::SYS_execve, &Path::new(OsStr::from_bytes(folder)).join(program), lists);
+            self.call_on(
+                "cannot run",
+                libc::SYS_execve,
+                &Path::new(OsStr::from_bytes(folder)).join(program),
+                lists,
+            );
             self.calls.last_mut().into_iter().for_each(|call| call.what.1 = Some(named));
         }
         let before = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
-        let (shared, mut stack, mut pidfd) = (NonNull::from(Box::leak(Box::new(self))), Vec::with_capacity(STACK), -1);
+        let (shared, mut stack, mut pidfd) =
+            (NonNull::from(Box::leak(Box::new(self))), Vec::with_capacity(STACK), -1);
         let flags = libc::CLONE_VM | libc::CLONE_PIDFD | libc::SIGCHLD;
         // SAFETY: the stack and the calls stay as they are until the child has been waited for, and the wrapper aligns the stack. The
         // child runs only `make_calls`, with all signals blocked until their actions are the default ones.
-        let pid = unsafe { libc::clone(make_calls, stack.spare_capacity_mut().as_mut_ptr_range().end.cast(), flags, shared.as_ptr().cast(), &raw mut pidfd) };
-        let (started, spawned) = (Errno::result(pid), Spawned { pid, shared: ManuallyDrop::new((shared, stack)) });
+        let pid = unsafe {
+            libc::clone(
+                make_calls,
+                stack.spare_capacity_mut().as_mut_ptr_range().end.cast(),
+                flags,
+                shared.as_ptr().cast(),
+                &raw mut pidfd,
+            )
+        };
+        let (started, spawned) =
+            (Errno::result(pid), Spawned { pid, shared: ManuallyDrop::new((shared, stack)) });
         let _ = before.thread_set_mask();
         match started {
             Ok(_) => Ok((spawned, crate::fd::own(pidfd))),
@@ -235,10 +291,17 @@ impl Spawned {
         let spawn = unsafe { self.free() };
         let noted = spawn.failure.into_inner();
         let call = ((noted >> 32) as usize & 0x7fff_ffff).checked_sub(1).and_then(|at| spawn.calls.get(at));
-        let failure = call.filter(|call| call.number != libc::SYS_execve || noted >> 63 == 1).map(|Call { what: (what, path), .. }| {
-            let path = path.map(|at| format!(" {}", String::from_utf8_lossy(&spawn.kept[at]).trim_end_matches('\0')));
-            Failure { what: format!("{what}{}", path.unwrap_or_default()), errno: Errno::from_raw(noted as i32) }
-        });
+        let failure = call.filter(|call| call.number != libc::SYS_execve || noted >> 63 == 1).map(
+            |Call { what: (what, path), .. }| {
+                let path = path.map(|at| {
+                    format!(" {}", String::from_utf8_lossy(&spawn.kept[at]).trim_end_matches('\0'))
+                });
+                Failure {
+                    what: format!("{what}{}", path.unwrap_or_default()),
+                    errno: Errno::from_raw(noted as i32),
+                }
+            },
+        );
         Ok((status, failure))
     }
 }
@@ -249,7 +312,8 @@ mod tests {
 
     fn run(spawn: Spawn, words: &[&str]) -> (i32, Option<String>) {
         let words: Vec<&OsStr> = words.iter().map(OsStr::new).collect();
-        let (child, _) = spawn.start(&words, &[b"PATH=/nowhere:/usr/bin:/bin:/nowhere", b"STATUS=127"]).expect("started");
+        let (child, _) =
+            spawn.start(&words, &[b"PATH=/nowhere:/usr/bin:/bin:/nowhere", b"STATUS=127"]).expect("started");
         let (status, failure) = child.wait().expect("ended");
         (libc::WEXITSTATUS(status), failure.map(|failure| format!("{}: {:?}", failure.what, failure.errno)))
     }
@@ -257,8 +321,14 @@ mod tests {
     #[test]
     fn a_child_runs_its_program_or_tells_which_call_has_failed() {
         assert_eq!(run(Spawn::default(), &["sh", "-c", "exit $STATUS"]), (127, None));
-        assert_eq!(run(Spawn::default(), &["no-such-program"]), (127, Some("cannot run no-such-program: ENOENT".into())));
-        assert_eq!(run(Spawn::default(), &["/etc/passwd"]), (126, Some("cannot run /etc/passwd: EACCES".into())));
+        assert_eq!(
+            run(Spawn::default(), &["no-such-program"]),
+            (127, Some("cannot run no-such-program: ENOENT".into()))
+        );
+        assert_eq!(
+            run(Spawn::default(), &["/etc/passwd"]),
+            (126, Some("cannot run /etc/passwd: EACCES".into()))
+        );
         let mut spawn = Spawn::default();
         spawn.enter_folder("/nowhere".as_ref());
         assert_eq!(run(spawn, &["true"]), (1, Some("cannot enter /nowhere: ENOENT".into())));

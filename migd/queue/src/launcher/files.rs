@@ -27,9 +27,10 @@ pub struct Scratch {
 
 /// Removes a folder with all that is in it. That may take long, and needs nobody to wait for it.
 fn remove_tree(path: &Path) {
-    let words = ["rm", "-rf", "--one-file-system", "--"].map(OsStr::new).into_iter().chain([path.as_os_str()]);
+    let words =
+        ["rm", "-rf", "--one-file-system", "--"].map(OsStr::new).into_iter().chain([path.as_os_str()]);
     match Plan::of(&Owner::default(), words, "/".as_ref()).spawn() {
-Ok(mut child) => drop(tokio::task::spawn_local(async move { child.wait().await })),
+        Ok(mut child) => drop(tokio::task::spawn_local(async move { child.wait().await })),
         Err(error) => tracing::warn!(%error, ?path, "temporary files stay"),
     }
 }
@@ -84,12 +85,13 @@ impl Images {
     ) -> io::Result<Child> {
         let program = api::beside("migckpt");
         let words = [program.as_os_str()].into_iter().chain(arguments.iter().map(OsStr::new));
-let said = Stream::File(
+        let said = Stream::File(
             format!("{}.said", arguments[0]).into(),
             OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_TRUNC,
         );
         let streams = [Stream::Null, Stream::Null, said];
-        Plan { group, is_folder_closed: true, streams, ..Plan::of(owner, words, &self.folder(number)) }.spawn()
+        Plan { group, is_folder_closed: true, streams, ..Plan::of(owner, words, &self.folder(number)) }
+            .spawn()
     }
 
     /// What `migckpt dump` or `migckpt restore` has said, on one line.

@@ -1,6 +1,6 @@
 //! The launcher: one process for a node, the parent of the queue's jobs there. It keeps them to their time and their memory.
 //!
-//! The daemon starts it. It outlives daemons and servers, and ends when it has no run and that daemon is gone. 
+//! The daemon starts it. It outlives daemons and servers, and ends when it has no run and that daemon is gone.
 //!
 //! | file | what |
 //! |---|---|
@@ -86,13 +86,13 @@ struct Launcher {
     kill_wait: Duration,
     runs: RefCell<BTreeMap<Serial, Slot>>,
     /// A run has started, or a pulse has come.
-started: Notify,
+    started: Notify,
     /// The epoch of the newest server, and the way to it.
     server: RefCell<(u64, Option<mpsc::UnboundedSender<Report>>)>,
     daemon: RefCell<Option<mpsc::UnboundedSender<ToDaemon>>>,
     /// A later daemon has come, which may have another version or other settings.
-is_outdated: Cell<bool>,
-pulse: RefCell<Option<Pulse>>,
+    is_outdated: Cell<bool>,
+    pulse: RefCell<Option<Pulse>>,
     /// Those who wait for the end of a move, by PID.
     moves: RefCell<HashMap<i32, oneshot::Sender<Result<(), String>>>>,
     /// The runs are paused when the node has not been sure for so long that the server has not given it up.
@@ -120,7 +120,7 @@ pub fn main(arguments: Arguments) -> anyhow::Result<()> {
             server: RefCell::default(),
             daemon: RefCell::default(),
             is_outdated: Cell::new(false),
-pulse: RefCell::default(),
+            pulse: RefCell::default(),
             moves: RefCell::default(),
             patience: Duration::from_millis(arguments.node_timeout_ms / 2),
             assured: Cell::new(Instant::now()),
@@ -162,8 +162,8 @@ impl Launcher {
             sleep(Duration::from_secs(1)).await;
             self.groups.tidy();
             let is_left = self.daemon.borrow().as_ref().is_none_or(|daemon| daemon.is_closed());
-if second > 0 && self.runs.borrow().is_empty() && (is_left || self.is_outdated.get()) {
-return;
+            if second > 0 && self.runs.borrow().is_empty() && (is_left || self.is_outdated.get()) {
+                return;
             }
         }
     }
@@ -201,9 +201,9 @@ return;
         let offer = loop {
             let pulsed = self.started.notified();
             if let Some(pulse) = &*self.pulse.borrow() {
-break pulse.offer.clone();
-}
-pulsed.await;
+                break pulse.offer.clone();
+            }
+            pulsed.await;
         };
         let (server, outgoing) = mpsc::unbounded_channel();
         let is_deposed = |(newest, link): &(u64, Option<mpsc::UnboundedSender<Report>>)| {

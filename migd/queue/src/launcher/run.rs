@@ -137,7 +137,7 @@ impl Run {
             hosts.as_ref().map(|_| &host_file),
         );
         let own = own_variables(scratch, self.share(), self.launcher.has_gpus());
-        
+
         let files = [
             (script.path(), text.map(|text| &text.0[..])),
             (host_file.path(), hosts.as_ref().map(String::as_bytes)),
@@ -155,16 +155,16 @@ impl Run {
         let plan = Plan {
             group: Some(group),
             variables: launch.environment.iter().chain(&told).chain(&own).collect(),
-is_gated: self.is_away(),
-umask: launch.umask,
+            is_gated: self.is_away(),
+            umask: launch.umask,
             streams: [Stream::File(stdin, OFlag::O_RDONLY), Stream::File(stdout, writes), stderr],
             makes: [(&*scratch.folder, None)]
                 .into_iter()
                 .chain(files.into_iter().filter(|(_, bytes)| bytes.is_some()))
                 .collect(),
-..Plan::of(&work.owner, words.into_iter().map(Text::os), launch.folder.path())
-};
-plan.spawn()
+            ..Plan::of(&work.owner, words.into_iter().map(Text::os), launch.folder.path())
+        };
+        plan.spawn()
     }
 
     /// Follows the run to its end.
@@ -407,8 +407,8 @@ plan.spawn()
             let end = child.wait().await;
             self.end.exit = (!self.end.is_saved || self.end.cause == Cause::Exited).then_some(end.exit);
             has_failed = end.failure.is_some();
-}
-self.place.steps.kill();
+        }
+        self.place.steps.kill();
         self.place.group.empty().await;
         self.tell_user(has_failed).await;
         let (number, cpu_us) = (self.part.placement.number, self.place.group.cpu_us());
@@ -429,14 +429,18 @@ self.place.steps.kill();
         let what = match self.end.cause {
             Cause::TimeLimit if !self.end.is_saved => "has reached its time limit",
             Cause::OutOfMemory => "is out of memory",
-Cause::Exited if has_failed => "was not started",
+            Cause::Exited if has_failed => "was not started",
             _ => return,
         };
         let Some(Work { launch, owner, .. }) = self.child.as_ref().map(|_| &*self.place.work) else { return };
         let why = self.end.note.as_ref().map(|note| format!(": {note}")).unwrap_or_default();
         let line = format!("mosq: job {} {what}{why}", self.part.placement.task);
-let errors = self.path_of(launch.stderr.as_ref().unwrap_or(&launch.stdout));
-        let streams = [Stream::Null, Stream::File(errors, OFlag::O_WRONLY | OFlag::O_APPEND | OFlag::O_NONBLOCK), Stream::Null];
+        let errors = self.path_of(launch.stderr.as_ref().unwrap_or(&launch.stdout));
+        let streams = [
+            Stream::Null,
+            Stream::File(errors, OFlag::O_WRONLY | OFlag::O_APPEND | OFlag::O_NONBLOCK),
+            Stream::Null,
+        ];
         let plan = Plan { streams, ..Plan::of(owner, ["echo", &line].map(OsStr::new), launch.folder.path()) };
         if let Ok(mut child) = plan.spawn() {
             child.wait().await;

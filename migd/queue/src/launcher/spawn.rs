@@ -87,7 +87,10 @@ impl<'a> Plan<'a> {
 
     fn calls(&self) -> io::Result<Spawn> {
         let mut calls = Spawn::default();
-        self.group.iter().flat_map(|group| &group.entrances).for_each(|file| _ = calls.enter_group(file.as_fd()));
+        self.group
+            .iter()
+            .flat_map(|group| &group.entrances)
+            .for_each(|file| _ = calls.enter_group(file.as_fd()));
         calls.begin_session();
         for (number, stream) in (0..).zip(&self.streams) {
             if let Stream::Open(open) = stream {
@@ -124,12 +127,16 @@ impl<'a> Plan<'a> {
 
     /// Starts the process. It leads a session.
     pub fn spawn(self) -> io::Result<Child> {
-        let (mut names, migd) = (HashSet::with_capacity(self.variables.len()), self.is_gated.then(|| api::beside("migd")));
+        let (mut names, migd) =
+            (HashSet::with_capacity(self.variables.len()), self.is_gated.then(|| api::beside("migd")));
         let variables = self.variables.iter().rev().map(|variable| &variable.0[..]);
-        let mut variables: Vec<&[u8]> = variables.filter(|variable| names.insert(variable.split(|byte| *byte == b'=').next())).collect();
+        let mut variables: Vec<&[u8]> =
+            variables.filter(|variable| names.insert(variable.split(|byte| *byte == b'=').next())).collect();
         variables.reverse();
-        let gate = migd.iter().flat_map(|migd| [migd.as_os_str(), "queue".as_ref(), "gate".as_ref(), "--".as_ref()]);
-        let (spawned, pidfd) = self.calls()?.start(&Vec::from_iter(gate.chain(self.words.iter().copied())), &variables)?;
+        let gate =
+            migd.iter().flat_map(|migd| [migd.as_os_str(), "queue".as_ref(), "gate".as_ref(), "--".as_ref()]);
+        let (spawned, pidfd) =
+            self.calls()?.start(&Vec::from_iter(gate.chain(self.words.iter().copied())), &variables)?;
         match Receiver::from_owned_fd_unchecked(pidfd) {
             Ok(ended) => Ok(Child { pid: spawned.pid, ended, spawned: Some(spawned), end: ChildEnd::KILLED }),
             Err(error) => {
@@ -170,8 +177,14 @@ impl Child {
         }
         if let Some(Ok((status, failure))) = self.spawned.take().map(Spawned::wait) {
             let status = ExitStatus::from_raw(status);
-            let exit = status.code().map_or_else(|| Exit::Signal(status.signal().unwrap_or(0) as u8), |code| Exit::Code(code as u8));
-            self.end = ChildEnd { exit, failure: failure.map(|failure| format!("{}: {}", failure.what, failure.errno.desc())) };
+            let exit = status.code().map_or_else(
+                || Exit::Signal(status.signal().unwrap_or(0) as u8),
+                |code| Exit::Code(code as u8),
+            );
+            self.end = ChildEnd {
+                exit,
+                failure: failure.map(|failure| format!("{}: {}", failure.what, failure.errno.desc())),
+            };
         }
         self.end.clone()
     }

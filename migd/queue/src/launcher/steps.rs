@@ -99,9 +99,9 @@ impl Rank {
         };
         let plan = Plan {
             group: Some(&place.group),
-variables: variables.iter().copied().flatten().collect(),
-is_gated,
-umask: step.umask,
+            variables: variables.iter().copied().flatten().collect(),
+            is_gated,
+            umask: step.umask,
             streams: streams.map(Stream::Open),
             has_terminal: step.terminal.is_some(),
             ..Plan::of(&place.work.owner, step.command.iter().map(Text::os), step.folder.path())
@@ -130,8 +130,8 @@ async fn follow(
         let end = child.wait().await;
         place.steps.leaders.borrow_mut().remove(&child.pid);
         place.steps.last_exit.set(Some(end.exit));
-tell.send_replace(true);
-end
+        tell.send_replace(true);
+        end
     };
     let (end, (), ()) =
         tokio::join!(ending, carry(output, FromRanks::Output), carry(errors, FromRanks::Errors));

@@ -170,9 +170,9 @@ impl Server {
         jobs.into_iter().for_each(|job| server.jobs.insert(Job { is_inherited: true, ..job.into() }));
         ids.iter().for_each(|id| server.jobs.connect(*id, now_ms));
         for id in ids {
-server.inherit_runs(id);
-server.abandon(id, server.rules.node_timeout_ms);
-}
+            server.inherit_runs(id);
+            server.abandon(id, server.rules.node_timeout_ms);
+        }
         server
     }
 

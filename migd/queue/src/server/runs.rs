@@ -28,8 +28,8 @@ pub struct Run {
     pub can_move: bool,
     pub can_park: bool,
     pub used_bytes: u64,
-/// It is being parked until there is so much memory for it, bytes.
-pub parked_for: Option<u64>,
+    /// It is being parked until there is so much memory for it, bytes.
+    pub parked_for: Option<u64>,
 }
 
 /// How long a task may still run.
@@ -67,7 +67,7 @@ impl Run {
             can_move: is_plain && !job.spec.resources.exclusive && task.elapsed_ms == 0,
             can_park: is_plain,
             used_bytes: 0,
-parked_for: None,
+            parked_for: None,
         }
     }
 
@@ -248,7 +248,7 @@ impl Server {
         (task.exit, task.is_saved, task.note) =
             (task.exit.or(end.exit), end.is_saved, end.note.or(task.note));
         task.shares[0].memory = run.parked_for.filter(|_| end.is_saved).unwrap_or(task.shares[0].memory);
-let can_wait = !record.is_allocation;
+        let can_wait = !record.is_allocation;
         task.state = match end.cause {
             _ if task.cancelled_by.is_some() && end.cause != Cause::Exited => State::Cancelled,
             _ if task.is_requeued => State::Pending,

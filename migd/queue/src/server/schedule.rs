@@ -199,7 +199,7 @@ impl Server {
             room[home] = nodes[home].total - nodes[home].outside - held[home];
             if let Some(&[there]) = order::place(&one.shape, &nodes, &room, &one.allowed).as_deref() {
                 held[home] += there.amount;
-held[share.node] -= share.amount;
+                held[share.node] -= share.amount;
                 *share = there;
             }
         }
@@ -222,7 +222,8 @@ held[share.node] -= share.amount;
         let Some(run) = self.runs.get_mut(&serial).filter(|run| run.can_park) else { return false };
         let queue = self.jobs.get(run.job).map(|job| self.rules.queue(job.record.queue()));
         let quotas = queue.into_iter().flat_map(|queue| [queue.per_user.mem, queue.per_group.mem]).flatten();
-        let most = quotas.fold(self.nodes[run.parts[0].0].offer.as_ref().map_or(0, |offer| offer.memory), u64::min);
+        let most =
+            quotas.fold(self.nodes[run.parts[0].0].offer.as_ref().map_or(0, |offer| offer.memory), u64::min);
         if used < most {
             run.parked_for = Some((used + used / 2).min(most));
             run.order(&self.nodes, &RunOrder::Park);
@@ -253,9 +254,9 @@ held[share.node] -= share.amount;
                     return self.order_move(serials[run], to, if run == at { more } else { 0 });
                 }
                 Some(_) => return,
-None if self.park_for_memory(serial, used) => return,
-None => None,
-};
+                None if self.park_for_memory(serial, used) => return,
+                None => None,
+            };
         if let Some(memory) = answer {
             self.runs.entry(serial).and_modify(|run| run.shares[part].amount.memory = memory);
             self.change_task(serial, |task| task.shares[part].memory = memory);

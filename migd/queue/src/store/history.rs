@@ -37,8 +37,7 @@ impl Store {
         let since_ms = filter.ended_since_ms.unwrap_or(u64::MAX);
         let mut ids: BTreeSet<u64> = filter.targets.iter().map(|target| target.job).collect();
         if ids.is_empty() {
-            let rows =
-                self.sql.query(CANDIDATES, &[number(since_ms)])?;
+            let rows = self.sql.query(CANDIDATES, &[number(since_ms)])?;
             let is_users = |uid: i64| filter.uids.is_empty() || filter.uids.contains(&(uid as u32));
             ids =
                 rows.iter().filter(|row| is_users(row.numbers[1])).map(|row| row.numbers[0] as u64).collect();
