@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 /// Top-level folders: a path in a page begins with one of them.
 const FOLDERS: [&str; 7] = ["checkpoint/", "docs/", "loadsched/", "migd/", "tests/", "tools/", "vagrant/"];
 
-const COMMANDS: [&str; 9] =
-    ["loadsim", "migckpt", "migd", "migrate", "mosctl", "moslab", "mosmon", "mosps", "mosrun"];
+const COMMANDS: [&str; 10] =
+    ["loadsim", "migckpt", "migd", "migrate", "mosctl", "moslab", "mosmon", "mosps", "mosq", "mosrun"];
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the source tree")

@@ -83,7 +83,7 @@ impl Gateway {
 
     /// Whether the queue has been used in this cluster, as far as this node knows.
     pub fn is_used(&self) -> bool {
-        self.server.lock().is_some()
+        self.config.state_dir.join("queue/server").exists()
     }
 
     fn is_server(&self) -> bool {
@@ -96,7 +96,7 @@ impl Gateway {
 
     fn remember(&self, name: &str) -> std::io::Result<()> {
         let (mut server, folder) = (self.server.lock(), self.config.state_dir.join("queue"));
-        if server.as_deref() != Some(name) || !folder.exists() {
+        if server.as_deref() != Some(name) || !self.is_used() {
             std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
             std::fs::write(folder.join("server"), name)?;
             *server = Some(name.into());

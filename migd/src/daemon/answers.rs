@@ -8,7 +8,7 @@ use std::time::Duration;
 /// Answers the daemon of the node `from`.
 pub async fn answer(daemon: &Arc<Daemon>, from: &str, question: Question) -> Answer {
     match question {
-        Question::PrepareGuest(guest) => admission::answer(daemon, from, guest).await,
+        Question::PrepareGuest(guest) => admission::answer(daemon, from, *guest).await,
         Question::Fits(needs) => needs.judge(daemon, from).await,
         Question::MayLeave => admission::pass_gate(daemon, from),
         Question::Figures => daemon.tell_figures(),

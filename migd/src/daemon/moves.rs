@@ -573,7 +573,7 @@ async fn prepare(daemon: &Arc<Daemon>, wish: &Wish, what: &str) -> Result<(Targe
     if wish.cause == Cause::Balancer {
         may_leave(daemon, &from, what).await?;
     }
-    let ask = |coming| daemon.peers.ask(address, Question::PrepareGuest(coming), ASK_LIMIT);
+    let ask = |coming| daemon.peers.ask(address, Question::PrepareGuest(Box::new(coming)), ASK_LIMIT);
     let mut answer = ask(coming.clone()).await;
     let least = burden.once(bytes).max(wanted);
     let is_too_large = matches!(&answer, Ok(Answer::Refused { kind, .. }) if kind == admission::LIMITED);

@@ -62,7 +62,7 @@ pub enum PeerMessage {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Question {
     /// Asks whether the node takes a guest. If it does, a session with the guest's token may come in the next seconds.
-    PrepareGuest(Coming),
+    PrepareGuest(Box<Coming>),
     /// Asks whether the node meets these needs, without a move.
     Fits(Needs),
     /// Asks whether a balancer may take a process away from the node, and so change its load now.

@@ -62,13 +62,9 @@ struct Line {
 impl From<Entry> for Line {
     fn from(entry: Entry) -> Line {
         let Entry { job, uid, state, reason, expected_ms, cpus, elapsed_ms, time_secs, .. } = entry;
-        let (unstarted, indices) = match entry.tasks {
-            Tasks::Only => (None, None),
-            Tasks::One(index) => (None, Some([index].into_iter().collect())),
-            Tasks::Many(array) => (Some(array.indices.len()), Some(array.indices)),
-        };
+        let unstarted = if let Tasks::Many(array) = &entry.tasks { Some(array.indices.len()) } else { None };
         Line {
-            id: Some(Target { job, indices }.to_string()).filter(|id| id.len() <= MAX_ID),
+            id: Some(entry.target().to_string()).filter(|id| id.len() <= MAX_ID),
             job,
             unstarted,
             uid,
@@ -221,9 +217,6 @@ async fn gather(backend: &dyn Backend, reader: Reader<'_>) -> Result<View, Strin
         let shown = entries.extract_if(.., |entry| entry.uid == user.uid).count() as u32;
         entries.extend(list(vec![user.uid], shown.max(MOST_OWN)).await?);
     }
-    entries.sort_by_key(|entry| {
-        let index = if let Tasks::One(index) = entry.tasks { index } else { u32::MAX };
-        (entry.state != State::Running, entry.job, index)
-    });
+    entries.sort_by_key(|entry| (entry.state != State::Running, entry.order()));
     Ok(View { overview, lines: entries.into_iter().map(Line::from).collect(), is_cut })
 }

@@ -4,9 +4,7 @@ use api::{ApiError, ErrorKind};
 use command_line::arguments::Socket;
 use command_line::output;
 use command_line::quantity::bytes_short;
-use queue_api::{
-    Entry, Filter, NodeEntry, Opening, Overview, Request, Response, State, Target, Tasks, client, frame,
-};
+use queue_api::{Entry, Filter, NodeEntry, Opening, Overview, Request, Response, State, client, frame};
 use std::io;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
@@ -63,10 +61,7 @@ impl View {
                 _ => break,
             }
         }
-        entries.sort_by_key(|entry| {
-            let index = if let Tasks::One(index) = entry.tasks { index } else { u32::MAX };
-            (entry.state != State::Running, entry.job, index)
-        });
+        entries.sort_by_key(|entry| (entry.state != State::Running, entry.order()));
         let now_ms = std::time::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64);
         Ok(View { overview, entries, now_ms })
     }
@@ -116,11 +111,6 @@ fn node_row(node: &NodeEntry, server: &str) -> Vec<String> {
 }
 
 fn job_row(entry: &Entry, now_ms: u64) -> Vec<String> {
-    let indices = match &entry.tasks {
-        Tasks::Only => None,
-        Tasks::One(index) => Some([*index].into_iter().collect()),
-        Tasks::Many(array) => Some(array.indices.clone()),
-    };
     let place = match entry.reason {
         Some(reason) => word(serde_json::json!(reason)),
         None => api::node_list::compress(entry.shares.iter().map(|share| share.node.as_str())),
@@ -128,7 +118,7 @@ fn job_row(entry: &Entry, now_ms: u64) -> Vec<String> {
     let start =
         entry.expected_ms.map(|at_ms| format!("should start in {}", span(at_ms.saturating_sub(now_ms))));
     vec![
-        Target { job: entry.job, indices }.to_string(),
+        entry.target().to_string(),
         entry.name.clone(),
         entry.user.clone(),
         entry.queue.clone(),

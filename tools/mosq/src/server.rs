@@ -19,7 +19,7 @@ pub fn connect() -> Result<Client, ApiError> {
 pub fn show(client: &mut Client, target: &Target) -> Result<Details, ApiError> {
     match client.call(&Request::Show(target.clone()))? {
         Response::Details(mut details) => {
-            details.entries.sort_by_key(order);
+            details.entries.sort_by_key(Entry::order);
             Ok(*details)
         }
         other => Err(unexpected(&other)),
@@ -29,7 +29,7 @@ pub fn show(client: &mut Client, target: &Target) -> Result<Details, ApiError> {
 /// The chosen entries, in the order of their numbers.
 pub fn list(client: &mut Client, filter: Filter) -> Result<Vec<Entry>, ApiError> {
     let mut entries = client.list(filter)?;
-    entries.sort_by_cached_key(order);
+    entries.sort_by_cached_key(Entry::order);
     Ok(entries)
 }
 
@@ -57,16 +57,6 @@ pub fn whole(job: u64) -> Target {
     Target { job, indices: None }
 }
 
-/// The tasks for which an entry stands.
-pub fn target_of(entry: &Entry) -> Target {
-    let indices = match &entry.tasks {
-        Tasks::Only => None,
-        Tasks::One(index) => Some([*index].into_iter().collect()),
-        Tasks::Many(array) => Some(array.indices.clone()),
-    };
-    Target { job: entry.job, indices }
-}
-
 /// The jobs that have a chosen entry, each once.
 pub fn jobs(client: &mut Client, filter: Filter) -> Result<Vec<Target>, ApiError> {
     let mut jobs = Vec::from_iter(list(client, filter)?.iter().map(|entry| whole(entry.job)));
@@ -74,22 +64,12 @@ pub fn jobs(client: &mut Client, filter: Filter) -> Result<Vec<Target>, ApiError
     Ok(jobs)
 }
 
-/// The index of an entry that is one task of an array.
-pub fn index_of(entry: &Entry) -> Option<u32> {
-    if let Tasks::One(index) = entry.tasks { Some(index) } else { None }
-}
-
-/// Sorts by job and index. Tasks that have not started come last.
-pub fn order(entry: &Entry) -> (u64, u32) {
-    (entry.job, index_of(entry).unwrap_or(u32::MAX))
-}
-
 /// `12`, `12_3` or `12_[4-9%2]`.
 pub fn id_of(entry: &Entry) -> String {
     match &entry.tasks {
         Tasks::Only => entry.job.to_string(),
         Tasks::One(index) => format!("{}_{index}", entry.job),
-        Tasks::Many(_) if entry.state.has_ended() => target_of(entry).to_string(),
+        Tasks::Many(_) if entry.state.has_ended() => entry.target().to_string(),
         Tasks::Many(array) => format!("{}_[{array}]", entry.job),
     }
 }
@@ -125,7 +105,7 @@ pub fn status_of(entry: &Entry) -> u8 {
 /// The path of a task's file.
 pub fn path_of(file: &Text, launch: &Launch, entry: &Entry) -> PathBuf {
     let values = Values {
-        task: TaskId { job: entry.job, index: index_of(entry) },
+        task: TaskId { job: entry.job, index: entry.index() },
         number: entry.number,
         name: &entry.name,
         user: &entry.user,

@@ -158,6 +158,27 @@ pub struct Entry {
     pub note: Option<String>,
 }
 
+impl Entry {
+    /// Its index, if it is one task of an array.
+    pub fn index(&self) -> Option<u32> {
+        if let Tasks::One(index) = self.tasks { Some(index) } else { None }
+    }
+
+    /// The tasks for which it stands.
+    pub fn target(&self) -> Target {
+        let indices = match &self.tasks {
+            Tasks::Many(array) => Some(array.indices.clone()),
+            _ => self.index().map(|index| [index].into_iter().collect()),
+        };
+        Target { job: self.job, indices }
+    }
+
+    /// Sorts by job and index. Tasks that have not started come last.
+    pub fn order(&self) -> (u64, u32) {
+        (self.job, self.index().unwrap_or(u32::MAX))
+    }
+}
+
 /// Chooses entries. An empty list chooses all.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Filter {

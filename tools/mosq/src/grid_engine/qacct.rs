@@ -42,7 +42,7 @@ fn record(entry: &Entry) -> String {
         ("project", entry.account.clone().unwrap_or("NONE".into())),
         ("jobname", entry.name.clone()),
         ("jobnumber", entry.job.to_string()),
-        ("taskid", server::index_of(entry).map_or("undefined".into(), |index| index.to_string())),
+        ("taskid", entry.index().map_or("undefined".into(), |index| index.to_string())),
         ("account", entry.account.clone().unwrap_or("sge".into())),
         ("qsub_time", time(Some(entry.submitted_ms))),
         ("start_time", time(entry.started_ms)),

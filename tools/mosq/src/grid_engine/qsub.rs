@@ -126,7 +126,7 @@ fn submit(line: &Line, mut draft: Draft) -> Ending {
         return Ok(0);
     }
     let ended = client.wait(&server::whole(job))?;
-    let id = server::index_of(&ended).map_or(job.to_string(), |index| format!("{job}.{index}"));
+    let id = ended.index().map_or(job.to_string(), |index| format!("{job}.{index}"));
     match ended.exit {
         Some(Exit::Code(0)) => output::line(&format!("Job {id} exited with exit code 0.")),
         Some(Exit::Code(code)) => tell(format!("Job {id} exited with exit code {code}.")),

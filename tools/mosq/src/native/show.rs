@@ -23,7 +23,7 @@ pub fn show(common: &Common, target: &Target) -> Ending {
     let (first, only) = (entries.first(), entries.first().filter(|_| entries.len() == 1));
     let file = |file: &Text| {
         let launch = launch.as_ref()?;
-        let of_one = only.filter(|entry| spec.array.is_none() || server::index_of(entry).is_some());
+        let of_one = only.filter(|entry| spec.array.is_none() || entry.index().is_some());
         let path = of_one
             .map_or(launch.folder.path().join(file.path()), |entry| server::path_of(file, launch, entry));
         Some(path.display().to_string())
@@ -119,7 +119,7 @@ pub fn why(common: &Common, target: &Target) -> Ending {
         stories.entry((entry.state, words::course(entry))).or_default().push(entry);
     }
     for ((_, course), alike) in stories {
-        let indices = alike.iter().filter_map(|entry| server::target_of(entry).indices);
+        let indices = alike.iter().filter_map(|entry| entry.target().indices);
         let indices =
             spec.array.as_ref().map(|_| indices.flat_map(|set| Vec::from_iter(set.iter())).collect());
         let (entry, tasks) = (alike[0], Target { job: alike[0].job, indices });

@@ -70,7 +70,11 @@ pub fn main(mut line: Line) -> Ending {
         // Waiting tasks come first, so that none starts in the place of one that ends.
         let mut entries = client.list(filter)?;
         entries.sort_by_key(|entry| entry.state);
-        targets = entries.iter().filter(|entry| terms::is_on(entry, &nodes)).map(server::target_of).collect();
+        targets = entries
+            .iter()
+            .filter(|entry| terms::is_on(entry, &nodes))
+            .map(queue_api::Entry::target)
+            .collect();
     }
     let mut status = 0;
     for (target, outcome) in targets.iter().zip(server::act(&mut client, action, &targets)?) {

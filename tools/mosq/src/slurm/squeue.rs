@@ -190,7 +190,7 @@ pub fn main(mut line: Line) -> Ending {
     if format.fields().any(|field| matches!(field.3, Source::Details(_))) {
         for entry in &entries {
             if let std::collections::hash_map::Entry::Vacant(place) = details.entry(entry.job) {
-                place.insert(server::show(&mut client, &server::target_of(entry))?);
+                place.insert(server::show(&mut client, &entry.target())?);
             }
         }
     }
@@ -199,7 +199,7 @@ pub fn main(mut line: Line) -> Ending {
         Source::Details(text) => or_null(details.get(&entry.job).and_then(|details| text(details, entry))),
     };
     let mut rows = Vec::from_iter(&entries);
-    rows.sort_by_cached_key(|it| (terms::is_held(it), server::order(it)));
+    rows.sort_by_cached_key(|it| (terms::is_held(it), it.order()));
     // Most neighbours are alike in these, so a second pass costs little.
     rows.sort_by_key(|it| (&it.queue, terms::state(it.state).1));
     columns::sort(&line, FIELDS, &mut rows, text_of)?;
