@@ -63,17 +63,31 @@ pub fn bind(path: &Path) -> anyhow::Result<UnixListener> {
 }
 
 /// Counts the connections of each user.
-#[derive(Default)]
-pub struct Seats(Mutex<HashMap<u32, usize>>);
+pub struct Seats {
+    taken: Mutex<HashMap<u32, usize>>,
+    per_user: usize,
+    all: usize,
+}
 
 pub struct Seat(Arc<Seats>, u32);
 
 impl Seats {
+    pub fn new(per_user: usize, all: usize) -> Arc<Seats> {
+        Arc::new(Seats { taken: Mutex::default(), per_user, all })
+    }
+
+    /// The answer to a client for whom there is no seat.
+    pub fn too_many(&self) -> api::ApiError {
+        let why = format!("{} connections of yours, or {} of all, are open already", self.per_user, self.all);
+        let next = "wait for commands that are running, or end some; then try again";
+        error(ErrorKind::Refused, "the daemon does not take the request", why, next)
+    }
+
     pub fn seat(self: &Arc<Self>, uid: u32) -> Option<Seat> {
-        let mut seats = self.0.lock();
+        let mut seats = self.taken.lock();
         let all: usize = seats.values().sum();
         let own = seats.entry(uid).or_default();
-        if all >= MAX_ALL || (uid != 0 && *own >= MAX_PER_USER) {
+        if all >= self.all || (uid != 0 && *own >= self.per_user) {
             return None;
         }
         *own += 1;
@@ -83,7 +97,7 @@ impl Seats {
 
 impl Drop for Seat {
     fn drop(&mut self) {
-        let mut seats = self.0.0.lock();
+        let mut seats = self.0.taken.lock();
         if let Some(own) = seats.get_mut(&self.1) {
             *own -= 1;
             if *own == 0 {
@@ -95,7 +109,7 @@ impl Drop for Seat {
 
 /// Accepts clients for ever.
 pub async fn run(daemon: Arc<Daemon>, listener: UnixListener) {
-    let seats = Arc::<Seats>::default();
+    let seats = Seats::new(MAX_PER_USER, MAX_ALL);
     let standing = Arc::new(Semaphore::new(MAX_STANDING));
     let long_lines = Arc::new(Semaphore::new(LONG_LINES));
     loop {
@@ -122,7 +136,7 @@ pub async fn run(daemon: Arc<Daemon>, listener: UnixListener) {
                 None => seated(&seats, caller.uid).await,
             };
             let Some(seat) = seat else {
-                let result = turn_away(stream).await;
+                let result = turn_away(stream, seats.too_many()).await;
                 tracing::debug!(?caller, ?result, "a client was turned away: there are too many");
                 return;
             };
@@ -146,17 +160,10 @@ async fn seated(seats: &Arc<Seats>, uid: u32) -> Option<Seat> {
     seat
 }
 
-/// The answer to a client for whom there is no seat.
-pub fn too_many() -> api::ApiError {
-    let why = format!("{MAX_PER_USER} connections of yours, or {MAX_ALL} of all, are open already");
-    let next = "wait for commands that are running, or end some; then try again";
-    error(ErrorKind::Refused, "the daemon does not take the request", why, next)
-}
-
 /// Tells a client why its request is not answered.
-async fn turn_away(stream: UnixStream) -> io::Result<()> {
+async fn turn_away(stream: UnixStream, why: api::ApiError) -> io::Result<()> {
     let (mut reader, mut writer) = stream.into_split();
-    let mut line = serde_json::to_vec(&Response::Error(too_many()))?;
+    let mut line = serde_json::to_vec(&Response::Error(why))?;
     line.push(b'\n');
     // Closing the connection while a request is unread would take the answer away from the client (unix(7)).
     let said = async {
@@ -312,11 +319,11 @@ mod tests {
 
     #[test]
     fn each_user_has_so_many_seats_and_the_next_one_is_told() {
-        let seats = Arc::<Seats>::default();
-        let mut seats: Vec<Seat> = (0..MAX_PER_USER).filter_map(|_| seats.seat(7)).collect();
-        assert_eq!(seats.len(), MAX_PER_USER);
+        let seats = Seats::new(MAX_PER_USER, MAX_ALL);
+        let mut taken: Vec<Seat> = (0..MAX_PER_USER).filter_map(|_| seats.seat(7)).collect();
+        assert_eq!(taken.len(), MAX_PER_USER);
         assert!(seats.seat(7).is_none() && seats.seat(8).is_some() && seats.seat(0).is_some());
-        seats.pop();
+        taken.pop();
         assert!(seats.seat(7).is_some());
 
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
@@ -329,7 +336,7 @@ mod tests {
                 drop(theirs);
                 answer
             };
-            let (turned, answer) = tokio::join!(turn_away(ours), told);
+            let (turned, answer) = tokio::join!(turn_away(ours, seats.too_many()), told);
             turned.expect("told");
             assert!(answer.contains("refused") && answer.contains("connections"), "{answer}");
         });

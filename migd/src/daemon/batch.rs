@@ -22,6 +22,9 @@ use tokio::net::{UnixListener, UnixStream};
 /// The limits of a user's command that its jobs get too. Others, such as that on CPU time, are meant for the login.
 const PASSED_LIMITS: [u32; 4] =
     [libc::RLIMIT_STACK, libc::RLIMIT_NOFILE, libc::RLIMIT_CORE, libc::RLIMIT_MEMLOCK];
+/// The most connections of one user, and of all. Each command that waits has one, and a step has one for each node.
+const MAX_PER_USER: usize = 2048;
+const MAX_ALL: usize = 8192;
 /// How long a user's name and groups are used again.
 const ACCOUNT_KEPT: Duration = Duration::from_secs(10);
 
@@ -36,7 +39,7 @@ pub fn start(daemon: &Arc<Daemon>) -> anyhow::Result<()> {
 }
 
 async fn accept(gateway: Arc<Gateway>, listener: UnixListener) {
-    let (seats, accounts) = (Arc::<Seats>::default(), Arc::<Accounts>::default());
+    let (seats, accounts) = (Seats::new(MAX_PER_USER, MAX_ALL), Arc::<Accounts>::default());
     loop {
         let Ok((mut stream, _)) = listener.accept().await else {
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -45,7 +48,7 @@ async fn accept(gateway: Arc<Gateway>, listener: UnixListener) {
         let (gateway, seats, accounts) = (Arc::clone(&gateway), Arc::clone(&seats), Arc::clone(&accounts));
         tokio::spawn(async move {
             let Some(_seat) = seats.seat(stream.peer_cred()?.uid()) else {
-                return Ok(queue::write_frame(&mut stream, &Err::<(), _>(api_server::too_many())).await?);
+                return Ok(queue::write_frame(&mut stream, &Err::<(), _>(seats.too_many())).await?);
             };
             let owner = accounts.owner(&stream).await?;
             gateway.serve_user(Box::new(stream), owner).await

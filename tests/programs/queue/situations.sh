@@ -74,6 +74,7 @@ cpus_are_enforced_and_counted() {
   used=$(field "$id" cpu_ms)
   ((used > 50 && used <= $(field "$id" elapsed_ms) + 200)) || fail "$used ms of CPU time"
   has "$(mosq usage)" "$USER"
+  is "$(mosq run nproc) $(mosq run -c 2 nproc) $(OMP_NUM_THREADS=5 mosq run nproc)" "1 2 5"
 }
 
 memory_grows_by_moving_or_waiting() {
@@ -148,6 +149,18 @@ named_queues_and_gpus() {
   id=$(put --on node2 -a 1-2 --gres gpu:1 sh -c 'echo $CUDA_VISIBLE_DEVICES >>gpus; until [ $(wc -l <gpus) = 2 ]; do sleep 0.05; done')
   is "$(status_of "$id") $(sort gpus | xargs)" "0 0 1"
   is "$(mosq run sh -c 'echo "<${CUDA_VISIBLE_DEVICES-all}>"')" "<>"
+}
+
+a_drained_node_gets_no_jobs() {
+  id=$(put --on node2 sleep 900)
+  await shows "$id" state running
+  has "$(mosctl drain node2 2>&1)" "would start again after a reboot: $id"
+  is_draining() { mosq nodes | grep -q '^node2 .*drain'; }
+  await is_draining
+  id=$(put --on node2 true)
+  await shows "$id" reason nodes_down
+  mosctl undrain node2
+  is "$(status_of "$id")" 0
 }
 
 submit_a_secret() { TOKEN=hush mosq submit -o /dev/null sh -c 'sleep 900 # hush'; }

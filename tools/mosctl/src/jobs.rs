@@ -7,7 +7,9 @@ use api::{ApiError, ErrorKind, Request, Response};
 use command_line::output::{self, unexpected};
 use command_line::processes::shortened;
 use command_line::{cluster, quantity, signal};
+use queue_api::{Filter, State};
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// The job or process that a signal is for.
@@ -143,9 +145,10 @@ pub fn list(client: &mut Client, listing: &Listing, json: bool) -> Result<(), Ap
 }
 
 /// Names the jobs that have their home on a node. No move takes that from them.
-pub fn name_own(client: &mut Client, node: &str) -> Result<(), ApiError> {
+pub fn name_own(client: &mut Client, node: &str, socket: Option<&Path>) -> Result<(), ApiError> {
     let request = Request::Jobs { since_secs: Some(0), all: true, job: None, last: u32::MAX };
     let Response::Jobs { mut jobs, .. } = client.call(&request.at(node))? else { return Ok(()) };
+    name_queued(client, node, socket);
     jobs.retain(|job| job.state == "running");
     if let Some(first) = jobs.first() {
         let table = output::table(&HEADINGS, &jobs.iter().map(row).collect::<Vec<_>>());
@@ -155,6 +158,30 @@ pub fn name_own(client: &mut Client, node: &str) -> Result<(), ApiError> {
         );
     }
     Ok(())
+}
+
+/// Names the queue's jobs that run on a node, if the cluster has a queue that answers.
+fn name_queued(client: &mut Client, node: &str, socket: Option<&Path>) {
+    let running = Filter { states: vec![State::Running], ..Filter::default() };
+    let Ok(entries) =
+        queue_api::client::Client::connect_if_used(socket).and_then(|mut queue| queue.list(running))
+    else {
+        return;
+    };
+    let Ok(Response::Snapshot(cluster)) = client.call(&Request::Snapshot) else { return };
+    let is_meant = |one: &&api::NodeInfo| {
+        let host = one.address.rsplit_once(':').map(|(host, _)| host);
+        [&one.name, &one.address, &one.number.to_string()].iter().any(|name| *name == node)
+            || host == Some(node)
+    };
+    let node = cluster.nodes.iter().find(is_meant).map_or(&cluster.node, |one| &one.name);
+    let here = entries.iter().filter(|entry| entry.shares.iter().any(|share| share.node == *node));
+    let ids = Vec::from_iter(here.map(|entry| entry.target().to_string())).join(" ");
+    if !ids.is_empty() {
+        eprintln!(
+            "mosctl: these jobs of the queue run on {node}, and would start again after a reboot: {ids}"
+        );
+    }
 }
 
 const HEADINGS: [&str; 11] =

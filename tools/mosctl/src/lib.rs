@@ -238,7 +238,7 @@ fn run(args: &Args) -> Result<(), ApiError> {
         Verb::Drain { node, deadline } => {
             let request = Request::Drain { node: node.clone(), deadline_ms: deadline.map(millis) };
             done(client.call(&request)?, json)?;
-            jobs::name_own(&mut client, node)
+            jobs::name_own(&mut client, node, args.common.socket.socket.as_deref())
         }
         Verb::Undrain { node } => done(client.call(&Request::Undrain { node: node.clone() })?, json),
         Verb::Bring => done(client.call(&Request::Bring)?, json),

@@ -38,6 +38,10 @@ pub fn reason(reason: Reason) -> (&'static str, &'static str) {
         Reason::BeginTime => ("its time", "its time to begin has not come"),
         Reason::ArrayLimit => ("its array", "as many tasks of its array run as may"),
         Reason::Limit => ("a limit", "its user or group has reached a limit of its queue"),
+        Reason::TooLarge => (
+            "larger nodes",
+            "its nodes could not take it even if they were idle; `mosq update` asks for less",
+        ),
         Reason::NodesDown => ("nodes", "the nodes that could take it are down or drained"),
         Reason::Recovery => ("recovery", "the queue has restarted, and a node has not yet told what it runs"),
     }

@@ -49,6 +49,11 @@ impl Client {
         Ok(Client { stream: open(socket, &Opening::Server)?, socket: socket.map(PathBuf::from) })
     }
 
+    /// Connects if the cluster has used the queue. See [`Opening::ServerIfUsed`].
+    pub fn connect_if_used(socket: Option<&Path>) -> Result<Client, ApiError> {
+        Ok(Client { stream: open(socket, &Opening::ServerIfUsed)?, socket: socket.map(PathBuf::from) })
+    }
+
     /// The connection, for a caller that waits for other things too.
     pub fn stream(&self) -> &UnixStream {
         &self.stream

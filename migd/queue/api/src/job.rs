@@ -45,6 +45,8 @@ pub struct Spec {
     pub cancel_if_never: bool,
     /// The earliest start, Unix time in ms.
     pub begin_ms: Option<u64>,
+    /// It waits for an update or for further nodes if the present ones have too few CPUs. Otherwise it is refused.
+    pub may_be_too_wide: bool,
     /// It waits for a release.
     pub hold: bool,
     /// Other jobs are moved or parked for it.
@@ -241,7 +243,7 @@ pub struct Share {
 pub struct Placement {
     /// The task.
     pub task: TaskId,
-    /// The task's own number. Each task of an array gets one at its start, and the last one gets the job's.
+    /// The task's own number. Each task of an array gets one at its start, but that of the last index has the job's.
     pub number: u64,
     /// How often it has been started from its beginning before.
     pub restarts: u32,

@@ -60,6 +60,8 @@ pub enum Reason {
     Limit,
     /// The nodes that could take it are down or drained.
     NodesDown,
+    /// The nodes that it may use could not take it even if nothing ran there.
+    TooLarge,
     /// The queue has restarted, and a node has not yet told what it runs.
     Recovery,
 }

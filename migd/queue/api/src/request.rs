@@ -133,7 +133,7 @@ pub enum Outcome {
     Unknown,
     /// The caller has no right to that, for this reason.
     Forbidden(String),
-    /// No task is in a state for that. This is the state of one of them.
+    /// No task is in a state for that. This is the state of one of them; `Failed` stands for any end but a completion.
     WrongState(State),
     /// The new values cannot be used.
     Refused(ApiError),

@@ -42,6 +42,12 @@ pub fn own_variables(scratch: &Scratch, share: &Share, has_gpus: bool) -> Vec<Te
         .collect()
 }
 
+/// The variable that a process has unless its user has set it. A quota does not show in the number of CPUs, so libraries would start a
+/// thread for each of the node's. OpenMP, OpenBLAS, MKL and nproc(1) read this one.
+pub fn threads_variable(share: &Share) -> Text {
+    format!("OMP_NUM_THREADS={}", share.cpus).into()
+}
+
 pub struct Run {
     launcher: Rc<Launcher>,
     pub part: Part,
@@ -136,6 +142,7 @@ impl Run {
             text.map(|_| &script),
             hosts.as_ref().map(|_| &host_file),
         );
+        let threads = threads_variable(self.share());
         let own = own_variables(scratch, self.share(), self.launcher.has_gpus());
 
         let files = [
@@ -154,7 +161,7 @@ impl Run {
         let stdin = launch.stdin.as_ref().map_or("/dev/null".into(), |name| self.path_of(name));
         let plan = Plan {
             group: Some(group),
-            variables: launch.environment.iter().chain(&told).chain(&own).collect(),
+            variables: [&threads].into_iter().chain(&launch.environment).chain(&told).chain(&own).collect(),
             is_gated: self.is_away(),
             umask: launch.umask,
             streams: [Stream::File(stdin, OFlag::O_RDONLY), Stream::File(stdout, writes), stderr],

@@ -1,7 +1,7 @@
 //! Starts the ranks of a step within a run, and carries their input and output.
 
 use super::Launcher;
-use super::run::{Place, Run, own_variables};
+use super::run::{Place, Run, own_variables, threads_variable};
 use super::spawn::{Child, Plan, Stream};
 use crate::link;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
@@ -169,6 +169,7 @@ impl Steps {
                 Err(format!("a job runs {MOST_RANKS} ranks on a node at most"))
             }
             Some((_, share)) => {
+                let threads = [threads_variable(share)];
                 let own = own_variables(&place.scratch, share, launcher.has_gpus());
                 let unique: BTreeMap<_, _> =
                     step.ranks.iter().map(|(number, variables)| (*number, variables)).collect();
@@ -176,7 +177,7 @@ impl Steps {
                     let rank = Rank::start(
                         &place,
                         &step,
-                        &[&step.environment, variables, &own],
+                        &[&threads, &step.environment, variables, &own],
                         step.node != launcher.node,
                     );
                     let rank = rank.map_err(|error| error.to_string())?;

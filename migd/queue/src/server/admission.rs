@@ -192,11 +192,18 @@ impl Server {
                 "ask for less",
             ));
         }
-        if self.nodes.could_take(job, queue, &BTreeSet::new()) {
+        let narrowed = || {
+            let mut narrow = job.clone();
+            let resources = &mut narrow.spec.resources;
+            (resources.cpus_per_rank, resources.ranks, resources.ranks_per_node, resources.nodes) =
+                (None, None, None, None);
+            narrow
+        };
+        let fits = |job: &JobRecord| self.nodes.could_take(job, queue, &BTreeSet::new());
+        if fits(job) || (job.spec.may_be_too_wide && fits(&narrowed())) {
             return Ok(());
         }
-        let would_if_shared = !job.is_shared
-            && self.nodes.could_take(&JobRecord { is_shared: true, ..job.clone() }, queue, &BTreeSet::new());
+        let would_if_shared = !job.is_shared && fits(&JobRecord { is_shared: true, ..job.clone() });
         Err(match would_if_shared {
             true => refused(
                 format!(

@@ -27,6 +27,8 @@ pub enum Then {
     Settle(u64, Vec<u32>, bool),
     /// A launcher can forget a run.
     Forget(usize, Serial),
+    /// A node gets tasks.
+    Open(usize),
     /// A request is carried out that needs the jobs of these numbers.
     Retry(Client, Request, Vec<u64>),
 }
@@ -71,6 +73,13 @@ fn load(store: &mut Store, numbers: Vec<u64>) -> anyhow::Result<Loaded> {
     Ok(loaded)
 }
 
+/// Writes a batch, and then reads the jobs of these numbers.
+pub fn write_one(store: &mut Store, batch: Batch, numbers: Vec<u64>) -> Written {
+    let (outcome, in_words) =
+        (if batch.is_empty() { Ok(()) } else { store.commit(&batch) }, |error| format!("{error:#}"));
+    Written { batch, outcome: outcome.map_err(in_words), loaded: load(store, numbers).map_err(in_words) }
+}
+
 impl Disk {
     /// Writes batches until the server ends, or until it is no longer sure to be the only one. This blocks.
     pub fn write_all(
@@ -89,19 +98,13 @@ impl Disk {
                 }
                 Err(_) => break,
             };
-            let outcome = if batch.is_empty() { Ok(()) } else { store.commit(&batch) };
-            if let Err(error) = &outcome {
-                tracing::error!(error = format!("{error:#}"), "the queue's database cannot be written");
+            let written = write_one(&mut store, batch, numbers);
+            if let Err(error) = &written.outcome {
+                tracing::error!(error, "the queue's database cannot be written");
                 if !store.outlives_errors() {
                     break;
                 }
             }
-            let in_words = |error| format!("{error:#}");
-            let written = Written {
-                batch,
-                outcome: outcome.map_err(in_words),
-                loaded: load(&mut store, numbers).map_err(in_words),
-            };
             let _ = events.send(Event::Written(Box::new(written)));
         }
         let _ = events.send(Event::Deposed);
@@ -137,7 +140,7 @@ impl Disk {
     }
 
     pub fn then(&mut self, then: Then) {
-        if !matches!(then, Then::Settle(..) | Then::Forget(..)) {
+        if !matches!(then, Then::Settle(..) | Then::Forget(..) | Then::Open(_)) {
             self.hurry();
         }
         self.then.push(then);
@@ -178,8 +181,12 @@ impl Disk {
         if has_failed {
             batch.submitted.clear();
             self.batch.add_earlier(batch);
-            self.then
-                .splice(0..0, all.extract_if(.., |then| matches!(then, Then::Settle(..) | Then::Forget(..))));
+            self.then.splice(
+                0..0,
+                all.extract_if(.., |then| {
+                    matches!(then, Then::Settle(..) | Then::Forget(..) | Then::Open(_))
+                }),
+            );
             self.not_before_ms = now_ms + RETRY_MS;
         } else if let Some(meta) = batch.meta {
             self.numbers_below = meta.numbers_below;

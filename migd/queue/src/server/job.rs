@@ -39,6 +39,8 @@ pub struct Job {
     pub unfit: BTreeSet<String>,
     /// For each node whether it may run there, and the version of the nodes for which that holds.
     pub allowed: (u64, Arc<[bool]>),
+    /// These nodes could not take it even if they were up and idle.
+    pub is_too_large: bool,
     /// An earlier server may have started tasks of it without a record.
     pub is_inherited: bool,
     /// The clients that wait for the end of these tasks, or of all.
@@ -62,6 +64,7 @@ impl From<Stored> for Job {
             wait: None,
             unfit: BTreeSet::new(),
             allowed: (0, Arc::default()),
+            is_too_large: false,
             is_inherited: false,
             waiters: Vec::new(),
             holder: None,
@@ -147,6 +150,7 @@ impl Job {
             _ if self.free_places() == 0 => (Reason::ArrayLimit, None),
             (_, Some(Wait::Room(at_ms))) => (Reason::Resources, at_ms),
             (_, Some(Wait::Limit)) => (Reason::Limit, None),
+            (_, Some(Wait::Nodes)) if self.is_too_large => (Reason::TooLarge, None),
             (_, Some(Wait::Nodes)) => (Reason::NodesDown, None),
             (_, Some(Wait::Order) | None) => (Reason::Priority, None),
         }

@@ -21,6 +21,8 @@ mod requests;
 mod runs;
 mod schedule;
 mod service;
+#[cfg(test)]
+mod simulation;
 
 pub use service::Service;
 
@@ -278,6 +280,9 @@ impl Server {
                     touched.insert(id);
                 }
                 (Then::Forget(node, serial), _) => self.nodes[node].send(Order::Forget(serial)),
+                (Then::Open(node), _) => {
+                    self.nodes.set_on_disk(node, self.disk.meta.nodes.contains(&self.nodes[node].name))
+                }
                 (Then::Retry(client, request, _), _) => retries.push((client, request)),
             }
         }

@@ -19,6 +19,8 @@ pub struct Node {
     pub seen_ms: u64,
     /// It has told this server what it runs, or has been given up.
     pub is_accounted_for: bool,
+    /// The database has its name, so the next server will wait for its hello. Until then it gets no task.
+    is_on_disk: bool,
     /// The job whose work its launcher has got last.
     pub work: Option<u64>,
 }
@@ -50,6 +52,10 @@ impl std::ops::DerefMut for Nodes {
 impl Node {
     pub fn is_linked(&self) -> bool {
         self.link.is_some()
+    }
+
+    fn is_ready(&self) -> bool {
+        self.is_linked() && self.is_on_disk
     }
 
     /// An order that is lost is made up for when the launcher says hello again.
@@ -97,6 +103,11 @@ impl Nodes {
     pub fn set_link(&mut self, node: usize, link: Option<UnboundedSender<Order>>) {
         (self.all[node].link, self.all[node].work) = (link, None);
         self.version += 1;
+    }
+
+    pub fn set_on_disk(&mut self, node: usize, is_on_disk: bool) {
+        self.version +=
+            u64::from(std::mem::replace(&mut self.all[node].is_on_disk, is_on_disk) != is_on_disk);
     }
 
     pub fn set_offer(&mut self, node: usize, offer: Offer) {
@@ -161,7 +172,7 @@ impl Nodes {
                 }),
             },
             outside: Amount { memory: offer.declared, ..Amount::default() },
-            is_open: node.is_linked() && !offer.is_draining,
+            is_open: node.is_ready() && !offer.is_draining,
         };
         self.all
             .iter()
@@ -172,7 +183,7 @@ impl Nodes {
     /// For each node, whether a job can start there now.
     pub fn allowed(&self, job: &JobRecord, queue: &NamedQueue, unfit: &BTreeSet<String>) -> Vec<bool> {
         let has_home =
-            job.is_shared || self.find(&job.submit_node).is_some_and(|home| self.all[home].is_linked());
+            job.is_shared || self.find(&job.submit_node).is_some_and(|home| self.all[home].is_ready());
         let is_allowed = |node: &Node| {
             let takes_it = job.is_shared
                 || node.name == job.submit_node

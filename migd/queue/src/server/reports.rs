@@ -96,8 +96,9 @@ impl Server {
         self.nodes[node].is_accounted_for = true;
         if self.disk.meta.nodes.insert(self.nodes[node].name.clone()) {
             self.disk.batch.meta = Some(self.disk.meta.clone());
-            self.disk.hurry();
         }
+        self.disk.then(Then::Open(node));
+        self.disk.hurry();
     }
 
     /// Whether an earlier server has started a run, and has died before that was on disk.
@@ -168,6 +169,7 @@ impl Server {
         for serial in Vec::from_iter(self.runs.values().filter(has_part).map(|run| run.serial)) {
             self.lose(serial, node);
         }
+        self.nodes.set_on_disk(node, false);
         if self.disk.meta.nodes.remove(&self.nodes[node].name) {
             tracing::warn!(node = self.nodes[node].name, "the queue gives a silent node up");
             self.disk.batch.meta = Some(self.disk.meta.clone());

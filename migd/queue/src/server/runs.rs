@@ -138,9 +138,8 @@ impl Server {
         let earlier = match job.live.get(&index) {
             Some(task) => task.clone(),
             None => {
-                let is_last = job.waiting.len() == 1
-                    && job.blocked.is_empty()
-                    && (job.record.reruns == 0 || job.record.spec.array.is_none());
+                let bounds = job.record.spec.array.as_ref().and_then(|array| array.indices.bounds());
+                let is_last = bounds.is_none_or(|(_, last, _)| index == last);
                 let number = if is_last { id } else { self.disk.task_number()? };
                 TaskRecord { number, restarts: job.record.reruns, ..TaskRecord::default() }
             }
@@ -195,7 +194,10 @@ impl Server {
         job.waiting.remove(index);
         job.blocked.remove(index);
         let earlier = job.live.remove(&index).unwrap_or_default();
-        self.runs.remove(&earlier.serial);
+        // An earlier server has heard of that run's end, and has not written it.
+        for (node, _) in self.runs.remove(&earlier.serial).into_iter().flat_map(|run| run.parts) {
+            self.disk.then(Then::Forget(node, earlier.serial));
+        }
         let task = TaskRecord {
             number: part.placement.number,
             serial: part.serial,

@@ -169,7 +169,11 @@ impl Server {
             self.prefer_homes(&candidates, &mut plan);
         }
         for (one, wait) in candidates.iter().zip(plan.waits).rev() {
-            self.jobs.get_mut(one.job).into_iter().for_each(|job| job.wait = wait);
+            let Some(job) = self.jobs.get_mut(one.job) else { continue };
+            let queue = self.rules.queue(job.record.queue());
+            job.is_too_large =
+                wait == Some(Wait::Nodes) && !self.nodes.could_take(&job.record, queue, &job.unfit);
+            job.wait = wait;
         }
         plan.moves.into_iter().for_each(|(run, node)| self.order_move(serials[run], node, 0));
         for run in plan.parks {

@@ -33,7 +33,7 @@ fn now_ms() -> u64 {
 }
 
 /// Becomes the database's only writer, and reads what a server begins with.
-fn inherit(store: &mut Store) -> Result<Option<Inheritance>> {
+pub(super) fn inherit(store: &mut Store) -> Result<Option<Inheritance>> {
     let Some(meta) = store.lead()? else { return Ok(None) };
     let (mut all, unfinished) = (Vec::new(), BTreeSet::from_iter(store.unfinished()?));
     for id in &unfinished {

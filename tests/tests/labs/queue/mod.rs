@@ -77,6 +77,12 @@ fn named_queues_and_gpus() {
 }
 
 #[test]
+fn a_drained_node_gets_no_jobs() {
+    require_labs!();
+    play(&cluster(&[]), "root", "a_drained_node_gets_no_jobs");
+}
+
+#[test]
 fn others_jobs_are_theirs() {
     require_labs!();
     let lab = cluster(&[]);

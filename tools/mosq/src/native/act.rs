@@ -129,6 +129,9 @@ pub fn on(common: &Common, action: Action, targets: &[Target]) -> Ending {
                 error(ErrorKind::Usage, "there is no such job", "`mosq list --all` shows the numbers")
             }
             Outcome::Forbidden(why) => error(ErrorKind::Refused, &why, "ask its owner, or root"),
+            Outcome::WrongState(state) if state.has_ended() => {
+                error(ErrorKind::Failed, "it has ended", needs)
+            }
             Outcome::WrongState(state) => {
                 error(ErrorKind::Failed, &format!("its state is {}", words::state(state)), needs)
             }

@@ -86,6 +86,7 @@ pub fn reason(entry: &Entry) -> &'static str {
         (_, Some(Reason::BeginTime)) => "BeginTime",
         (_, Some(Reason::ArrayLimit)) => "JobArrayTaskLimit",
         (_, Some(Reason::Limit)) => "QOSResourceLimit",
+        (_, Some(Reason::TooLarge)) => "PartitionConfig",
         (_, Some(Reason::NodesDown | Reason::Recovery)) => "ReqNodeNotAvail",
     }
 }
