@@ -33,6 +33,13 @@ pub struct Owner {
     pub limits: Vec<(u32, u64)>,
 }
 
+impl Owner {
+    /// Whether this is root, or the user of this number and name. On another node, the number alone may be another person's.
+    pub fn may_act_for(&self, uid: u32, name: &str) -> bool {
+        self.uid == 0 || (self.uid == uid && self.name == name)
+    }
+}
+
 /// The first frame to a launcher.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Caller {
@@ -85,6 +92,8 @@ pub struct Pulse {
     pub is_isolated: bool,
     /// See [`Followed`].
     pub processes: Vec<Followed>,
+    /// The PIDs of processes that have just been lost with their hosts.
+    pub lost: Vec<i32>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

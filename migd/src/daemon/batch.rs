@@ -194,6 +194,12 @@ impl Cluster for Link {
             },
             is_isolated: members.up.len() * 2 < members.known,
             processes: followed.collect(),
+            lost: state
+                .lost
+                .iter()
+                .filter(|(at, _)| at.elapsed() < super::rescue::LISTED_FOR)
+                .map(|(_, process)| process.pid)
+                .collect(),
         }
     }
 

@@ -75,6 +75,7 @@ cpus_are_enforced_and_counted() {
   ((used > 50 && used <= $(field "$id" elapsed_ms) + 200)) || fail "$used ms of CPU time"
   has "$(mosq usage)" "$USER"
   is "$(mosq run nproc) $(mosq run -c 2 nproc) $(OMP_NUM_THREADS=5 mosq run nproc)" "1 2 5"
+  is "$(status_of "$(put mosq submit -c 2 -o inner --wait nproc)") $(cat inner)" "0 2"
 }
 
 memory_grows_by_moving_or_waiting() {
@@ -149,6 +150,22 @@ named_queues_and_gpus() {
   id=$(put --on node2 -a 1-2 --gres gpu:1 sh -c 'echo $CUDA_VISIBLE_DEVICES >>gpus; until [ $(wc -l <gpus) = 2 ]; do sleep 0.05; done')
   is "$(status_of "$id") $(sort gpus | xargs)" "0 0 1"
   is "$(mosq run sh -c 'echo "<${CUDA_VISIBLE_DEVICES-all}>"')" "<>"
+}
+
+guests_end_as_others_do() {
+  cd /srv && mkfifo fifo
+  id=$(put --on node2 sh -c 'exit 121')
+  is "$(status_of "$id") $(field "$id" restarts)" "121 0"
+  id=$(mosq submit --on node2 -o fifo true)
+  await shows "$id" state running
+  mosq cancel "$id" && status_of "$id"
+  is "$(field "$id" state)" cancelled
+}
+
+jobs_that_wait_for_one_node_hide_no_others() {
+  await shows "$(put --on node2 -c 2 sleep 900)" state running
+  for _ in $(seq 120); do put --on node2 true; done
+  is "$(status_of "$(put true)")" 0
 }
 
 a_drained_node_gets_no_jobs() {

@@ -45,7 +45,13 @@ impl Draft {
     pub fn of_new_job(dialect: Dialect) -> Result<Draft, ApiError> {
         let mut draft = Draft::new(dialect)?;
         if enclosing().is_some() {
-            draft.launch.environment.retain(|pair| !variables::describes_a_job(name_of(pair)));
+            // The launcher has set that number for the CPUs of the enclosing job.
+            let threads =
+                Text::from(format!("OMP_NUM_THREADS={}", std::env::var("MOSQ_CPUS").unwrap_or_default()));
+            draft
+                .launch
+                .environment
+                .retain(|pair| !variables::describes_a_job(name_of(pair)) && *pair != threads);
         }
         Ok(draft)
     }

@@ -107,6 +107,18 @@ impl Images {
         text.split("next:").next().unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" ")
     }
 
+    /// Fails if an image of so many bytes would take the disk's last tenth, or its last 10 GiB on a large one, which the node needs.
+    pub fn check_room(&self, bytes: u64) -> Result<(), String> {
+        let disk = self.0.ancestors().find_map(|folder| nix::sys::statvfs::statvfs(folder).ok());
+        let [free, all] = disk.map_or([0; 2], |disk| {
+            [disk.blocks_available(), disk.blocks()].map(|blocks| blocks * disk.fragment_size())
+        });
+        match free.saturating_sub(bytes) > (all / 10).min(10 << 30) {
+            true => Ok(()),
+            false => Err(format!("{} has only {} left", self.0.display(), api::quantity::bytes(free))),
+        }
+    }
+
     /// Saves a process with its descendants, and ends them. After an error they run on.
     pub async fn save(&self, number: u64, owner: &Owner, scratch: &Scratch, pid: i32) -> Result<(), String> {
         let folder = self.folder(number);

@@ -39,6 +39,8 @@ use tokio::time::{sleep, timeout};
 
 /// How long a step waits for its run, whose order takes another way.
 const STEP_WAITS: Duration = Duration::from_secs(5);
+/// How soon the daemon tells of a process that was lost.
+const LOSS_IS_TOLD: Duration = Duration::from_secs(5);
 /// How long an account that was found is not looked up again.
 const ACCOUNT_KEPT: Duration = Duration::from_secs(60);
 
@@ -273,9 +275,7 @@ impl Launcher {
         let step: Step = link::read(&mut stream).await?;
         let is_meant = |slot: &&Slot| {
             let (placement, user) = (&slot.held.part.placement, &slot.held.part.placement.user);
-            placement.number == step.number
-                && slot.held.end.is_none()
-                && (owner.uid == 0 || (owner.uid, &owner.name) == (user.0, &user.1))
+            placement.number == step.number && slot.held.end.is_none() && owner.may_act_for(user.0, &user.1)
         };
         let found = async {
             loop {
@@ -334,6 +334,16 @@ impl Launcher {
             .filter(|process| pids.contains(&process.pid))
             .cloned()
             .collect()
+    }
+
+    /// Whether a guest that has ended with [`api::LOST`] was lost. A program may have that status too.
+    async fn was_lost(&self, pid: i32) -> bool {
+        let listed = async {
+            while !self.pulse.borrow().as_ref().is_some_and(|pulse| pulse.lost.contains(&pid)) {
+                self.started.notified().await;
+            }
+        };
+        timeout(LOSS_IS_TOLD, listed).await.is_ok()
     }
 
     /// Fails unless a user of another node is the same person here.

@@ -9,6 +9,7 @@ use crate::link::{Cause, End, Part, RunOrder, RunReport, Work};
 use api::quantity;
 use nix::fcntl::OFlag;
 use queue_api::{Dialect, Exit, Program, Share, Text, pattern, variables};
+use std::collections::VecDeque;
 use std::ffi::OsStr;
 use std::io;
 use std::path::PathBuf;
@@ -60,6 +61,7 @@ pub struct Run {
     paused_since: Option<Instant>,
     /// It has been a guest, so only the daemon knows all of its CPU time.
     has_moved: bool,
+    has_image_folder: bool,
     /// When the server was last told that it needs more memory.
     asked: Option<Instant>,
     astray_since: Option<Instant>,
@@ -85,6 +87,7 @@ impl Run {
             is_warned: false,
             paused_since: None,
             has_moved: false,
+            has_image_folder: false,
             asked: None,
             astray_since: None,
             abandoned: None,
@@ -176,7 +179,16 @@ impl Run {
 
     /// Follows the run to its end.
     pub async fn follow(mut self, mut messages: UnboundedReceiver<Message>) -> End {
-        let mut outcome = self.leave_gate().await;
+        // A process may wait for ever before the gate, as for the reader of a FIFO.
+        let mut early = VecDeque::new();
+        let stop = async {
+            while let Some(message) = messages.recv().await
+                && !matches!(message, Message::Order(RunOrder::Stop { .. }))
+            {
+                early.push_back(message);
+            }
+        };
+        let mut outcome = tokio::select! { biased; outcome = self.leave_gate() => outcome, () = stop => Some(Cause::Stopped) };
         let mut looks = tokio::time::interval_at((self.begun + LOOK_EVERY).into(), LOOK_EVERY);
         looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         self.end.cause = loop {
@@ -186,8 +198,8 @@ impl Run {
             let child = async { Some(self.child.as_mut()?.wait().await) };
             outcome = tokio::select! {
                 biased;
-                Some(end) = child => Some(self.cause_of(&end)),
-                Some(message) = messages.recv() => match message {
+                Some(end) = child => Some(self.cause_of(&end).await),
+                Some(message) = next(&mut early, &mut messages) => match message {
                     Message::Order(order) => self.obey(order).await,
                     Message::Step(step, stream) => {
                         Steps::start(&self, &self.launcher, *step, stream);
@@ -209,12 +221,15 @@ impl Run {
         Some(Cause::Unfit)
     }
 
-    fn cause_of(&mut self, end: &ChildEnd) -> Cause {
+    async fn cause_of(&mut self, end: &ChildEnd) -> Cause {
         let refusal =
             self.part.resumes.then(|| self.launcher.images.refusal(self.part.placement.number)).flatten();
         self.end.is_saved = refusal.is_some();
         self.end.note = end.failure.clone().or(refusal);
-        if end.exit == Exit::Code(api::LOST) && self.is_away() {
+        let guest = self.child.as_ref().filter(|_| self.has_moved && end.exit == Exit::Code(api::LOST));
+        if let Some(guest) = guest
+            && self.launcher.was_lost(guest.pid).await
+        {
             self.end.note = Some(format!("it was lost with {}", self.share().node));
             return Cause::Lost;
         }
@@ -315,13 +330,14 @@ impl Run {
         if !self.share().counted.is_empty() {
             return Err("it has devices".into());
         }
+        self.launcher.images.check_room(self.end.peak_bytes)?;
         let was_on = self.is_away().then(|| self.share().node.clone());
         if was_on.is_some() {
             self.move_to(self.launcher.node.clone()).await?;
         }
         let (number, Place { work, scratch, .. }) = (self.part.placement.number, &*self.place);
         let saved = self.launcher.images.save(number, &work.owner, scratch, pid).await;
-        self.end.is_saved = saved.is_ok();
+        (self.end.is_saved, self.has_image_folder) = (saved.is_ok(), true);
         if let (Err(_), Some(node)) = (&saved, was_on) {
             let failure = self.move_to(node).await.err();
             self.report(RunReport::Moved(self.share().node.clone(), failure));
@@ -421,7 +437,7 @@ impl Run {
         let (number, cpu_us) = (self.part.placement.number, self.place.group.cpu_us());
         if !self.end.is_saved {
             self.place.scratch.remove();
-            if self.part.resumes || self.end.note.is_some() {
+            if self.part.resumes || self.has_image_folder {
                 self.launcher.images.remove(number);
             }
         }
@@ -453,6 +469,10 @@ impl Run {
             child.wait().await;
         }
     }
+}
+
+async fn next(early: &mut VecDeque<Message>, messages: &mut UnboundedReceiver<Message>) -> Option<Message> {
+    if early.is_empty() { messages.recv().await } else { early.pop_front() }
 }
 
 /// The limits of a part's group on the launcher's node. With any, its processes could not leave.

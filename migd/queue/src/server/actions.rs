@@ -34,7 +34,7 @@ fn among<'a, T>(
 impl Server {
     pub(super) fn apply(&mut self, client: &Client, action: &Action, target: &Target) -> Outcome {
         let Some(job) = self.job_of(target) else { return Outcome::Unknown };
-        if !client.is_root() && client.owner.uid != job.record.owner.uid {
+        if !client.owner.may_act_for(job.record.owner.uid, &job.record.owner.name) {
             return Outcome::Forbidden(format!("it is a job of {}", job.record.owner.name));
         }
         let (id, wanted) = (target.job, target.indices.as_ref());

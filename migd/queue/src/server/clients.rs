@@ -17,7 +17,7 @@ const MOST_ENDED: usize = 1_000_000;
 fn hide(entries: &mut [Entry], reader: &Owner) {
     entries
         .iter_mut()
-        .filter(|entry| reader.uid != 0 && entry.uid != reader.uid)
+        .filter(|entry| !reader.may_act_for(entry.uid, &entry.user))
         .for_each(|entry| entry.note = None);
 }
 

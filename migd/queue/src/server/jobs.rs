@@ -2,11 +2,13 @@
 //! other one depends on it.
 
 use super::job::{Job, Verdict};
-use queue_api::{Condition, Dependency, Indices, Reason, TaskId};
+use crate::store::records::JobRecord;
+use queue_api::{Condition, Dependency, Indices, Reason, Resources, TaskId};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
-/// The jobs of one user in one queue.
-type Line = (u32, String);
+/// The jobs of one user that want the same kind of nodes, by a hash. So many that wait for a GPU do not hide one that needs none.
+type Line = u64;
 /// A job's place in its line: urgent ones first, then by nice value and number.
 type Place = (bool, i32, u64);
 
@@ -28,6 +30,14 @@ pub struct Jobs {
     pub is_recovering: bool,
     /// Jobs that are to be cancelled, as their dependencies cannot come true.
     pub doomed: Vec<u64>,
+}
+
+fn line_of(job: &JobRecord) -> Line {
+    let Resources { classes, on, not_on, counted, .. } = &job.spec.resources;
+    let (home, width) =
+        ((!job.is_shared).then_some(&job.submit_node), job.entry(&Indices::default()).cpus.checked_ilog2());
+    let kind = (job.owner.uid, job.queue(), classes, on, not_on, Vec::from_iter(counted.keys()), home, width);
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(kind)
 }
 
 /// The jobs on which these dependencies are.
@@ -163,9 +173,8 @@ impl Jobs {
             && (!job.waiting.is_empty() || job.returning().next().is_some())
             && job.free_places() > 0
         {
-            let (line, place) =
-                ((job.record.owner.uid, job.record.queue().to_string()), (!spec.urgent, spec.nice, id));
-            self.ready.entry(line.clone()).or_default().insert(place);
+            let (line, place) = (line_of(&job.record), (!spec.urgent, spec.nice, id));
+            self.ready.entry(line).or_default().insert(place);
             self.places.insert(id, (line, place));
         }
     }
@@ -229,11 +238,12 @@ impl Jobs {
         }
     }
 
-    /// The first jobs of each line. Lines with older jobs come first.
+    /// The first jobs of all lines, in the order of their places.
     pub fn heads(&mut self, most: usize) -> Vec<u64> {
         self.ready.retain(|_, places| !places.is_empty());
-        let mut lines: Vec<_> = self.ready.values().collect();
-        lines.sort_by_key(|places| places.first().map(|(.., id)| *id));
-        lines.into_iter().flat_map(|places| places.iter().take(most).map(|(.., id)| *id)).collect()
+        let mut heads: Vec<&Place> =
+            self.ready.values().flat_map(|places| places.iter().take(most)).collect();
+        heads.sort_unstable();
+        heads.into_iter().map(|(.., id)| *id).collect()
     }
 }

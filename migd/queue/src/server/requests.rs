@@ -157,7 +157,7 @@ impl Server {
         };
         let details = Details {
             spec: job.record.spec.clone(),
-            launch: (client.is_root() || client.owner.uid == job.record.owner.uid).then(launch),
+            launch: client.owner.may_act_for(job.record.owner.uid, &job.record.owner.name).then(launch),
             submit_node: job.record.submit_node.clone(),
             gid: job.record.owner.gid,
             entries: self.entries(&Filter { targets: vec![target.clone()], ..Filter::default() }),

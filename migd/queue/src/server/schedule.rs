@@ -11,7 +11,7 @@ use setup::config::Quota;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// So many jobs of each user and queue are looked at.
+/// So many of each user's jobs that want the same kind of nodes are looked at.
 const DEPTH: usize = 100;
 
 /// What users and groups may still take in each queue.

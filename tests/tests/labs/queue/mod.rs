@@ -46,6 +46,8 @@ situations!(
     what_cannot_be_saved_is_told,
     mosrun_and_the_queue_have_one_account,
     steps_run_on_all_nodes,
+    guests_end_as_others_do,
+    jobs_that_wait_for_one_node_hide_no_others,
 );
 
 #[test]
@@ -88,6 +90,14 @@ fn others_jobs_are_theirs() {
     let lab = cluster(&[]);
     play(&lab, "root", "submit_a_secret");
     play(&lab, &lab.user(), "others_jobs_are_theirs");
+    // The user's number is another person's on node 2.
+    let id = lab.sh_as(&lab.user(), "node1", "cd /srv; mosq submit --hold true").ok();
+    let rename = format!(
+        "sed 's/^{}:/stranger:/' /etc/passwd >/srv/passwd && mount --bind /srv/passwd /etc/passwd",
+        lab.user()
+    );
+    lab.sh("node2", &rename).ok();
+    assert_eq!(lab.sh_as("stranger", "node2", &format!("mosq cancel {id}")).status, 3);
 }
 
 #[test]
