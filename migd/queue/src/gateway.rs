@@ -139,8 +139,8 @@ impl Gateway {
             return Ok(name);
         }
         let (members, mut answers) = (self.cluster.members(), JoinSet::new());
-        for (node, _) in members.up.iter().filter(|(name, _)| *name != self.config.name).cloned() {
-            let gateway = Arc::clone(self);
+        for (node, _) in members.up.iter().filter(|(name, _)| *name != self.config.name) {
+            let (gateway, node) = (Arc::clone(self), node.clone());
             answers.spawn(async move { timeout(ANSWER_LIMIT, gateway.hail(&node, &Hail::Who)).await? });
         }
         let answers = answers.join_all().await;

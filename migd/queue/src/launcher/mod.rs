@@ -236,11 +236,12 @@ impl Launcher {
             Order::Run(serial, order) => {
                 drop(self.runs.borrow().get(&serial).map(|slot| slot.messages.send(Message::Order(order))))
             }
-            Order::Forget(serial) => self
-                .runs
-                .borrow_mut()
-                .extract_if(serial..=serial, |_, slot| slot.held.end.is_some())
-                .for_each(drop),
+            Order::Forget(serial) => {
+                let mut runs = self.runs.borrow_mut();
+                if runs.get(&serial).is_some_and(|slot| slot.held.end.is_some()) {
+                    runs.remove(&serial);
+                }
+            }
             Order::Discard(number) => self.images.remove(number),
             Order::Reserved(cpus, bytes) => {
                 self.assured.set(Instant::now());
@@ -289,7 +290,9 @@ impl Launcher {
             }
         };
         match timeout(STEP_WAITS, found).await {
-            Ok(messages) => Ok(drop(messages.send(Message::Step(Box::new(step), stream)))),
+            Ok(messages) => messages
+                .send(Message::Step(Box::new(step), stream))
+                .map_err(|_| io::ErrorKind::NotFound.into()),
             Err(_) => {
                 link::write(
                     &mut stream,
@@ -356,7 +359,10 @@ impl Launcher {
             return Ok(());
         }
         match nix::unistd::User::from_uid(owner.uid.into())? {
-            Some(user) if user.name == owner.name => Ok(_ = found.insert(key, Instant::now())),
+            Some(user) if user.name == owner.name => {
+                found.insert(key, Instant::now());
+                Ok(())
+            }
             _ => {
                 Err(io::Error::other(format!("it has no user {} with the number {}", owner.name, owner.uid)))
             }

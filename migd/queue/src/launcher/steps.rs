@@ -182,7 +182,8 @@ impl Steps {
                     );
                     let rank = rank.map_err(|error| error.to_string())?;
                     place.steps.leaders.borrow_mut().insert(rank.child.pid);
-                    Ok(drop(ranks.insert(number, rank)))
+                    ranks.insert(number, rank);
+                    Ok(())
                 })
             }
         };

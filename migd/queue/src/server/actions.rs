@@ -100,8 +100,7 @@ impl Server {
             .map(|(index, _)| index)
             .filter(|index| wanted.is_none_or(|it| it.contains(*index)))
             .collect();
-        let saved: Vec<_> =
-            job.saved.extract_if(.., |index, _| wanted.is_none_or(|it| it.contains(*index))).collect();
+        let saved = job.take_saved(wanted);
         let returning: Vec<_> = returning.iter().filter_map(|index| job.live.remove_entry(index)).collect();
         let count = running + (saved.len() + returning.len()) as u64;
         for (index, mut task) in saved {
@@ -306,9 +305,7 @@ impl Server {
         if secs > Some(most) {
             return Err(Outcome::Forbidden(format!("jobs of its queue run for {most} s at a time at most")));
         }
-        let is_wanted =
-            |index: u32| wanted.is_none_or(|wanted| wanted.contains(index)) && job.failed.contains(index);
-        let saved: Vec<_> = job.saved.extract_if(.., |index, _| is_wanted(*index)).collect();
+        let saved = job.take_saved(wanted);
         let count = saved.len() as u64;
         for (index, task) in saved {
             let time_secs = secs.map(|secs| secs + task.elapsed_ms.div_ceil(1000));

@@ -113,6 +113,14 @@ impl Job {
         self.live.iter().filter(|(_, task)| task.state != State::Running).map(|(index, task)| (*index, task))
     }
 
+    /// Takes out those of these tasks that have ended on disk with an image.
+    pub fn take_saved(&mut self, wanted: Option<&Indices>) -> Vec<(u32, TaskRecord)> {
+        let is_taken =
+            |index: &u32| wanted.is_none_or(|wanted| wanted.contains(*index)) && self.failed.contains(*index);
+        let indices = Vec::from_iter(self.saved.keys().copied().filter(is_taken));
+        indices.iter().filter_map(|index| self.saved.remove_entry(index)).collect()
+    }
+
     /// How many more tasks the limit of its array lets run.
     pub fn free_places(&self) -> u64 {
         let running = || self.live.values().filter(|task| task.state == State::Running).count() as u64;

@@ -96,26 +96,26 @@ impl Server {
     }
 
     pub(super) fn carry_out(&mut self, client: Client, request: Request) {
-        let outcome = match request {
-            Request::Submit(spec, launch) => self.submit(&client, *spec, *launch),
+        let refuse = |error| client.say(Response::Error(error));
+        match request {
+            Request::Submit(spec, launch) => self.submit(&client, *spec, *launch).unwrap_or_else(refuse),
             Request::Check(spec, launch) => {
-                self.examine(&client, *spec, &launch).map(|_| client.say(Response::Done))
+                self.examine(&client, *spec, &launch).map_or_else(refuse, |_| client.say(Response::Done))
             }
-            Request::Finish(exit) => Ok(self.finish(&client, exit)),
-            Request::List(filter) => Ok(self.list(&client, filter)),
-            Request::Show(target) => self.show(&client, target),
-            Request::Wait(target) => self.wait(&client, target),
+            Request::Finish(exit) => self.finish(&client, exit),
+            Request::List(filter) => self.list(&client, filter),
+            Request::Show(target) => self.show(&client, target).unwrap_or_else(refuse),
+            Request::Wait(target) => self.wait(&client, target).unwrap_or_else(refuse),
             Request::Act(action, targets) => {
                 let outcomes = targets.iter().map(|target| self.apply(&client, &action, target)).collect();
-                Ok(self.disk.then(Then::Answer(client.clone(), Answer::Whole(Response::Outcomes(outcomes)))))
+                self.disk.then(Then::Answer(client, Answer::Whole(Response::Outcomes(outcomes))));
             }
             // The client's task reads the sums when all so far is on disk.
             Request::Usage(..) => {
-                Ok(self.disk.then(Then::Answer(client.clone(), Answer::List(Vec::new(), Filter::default()))))
+                self.disk.then(Then::Answer(client, Answer::List(Vec::new(), Filter::default())))
             }
-            Request::Overview => Ok(client.say(Response::Overview(self.overview()))),
-        };
-        outcome.unwrap_or_else(|error| client.say(Response::Error(error)));
+            Request::Overview => client.say(Response::Overview(self.overview())),
+        }
     }
 
     /// The entries of the tasks that have not ended.

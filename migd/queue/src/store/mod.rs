@@ -207,7 +207,10 @@ impl Store {
         let Some(row) = self.sql.query(statement, &[number(id)])?.pop() else { return Ok(None) };
         let program = Program { launch: parse(&row, 1)?, environment: self.environment(&row.texts[2])? };
         let mut tasks = Vec::new();
-        self.each_task(id, 0, |index, task| Ok(tasks.push((index, task))))?;
+        self.each_task(id, 0, |index, task| {
+            tasks.push((index, task));
+            Ok(())
+        })?;
         Ok(Some(Stored { record: parse(&row, 0)?, program: Arc::new(program), tasks }))
     }
 
