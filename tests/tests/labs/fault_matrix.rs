@@ -255,8 +255,10 @@ fn nothing_is_left(lab: &Lab, fault: Fault) {
         wait_for(&format!("all to end on {node}"), || left().is_empty().then_some(()));
     }
     // The jobs have gone on with their files, but parts and journals must be whole.
-    let said = lab.sh("node1", "mosctl checkpoints verify /srv/c 2>&1 | grep '\\.part\\|\\.journal'; mosctl checkpoints rm /srv/c >/dev/null; ls -A /srv/c");
+    let said = lab.sh("node1", "mosctl checkpoints verify /srv/c 2>&1 | grep '\\.part\\|\\.journal'; mosctl checkpoints rm /srv/c >/dev/null");
     assert_eq!(said.stdout + &said.stderr, "");
+    // The watcher outlives a job by a moment, and then removes its own journal.
+    wait_for("the folders to go", || lab.sh("node1", "ls -A /srv/c").ok().is_empty().then_some(()));
 }
 
 fn number(name: &str) -> Option<u64> {

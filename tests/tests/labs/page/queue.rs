@@ -78,6 +78,8 @@ fn a_user_holds_and_cancels_own_jobs_of_the_queue() {
     browser.until_text("#queue-remark", "only the first jobs");
 
     browser.open(lab.sh("node1", "mosctl web").ok().trim());
+    // The new login ends the old one, whose buttons are there until then.
+    browser.until(&format!("{} > 0", buttons(&roots)));
     browser.click(&button(&later, "hold"), 1);
     browser.until_text(&row(&later), "held by root");
     assert_eq!(browser.complaints, Vec::<String>::new());
