@@ -32,6 +32,8 @@ pub use view::seen_nodes;
 
 /// How often the balancer decides if nothing happens.
 const EVERY: Duration = Duration::from_secs(1);
+/// That a younger process stays is not recorded: a record is many times as large as all else that a short job makes the daemon write.
+const RECORDED_FROM_MS: u64 = 2000;
 /// The least pause between two decisions.
 const PAUSE: Duration = Duration::from_millis(300);
 /// The least pause while processes wait for their turn to leave, and how many times as long as a decision it is at least.
@@ -378,7 +380,10 @@ fn tick(daemon: &Daemon) -> (Vec<Errand>, Option<Record>) {
         Action::Stay => None,
     });
     let moves = moves.collect();
-    let changed = state.policy.minds.changed(&decisions);
+    let is_news = |one: &Decision| {
+        one.action != Action::Stay || cluster.processes[one.process].age_ms >= RECORDED_FROM_MS
+    };
+    let changed = state.policy.minds.changed(&Vec::from_iter(decisions.iter().copied().filter(is_news)));
     let record =
         Record { unix_ms: moves::unix_ms(), changed, settings, cluster, decisions, ..Record::default() };
     let kept = (!record.changed.is_empty()).then(|| record.clone());

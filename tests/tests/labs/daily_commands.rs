@@ -91,3 +91,11 @@ fn a_restore_names_what_it_cannot_put_back_and_the_flag() {
         mosrun -R c --changed-files; echo $?"#;
     assert_eq!(run(&lab, "node1", script), "2\n2\n0\n");
 }
+
+#[test]
+fn short_jobs_leave_no_records_of_decisions() {
+    let lab = lab!(1);
+    let script = "for job in $(seq 20); do mosrun sleep 0.05; done; mosrun sleep 4; cat /run/mos/state/decisions.jsonl | wc -l";
+    let records: u32 = lab.sh("node1", script).ok().trim().parse().expect("a number");
+    assert!((1..5).contains(&records), "{records} records");
+}
