@@ -21,7 +21,7 @@ const OPENED: usize = 3;
 struct Call {
     number: libc::c_long,
     arguments: [usize; 4],
-    /// What has failed if it fails, and the place in [`Spawn::kept`] of the path that belongs to that.
+    /// The words for its failure, and the place in [`Spawn::kept`] of the path that they name.
     what: (&'static str, Option<usize>),
 }
 
@@ -39,7 +39,7 @@ pub struct Spawn {
 pub struct Spawned {
     /// Its PID.
     pub pid: i32,
-    /// What the child reads until its execve(2).
+    /// The calls and the stack, which the child uses until its execve(2).
     shared: ManuallyDrop<(NonNull<Spawn>, Vec<MaybeUninit<u8>>)>,
 }
 
