@@ -137,7 +137,7 @@ impl<'a> Pass<'a> {
         if !is_allowed(demand.least()) {
             return Err(Wait::Limit);
         }
-        // What a task takes may depend on its nodes. That is worth a placement only before room is kept for it.
+        // A task's amount may depend on its nodes. That is worth a placement only before room is kept for it.
         if self.reservation.is_none() && !waiting.limits.is_empty() {
             let totals: Vec<Amount> = self.view.nodes.iter().map(|node| node.total).collect();
             fit(demand, &totals, &totals, is_allowed).ok_or(Wait::Limit)?;

@@ -2,11 +2,11 @@
 
 use super::{Amount, Running, Share, View};
 
-/// What is held of the nodes, now and once the tasks that leave are gone.
+/// The resources that tasks hold on the nodes, now and once the tasks that leave are gone.
 #[derive(Clone)]
 pub struct Ledger<'a> {
     view: &'a View<'a>,
-    /// What is held of each node once the tasks that leave are gone, also from outside. It may exceed the node's total.
+    /// The held amount of each node once the tasks that leave are gone, also from outside. It may exceed the node's total.
     held: Vec<Amount>,
     free: Vec<Amount>,
     soon: Vec<Amount>,
@@ -41,7 +41,7 @@ impl<'a> Ledger<'a> {
         &self.soon
     }
 
-    /// What is held of each node once the tasks that leave are gone.
+    /// The held amount of each node once the tasks that leave are gone.
     pub fn held(&self) -> &[Amount] {
         &self.held
     }

@@ -1,4 +1,4 @@
-//! What users and groups may still take while a plan grows.
+//! The limits that users and groups have left while a plan grows.
 
 use super::{Limit, Share};
 

@@ -52,7 +52,7 @@ impl<'a> Demand<'a> {
         Demand { shape, nodes, allowed, ranks, least_per_node, most_per_node, least_nodes, most_nodes }
     }
 
-    /// The same without the nodes that it takes only if they are free.
+    /// This demand without the nodes that it takes only if they are free.
     pub fn narrowest(self) -> Demand<'a> {
         match self.shape.ranks {
             Some(_) => self,
@@ -81,7 +81,7 @@ impl<'a> Demand<'a> {
         (cpus, memory)
     }
 
-    /// What so many ranks take of a node.
+    /// The amount that so many ranks take of a node.
     pub fn amount(&self, node: usize, ranks: u32) -> Amount {
         let (shape, total) = (self.shape, &self.nodes[node].total);
         let cpus = ranks.saturating_mul(self.cpus_per_rank());

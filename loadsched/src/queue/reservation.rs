@@ -16,7 +16,7 @@ pub struct Reservation {
     pub spare: Vec<Amount>,
     /// No more CPUs than these are spare.
     pub spare_cpus: u64,
-    /// What the limits allow beside the first task.
+    /// The limits that are left beside the first task.
     pub limits: Limits,
 }
 

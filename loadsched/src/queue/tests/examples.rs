@@ -135,24 +135,3 @@ fn a_task_grows_in_place_or_the_cheaper_one_moves() {
     cluster.running[0].limits = vec![0];
     assert_eq!(grown(&cluster, 1), Growth::Never);
 }
-
-#[test]
-#[ignore = "prints times"]
-fn time_of_a_decision() {
-    for (nodes, each, spare, jobs) in [(3, 2, 0u32, 1), (1000, 10, 0, 100), (1000, 10, 1, 100)] {
-        let mut cluster = Cluster::new(nodes, each as u32 + spare, 64);
-        for index in 1..nodes * each {
-            let time_ms = Some(100_000 + (index * 7919 % 10_007) as u64 * 1000);
-            cluster.run(index % nodes, Task { user: index as u32 % 10, time_ms, ..movable(1, 1, GIB) });
-        }
-        let job = |index: u32| Task { user: index % 10, count: 1_000_000, ..task(1 + 7 * spare, 1) };
-        cluster.waiting = (0..jobs).map(job).collect();
-        let once = |view: &View<'_>| {
-            let began = std::time::Instant::now();
-            std::hint::black_box(decide(view));
-            began.elapsed()
-        };
-        let (best, plan) = cluster.with_view(|view| ((0..50).map(|_| once(view)).min(), decide(view)));
-        println!("{nodes} nodes, {} moves: {best:?}", plan.moves.len());
-    }
-}
